@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, join, sink};
 
 use crate::consensus::applied_state::AppliedState;
-use crate::consensus::plausibility::{check_entries, check_snapshot, check_vote};
+use crate::consensus::validation::{check_entries, check_snapshot, check_vote};
 use crate::peer::frames::FramedStream;
 use crate::peer::identity::handshake::{HandshakeRequest, HandshakeResponse, receive, send};
 use crate::peer::message::{ConnectionClass, Request, Response};
@@ -105,8 +105,8 @@ mod tests {
 
     use super::*;
     use crate::peer::frames::encode_frame;
+    use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
     use crate::peer::identity::handshake::{MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, Recipient};
-    use crate::peer::identity::lineage::{AckWatermark, PeerRecord};
     use crate::peer::message::{
         Hello, HelloResponse, JoinRequest, KeepAliveResponse, ReadIndexRequest, ReadIndexResponse,
         RemoteError, SubmitBatchRequest,

@@ -17,14 +17,14 @@ use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::registry::values::ProducerId;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 
-use crate::change::{AffectedMember, MembershipChange, ReplicationProgress};
-use crate::cluster::identity::{Identity, OwnMembership};
+use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
+use crate::cluster_state::identity::{Identity, OwnMembership};
 use crate::health::{CommonSetting, RaisedAlarm};
 use crate::consensus::applied_state::AppliedState;
-use crate::node::departures;
-use crate::peer::identity::acquaintances::{KnownPeers, StoredPeers};
+use crate::node::pending_disconnects;
+use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
 use crate::peer::identity::handshake::{ConnectionRefusal, HandshakeRequest, PeerIdentity, ClusterNodeId, Recipient, HandshakeResponse, send};
-use crate::peer::identity::lineage::{PeerRecord, BootHistory, AckWatermark};
+use crate::peer::identity::boot_history::{PeerRecord, BootHistory, AckWatermark};
 use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, ConnectionClass, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 use lines::{GoldenCase, check, check_all_variants, line};
@@ -71,7 +71,7 @@ fn stored_values_are_unchanged() {
     let mut known_peers = KnownPeers::default();
     known_peers.record_process(2, 5, "b", "h2:4162");
     let nsqd = ProducerId { broadcast_address: "h1".into(), tcp_port: 4150 };
-    let departed: departures::StoredDisconnects = vec![(nsqd, 1000)];
+    let departed: pending_disconnects::StoredDisconnects = vec![(nsqd, 1000)];
     check(&[
         line(entry(EntryPayload::Blank), b"\x02\x02\x01\t\x00"),
         line(entry(EntryPayload::Normal(proposal)), b"\x02\x02\x01\t\x01\x01\x01\x02\x03\xfb\xe8\x03\x01\x0e\x00"),

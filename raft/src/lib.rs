@@ -1,40 +1,65 @@
-//! Replicates registration events among the members.
+//! Replicates registration events among the members, with Raft as implemented by openraft.
 //!
-//! A tour, in reading order:
+//! # Modules, in reading order
 //!
-//! 1. [`types`], [`error`](Error), [`config`](MemberConfig), [`status`](Status),
-//!    [`health`], `change`, `networks`: the vocabulary.
-//! 2. [`registry`](Registry): the interface for the rest of the program.
-//! 3. [`owner`]: the interface to this member's sessions, which propose events and learn what was
-//!    applied. The crate `raftlookupd` implements it.
-//! 4. `write`: the path of an event from a member to the leader and into the log: `batcher` (one
-//!    ordered batch per member in flight, to the leader, local or remote),
-//!    `proposer` (merges the members' batches into one log entry).
-//! 5. `consensus`: all that openraft calls: log store, state machine, network. Steps that depend on
-//!    the disk wait for `durable_index`.
-//! 6. `read`: the barrier that makes a local read linearizable.
-//! 7. `peer`: the protocol between members. Nothing else crosses machines.
-//! 8. `cluster` (identity, forming, leader) and `members` (admission, promotion, removal, transfer
-//!    of leadership).
-//! 9. `watch`: absent members, elections, expiry, one log line per transition.
-//! 10. [`recovery`]: inspects a data path, and makes a new cluster from it after a lost quorum.
-//! 11. [`backup`] and [`restore`]: a copy for use outside the cluster, and a new cluster
-//!     made from it.
-//! 12. `node`: connects all of it, on threads of its own. [`Tasks`] notices when a background task fails.
+//! | module | purpose |
+//! |---|---|
+//! | [`types`], [`error`], `config`, [`health`] | the types that all other modules share |
+//! | [`NodeHandle`] | the interface for the rest of the program |
+//! | [`owner`] | the interface to this member's sessions, which the crate `raftlookupd` implements |
+//! | `write` | the path of an event from a member to the leader, and into the log |
+//! | `consensus` | everything that openraft calls: the log store, the state machine and the network |
+//! | `read` | the barrier that makes a local read linearizable |
+//! | `election` | campaigns, stepping down and leadership transfer |
+//! | `membership` | bootstrap, and adding, promoting, moving and removing members |
+//! | `monitor` | the failure detector, alarms and the comparison of registries |
+//! | `maintenance` | the leader's periodic jobs |
+//! | `cluster_state` | what this member knows about itself, its cluster and the leader |
+//! | `peer` | the protocol between members; nothing else crosses machines |
+//! | [`offline`] | backups, restoring them, and recovery after a lost quorum |
+//! | `node` | builds and connects all of the above, and supervises their [`Tasks`] |
 //!
-//! Imports between the folders run one way: `node` and `recovery` use all of them; then `watch` and
-//! `members`, `write`, `read`, `consensus`, `cluster`, `peer`.
+//! Imports point one way. `node` uses all other modules; below it come `offline` and `maintenance`, then `membership`,
+//! `election`, `monitor`, `write`, `read`, `consensus`, `cluster_state` and `peer`.
+//!
+//! # Standard Raft, and what is ours
+//!
+//! Sections are those of Diego Ongaro's thesis, *Consensus: Bridging Theory and Practice* (2014).
+//!
+//! | mechanism | module | source |
+//! |---|---|---|
+//! | votes, log replication, the commit rule | openraft | 3.4 to 3.6 |
+//! | persistent state | `consensus::log_store` | 3.8 |
+//! | pre-vote | `election::rules` | 9.6 and 4.2.3. openraft 0.9 lacks it, so its election timer is off |
+//! | check-quorum | `election::rules` | 6.2. We require contact in both directions, because of one-way links |
+//! | leadership transfer | `election::transfer` | 3.10 |
+//! | a slow leader steps down | `election::campaign` | ours: heartbeats do not show that a leader can commit |
+//! | learners that catch up | `membership::changes` | 4.2.1 |
+//! | joint consensus | openraft, `membership::changes` | 4.3 |
+//! | bootstrap | `membership::bootstrap` | ours: waiting for all members tells a wiped member from a late one |
+//! | snapshots and log compaction | `consensus::store_monitor` | 5.1 |
+//! | forwarding to the leader | `write::batcher`, `membership::forward` | 6.2 |
+//! | applying a retried write once | `write::batcher` | 6.3, with one client session for each incarnation of a member |
+//! | ReadIndex | `read::barrier` | 6.4 |
+//! | read leases (optional) | `consensus::read_lease` | 6.4.1 |
+//! | syncing the leader's log in parallel | `consensus::durable_index` | 10.2.1 |
+//! | batching | `write::proposer` | 10.2.2 |
+//! | fencing cloned, restored and forked data | `peer::identity`, `node::fencing` | ours: Raft assumes that a disk never goes back in time |
+//! | comparing state hashes | `monitor::reports`, `monitor::verification` | ours: detects a registry that has diverged |
+//! | failure detector | `monitor::failure_detector` | ours: decides when the nsqds of a silent member are hidden |
+//! | the cluster's time | `read::clock` | ours: tombstones must expire at the same moment everywhere |
+//! | read-only members | `write::resource_limits` | ours: a full disk must not stop lookups |
+//! | feature levels | `cluster_state::feature_levels` | ours: an event is proposed only once all members can read it |
 //!
 //! # Invariants
 //! - A batch is retried until its outcome is known. It is applied once, and in order per member.
-//! - After [`Registry::barrier`], a read at this member includes every write acknowledged before.
+//! - After [`NodeHandle::barrier`], a read at this member includes every write acknowledged before.
 //! - No two data paths ever use the same Raft node id.
 
-pub mod backup;
-mod change;
-mod cluster;
+mod cluster_state;
 mod config;
 mod consensus;
+mod election;
 pub mod error;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/checks/peers.rs"]
@@ -43,44 +68,43 @@ pub mod fuzzing;
 #[rustfmt::skip] // one line for each value
 mod golden_bytes;
 pub mod health;
-mod members;
+mod maintenance;
+mod membership;
+mod membership_change;
+mod monitor;
 mod networks;
 mod node;
+pub mod offline;
 pub mod owner;
 mod peer;
 mod read;
-pub mod recovery;
-mod registry;
-pub mod restore;
-mod status;
+mod runtime;
 mod tasks;
 #[cfg(test)]
 mod testing;
 pub mod types;
-mod watch;
 mod write;
 
-pub use change::{AffectedMember, MembershipChange, ReplicationProgress};
-pub use cluster::identity::is_single_member;
+pub use cluster_state::identity::is_single_member;
+pub use config::StartupStatus;
 pub use config::{BootstrapMode, MemberConfig, UnusableFiles};
 pub use consensus::registry_state::TopicWatch;
+pub use consensus::store_monitor::scrub::ScrubCounts;
 pub use error::{Error, Result};
+pub use membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
+pub use monitor::reports::StateComparisons;
 pub use networks::Networks;
-pub use node::runtime::is_panic_fatal;
+pub use node::handle::NodeHandle;
+pub use node::status::{MemberStatus, NodeMetrics, PeerMetrics, Status};
+pub use peer::auth::ClusterSecret;
 pub use peer::connection::{ConnectFuture, Security, Stream, Transport};
 pub use peer::rate_limit::LogRateLimiter;
-pub use peer::secret::ClusterSecret;
 pub use raftlookupd_storage as storage;
-pub use registry::NodeHandle;
-pub use status::{MemberStatus, NodeMetrics, PeerMetrics, Status};
+pub use runtime::is_panic_fatal;
 pub use tasks::Tasks;
-pub use write::pace::registration_timeout;
+pub use write::latency::registration_timeout;
+pub use write::proposer::ProposalCounts;
 pub use write::requests::PendingEvent;
-
-pub use crate::config::StartupStatus;
-pub use crate::consensus::upkeep::scrub::ScrubCounts;
-pub use crate::watch::reports::StateComparisons;
-pub use crate::write::proposer::ProposalCounts;
 
 /// The log store and the state machine, for openraft's test suite.
 pub mod log {

@@ -1,20 +1,21 @@
 //! Holds the components of a member in one struct, [`Node`], and connects them. This module may use all other modules,
-//! and only `NodeHandle` uses it.
+//! and no other module uses it.
 //!
-//! - `runtime`: the threads that all of it runs on.
-//! - `opening`: opens the data path, and builds those parts.
-//! - `running`: starts the member's tasks, and stops it.
-//! - `standing`: whether this process may speak for its member, and how one that was restored from an older copy
-//!   may again.
-//! - `pending_disconnects`: ends of nsqds that could not be recorded before a restart.
-//! - `peer_service`: answers peers.
+//! - `handle`: the interface for the rest of the program.
+//! - `startup`: opens the data path, and builds the components.
+//! - `lifecycle`: starts the member's tasks, and stops them.
+//! - `rpc_handler`: handles the requests of peers.
+//! - `fencing`: stops a process whose data was cloned, restored from an older copy or forked, and lets it rejoin.
+//! - `pending_disconnects`: disconnects of nsqds that could not be recorded before a restart.
+//! - `status`: this member's status and metrics.
 
-pub(crate) mod departures;
-mod opening;
-mod peer_service;
-mod running;
-pub(crate) mod runtime;
-mod standing;
+mod fencing;
+pub(crate) mod handle;
+mod lifecycle;
+pub(crate) mod pending_disconnects;
+mod rpc_handler;
+mod startup;
+pub(crate) mod status;
 
 use std::sync::Arc;
 
@@ -23,33 +24,33 @@ use raftlookupd_storage::wal::RaftLog;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::identity::OwnMembership;
-use crate::cluster::leader_contact::LeaderContact;
-use crate::cluster::levels::FeatureLevels;
-use crate::cluster::view::ClusterView;
+use crate::cluster_state::feature_levels::FeatureLevels;
+use crate::cluster_state::identity::OwnMembership;
+use crate::cluster_state::leader_contact::LeaderContact;
+use crate::cluster_state::view::ClusterView;
 use crate::config::MemberConfig;
-use crate::consensus::append_calls::ReadSignals;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::registry_state::RegistryState;
-use crate::consensus::upkeep::scrub::ScrubReport;
+use crate::consensus::replication::ReadSignals;
+use crate::consensus::store_monitor::scrub::ScrubReport;
+use crate::election::campaign::{CommitProbe, ElectionDriver, RaftCore};
+use crate::election::transfer::LeadershipTransfer;
 use crate::error::FatalSender;
-use crate::members::change_link::ChangeForwarder;
-use crate::members::handover::LeadershipTransfer;
-use crate::members::membership::MembershipCoordinator;
+use crate::membership::changes::MembershipCoordinator;
+use crate::membership::forward::ChangeForwarder;
+use crate::monitor::reports::Reports;
 use crate::peer::client::PeerClient;
 use crate::peer::identity::handshake::LocalIdentity;
 use crate::peer::message::Hello;
 use crate::peer::server::DeniedConnections;
-use crate::peer::speakers::PeerVerifier;
+use crate::peer::verifier::PeerVerifier;
 use crate::read::barrier::{Barrier, ReadIndexSource};
 use crate::read::clock::ClusterClock;
 use crate::types::Raft;
-use crate::watch::elections::{CommitProbe, ElectionDriver, RaftCore};
-use crate::watch::reports::Reports;
 use crate::write::batcher::{Batcher, LeaderClient};
 use crate::write::proposer::Proposer;
-use crate::write::space::ResourceLimits;
-use departures::PendingDisconnects;
+use crate::write::resource_limits::ResourceLimits;
+use pending_disconnects::PendingDisconnects;
 
 /// A running member of a cluster.
 pub(crate) struct Node {

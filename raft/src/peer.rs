@@ -1,14 +1,14 @@
 //! Carries requests and responses between members. Nothing else crosses machines.
 //!
 //! - `message`: the requests and responses.
-//! - `identity`: what a process claims to be, and what its peers remember of it.
-//! - `speakers`: determines which process speaks for a member, by dialling back.
+//! - `identity`: the identity that a process presents, and what its peers remember of it.
+//! - `verifier`: verifies that a process is the member that it claims to be, by dialing that member's address.
 //! - `frames`: numbered requests and responses on a connection.
-//! - `connection`: one outgoing connection. Before the handshake, both ends prove the cluster's `secret`, which then
-//!   authenticates all bytes, and TLS encrypts them.
-//! - `client`: calls a peer, with a deadline, over a pool of connections.
+//! - `connection`: one outgoing connection, optionally with TLS.
+//! - `auth`: authenticates both ends, and all later bytes, with the cluster secret.
+//! - `client`: calls a peer, with a timeout, over a pool of connections.
 //! - `contacts`: the last contact with each peer.
-//! - `server`: answers peers, and limits the number of connections.
+//! - `server`: serves peers, and limits the number of connections.
 //!
 //! # Rules
 //! - Any process may request a member's identity; all other requests are reserved for members. A process whose data
@@ -18,6 +18,7 @@
 //!   separate connections, so a vote or a read never waits behind a snapshot.
 //! - Every call has a timeout, and every request is safe to retry.
 
+pub(crate) mod auth;
 pub(crate) mod client;
 pub(crate) mod connection;
 pub(crate) mod contacts;
@@ -25,6 +26,5 @@ pub(crate) mod frames;
 pub(crate) mod identity;
 pub(crate) mod message;
 pub(crate) mod rate_limit;
-pub(crate) mod secret;
 pub(crate) mod server;
-pub(crate) mod speakers;
+pub(crate) mod verifier;

@@ -16,18 +16,18 @@ use tokio::io::duplex;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 
-use crate::cluster::levels::FeatureLevels;
-use crate::cluster::view::ClusterView;
+use crate::cluster_state::feature_levels::FeatureLevels;
+use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
 use crate::peer::client::PeerClient;
 use crate::peer::connection::{ConnectFuture, Stream, TcpMss};
+use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{
     ClusterNodeId, ConnectionRefusal, HandshakeRequest, LocalIdentity, PeerIdentity, RemoteCaller,
 };
-use crate::peer::identity::lineage::PeerRecord;
 use crate::peer::message::{Request, Response};
 use crate::peer::server::{ConnectionLimiter, RpcService, Server};
-use crate::peer::speakers::PeerVerifier;
+use crate::peer::verifier::PeerVerifier;
 use crate::types::{LeaderId, LogId, PeerNode, ServerMetrics, StoredMembership};
 
 /// No test takes this long, unless it is in an endless loop.

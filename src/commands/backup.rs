@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use raftlookupd_raft::restore::{RestorePlan, RestoreSummary, restore};
+use raftlookupd_raft::offline::restore::{RestorePlan, RestoreSummary, restore};
 use raftlookupd_raft::storage::Error as StorageError;
 use raftlookupd_raft::storage::backup::BackupReader;
 use raftlookupd_raft::storage::fs::durable::AtomicFile;

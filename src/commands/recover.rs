@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use raftlookupd_raft::recovery::{DataPathInfo, force_new_cluster, inspect};
+use raftlookupd_raft::offline::recovery::{DataPathInfo, force_new_cluster, inspect};
 use raftlookupd_raft::storage::data_dir::set_aside;
 use raftlookupd_raft::storage::own_files;
 use serde::Serialize;

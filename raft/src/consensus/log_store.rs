@@ -18,7 +18,7 @@ use raftlookupd_storage::wal::{RaftLog, StoredVote};
 
 use crate::consensus::blocking::block_in_place;
 use crate::consensus::durable_index::DurableIndex;
-use crate::consensus::log_facts::ReadState;
+use crate::consensus::read_state::ReadState;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::Error;
 use crate::peer::message::LogInfo;

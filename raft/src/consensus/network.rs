@@ -17,14 +17,14 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::cluster::leader_contact::StepDownState;
-use crate::consensus::append_calls::{AppendRequest, ReadSignals, ReplicationStream, SendAppend};
+use crate::cluster_state::leader_contact::StepDownState;
 use crate::consensus::durable_index::DurableIndex;
-use crate::consensus::log_facts::ReadState;
+use crate::consensus::read_state::ReadState;
+use crate::consensus::replication::{AppendRequest, ReadSignals, ReplicationStream, SendAppend};
 use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
-use crate::peer::identity::lineage::AckWatermark;
+use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::message::{RaftResponse, Rpc, StateHashRequest};
-use crate::peer::speakers::PeerVerifier;
+use crate::peer::verifier::PeerVerifier;
 use crate::types::{Entry, LogId, PeerNode, Snapshot, TypeConfig, Vote};
 
 /// Pause in the replication to a peer that could not be reached.

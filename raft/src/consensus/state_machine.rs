@@ -23,15 +23,15 @@ use raftlookupd_storage::{Error, ErrorClass, Result};
 use tokio::fs::File;
 use tokio::sync::watch;
 
-use crate::cluster::identity::Incarnation;
+use crate::cluster_state::identity::Incarnation;
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::blocking::block_in_place;
+use crate::consensus::checkpoint::{CheckpointWriter, FREEZE_POLL_INTERVAL, record_table_damage};
 use crate::consensus::durable_index::DurableIndex;
-use crate::consensus::log_facts::ReadState;
 use crate::consensus::log_store::LogStore;
+use crate::consensus::read_state::ReadState;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
-use crate::consensus::tables::{CheckpointWriter, FREEZE_POLL_INTERVAL, record_table_damage};
-use crate::consensus::upkeep::scrub::ScrubReport;
+use crate::consensus::store_monitor::scrub::ScrubReport;
 use crate::owner::SharedOwner;
 use crate::types::{
     Entry, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,
@@ -603,7 +603,7 @@ mod tests {
     use raftlookupd_storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
     use super::*;
-    use crate::cluster::identity::IdentityFile;
+    use crate::cluster_state::identity::IdentityFile;
     use crate::config::BootstrapMode;
     use crate::owner::{BatchBudget, SessionOwner};
     use crate::peer::identity::handshake::LocalIdentity;

@@ -24,7 +24,7 @@ use crate::peer::frames::encode_frame;
 use crate::peer::identity::handshake::{ConnectionRefusal, LocalIdentity};
 use crate::peer::message::{ConnectionClass, RemoteError, Response, Rpc};
 use crate::peer::rate_limit::LogRateLimiter;
-use crate::peer::speakers::PeerVerifier;
+use crate::peer::verifier::PeerVerifier;
 use crate::types::PeerNode;
 use pool::Pool;
 

@@ -22,14 +22,14 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::peer::auth::{self, ClusterSecret};
 use crate::peer::frames::{FramedStream, set_request_id};
+use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{
     self, ConnectionRefusal, FenceReason, ForkedPeer, HandshakeError, HandshakeRequest,
     HandshakeResponse, LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient,
 };
-use crate::peer::identity::lineage::PeerRecord;
 use crate::peer::message::{ConnectionClass, Response};
-use crate::peer::secret::{self, ClusterSecret};
 use resolver::Resolver;
 
 /// Limits the pipelined requests on one connection. The peer responds in order.
@@ -71,7 +71,7 @@ impl Security {
         address: &str,
     ) -> io::Result<Box<dyn Stream>> {
         let stream: Box<dyn Stream> = match self.secret() {
-            Some(secret) => Box::new(secret::authenticate_as_client(stream, &secret).await?),
+            Some(secret) => Box::new(auth::authenticate_as_client(stream, &secret).await?),
             None => Box::new(stream),
         };
         match &self.transport {
@@ -83,7 +83,7 @@ impl Security {
     /// Authenticates and encrypts an incoming connection.
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
         let stream: Box<dyn Stream> = match self.secret() {
-            Some(secret) => Box::new(secret::authenticate_as_server(stream, &secret).await?),
+            Some(secret) => Box::new(auth::authenticate_as_server(stream, &secret).await?),
             None => Box::new(stream),
         };
         match &self.transport {

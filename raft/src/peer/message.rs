@@ -14,8 +14,8 @@ use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-use crate::change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::health::{CommonSetting, RaisedAlarm};
+use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::types::{LeaderId, LogId, PeerNode, TypeConfig, Vote};
 
 /// The two kinds of connections between members. Large messages have their own connections, so that a vote or a read

@@ -19,11 +19,11 @@ use tokio_util::sync::CancellationToken;
 use crate::networks::Networks;
 use crate::peer::connection::Security;
 use crate::peer::frames::{FramedStream, encode_frame, set_request_id};
+use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{
     self, ConnectionRefusal, HANDSHAKE_TIMEOUT, HandshakeError, HandshakeRequest,
     HandshakeResponse, PROTOCOL_VERSION, PeerIdentity, RemoteCaller,
 };
-use crate::peer::identity::lineage::PeerRecord;
 use crate::peer::message::{ConnectionClass, Request, Response};
 use crate::peer::rate_limit::LogRateLimiter;
 use limiter::SlotGroup;

@@ -5,7 +5,7 @@
 //!
 //! This assumes that the member has applied the leader's entries and no others, with the same result. That is not true
 //! after data paths were restored from older copies and the history has forked, or after a hardware fault. So a member
-//! confirms no reads before its registry is [verified](crate::watch::verification), or after it has detected a
+//! confirms no reads before its registry is [verified](crate::monitor::verification), or after it has detected a
 //! difference.
 //!
 //! With `--read-lease`, a round also requests a lease, under which the next reads need no round: see

@@ -17,7 +17,7 @@ use raftlookupd_storage::registry::values::{MemberId, Requester};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::cluster::view::ClusterView;
+use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{FatalError, FatalSender, Result};
 use crate::health::WriteTimes;
@@ -27,10 +27,10 @@ use crate::peer::message::SubmitBatchRequest;
 use crate::read::barrier::Barrier;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
-use crate::write::pace::{WriteLatency, registration_timeout};
+use crate::write::latency::{WriteLatency, registration_timeout};
 use crate::write::proposer::Proposer;
 use crate::write::requests::{BatchRequests, PendingEvent, RequestQueue, Waiter, withdraw};
-use crate::write::space::{ResourceLimits, SpaceLevel};
+use crate::write::resource_limits::{ResourceLimits, SpaceLevel};
 
 /// The size of one batch. The entry that carries it must reach the followers within a heartbeat
 /// interval.

@@ -15,7 +15,7 @@ use raftlookupd_storage::histogram::{Histogram, HistogramSnapshot, LATENCY_BUCKE
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::{Notify, oneshot};
 
-use crate::cluster::levels::FeatureLevels;
+use crate::cluster_state::feature_levels::FeatureLevels;
 use crate::peer::message::{RemoteError, RpcResult};
 use crate::read::barrier::ReadIndexClient;
 use crate::read::clock::ClusterClock;

@@ -7,7 +7,7 @@ use std::task::{self, Poll, ready};
 use axum::body::Bytes;
 use axum::extract::State;
 use hyper::body::{Body, Frame, SizeHint};
-use raftlookupd_raft::backup::ReadyBackup;
+use raftlookupd_raft::offline::backup::ReadyBackup;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;

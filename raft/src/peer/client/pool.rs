@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::peer::connection::{Connection, Connector, DialError, HandshakeOutcome, TcpMss, dial};
 use crate::peer::identity::handshake::{LocalIdentity, Recipient};
 use crate::peer::message::{ConnectionClass, Response};
-use crate::peer::speakers::PeerVerifier;
+use crate::peer::verifier::PeerVerifier;
 use crate::types::PeerNode;
 
 /// A connection that was idle for longer may lead to a dead peer. It is replaced by a new connection, which also

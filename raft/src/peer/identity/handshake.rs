@@ -17,7 +17,7 @@ use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
-use crate::peer::identity::lineage::PeerRecord;
+use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::message::ConnectionClass;
 
 pub(crate) use admission::{FenceReason, ForkedPeer, LocalIdentity, RemoteCaller};
@@ -74,7 +74,7 @@ pub(crate) struct PeerIdentity {
     pub(crate) name: String,
     /// Random; chosen once for each data path.
     pub(crate) instance: u128,
-    /// Chosen at each start of the process: see [`new_boot_id`](super::lineage::new_boot_id).
+    /// Chosen at each start of the process: see [`new_boot_id`](super::boot_history::new_boot_id).
     pub(crate) boot_id: u64,
     /// The member's cluster and node id, if it has joined one. Sent as soon as the identity file is read, before the
     /// member has loaded.

@@ -22,8 +22,8 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use super::FetchReadIndex;
-use crate::cluster::view::ClusterView;
-use crate::consensus::log_facts::ReadState;
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::read_state::ReadState;
 use crate::consensus::registry_state::RegistryState;
 use crate::peer::client::PeerClient;
 use crate::peer::message::{

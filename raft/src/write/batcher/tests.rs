@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::owner::SessionOwner;
 use crate::read::barrier::{FetchReadIndex, ReadIndexSource};
 use crate::testing::{FakeMetrics, create_topic, empty_registry, run, settle};
-use crate::write::space::SpaceLevel;
+use crate::write::resource_limits::SpaceLevel;
 
 /// A submitted batch, and the sender for its outcome. Dropping the sender makes the leader hang.
 type Submitted = (MemberBatch, oneshot::Sender<Option<BatchResult>>);

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::{ClusterNodeId, ConnectionRefusal, HandshakeRequest, MAX_NAME_BYTES, PeerIdentity};
 use crate::error::{Error, Result};
-use crate::peer::identity::lineage::{BootHistory, PeerRecord};
+use crate::peer::identity::boot_history::{BootHistory, PeerRecord};
 use crate::types::{LeaderId, LogId};
 
 /// The reason why this process is fenced, and must not act for its member.

@@ -3,8 +3,8 @@
 use raftlookupd_storage::encoding::encode;
 
 use super::*;
+use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::identity::handshake::wire::PRELUDE_BYTES;
-use crate::peer::identity::lineage::AckWatermark;
 
 fn handshake_request(from: &LocalIdentity, to: Option<Recipient>) -> HandshakeRequest {
     HandshakeRequest {

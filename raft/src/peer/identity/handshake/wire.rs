@@ -11,7 +11,7 @@ use super::{
     AUTH_MARKER, ClusterNodeId, ConnectionRefusal, MAX_HANDSHAKE_BYTES, MIN_PROTOCOL_VERSION,
     PROTOCOL_VERSION, UPGRADE_ADVICE,
 };
-use crate::peer::identity::lineage::PeerRecord;
+use crate::peer::identity::boot_history::PeerRecord;
 
 /// The first bytes in both directions.
 const MAGIC: [u8; 4] = *b"RLKP";

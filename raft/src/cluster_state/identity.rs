@@ -1,0 +1,305 @@
+//! Stores a member's identity in a small file of its own, beside the store.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use raftlookupd_storage::data_dir::{Store, conversion};
+use raftlookupd_storage::encoding::{decode, encode};
+use raftlookupd_storage::own_files;
+use raftlookupd_storage::record_file::RecordFile;
+use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_storage::wal::StoredVote;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::config::BootstrapMode;
+use crate::error::{Error, Result};
+use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord, new_boot_id};
+use crate::peer::identity::handshake::{ClusterNodeId, LocalIdentity};
+use crate::peer::message::LogInfo;
+use crate::types::{LeaderId, PeerNode};
+
+/// Name of the identity's file.
+pub(crate) const FILE_NAME: &str = own_files::IDENTITY_FILE;
+
+/// Names the boot history in error messages.
+const BOOT_HISTORY_DESCRIPTION: &str = "the boot history";
+
+/// The identity of the member that owns a data path.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    /// Random; chosen when the data path was first used.
+    pub(crate) instance: u128,
+    /// The operator's name for the member.
+    pub(crate) name: String,
+    /// Number of the current incarnation on this data path, from 1. Raised at each start of the
+    /// process, and when a snapshot replaces the registry.
+    pub(crate) incarnation: u64,
+    /// The cluster that the member belongs to, if any.
+    pub(crate) membership: Option<OwnMembership>,
+}
+
+/// A member's cluster and node id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OwnMembership {
+    /// The cluster.
+    pub(crate) cluster: u128,
+    /// The Raft node id.
+    pub(crate) id: MemberId,
+    /// The initial members, only at the member that bootstraps the cluster. They are stored because the process may die
+    /// before it writes the first log entry.
+    pub(crate) initial_members: Option<BTreeMap<MemberId, PeerNode>>,
+}
+
+impl OwnMembership {
+    /// The cluster and node id, as sent in the handshake.
+    pub(crate) fn cluster_node_id(&self) -> ClusterNodeId {
+        ClusterNodeId {
+            cluster: self.cluster,
+            id: self.id,
+        }
+    }
+}
+
+/// The file that holds the identity.
+pub(crate) struct IdentityFile {
+    file: RecordFile,
+}
+
+/// The incarnation of this member. It changes at each start of the process, and when a snapshot
+/// replaces the registry. Stored before anything is proposed under it.
+pub(crate) struct Incarnation {
+    file: IdentityFile,
+    identity: Identity,
+    local_identity: Arc<LocalIdentity>,
+    current: watch::Sender<u64>,
+}
+
+impl Incarnation {
+    /// The incarnation begun by this start.
+    pub(crate) fn new(
+        file: IdentityFile,
+        identity: Identity,
+        local_identity: Arc<LocalIdentity>,
+    ) -> Self {
+        let current = watch::Sender::new(identity.incarnation);
+        Incarnation {
+            file,
+            identity,
+            local_identity,
+            current,
+        }
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.current.subscribe()
+    }
+
+    /// The last incarnation that was begun.
+    pub(crate) fn current(&self) -> u64 {
+        self.identity.incarnation
+    }
+
+    /// Begins the next incarnation, durably. It is later than the one that the registry has recorded.
+    pub(crate) fn advance(&mut self, recorded: u64) -> raftlookupd_storage::Result<u64> {
+        self.identity.incarnation = self.identity.incarnation.max(recorded) + 1;
+        self.file.save(&self.identity)?;
+        self.local_identity
+            .raise_incarnation(self.identity.incarnation);
+        Ok(self.identity.incarnation)
+    }
+
+    /// Publishes the current incarnation: batches are proposed under it from now on.
+    pub(crate) fn publish(&self) {
+        self.current.send_replace(self.identity.incarnation);
+    }
+}
+
+/// Records this boot, with the watermark that earlier boots have left on disk. The record is durable when this returns,
+/// before any peer learns the boot id.
+pub(crate) fn record_boot(store: &Store) -> raftlookupd_storage::Result<BootHistory> {
+    let log = store.log();
+    let (file, mut boot_history) = load_boot_history(store.data_path())?;
+    let purged = log.purge_point()?.map(|(index, _)| index);
+    // A snapshot is acknowledged before the purge of the log up to it is durable.
+    let last = log.last_index().max(purged).max(store.snapshots().newest());
+    let vote = log.vote()?;
+    let on_disk = AckWatermark {
+        term: vote.map_or(0, |vote| vote.term),
+        candidate: vote.map_or(0, |vote| vote.node_id),
+        next_index: last.map_or(0, |last| last.saturating_add(1)),
+    };
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let now = u64::try_from(now.as_millis()).unwrap_or_default();
+    boot_history.record_boot(new_boot_id(now, rand::random()), on_disk);
+    file.save(&encode(BOOT_HISTORY_DESCRIPTION, &boot_history)?)?;
+    Ok(boot_history)
+}
+
+fn load_boot_history(data_path: &Path) -> raftlookupd_storage::Result<(RecordFile, BootHistory)> {
+    let file = RecordFile::new(data_path.join(own_files::BOOT_HISTORY_FILE));
+    let Some(bytes) = file.load()? else {
+        return Ok((file, BootHistory::default()));
+    };
+    // The values of format 8 have fewer fields, so none of them can be mistaken for a current value.
+    let boot_history = decode(BOOT_HISTORY_DESCRIPTION, &bytes).or_else(|error| {
+        decode(BOOT_HISTORY_DESCRIPTION, &bytes)
+            .map_or(Err(error), |boots| Ok(BootHistory::from_format_8(boots)))
+    });
+    Ok((file, boot_history?))
+}
+
+/// Repairs a rolled-back data path, so that the next boot covers the records of its peers: see
+/// [`BootHistory::relearn`]. `logs` are the logs of all voters that share this member's history, including its own.
+pub(crate) fn relearn(
+    store: &Store,
+    own: MemberId,
+    known: &[PeerRecord],
+    logs: &[LogInfo],
+) -> Result<()> {
+    let vote = StoredVote {
+        term: logs.iter().map(|log| log.term).max().unwrap_or(0) + 1,
+        node_id: own,
+        committed: false,
+    };
+    store.log().save_vote(vote)?;
+    let (file, mut identity) = IdentityFile::read(store.data_path())?;
+    let incarnations = known.iter().map(|known| known.incarnation);
+    identity.incarnation = incarnations
+        .max()
+        .max(Some(identity.incarnation))
+        .unwrap_or(0);
+    file.save(&identity)?;
+    // The boot history is written last, since the peers accept this member from then on.
+    let (file, mut boot_history) = load_boot_history(store.data_path())?;
+    let vote = AckWatermark::new(LeaderId::new(vote.term, own), 0);
+    let newest = logs.iter().filter_map(|log| log.last_log_id).max();
+    boot_history.relearn(known.iter().map(|known| known.boot_id), vote, newest);
+    file.save(&encode(BOOT_HISTORY_DESCRIPTION, &boot_history)?)?;
+    Ok(())
+}
+
+/// Checks that a member of this name can use the data path, without changing anything. A cluster of one keeps its
+/// stored name whatever is configured, because the default name is the host name, which may change.
+pub(crate) fn check(data_path: &Path, name: &str, bootstrap_mode: &BootstrapMode) -> Result<()> {
+    load_or_create(data_path, name, bootstrap_mode)?;
+    load_boot_history(data_path)?;
+    Ok(())
+}
+
+fn load_or_create(
+    data_path: &Path,
+    name: &str,
+    bootstrap_mode: &BootstrapMode,
+) -> Result<Identity> {
+    let identity = match RecordFile::new(data_path.join(FILE_NAME)).load()? {
+        Some(bytes) => match decode("an identity", &bytes)? {
+            // The first start waited for the others, perhaps because its name was wrong.
+            stored @ Identity {
+                membership: None, ..
+            } => Identity {
+                name: name.to_string(),
+                ..stored
+            },
+            stored => stored,
+        },
+        None => Identity {
+            instance: rand::random(),
+            name: name.to_string(),
+            incarnation: 0,
+            membership: None,
+        },
+    };
+    if identity.name != name && *bootstrap_mode != BootstrapMode::SingleMember {
+        return Err(Error::Membership(format!(
+            "{} holds the data of member {:?}, but this member is called {name:?}: \
+             give --name {} or another --data-path",
+            data_path.display(),
+            identity.name,
+            identity.name,
+        )));
+    }
+    Ok(identity)
+}
+
+/// Whether a data path is empty, or belongs to a member that bootstrapped a cluster of one. A data path of format 3
+/// counts too, since only those of such members can be used.
+///
+/// # Errors
+/// [`Error::Storage`] if it cannot be read.
+pub fn is_single_member(data_path: &Path) -> Result<bool> {
+    if conversion::is_needed(data_path)? {
+        return Ok(true);
+    }
+    let Some(bytes) = RecordFile::new(data_path.join(FILE_NAME)).load()? else {
+        return Ok(true);
+    };
+    let identity: Identity = decode("an identity", &bytes)?;
+    let membership = identity.membership;
+    Ok(membership.is_none_or(|own| own.initial_members.is_some_and(|first| first.len() == 1)))
+}
+
+impl IdentityFile {
+    /// Reads the identity, or creates one for an empty data path, and advances the incarnation.
+    pub(crate) fn open(
+        data_path: &Path,
+        name: &str,
+        bootstrap_mode: &BootstrapMode,
+    ) -> Result<(Self, Identity)> {
+        let mut identity = load_or_create(data_path, name, bootstrap_mode)?;
+        identity.incarnation += 1;
+        let opened = IdentityFile::new(data_path);
+        opened.save(&identity)?;
+        Ok((opened, identity))
+    }
+
+    /// Reads the identity of a stopped member.
+    pub(crate) fn read(data_path: &Path) -> Result<(Self, Identity)> {
+        let file = RecordFile::new(data_path.join(FILE_NAME));
+        let bytes = file.load()?.unwrap_or_default();
+        let identity = decode("an identity", &bytes)?;
+        Ok((IdentityFile { file }, identity))
+    }
+
+    /// The identity file of a data path that has none yet.
+    pub(crate) fn new(data_path: &Path) -> Self {
+        let file = RecordFile::new(data_path.join(FILE_NAME));
+        IdentityFile { file }
+    }
+
+    /// Writes the identity; it is durable when this returns.
+    pub(crate) fn save(&self, identity: &Identity) -> raftlookupd_storage::Result<()> {
+        self.file.save(&encode("an identity", identity)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_can_be_corrected_until_the_member_belongs_to_a_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let bootstrap_mode = BootstrapMode::InitialCluster(BTreeMap::new());
+        let open = |name| IdentityFile::open(dir.path(), name, &bootstrap_mode);
+        let (_, first) = open("a").unwrap();
+        let (file, mut corrected) = open("b").unwrap();
+        assert_eq!(corrected.name, "b");
+        assert_eq!(corrected.instance, first.instance);
+        corrected.membership = Some(OwnMembership {
+            cluster: 7,
+            id: 2,
+            initial_members: None,
+        });
+        file.save(&corrected).unwrap();
+        let refused = open("a").err().unwrap().to_string();
+        assert!(
+            refused.contains("holds the data of member \"b\""),
+            "{refused}"
+        );
+    }
+}

@@ -1,0 +1,395 @@
+//! Provides this member's view of the cluster: the leader, the voters, the members' addresses.
+//!
+//! Everything that depends on the leader or on a majority uses this view. It follows openraft's metrics, which are
+//! published slightly after the fact. State that must be exact is in
+//! [`ReadState`](crate::consensus::read_state::ReadState).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::sync::watch;
+
+use crate::peer::contacts::Contacts;
+use crate::types::{PeerNode, ServerMetrics, StoredMembership};
+
+/// A leader counts as lost after this many minimum election timeouts without contact.
+const LEADER_LOSS_TIMEOUT_FACTOR: u32 = 3;
+
+/// The lower bound of [`ClusterView::rpc_timeout`].
+const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// One member's view. Clones share it.
+#[derive(Clone)]
+pub(crate) struct ClusterView {
+    own_id: MemberId,
+    metrics: watch::Receiver<ServerMetrics>,
+    contacts: Arc<Contacts>,
+    leader_loss_timeout: Duration,
+    rpc_timeout: Duration,
+    /// How often a new leader was seen.
+    leader_changes: Arc<AtomicU64>,
+}
+
+/// A joint configuration (thesis, 4.3). Until the change is complete, a quorum needs a majority of both sets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct JointVoters {
+    pub(crate) old: BTreeSet<MemberId>,
+    pub(crate) new: BTreeSet<MemberId>,
+}
+
+/// The smallest majority of this many members.
+pub(crate) fn majority(total: usize) -> usize {
+    total / 2 + 1
+}
+
+/// Whether this many members are a majority.
+pub(crate) fn is_majority(count: usize, total: usize) -> bool {
+    count >= majority(total)
+}
+
+impl ClusterView {
+    /// Creates the view of this member. `election_timeout` is the lower bound.
+    pub(crate) fn new(
+        me: MemberId,
+        metrics: watch::Receiver<ServerMetrics>,
+        contacts: Arc<Contacts>,
+        election_timeout: Duration,
+    ) -> Self {
+        ClusterView {
+            own_id: me,
+            metrics,
+            contacts,
+            leader_loss_timeout: election_timeout.saturating_mul(LEADER_LOSS_TIMEOUT_FACTOR),
+            rpc_timeout: election_timeout.max(MIN_RPC_TIMEOUT),
+            leader_changes: Arc::default(),
+        }
+    }
+
+    /// This member's id.
+    pub(crate) fn own_id(&self) -> MemberId {
+        self.own_id
+    }
+
+    /// The leader, if one is known.
+    pub(crate) fn leader(&self) -> Option<MemberId> {
+        self.metrics.borrow().current_leader
+    }
+
+    /// The leader as shown to operators: one that has a quorum, as far as this member can know.
+    /// (openraft keeps naming a leader until it learns of another.)
+    pub(crate) fn confirmed_leader(&self) -> Option<MemberId> {
+        let last_contact = self.contacts.last_leader_contact();
+        let confirmed = if self.is_leader() {
+            self.leads_with_quorum(self.leader_loss_timeout)
+        } else {
+            last_contact
+                .is_some_and(|last_contact| last_contact.elapsed() < self.leader_loss_timeout)
+        };
+        self.leader().filter(|_| confirmed)
+    }
+
+    /// Timeout for a request to which a member responds immediately. Such a request normally takes one round trip,
+    /// which operators allow for in `--election-timeout`. A slower request is better retried.
+    pub(crate) fn rpc_timeout(&self) -> Duration {
+        self.rpc_timeout
+    }
+
+    /// How long a leader may lack a quorum before it counts as lost.
+    pub(crate) fn leader_loss_timeout(&self) -> Duration {
+        self.leader_loss_timeout
+    }
+
+    /// Whether this member believes that it leads.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.leader() == Some(self.own_id)
+    }
+
+    /// The leader, if one is known and it is another member.
+    pub(crate) fn remote_leader(&self) -> Option<(MemberId, PeerNode)> {
+        let leader = self.leader().filter(|leader| *leader != self.own_id)?;
+        Some((leader, self.node(leader)?))
+    }
+
+    /// Whether this member leads, and a majority has acknowledged it within this time. The time is at least the leader
+    /// loss timeout, to allow for long heartbeat intervals.
+    pub(crate) fn leads_with_quorum(&self, within: Duration) -> bool {
+        let within = within.max(self.leader_loss_timeout);
+        self.is_leader() && self.quorum_age().is_some_and(|age| age < within)
+    }
+
+    /// The time since a quorum last acknowledged a message of this leader; `None` if no quorum ever has.
+    pub(crate) fn quorum_age(&self) -> Option<Duration> {
+        let metrics = self.metrics.borrow();
+        let membership = metrics.membership_config.membership();
+        self.contacts
+            .quorum_age(self.own_id, membership.get_joint_config())
+    }
+
+    /// The last contact with each member.
+    pub(crate) fn contacts(&self) -> &Contacts {
+        &self.contacts
+    }
+
+    /// Counts a new leader.
+    pub(crate) fn record_leader_change(&self) {
+        self.leader_changes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns how often a new leader was seen since this member started.
+    pub(crate) fn leader_changes(&self) -> u64 {
+        self.leader_changes.load(Ordering::Relaxed)
+    }
+
+    /// The current Raft term.
+    pub(crate) fn term(&self) -> u64 {
+        self.metrics.borrow().vote.leader_id.term
+    }
+
+    /// The address and name of a member.
+    pub(crate) fn node(&self, id: MemberId) -> Option<PeerNode> {
+        self.with_membership(|membership| membership.membership().get_node(&id).cloned())
+    }
+
+    /// Whether this id belongs to a member.
+    pub(crate) fn is_member(&self, id: MemberId) -> bool {
+        self.with_membership(|membership| membership.membership().get_node(&id).is_some())
+    }
+
+    /// All members, learners included.
+    pub(crate) fn nodes(&self) -> BTreeMap<MemberId, PeerNode> {
+        self.with_membership(|membership| {
+            membership
+                .nodes()
+                .map(|(id, node)| (*id, node.clone()))
+                .collect()
+        })
+    }
+
+    /// The voters. In a joint configuration, these are the voters of both sets.
+    pub(crate) fn voters(&self) -> BTreeSet<MemberId> {
+        self.with_membership(|membership| membership.voter_ids().collect())
+    }
+
+    /// The sets of voters of which a quorum needs a majority: two during a membership change.
+    pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<MemberId>> {
+        self.with_membership(|membership| membership.membership().get_joint_config().clone())
+    }
+
+    /// The voters as of the last complete change.
+    pub(crate) fn stable_voters(&self) -> BTreeSet<MemberId> {
+        let change = self.joint_voters();
+        change.map_or_else(|| self.voters(), |change| change.old)
+    }
+
+    /// The joint configuration, if a change of the voters is in progress.
+    pub(crate) fn joint_voters(&self) -> Option<JointVoters> {
+        self.with_membership(
+            |membership| match &membership.membership().get_joint_config()[..] {
+                [before, .., after] => Some(JointVoters {
+                    old: before.clone(),
+                    new: after.clone(),
+                }),
+                _ => None,
+            },
+        )
+    }
+
+    /// The voters other than this member.
+    pub(crate) fn other_voters(&self) -> Vec<(MemberId, PeerNode)> {
+        self.with_membership(|membership| {
+            let others = membership.voter_ids().filter(|id| *id != self.own_id);
+            let membership = membership.membership();
+            others
+                .filter_map(|id| Some((id, membership.get_node(&id)?.clone())))
+                .collect()
+        })
+    }
+
+    /// Whether these members are a quorum: a majority of the voters, or of both voter sets during a
+    /// membership change.
+    pub(crate) fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
+        self.with_membership(|membership| {
+            let configs = membership.membership().get_joint_config();
+            let has_majority = |voters: &BTreeSet<MemberId>| {
+                is_majority(voters.intersection(members).count(), voters.len())
+            };
+            !configs.is_empty() && configs.iter().all(has_majority)
+        })
+    }
+
+    /// How many of these members may fail, in the worst case, before the rest lose the quorum; 0 if
+    /// they have none now.
+    pub(crate) fn failure_tolerance(&self, members: &BTreeSet<MemberId>) -> usize {
+        self.with_membership(|membership| {
+            membership
+                .membership()
+                .get_joint_config()
+                .iter()
+                .map(|voters| {
+                    voters
+                        .intersection(members)
+                        .count()
+                        .saturating_sub(majority(voters.len()))
+                })
+                .min()
+                .unwrap_or(0)
+        })
+    }
+
+    /// Log index of the current membership; 0 if there is none.
+    pub(crate) fn membership_index(&self) -> u64 {
+        self.with_membership(|membership| membership.log_id().map_or(0, |id| id.index))
+    }
+
+    /// Waits until the leader changes, but at most this long.
+    pub(crate) async fn wait_for_leader_change(&self, timeout: Duration) {
+        let leader = self.leader();
+        let mut metrics = self.metrics.clone();
+        let changed = async {
+            let changed = metrics.wait_for(|metrics| metrics.current_leader != leader);
+            if changed.await.is_err() {
+                // Raft has stopped: wait for the timeout instead of retrying at once.
+                std::future::pending::<()>().await;
+            }
+        };
+        // A change and a timeout both end the wait.
+        let _ = tokio::time::timeout(timeout, changed).await;
+    }
+
+    /// Waits until a leader other than `previous` is known.
+    pub(crate) async fn wait_for_other_leader(&self, previous: Option<MemberId>) {
+        let mut metrics = self.metrics.clone();
+        let another = |leader: Option<MemberId>| leader.is_some() && leader != previous;
+        let found = metrics.wait_for(|metrics| another(metrics.current_leader));
+        if found.await.is_err() {
+            // Raft has stopped, and the callers are about to be dropped.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    fn with_membership<T>(&self, read: impl FnOnce(&StoredMembership) -> T) -> T {
+        read(&self.metrics.borrow().membership_config)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::testing::{FakeMetrics, run, settle};
+
+    fn view(configs: &[&[MemberId]], leader: Option<MemberId>) -> ClusterView {
+        FakeMetrics::new(configs, leader).view()
+    }
+
+    #[test]
+    fn a_quorum_is_a_majority_of_each_voter_set() {
+        let sizes = [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)];
+        for (total, least) in sizes {
+            assert!(
+                is_majority(least, total) && !is_majority(least - 1, total),
+                "{total}"
+            );
+        }
+        let quorum = |configs: &[&[MemberId]], members: &[MemberId]| {
+            view(configs, None).is_quorum(&members.iter().copied().collect())
+        };
+        assert!(quorum(&[&[1, 2, 3]], &[1, 3]));
+        assert!(!quorum(&[&[1, 2, 3]], &[1, 9]), "a learner does not count");
+        assert!(!quorum(&[&[1, 2, 3], &[3, 4, 5]], &[1, 2, 3]));
+        assert!(quorum(&[&[1, 2, 3], &[3, 4, 5]], &[1, 3, 4]));
+        assert!(!quorum(&[], &[1]), "there is no cluster yet");
+    }
+
+    #[test]
+    fn failure_tolerance_counts_spare_voters() {
+        let tolerance = |configs: &[&[MemberId]], members: &[MemberId]| {
+            view(configs, None).failure_tolerance(&members.iter().copied().collect())
+        };
+        assert_eq!(tolerance(&[&[1, 2, 3]], &[1, 2, 3]), 1);
+        assert_eq!(tolerance(&[&[1, 2, 3]], &[1, 3, 9]), 0);
+        assert_eq!(tolerance(&[&[1, 2, 3]], &[1]), 0);
+        assert_eq!(tolerance(&[&[1, 2, 3, 4]], &[1, 2, 3, 4]), 1);
+        assert_eq!(tolerance(&[&[1, 2, 3, 4, 5]], &[1, 2, 3, 4, 5]), 2);
+        let joint: &[&[MemberId]] = &[&[1, 2, 3], &[3, 4, 5]];
+        assert_eq!(tolerance(joint, &[1, 2, 3, 4]), 0);
+        assert_eq!(tolerance(joint, &[1, 2, 3, 4, 5]), 1);
+        assert_eq!(tolerance(&[], &[1]), 0);
+    }
+
+    #[test]
+    fn a_change_of_voters_counts_once_it_is_complete() {
+        let joint = view(&[&[1, 2], &[1, 2, 3]], None);
+        assert!(joint.voters().contains(&3));
+        assert_eq!(joint.stable_voters(), [1, 2].into());
+        assert_eq!(joint.joint_voters().unwrap().new, [1, 2, 3].into());
+        let complete = view(&[&[1, 2, 3]], None);
+        assert_eq!(complete.stable_voters(), [1, 2, 3].into());
+        assert_eq!(complete.joint_voters(), None);
+        assert_eq!(view(&[], None).joint_voters(), None);
+    }
+
+    #[test]
+    fn a_leader_has_a_quorum_only_after_acknowledgements() {
+        let led = view(&[&[1, 2, 3]], Some(2));
+        assert!(!led.is_leader() && !led.leads_with_quorum(Duration::MAX));
+        assert_eq!(led.remote_leader().map(|(id, _)| id), Some(2));
+        let alone = view(&[&[1]], Some(1));
+        assert!(alone.leads_with_quorum(Duration::from_secs(1)));
+        assert_eq!(alone.remote_leader(), None);
+        let unfollowed = view(&[&[1, 2, 3]], Some(1));
+        assert!(unfollowed.is_leader() && !unfollowed.leads_with_quorum(Duration::MAX));
+        unfollowed
+            .contacts()
+            .record_ack(3, std::time::Instant::now());
+        assert!(unfollowed.leads_with_quorum(Duration::from_secs(60)));
+        // Between two heartbeats.
+        let rarely = FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view();
+        let last = Instant::now().checked_sub(Duration::from_millis(500));
+        rarely.contacts().record_ack(3, last.unwrap());
+        assert!(rarely.leads_with_quorum(Duration::from_millis(100)));
+        assert_eq!(view(&[&[1, 2, 3]], None).remote_leader(), None);
+    }
+
+    #[test]
+    fn only_a_leader_with_a_quorum_is_shown_to_operators() {
+        let mut led = view(&[&[1, 2, 3]], Some(2));
+        assert_eq!(led.confirmed_leader(), None);
+        led.contacts().record_leader_contact();
+        assert_eq!(led.confirmed_leader(), Some(2));
+        led.leader_loss_timeout = Duration::ZERO;
+        assert_eq!(led.confirmed_leader(), None, "it was heard too long ago");
+        let leads = view(&[&[1, 2, 3]], Some(1));
+        leads.contacts().record_leader_contact();
+        assert_eq!(leads.confirmed_leader(), None);
+        leads.contacts().record_ack(3, Instant::now());
+        assert_eq!(leads.confirmed_leader(), Some(1));
+        assert_eq!(view(&[&[1]], Some(1)).confirmed_leader(), Some(1));
+        assert_eq!(view(&[&[1]], None).confirmed_leader(), None);
+    }
+
+    #[test]
+    fn waiting_for_another_leader_does_not_return_when_raft_stops() {
+        run(async {
+            let pause = Duration::from_millis(20);
+            let started_at = tokio::time::Instant::now();
+            view(&[&[1, 2, 3]], Some(2))
+                .wait_for_leader_change(pause)
+                .await;
+            assert!(started_at.elapsed() >= pause);
+            let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
+            let view = metrics.view();
+            let changes = async {
+                settle().await;
+                metrics.set_leader(None);
+            };
+            let started_at = tokio::time::Instant::now();
+            tokio::join!(view.wait_for_leader_change(pause), changes);
+            assert_eq!(started_at.elapsed(), Duration::ZERO);
+        });
+    }
+}

@@ -1,0 +1,892 @@
+//! Carries out the decisions of [`ElectionPolicy`]: campaigns, step-downs, and the commit probes by which a leader with
+//! slow writes finds out whether another member would be faster.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::raft::VoteRequest;
+use parking_lot::{Mutex, MutexGuard};
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::cluster_state::leader_contact::{LeaderContact, StepDown, StepDownState};
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::durable_index::DurableIndex;
+use crate::election::rules;
+use crate::election::rules::{
+    Campaign, ElectionPolicy, ElectionState, ElectionStep, LOW_PRIORITY_PERIOD, LeaderAction,
+    LeaderCheck, LeaderState, PriorityInputs,
+};
+use crate::election::transfer::LeadershipTransfer;
+use crate::monitor::reports::ComparisonTracker;
+use crate::peer::client::{CallError, PeerClient};
+use crate::peer::contacts::now;
+use crate::peer::identity::boot_history::AckWatermark;
+use crate::peer::message::{
+    CommitProbeRequest, EarlyVoteRequest, Hello, PreVoteRequest, PreVoteResponse, ProbeEntryRequest,
+};
+use crate::peer::rate_limit::LogRateLimiter;
+use crate::peer::verifier::PeerVerifier;
+use crate::types::{LeaderId, LogId, PeerNode, Raft, Vote};
+use crate::write::proposer::Proposer;
+use crate::write::resource_limits::ResourceLimits;
+
+/// After this many heartbeat intervals without a message, the leader may be down, so its port is probed. openraft sends
+/// heartbeats every 1.5 intervals.
+const MISSED_HEARTBEATS_BEFORE_PROBE: u32 = 3;
+
+/// Interval between checks of the leader's quorum and writes.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A probe entry is larger than a packet, since a network may drop only large packets.
+const PROBE_ENTRY_BYTES: usize = 2048;
+
+/// Keeps a commit probe cheap.
+const MIN_PROBE_ENTRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long to wait for the results of the other members after the end of a probe.
+const PROBE_RESULT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The longest probe that a leader may request.
+const MAX_PROBE_DURATION: Duration = Duration::from_secs(30);
+
+/// The operations of Raft that elections use.
+pub(crate) trait ElectionCore: Send + Sync + 'static {
+    /// This member's state after all messages that have arrived; `None` if Raft has stopped.
+    fn election_state(&self) -> impl Future<Output = Option<ElectionState>> + Send;
+
+    /// Starts an election, and returns when it has begun. Otherwise further elections would queue up behind a slow
+    /// disk, each in a higher term.
+    fn start_election(&self) -> impl Future<Output = ()> + Send;
+}
+
+/// openraft, and the log that its votes and entries are written to.
+pub(crate) struct RaftCore {
+    pub(crate) me: MemberId,
+    pub(crate) raft: Raft,
+    pub(crate) durable_index: DurableIndex,
+}
+
+impl ElectionCore for RaftCore {
+    async fn election_state(&self) -> Option<ElectionState> {
+        let me = self.me;
+        let election_state = self
+            .raft
+            .with_raft_state(move |state| {
+                let last_leader_contact = state.vote_last_modified();
+                let voters = state.membership_state.effective().get_joint_config();
+                ElectionState {
+                    me,
+                    is_leader: state.server_state == ServerState::Leader,
+                    vote: *state.vote_ref(),
+                    since_leader_contact: last_leader_contact
+                        .map_or(Duration::MAX, |last_leader_contact| {
+                            last_leader_contact.elapsed()
+                        }),
+                    last_log_id: None,
+                    voters: voters
+                        .iter()
+                        .map(|ids| ids.iter().copied().collect())
+                        .collect(),
+                    sync_time: Duration::ZERO,
+                }
+            })
+            .await
+            .ok()?;
+        Some(ElectionState {
+            last_log_id: self.raft.data_metrics().borrow().last_log,
+            sync_time: self.durable_index.sync_time(),
+            ..election_state
+        })
+    }
+
+    async fn start_election(&self) {
+        // If Raft has stopped, the next call notices.
+        if self.raft.trigger().elect().await.is_ok() {
+            let _ = self.raft.with_raft_state(|_| ()).await;
+        }
+    }
+}
+
+/// This member's part in elections, as a candidate and as a voter.
+pub(crate) struct ElectionDriver<C> {
+    pub(crate) core: C,
+    pub(crate) policy: ElectionPolicy,
+    /// Interval between heartbeats.
+    pub(crate) heartbeat_interval: Duration,
+    pub(crate) hello: Hello,
+    pub(crate) view: ClusterView,
+    pub(crate) peers: PeerClient,
+    pub(crate) verifier: Arc<PeerVerifier>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
+    pub(crate) step_down: Arc<StepDownState>,
+    pub(crate) comparisons: Arc<ComparisonTracker>,
+    pub(crate) early_vote_round: EarlyVoteRound,
+}
+
+/// The vote for which this member is collecting early votes, if any.
+#[derive(Debug, Default)]
+pub(crate) struct EarlyVoteRound(Mutex<Option<LeaderId>>);
+
+impl EarlyVoteRound {
+    fn vote(&self) -> MutexGuard<'_, Option<LeaderId>> {
+        self.0.lock()
+    }
+}
+
+/// A leader that has stepped down, or whose process has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct DepartedLeader {
+    leader: LeaderId,
+    /// Whether this member is its transferee.
+    is_transferee: bool,
+    since: Instant,
+}
+
+impl DepartedLeader {
+    fn new(leader: LeaderId, is_transferee: bool) -> DepartedLeader {
+        let since = Instant::now();
+        DepartedLeader {
+            leader,
+            is_transferee,
+            since,
+        }
+    }
+}
+
+/// A voter's response.
+enum VoterResponse {
+    /// It grants the pre-vote, and has this vote.
+    PreVoteGranted(MemberId, Vote),
+    /// It denies the pre-vote, or did not respond.
+    PreVoteDenied(MemberId),
+    /// It has voted for this member.
+    VoteGranted(MemberId),
+    /// It has not voted for this member.
+    VoteDenied,
+}
+
+impl<C: ElectionCore> ElectionDriver<C> {
+    /// Runs until Raft stops.
+    pub(crate) async fn run(self: Arc<Self>, space: Arc<ResourceLimits>) {
+        let started = now();
+        let mut departed: Option<DepartedLeader> = None;
+        while let Some(election_state) = self.core.election_state().await {
+            let leader = election_state.vote.leader_id;
+            // A leader that is heard from again has stayed, because no other member took over.
+            let is_silent = |departed: &DepartedLeader| {
+                departed.since.elapsed()
+                    < election_state
+                        .since_leader_contact
+                        .saturating_add(self.policy.leader_lease)
+            };
+            departed = departed.filter(|departed| departed.leader == leader && is_silent(departed));
+            let candidacy = PriorityInputs {
+                is_transferee: departed.is_some_and(|departed| departed.is_transferee),
+                is_stepping_down: self.step_down.is_stepping_down(),
+                was_slow: self.step_down.has_low_priority(),
+                accepts_writes: space.disk_state().accepts_writes(),
+                is_reachable_by_quorum: self.policy.is_reachable_by_quorum(
+                    &election_state,
+                    &self.view.contacts().snapshot(),
+                    started,
+                ),
+            };
+            let election_timeout = self.policy.election_timeout(
+                &election_state,
+                departed.is_some(),
+                candidacy.priority(),
+            );
+            let remaining = election_timeout.map(|election_timeout| {
+                election_timeout.saturating_sub(election_state.since_leader_contact)
+            });
+            if remaining == Some(Duration::ZERO) {
+                self.campaign(election_state).await;
+                continue;
+            }
+            let has_leader = election_state.vote.committed && !election_state.is_leader;
+            let probe_after = (self.heartbeat_interval * MISSED_HEARTBEATS_BEFORE_PROBE)
+                .saturating_sub(election_state.since_leader_contact);
+            let should_probe = has_leader && departed.is_none() && election_timeout.is_some();
+            tokio::select! {
+                step_down = self.leader_contact.wait_for_step_down() => {
+                    // The voters decide how the transferee is elected, and they may have changed during the wait.
+                    let Some(election_state) = self.core.election_state().await else {
+                        break;
+                    };
+                    departed = self.on_step_down(step_down, &election_state).await.or(departed);
+                }
+                () = tokio::time::sleep(probe_after.max(self.heartbeat_interval / 4)), if should_probe => {
+                    if probe_after.is_zero() && self.is_process_down(leader.node_id).await {
+                        departed = Some(DepartedLeader::new(leader, false));
+                    }
+                }
+                // The timeout may shrink meanwhile, for example when the disk recovers.
+                () = tokio::time::sleep(remaining.unwrap_or(Duration::MAX).min(self.policy.leader_lease)) => {}
+            }
+        }
+    }
+
+    /// Handles a leader's announcement that it steps down. Returns the departed leader if this member must still wait
+    /// for its election timeout.
+    async fn on_step_down(
+        &self,
+        step_down: StepDown,
+        election_state: &ElectionState,
+    ) -> Option<DepartedLeader> {
+        let leader = election_state.vote.leader_id;
+        let has_leader = election_state.vote.committed && !election_state.is_leader;
+        if !has_leader || step_down.leader != leader.node_id {
+            return None;
+        }
+        let is_transferee = step_down.transferee == Some(election_state.me);
+        if is_transferee && election_state.is_quorum_with(step_down.leader) {
+            // The leader votes for its transferee at once.
+            tracing::info!("taking over leadership");
+            self.core.start_election().await;
+            return None;
+        }
+        (is_transferee || step_down.transferee.is_none())
+            .then(|| DepartedLeader::new(leader, is_transferee))
+    }
+
+    /// Whether the process of a leader has ended: its port refuses connections.
+    async fn is_process_down(&self, leader: MemberId) -> bool {
+        let Some(node) = self.view.node(leader) else {
+            return false;
+        };
+        let response =
+            self.peers
+                .call_address(&node.address, self.hello.clone(), self.heartbeat_interval);
+        matches!(response.await, Err(CallError::ConnectionRefused))
+    }
+
+    /// Runs one campaign: pre-votes, early votes, and then openraft's election.
+    async fn campaign(&self, mut election_state: ElectionState) {
+        if !self
+            .peers
+            .local_identity()
+            .may_vote_for(election_state.last_log_id)
+        {
+            // It lacks entries that it may have acknowledged.
+            tokio::time::sleep(self.policy.leader_lease).await;
+            return;
+        }
+        let mut campaign = Campaign::new(&election_state);
+        let started_at = Instant::now();
+        let mut deadline = started_at + self.policy.campaign_timeout(&election_state);
+        let (mut calls, mut pre_votes_in_flight) = (JoinSet::new(), BTreeSet::new());
+        let mut next_pre_vote_at = Instant::now();
+        loop {
+            match campaign.next_step(self.policy, &election_state) {
+                ElectionStep::Wait => {}
+                ElectionStep::GiveUp => break,
+                ElectionStep::StartElection => {
+                    let silent_ms = election_state.since_leader_contact.as_millis();
+                    tracing::info!(silent_ms, "there is no leader: starting an election");
+                    self.core.start_election().await;
+                    break;
+                }
+                ElectionStep::RequestVotes(voters) => {
+                    *self.early_vote_round.vote() = campaign.early_vote();
+                    let request = VoteRequest::new(campaign.vote, election_state.last_log_id);
+                    for (id, node) in self.nodes(&voters) {
+                        calls.spawn(self.request_vote(id, node, request.clone(), deadline));
+                    }
+                }
+            }
+            if Instant::now() >= next_pre_vote_at {
+                next_pre_vote_at =
+                    Instant::now() + self.policy.pre_vote_retry_interval(&election_state);
+                let last_log = election_state.last_log_id;
+                for (id, node) in self.nodes(&campaign.missing_pre_votes()) {
+                    if !self.comparisons.differs(id) && pre_votes_in_flight.insert(id) {
+                        calls.spawn(self.request_pre_vote(id, node, last_log, deadline));
+                    }
+                }
+            }
+            tokio::select! {
+                biased;
+                Some(Ok(handle_pre_vote)) = calls.join_next() => match handle_pre_vote {
+                    VoterResponse::PreVoteGranted(voter, vote) => campaign.record_pre_vote(voter, vote),
+                    VoterResponse::VoteGranted(voter) => campaign.record_vote(voter),
+                    VoterResponse::PreVoteDenied(voter) => {
+                        pre_votes_in_flight.remove(&voter);
+                    }
+                    VoterResponse::VoteDenied => {}
+                },
+                () = tokio::time::sleep_until(next_pre_vote_at.min(deadline)) => {}
+            }
+            let Some(now) = self.core.election_state().await else {
+                break;
+            };
+            // The disk may have recovered.
+            deadline = deadline.min(started_at + self.policy.campaign_timeout(&now));
+            if Instant::now() >= deadline {
+                break;
+            }
+            election_state = now;
+        }
+        *self.early_vote_round.vote() = None;
+    }
+
+    fn nodes<'a>(&self, ids: impl IntoIterator<Item = &'a MemberId>) -> Vec<(MemberId, PeerNode)> {
+        ids.into_iter()
+            .filter_map(|id| Some((*id, self.view.node(*id)?)))
+            .collect()
+    }
+
+    /// Requests a pre-vote.
+    fn request_pre_vote(
+        &self,
+        id: MemberId,
+        node: PeerNode,
+        last_log: Option<LogId>,
+        deadline: Instant,
+    ) -> impl Future<Output = VoterResponse> + Send + 'static {
+        let peers = self.peers.clone();
+        async move {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match peers
+                .call(
+                    id,
+                    &node,
+                    PreVoteRequest {
+                        last_log_id: last_log,
+                    },
+                    remaining,
+                )
+                .await
+            {
+                Ok(PreVoteResponse {
+                    granted: true,
+                    vote,
+                }) => VoterResponse::PreVoteGranted(id, vote),
+                Ok(_) | Err(_) => VoterResponse::PreVoteDenied(id),
+            }
+        }
+    }
+
+    /// Requests an early vote. The response may wait for the voter's disk.
+    fn request_vote(
+        &self,
+        id: MemberId,
+        node: PeerNode,
+        request: VoteRequest<MemberId>,
+        deadline: Instant,
+    ) -> impl Future<Output = VoterResponse> + Send + 'static {
+        let (peers, verifier) = (self.peers.clone(), self.verifier.clone());
+        async move {
+            let candidate = request.vote.leader_id;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match peers
+                .call(id, &node, EarlyVoteRequest(request), remaining)
+                .await
+            {
+                Ok(response) if response.vote_granted => {
+                    verifier.raise_watermark(id, AckWatermark::new(candidate, 0));
+                    VoterResponse::VoteGranted(id)
+                }
+                Ok(_) | Err(_) => VoterResponse::VoteDenied,
+            }
+        }
+    }
+
+    /// Handles a candidate's pre-vote request; `None` if Raft has stopped.
+    pub(crate) async fn handle_pre_vote(
+        &self,
+        candidate: MemberId,
+        request: PreVoteRequest,
+    ) -> Option<PreVoteResponse> {
+        let election_state = self.core.election_state().await?;
+        let is_stepping_down = self.step_down.is_stepping_down();
+        let granted =
+            self.policy
+                .grants_pre_vote(&election_state, is_stepping_down, request.last_log_id)
+                && !self.comparisons.differs(candidate);
+        tracing::trace!(
+            candidate,
+            agrees = granted,
+            "responded to a pre-vote request"
+        );
+        Some(PreVoteResponse {
+            granted,
+            vote: election_state.vote,
+        })
+    }
+
+    /// Whether this member must deny its vote to a candidate, because it is collecting early votes for a higher vote of
+    /// its own.
+    pub(crate) fn outranks(&self, candidate: LeaderId) -> bool {
+        *self.early_vote_round.vote() > Some(candidate)
+    }
+}
+
+/// Measures how many entries this member could commit as the leader.
+#[derive(Clone)]
+pub(crate) struct CommitProbe {
+    pub(crate) view: ClusterView,
+    pub(crate) peers: PeerClient,
+    pub(crate) durable_index: DurableIndex,
+}
+
+impl CommitProbe {
+    /// Sends dummy entries to all voters for this long, each after a majority has acknowledged the previous one.
+    /// Returns how many entries a majority has acknowledged.
+    pub(crate) async fn run(&self, duration: Duration) -> u32 {
+        let end = Instant::now() + duration.min(MAX_PROBE_DURATION);
+        let (mut calls, mut in_flight) = (JoinSet::new(), BTreeSet::new());
+        let mut count = 0;
+        loop {
+            let next =
+                Instant::now() + MIN_PROBE_ENTRY_INTERVAL.max(self.durable_index.sync_time());
+            let mut acknowledged = BTreeSet::from([self.view.own_id()]);
+            while !self.view.is_quorum(&acknowledged) {
+                // Like openraft, send a follower one message at a time.
+                for (id, node) in self.view.other_voters() {
+                    if !acknowledged.contains(&id) && in_flight.insert(id) {
+                        let peers = self.peers.clone();
+                        calls.spawn(async move {
+                            let entry = ProbeEntryRequest(vec![0; PROBE_ENTRY_BYTES]);
+                            // The timeout is longer than the probe, whose end must not count as a failure of the peer.
+                            let response = peers.call(id, &node, entry, MAX_PROBE_DURATION).await;
+                            (id, response.is_ok().then_some(count))
+                        });
+                    }
+                }
+                match tokio::time::timeout_at(end, calls.join_next()).await {
+                    Ok(Some(Ok((id, responded)))) => {
+                        in_flight.remove(&id);
+                        if responded == Some(count) {
+                            acknowledged.insert(id);
+                        } else if responded.is_none() {
+                            // The peer does not respond, so avoid a busy loop.
+                            tokio::time::sleep(MIN_PROBE_ENTRY_INTERVAL).await;
+                        }
+                    }
+                    Ok(Some(Err(_))) => {}
+                    Ok(None) | Err(_) => return count,
+                }
+            }
+            tokio::time::sleep_until(next).await;
+            if Instant::now() >= end {
+                return count;
+            }
+            count += 1;
+        }
+    }
+
+    /// Acknowledges a probe entry after the time that an fsync would take.
+    pub(crate) async fn acknowledge(&self) {
+        tokio::time::sleep(self.durable_index.sync_time()).await;
+    }
+}
+
+/// Monitors the quorum and the write latency of this member while it leads.
+pub(crate) struct LeaderMonitor {
+    pub(crate) policy: ElectionPolicy,
+    pub(crate) probe: CommitProbe,
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
+}
+
+impl LeaderMonitor {
+    /// Runs until the member stops.
+    pub(crate) async fn run(self) {
+        let (view, step_down) = (&self.probe.view, &self.leadership_transfer.step_down);
+        let mut check = LeaderCheck::new(now());
+        // While the cluster has no quorum, its leader may step down every few seconds.
+        let warnings = LogRateLimiter::default();
+        loop {
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            if !view.is_leader() || step_down.is_stepping_down() {
+                check = LeaderCheck::new(now());
+                continue;
+            }
+            let reason = match check.next_action(self.policy, &self.state()) {
+                LeaderAction::KeepLeading => continue,
+                LeaderAction::StepDown => {
+                    "no quorum is in contact with this member in both directions".into()
+                }
+                LeaderAction::ProbeCommits => {
+                    let Some(faster) = self.find_faster_voter().await.filter(|_| view.is_leader())
+                    else {
+                        continue;
+                    };
+                    step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
+                    format!("writes are slow, and {faster} would be a faster leader")
+                }
+            };
+            let is_logged = warnings.allows(&format!("{} {reason}", view.term()), now());
+            if is_logged {
+                tracing::warn!(reason, "stepping down as leader");
+            }
+            if !self
+                .leadership_transfer
+                .step_down(self.policy.step_down_timeout())
+                .await
+                && is_logged
+            {
+                tracing::warn!("no other member has taken over: continuing as leader");
+            }
+            check = LeaderCheck::new(now());
+        }
+    }
+
+    fn state(&self) -> LeaderState {
+        let view = &self.probe.view;
+        LeaderState {
+            me: view.own_id(),
+            voters: view.voter_sets(),
+            contacts: view.contacts().snapshot(),
+            slowest_write: self.proposer.slowest_write_time(),
+        }
+    }
+
+    /// Finds a voter that could commit clearly more entries.
+    async fn find_faster_voter(&self) -> Option<String> {
+        let duration = self.policy.commit_probe_duration();
+        let mut probes = JoinSet::new();
+        for (id, node) in self.probe.view.other_voters() {
+            let peers = self.probe.peers.clone();
+            probes.spawn(async move {
+                let deadline = duration + PROBE_RESULT_TIMEOUT;
+                let count = peers
+                    .call(id, &node, CommitProbeRequest { duration }, deadline)
+                    .await;
+                (count.unwrap_or(0), node.name)
+            });
+        }
+        let own = self.probe.run(duration).await;
+        let (best, name) = probes.join_all().await.into_iter().max()?;
+        tracing::debug!(own, best, name, "writes are slow: compared the members");
+        rules::should_step_down(own, best).then_some(name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    //! Tests member 1, which follows member 2, in virtual time.
+
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use openraft::raft::VoteResponse;
+
+    use super::*;
+    use crate::peer::message::{HelloResponse, Request, Response};
+    use crate::testing::{FakeMetrics, empty_verifier, fake_peers, run, settle};
+
+    const POLICY: ElectionPolicy = ElectionPolicy {
+        leader_lease: Duration::from_millis(400),
+    };
+
+    fn vote(term: u64, id: MemberId, committed: bool) -> Vote {
+        Vote {
+            leader_id: LeaderId::new(term, id),
+            committed,
+        }
+    }
+
+    /// A fake of the Raft operations that elections use.
+    struct FakeCore {
+        last_leader_contact: Mutex<Instant>,
+        is_leader: Mutex<bool>,
+        voters: Mutex<BTreeSet<MemberId>>,
+        started_at: Instant,
+        elections: Mutex<Vec<u128>>,
+    }
+
+    impl ElectionCore for Arc<FakeCore> {
+        async fn election_state(&self) -> Option<ElectionState> {
+            Some(ElectionState {
+                me: 1,
+                is_leader: *self.is_leader.lock(),
+                vote: vote(1, 2, true),
+                since_leader_contact: self.last_leader_contact.lock().elapsed(),
+                last_log_id: None,
+                voters: vec![self.voters.lock().clone()],
+                sync_time: Duration::ZERO,
+            })
+        }
+
+        async fn start_election(&self) {
+            let at = self.started_at.elapsed().as_millis();
+            self.elections.lock().push(at);
+            *self.is_leader.lock() = true;
+        }
+    }
+
+    /// How the other voters respond.
+    #[derive(Clone, Copy)]
+    struct PeerBehaviour {
+        grants_pre_vote: bool,
+        /// The duration of their disk syncs.
+        sync: Duration,
+    }
+
+    const HEALTHY: PeerBehaviour = PeerBehaviour {
+        grants_pre_vote: true,
+        sync: Duration::from_millis(1),
+    };
+
+    struct Follower {
+        core: Arc<FakeCore>,
+        /// How often it has dialled its leader.
+        dial_count: Arc<AtomicUsize>,
+        elections: Arc<ElectionDriver<Arc<FakeCore>>>,
+        space: Arc<ResourceLimits>,
+    }
+
+    impl Follower {
+        /// One of this many voters. It has just heard its leader.
+        async fn start(voters: u64, others: PeerBehaviour) -> Follower {
+            Follower::with_voters((1..=voters).collect(), others).await
+        }
+
+        async fn with_voters(voters: Vec<MemberId>, others: PeerBehaviour) -> Follower {
+            let core = Arc::new(FakeCore {
+                last_leader_contact: Mutex::new(Instant::now()),
+                is_leader: Mutex::default(),
+                voters: Mutex::new(voters.iter().copied().collect()),
+                started_at: Instant::now(),
+                elections: Mutex::default(),
+            });
+            let hello = Hello {
+                name: "m1".into(),
+                instance: 10,
+                initial_cluster: Vec::new(),
+            };
+            let (theirs, dial_count) = (hello.clone(), Arc::<AtomicUsize>::default());
+            let count = dial_count.clone();
+            let handler = move |request: Request| match request {
+                Request::PreVote(_) => Response::PreVote(PreVoteResponse {
+                    granted: others.grants_pre_vote,
+                    vote: vote(1, 2, true),
+                }),
+                Request::EarlyVote(EarlyVoteRequest(request)) => {
+                    Response::EarlyVote(VoteResponse::new(request.vote, None, true))
+                }
+                _ => {
+                    count.fetch_add(1, Ordering::Relaxed);
+                    // The leader's process is running.
+                    Response::Hello(HelloResponse {
+                        identity: theirs.clone(),
+                        cluster_id: None,
+                        is_loaded: true,
+                        cluster: None,
+                    })
+                }
+            };
+            let peers = fake_peers(move |_, request| {
+                let sync = match request {
+                    Request::EarlyVote(_) => others.sync,
+                    _ => Duration::ZERO,
+                };
+                let response = handler(request);
+                async move {
+                    tokio::time::sleep(sync).await;
+                    response
+                }
+            });
+            let space = Arc::new(ResourceLimits::new(std::env::temp_dir(), Some(0), Some(0)));
+            let elections = Arc::new(ElectionDriver {
+                core: core.clone(),
+                policy: POLICY,
+                heartbeat_interval: Duration::from_millis(100),
+                hello,
+                view: FakeMetrics::new(&[&voters], Some(2)).view(),
+                peers,
+                verifier: empty_verifier(),
+                leader_contact: Arc::default(),
+                step_down: Arc::default(),
+                comparisons: Arc::default(),
+                early_vote_round: EarlyVoteRound::default(),
+            });
+            tokio::spawn(elections.clone().run(space.clone()));
+            settle().await;
+            Follower {
+                core,
+                dial_count,
+                elections,
+                space,
+            }
+        }
+
+        /// The leader announces its step-down after 50 ms. Its last heartbeat arrives a little later.
+        async fn receive_step_down(&self, transferee: Option<MemberId>) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            let step_down = StepDown {
+                leader: 2,
+                transferee,
+            };
+            self.elections.leader_contact.record_step_down(step_down);
+            tokio::task::yield_now().await;
+            *self.core.last_leader_contact.lock() = Instant::now();
+        }
+
+        /// When the member has started elections, in milliseconds.
+        async fn election_times(&self) -> Vec<u128> {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            self.core.elections.lock().clone()
+        }
+    }
+
+    #[test]
+    fn the_transferee_campaigns_at_once_even_if_a_heartbeat_follows_the_step_down() {
+        run(async {
+            let transferee = Follower::start(3, HEALTHY).await;
+            transferee.receive_step_down(Some(1)).await;
+            assert_eq!(transferee.election_times().await, [50]);
+        });
+    }
+
+    /// An immediate election would get only two votes, and raise the term of the other voters.
+    #[test]
+    fn the_transferee_waits_if_a_fourth_voter_has_just_joined() {
+        run(async {
+            let transferee = Follower::start(3, HEALTHY).await;
+            transferee.core.voters.lock().insert(4);
+            transferee.receive_step_down(Some(1)).await;
+            let elections = transferee.election_times().await;
+            assert!(
+                elections.len() == 1 && (480..485).contains(&elections[0]),
+                "{elections:?}"
+            );
+        });
+    }
+
+    #[test]
+    fn a_follower_starts_an_election_after_the_lease_and_the_early_votes() {
+        run(async {
+            for (voters, transferee, at) in [(3, None, 480), (5, Some(1), 480), (3, Some(3), 700)] {
+                let follower = Follower::start(voters, HEALTHY).await;
+                follower.receive_step_down(transferee).await;
+                let elections = follower.election_times().await;
+                assert!(
+                    elections.len() == 1 && (at..at + 5).contains(&elections[0]),
+                    "{elections:?}"
+                );
+            }
+            let sync = Duration::from_millis(800);
+            let slow = Follower::start(3, PeerBehaviour { sync, ..HEALTHY }).await;
+            slow.receive_step_down(None).await;
+            let elections = slow.election_times().await;
+            assert!(
+                elections.len() == 1 && elections[0] >= 1280,
+                "{elections:?}"
+            );
+        });
+    }
+
+    #[test]
+    fn a_member_that_nobody_calls_or_whose_disk_hangs_campaigns_last() {
+        run(async {
+            for (is_called, hangs, at) in [
+                (true, false, 4_480),
+                (false, false, 4_720),
+                (true, true, 4_720),
+            ] {
+                let follower = Follower::start(3, HEALTHY).await;
+                follower.space.set_sync_hanging(hangs);
+                for _ in 0..40 {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    *follower.core.last_leader_contact.lock() = Instant::now();
+                    if is_called {
+                        follower.elections.view.contacts().record_request(3);
+                    }
+                }
+                follower.receive_step_down(None).await;
+                let elections = follower.election_times().await;
+                assert!(
+                    elections.len() == 1 && (at..at + 5).contains(&elections[0]),
+                    "{elections:?}"
+                );
+            }
+        });
+    }
+
+    /// The member may have given its vote to the transferee.
+    #[test]
+    fn a_member_that_transfers_leadership_does_not_campaign() {
+        run(async {
+            let former = Follower::start(3, HEALTHY).await;
+            former.elections.step_down.begin();
+            assert!(former.election_times().await.is_empty());
+            former.elections.step_down.end();
+            assert_eq!(former.election_times().await.len(), 1);
+        });
+    }
+
+    #[test]
+    fn a_follower_starts_no_election_while_others_have_a_leader() {
+        run(async {
+            let grants_pre_vote = false;
+            let cut_off = Follower::start(
+                3,
+                PeerBehaviour {
+                    grants_pre_vote,
+                    ..HEALTHY
+                },
+            )
+            .await;
+            assert!(cut_off.election_times().await.is_empty());
+            let led = Follower::start(3, HEALTHY).await;
+            for _ in 0..20 {
+                tokio::time::sleep(Duration::from_millis(150)).await;
+                *led.core.last_leader_contact.lock() = Instant::now();
+            }
+            assert!(led.core.elections.lock().is_empty());
+        });
+    }
+
+    #[test]
+    fn members_with_different_registries_do_not_elect_each_other() {
+        run(async {
+            let member = Follower::start(3, HEALTHY).await;
+            for id in [2, 3] {
+                member.elections.comparisons.record_fork(id, "", false);
+            }
+            assert!(member.election_times().await.is_empty());
+            for (candidate, granted) in [(3, false), (4, true)] {
+                let response = member
+                    .elections
+                    .handle_pre_vote(candidate, PreVoteRequest { last_log_id: None });
+                assert_eq!(response.await.unwrap().granted, granted);
+            }
+        });
+    }
+
+    #[test]
+    fn a_leader_that_announces_a_step_down_but_stays_is_followed_as_before() {
+        run(async {
+            let follower = Follower::start(3, HEALTHY).await;
+            follower.receive_step_down(None).await;
+            for _ in 0..20 {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                *follower.core.last_leader_contact.lock() = Instant::now();
+            }
+            // After 2050 ms, it falls silent, but its process still runs.
+            let elections = follower.election_times().await;
+            assert!(
+                elections.len() == 1 && (2_700..2_705).contains(&elections[0]),
+                "{elections:?}"
+            );
+        });
+    }
+
+    #[test]
+    fn only_a_voter_finds_out_whether_its_leader_is_gone() {
+        run(async {
+            for (voters, should_probe) in [(vec![1, 2, 3], true), (vec![2, 3], false)] {
+                let follower = Follower::with_voters(voters, HEALTHY).await;
+                follower.election_times().await;
+                let dial_count = follower.dial_count.load(Ordering::Relaxed);
+                assert_eq!(dial_count > 0, should_probe);
+            }
+        });
+    }
+}

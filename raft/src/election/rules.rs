@@ -1,0 +1,730 @@
+//! Decides when a member campaigns, and when a leader steps down. PURE.
+//!
+//! openraft 0.9 campaigns as soon as its election timer expires. This has three problems. A follower that was
+//! partitioned deposes a leader that all others follow. A cluster with slow disks never elects a leader, since openraft
+//! drops a vote response that takes longer than an election timeout. And a leader that sends heartbeats but cannot
+//! commit stays in office. So openraft's timer is off, and these rules start every election. **S** is the leader lease:
+//! the upper bound of `--election-timeout`.
+//!
+//! | situation | behaviour |
+//! |---|---|
+//! | a member hears from no leader | it requests pre-votes from all voters (thesis, 9.6) after [`ElectionPolicy::election_timeout`]: S, and a little longer if the leader may be alive. Each voter with a higher priority adds some time, so that votes are not split |
+//! | no quorum has called a member for three seconds, or it cannot accept writes | it campaigns after all other voters. It is not barred from campaigning, because a voter that has never met the member never calls it |
+//! | a voter receives a pre-vote request | it grants the pre-vote if it has not heard from a leader for S either (thesis, 4.2.3), and the candidate's log is at least as up to date as its own. Its own list of voters may be outdated, and is ignored. A leader denies the pre-vote, unless it is stepping down |
+//! | disks are slow | S is at least four times the duration of an fsync, so that nobody interrupts an election that waits for the disk |
+//! | a quorum grants the pre-vote | the member first collects their votes (*early votes*), however long their disks take. Then it starts openraft's election, whose repeated requests no longer need the disk. Meanwhile it denies its own vote to a lower candidate |
+//! | a voter that grants the pre-vote has a higher term | the member starts the election immediately. The election fails, and raises the member's term |
+//! | there has never been a leader, or there is only one voter | S is zero |
+//! | a leader lacks a quorum of voters that *each* acknowledge its messages and send it requests | it steps down (check-quorum; thesis, 6.2), but only while a voter still hears from it. Otherwise it blocks no election |
+//! | writes are slow at the leader for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
+//! | a leader steps down | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it resumes and checks again, since it may have the longest log |
+//! | a leader transfers its leadership | the transferee campaigns first, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
+//!
+//! The goal is liveness: if a majority of the voters run, have healthy disks and reach each other, one of them accepts
+//! writes within ten seconds, whatever happened before and whatever the other members do. That also requires a [sync
+//! estimate](raftlookupd_storage::wal::SyncEstimate) that forgets past stalls, and
+//! [`must_withhold`](crate::consensus::network::must_withhold).
+//!
+//! The [`simulation`] refutes several simpler rules. If voters granted pre-votes before S, openraft would still deny
+//! their votes. If a leader stepped down whenever its writes are slow, or in favour of the member with the best
+//! connection, a cluster in which all members are slow would never settle. If a leader only stopped its heartbeats,
+//! retried entries would keep its followers from campaigning. The simulation's `scripts` have the counterexamples to
+//! simpler versions of the other rules.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use raftlookupd_storage::registry::values::MemberId;
+
+use crate::cluster_state::view::is_majority;
+use crate::health::PEER_SILENCE_TIMEOUT;
+use crate::peer::contacts::{ContactSnapshot, LastContact};
+use crate::types::{LeaderId, LogId, Vote};
+
+#[cfg(test)]
+mod simulation;
+
+/// A voter must be without a leader for this many times the duration of an fsync before it grants a pre-vote. An
+/// election takes three syncs.
+const MIN_TIMEOUT_IN_SYNCS: u32 = 4;
+
+/// The time from the end of the leader lease until the first member campaigns, if the leader is gone. The lease ends at
+/// slightly different moments at each voter.
+const LEASE_EXPIRY_MARGIN: Duration = Duration::from_millis(30);
+
+/// A voter that has acknowledged no message of its leader for this long does not count for check-quorum.
+const MIN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A leader whose writes were slow for this long starts a commit probe.
+const SLOW_WRITES_THRESHOLD: Duration = Duration::from_secs(2);
+
+/// Pause between two commit probes.
+const COMMIT_PROBE_BACKOFF: Duration = Duration::from_secs(3);
+
+/// A voter that could commit no more entries than this in a probe is not worth an election, unless the leader could
+/// commit none.
+const MIN_PROBE_COMMITS: u32 = 4;
+
+/// For this long, a leader that has stepped down because of slow writes campaigns last.
+pub(crate) const LOW_PRIORITY_PERIOD: Duration = Duration::from_secs(60);
+
+/// A member's state at one moment. It must be read after all messages that openraft has queued. Otherwise, a busy
+/// member would miss that its leader is alive.
+#[derive(Debug, Clone)]
+pub(crate) struct ElectionState {
+    pub(crate) me: MemberId,
+    /// Whether this member leads.
+    pub(crate) is_leader: bool,
+    /// The leader or candidate that it last voted for.
+    pub(crate) vote: Vote,
+    /// The time since the last message from a leader, the last vote, or the start of the process.
+    pub(crate) since_leader_contact: Duration,
+    pub(crate) last_log_id: Option<LogId>,
+    /// The voters; two sets during a membership change, none before the first entry.
+    pub(crate) voters: Vec<BTreeSet<MemberId>>,
+    /// The usual duration of a disk sync, or that of the running one if it is longer.
+    pub(crate) sync_time: Duration,
+}
+
+impl ElectionState {
+    fn is_voter(&self, member: MemberId) -> bool {
+        self.voters.iter().any(|voters| voters.contains(&member))
+    }
+
+    /// Whether this member and the leader are a quorum by themselves.
+    pub(crate) fn is_quorum_with(&self, leader: MemberId) -> bool {
+        is_quorum(&self.voters, |id| id == self.me || id == leader)
+    }
+}
+
+/// Whether the members that count are a majority of each set of voters.
+fn is_quorum(voters: &[BTreeSet<MemberId>], counts: impl Fn(MemberId) -> bool) -> bool {
+    voters.iter().all(|voters| {
+        let counted = voters.iter().filter(|id| counts(**id));
+        is_majority(counted.count(), voters.len())
+    })
+}
+
+impl ContactSnapshot {
+    /// Whether there was this kind of contact with a peer within the timeout.
+    fn is_recent(
+        &self,
+        peer: MemberId,
+        kind: fn(&LastContact) -> Option<Instant>,
+        timeout: Duration,
+    ) -> bool {
+        let last = self.peers.get(&peer).and_then(kind);
+        last.is_some_and(|last| self.is_within(last, timeout))
+    }
+
+    fn is_within(&self, since: Instant, timeout: Duration) -> bool {
+        self.now.saturating_duration_since(since) < timeout
+    }
+}
+
+/// The election rules, with all timeouts derived from the leader lease.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ElectionPolicy {
+    /// S in the table above.
+    pub(crate) leader_lease: Duration,
+}
+
+impl ElectionPolicy {
+    /// How long a member must be without a leader before it grants pre-votes.
+    fn leaderless_threshold(&self, state: &ElectionState) -> Duration {
+        let is_alone = state.voters.iter().flatten().all(|id| *id == state.me);
+        if state.vote.leader_id.term == 0 || is_alone {
+            Duration::ZERO
+        } else {
+            self.leader_lease
+                .max(state.sync_time * MIN_TIMEOUT_IN_SYNCS)
+        }
+    }
+
+    /// How long a member must be without a leader before it campaigns; `None` if it may not campaign. `is_leader_gone`
+    /// means that the leader's process has ended, or that the leader has stepped down.
+    pub(crate) fn election_timeout(
+        &self,
+        state: &ElectionState,
+        is_leader_gone: bool,
+        priority: Priority,
+    ) -> Option<Duration> {
+        let me = state.me;
+        if state.is_leader || !state.is_voter(me) || priority == Priority::Never {
+            return None;
+        }
+        let leader = state.vote.leader_id.node_id;
+        let voters: BTreeSet<MemberId> = state.voters.iter().flatten().copied().collect();
+        let others = voters.iter().filter(|id| **id != leader && **id != me);
+        let lower = others.clone().filter(|id| **id < me).count();
+        let before = match priority {
+            Priority::First => 0,
+            Priority::ById => lower,
+            // Several members may have the lowest priority, so they are staggered too.
+            Priority::Last | Priority::Never => others.count() + 1 + lower,
+        };
+        let before = u32::try_from(before).unwrap_or(u32::MAX);
+        let priority = self.leader_lease * 3 / 10 * before;
+        let pause = if is_leader_gone || !state.vote.committed {
+            LEASE_EXPIRY_MARGIN
+        } else {
+            self.leader_lease * 5 / 8
+        };
+        Some(match self.leaderless_threshold(state) {
+            Duration::ZERO => priority,
+            threshold => threshold + pause + priority,
+        })
+    }
+
+    /// Whether a quorum has called this member recently, or has had no time to do so since the member started. A leader
+    /// that its followers cannot call would get no writes.
+    pub(crate) fn is_reachable_by_quorum(
+        &self,
+        state: &ElectionState,
+        contacts: &ContactSnapshot,
+        started: Instant,
+    ) -> bool {
+        contacts.is_within(started, self.request_timeout())
+            || is_quorum(&state.voters, |id| {
+                id == state.me || self.has_recent_request(contacts, id)
+            })
+    }
+
+    /// Whether a peer sends requests to this member.
+    fn has_recent_request(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
+        contacts.is_recent(peer, |last| last.last_request, self.request_timeout())
+    }
+
+    /// Whether a peer acknowledges the messages of this leader.
+    fn has_recent_ack(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
+        contacts.is_recent(peer, |last| last.last_ack, self.ack_timeout())
+    }
+
+    /// Long enough for a heartbeat interval and a round trip, whatever they are configured to be.
+    fn ack_timeout(&self) -> Duration {
+        MIN_ACK_TIMEOUT.max(3 * self.leader_lease)
+    }
+
+    fn request_timeout(&self) -> Duration {
+        PEER_SILENCE_TIMEOUT.max(self.ack_timeout())
+    }
+
+    /// Whether a voter grants a pre-vote to a candidate with this log. A removed member cannot disrupt the cluster,
+    /// because the voters hear from their leader, and have entries that the removed member lacks.
+    pub(crate) fn grants_pre_vote(
+        &self,
+        state: &ElectionState,
+        is_stepping_down: bool,
+        candidate_log: Option<LogId>,
+    ) -> bool {
+        let has_no_leader = if state.is_leader {
+            is_stepping_down
+        } else {
+            state.since_leader_contact >= self.leaderless_threshold(state)
+        };
+        has_no_leader && candidate_log >= state.last_log_id
+    }
+
+    /// Whether a member still has no leader.
+    fn is_leaderless(&self, state: &ElectionState) -> bool {
+        !state.is_leader && state.since_leader_contact >= self.leaderless_threshold(state)
+    }
+
+    /// Interval between pre-vote requests to a voter.
+    pub(crate) fn pre_vote_retry_interval(&self, state: &ElectionState) -> Duration {
+        match self.leaderless_threshold(state) {
+            Duration::ZERO => Duration::from_millis(10),
+            _ => self.leader_lease / 8,
+        }
+    }
+
+    /// Timeout for one campaign. The voters' disks may be as slow as this member's.
+    pub(crate) fn campaign_timeout(&self, state: &ElectionState) -> Duration {
+        (2 * self.leaderless_threshold(state)).max(Duration::from_secs(1))
+    }
+
+    /// A write that takes longer is slow.
+    fn slow_write_threshold(&self) -> Duration {
+        self.leader_lease / 2
+    }
+
+    /// The duration of a commit probe, which is long enough for several round trips.
+    pub(crate) fn commit_probe_duration(&self) -> Duration {
+        self.leader_lease * 5 / 4
+    }
+
+    /// How long a leader that is stepping down waits for a successor.
+    pub(crate) fn step_down_timeout(&self) -> Duration {
+        (4 * self.leader_lease).max(Duration::from_secs(3))
+    }
+}
+
+/// When a member campaigns, compared with the other voters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// It is the leader's transferee.
+    First,
+    ById,
+    /// Any other voter would probably be a better leader.
+    Last,
+    /// It is stepping down, and may have given its vote to the transferee.
+    Never,
+}
+
+/// The inputs that decide a member's [`Priority`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PriorityInputs {
+    /// Whether the leader has named it as its transferee.
+    pub(crate) is_transferee: bool,
+    /// Whether it is transferring its leadership, or stepping down.
+    pub(crate) is_stepping_down: bool,
+    /// Whether it has stepped down because of slow writes within [`LOW_PRIORITY_PERIOD`].
+    pub(crate) was_slow: bool,
+    /// Whether its disk and its memory have space, and its disk does not hang.
+    pub(crate) accepts_writes: bool,
+    /// See [`ElectionPolicy::is_reachable_by_quorum`].
+    pub(crate) is_reachable_by_quorum: bool,
+}
+
+impl PriorityInputs {
+    pub(crate) fn priority(self) -> Priority {
+        if self.is_transferee {
+            Priority::First
+        } else if self.is_stepping_down {
+            Priority::Never
+        } else if self.was_slow || !self.accepts_writes || !self.is_reachable_by_quorum {
+            Priority::Last
+        } else {
+            Priority::ById
+        }
+    }
+}
+
+/// The next step of a candidate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ElectionStep {
+    /// Wait for more responses.
+    Wait,
+    /// Request early votes from these members.
+    RequestVotes(Vec<MemberId>),
+    /// Start the election.
+    StartElection,
+    /// End the campaign, because there is a leader or this member has voted for another candidate.
+    GiveUp,
+}
+
+/// One attempt to be elected.
+#[derive(Debug)]
+pub(crate) struct Campaign {
+    /// The vote that the member asks for.
+    pub(crate) vote: Vote,
+    voters: Vec<BTreeSet<MemberId>>,
+    pre_votes: BTreeSet<MemberId>,
+    vote_requests: BTreeSet<MemberId>,
+    votes: BTreeSet<MemberId>,
+    /// Whether a voter that granted the pre-vote has a higher vote than the one that this member asks for.
+    has_stale_term: bool,
+}
+
+impl Campaign {
+    /// Begins with the member's own vote.
+    pub(crate) fn new(state: &ElectionState) -> Campaign {
+        let me = BTreeSet::from([state.me]);
+        let term = state.vote.leader_id.term + 1;
+        Campaign {
+            vote: Vote {
+                leader_id: LeaderId::new(term, state.me),
+                committed: false,
+            },
+            voters: state.voters.clone(),
+            pre_votes: me.clone(),
+            vote_requests: me.clone(),
+            votes: me,
+            has_stale_term: false,
+        }
+    }
+
+    /// The voters that have not granted a pre-vote yet.
+    pub(crate) fn missing_pre_votes(&self) -> BTreeSet<MemberId> {
+        self.voters
+            .iter()
+            .flatten()
+            .copied()
+            .filter(|id| !self.pre_votes.contains(id))
+            .collect()
+    }
+
+    /// Records that a voter has granted a pre-vote.
+    pub(crate) fn record_pre_vote(&mut self, voter: MemberId, voter_vote: Vote) {
+        self.pre_votes.insert(voter);
+        self.has_stale_term |= voter_vote.leader_id >= self.vote.leader_id;
+    }
+
+    /// Records that a voter has granted its vote.
+    pub(crate) fn record_vote(&mut self, voter: MemberId) {
+        self.votes.insert(voter);
+    }
+
+    /// The next step after the responses so far.
+    pub(crate) fn next_step(
+        &mut self,
+        policy: ElectionPolicy,
+        state: &ElectionState,
+    ) -> ElectionStep {
+        let own = state.vote.leader_id;
+        if own >= self.vote.leader_id
+            || !(self.early_vote().is_some() || policy.is_leaderless(state))
+        {
+            return ElectionStep::GiveUp;
+        }
+        if !self.is_quorum(&self.pre_votes) {
+            return ElectionStep::Wait;
+        }
+        if self.has_stale_term || self.is_quorum(&self.votes) {
+            return ElectionStep::StartElection;
+        }
+        let voters: Vec<MemberId> = self
+            .pre_votes
+            .difference(&self.vote_requests)
+            .copied()
+            .collect();
+        self.vote_requests.extend(&voters);
+        if voters.is_empty() {
+            ElectionStep::Wait
+        } else {
+            ElectionStep::RequestVotes(voters)
+        }
+    }
+
+    /// The vote for which the member is collecting early votes, if it is. Meanwhile, the member must deny its own vote
+    /// to a lower candidate.
+    pub(crate) fn early_vote(&self) -> Option<LeaderId> {
+        (self.vote_requests.len() > 1).then_some(self.vote.leader_id)
+    }
+
+    fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
+        is_quorum(&self.voters, |id| members.contains(&id))
+    }
+}
+
+/// What a leader knows at one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct LeaderState {
+    pub(crate) me: MemberId,
+    /// The voters; two sets during a membership change.
+    pub(crate) voters: Vec<BTreeSet<MemberId>>,
+    pub(crate) contacts: ContactSnapshot,
+    /// The duration of the slowest write of the last second.
+    pub(crate) slowest_write: Duration,
+}
+
+/// What a leader must do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaderAction {
+    KeepLeading,
+    /// Run a commit probe, and step down if [`should_step_down`] says so.
+    ProbeCommits,
+    /// Step down without a probe, because the leader has no quorum.
+    StepDown,
+}
+
+/// Decides whether a leader steps down. It is reset at the election, and after each failed attempt to step down.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaderCheck {
+    /// Since when the voters have had the chance to get in contact with this leader.
+    since: Instant,
+    slow_writes: SlowWriteTracker,
+    next_probe_at: Instant,
+}
+
+impl LeaderCheck {
+    pub(crate) fn new(now: Instant) -> LeaderCheck {
+        LeaderCheck {
+            since: now,
+            slow_writes: SlowWriteTracker::new(now),
+            next_probe_at: now,
+        }
+    }
+
+    /// Must be called several times a second.
+    pub(crate) fn next_action(
+        &mut self,
+        policy: ElectionPolicy,
+        state: &LeaderState,
+    ) -> LeaderAction {
+        if self.blocks_without_quorum(policy, state) {
+            return LeaderAction::StepDown;
+        }
+        let now = state.contacts.now;
+        let is_slow = state.slowest_write > policy.slow_write_threshold();
+        self.slow_writes.record(now, is_slow);
+        if is_slow && self.slow_writes.is_sustained() && now >= self.next_probe_at {
+            self.next_probe_at = now + policy.commit_probe_duration() + COMMIT_PROBE_BACKOFF;
+            return LeaderAction::ProbeCommits;
+        }
+        LeaderAction::KeepLeading
+    }
+
+    /// Whether this leader has no quorum, but keeps a voter from granting pre-votes to other candidates.
+    fn blocks_without_quorum(&mut self, policy: ElectionPolicy, state: &LeaderState) -> bool {
+        let contacts = &state.contacts;
+        let voters = state.voters.iter().flatten().copied();
+        let followers: Vec<MemberId> = voters
+            .filter(|id| policy.has_recent_ack(contacts, *id))
+            .collect();
+        if followers.is_empty() {
+            // The first follower that returns needs time to send a request.
+            self.since = contacts.now;
+        }
+        // An acknowledgement is dated by when its message was sent, which over a slow link is more than a lease ago. So
+        // use the time of the last response.
+        let is_responding =
+            |id: &MemberId| contacts.is_recent(*id, |last| last.last_response, policy.leader_lease);
+        let is_in_contact = |id| {
+            (followers.contains(&id) || contacts.is_within(self.since, policy.ack_timeout()))
+                && (policy.has_recent_request(contacts, id)
+                    || contacts.is_within(self.since, policy.request_timeout()))
+        };
+        followers.iter().any(is_responding)
+            && !is_quorum(&state.voters, |id| id == state.me || is_in_contact(id))
+    }
+}
+
+/// Decides whether a leader's writes are persistently slow. The slow time grows while writes are slow, and shrinks
+/// while they are not, because with packet loss some writes are fast by chance.
+#[derive(Debug, Clone, Copy)]
+struct SlowWriteTracker {
+    slow_time: Duration,
+    last_check: Instant,
+}
+
+impl SlowWriteTracker {
+    fn new(now: Instant) -> SlowWriteTracker {
+        SlowWriteTracker {
+            slow_time: Duration::ZERO,
+            last_check: now,
+        }
+    }
+
+    /// Checks the slowest write of the last second. Must be called several times a second.
+    fn record(&mut self, now: Instant, is_slow: bool) {
+        let elapsed = now.duration_since(self.last_check);
+        self.last_check = now;
+        self.slow_time = if is_slow {
+            (self.slow_time + elapsed).min(SLOW_WRITES_THRESHOLD)
+        } else {
+            self.slow_time.saturating_sub(elapsed)
+        };
+    }
+
+    /// Whether writes have been slow for so long that the leader starts a commit probe.
+    fn is_sustained(&self) -> bool {
+        self.slow_time >= SLOW_WRITES_THRESHOLD
+    }
+}
+
+/// Whether a leader steps down, given the number of entries that it and the best other voter could commit in a probe.
+pub(crate) fn should_step_down(own: u32, best: u32) -> bool {
+    match own {
+        0 => best > 1,
+        _ => best > MIN_PROBE_COMMITS && u64::from(best) * 2 > u64::from(own) * 3,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POLICY: ElectionPolicy = ElectionPolicy {
+        leader_lease: Duration::from_millis(400),
+    };
+
+    /// Member `me` of five, which follows member 2.
+    fn follower(me: MemberId) -> ElectionState {
+        ElectionState {
+            me,
+            is_leader: false,
+            vote: Vote {
+                leader_id: LeaderId::new(3, 2),
+                committed: true,
+            },
+            since_leader_contact: Duration::from_millis(400),
+            last_log_id: None,
+            voters: vec![(1..=5).collect()],
+            sync_time: Duration::from_millis(1),
+        }
+    }
+
+    fn election_timeout(
+        state: &ElectionState,
+        is_leader_gone: bool,
+        priority: Priority,
+    ) -> Option<u128> {
+        let after = POLICY.election_timeout(state, is_leader_gone, priority);
+        after.map(|after| after.as_millis())
+    }
+
+    #[test]
+    fn voters_have_staggered_election_timeouts() {
+        let turns = [1, 2, 3, 6].map(|me| election_timeout(&follower(me), true, Priority::ById));
+        assert_eq!(turns, [Some(430), Some(550), Some(550), None]);
+        let others = [
+            (false, Priority::ById),
+            (true, Priority::First),
+            (true, Priority::Last),
+        ];
+        let others = others.map(|(is_leader_gone, priority)| {
+            election_timeout(&follower(3), is_leader_gone, priority)
+        });
+        assert_eq!(others, [Some(770), Some(430), Some(1030)]);
+        assert_eq!(election_timeout(&follower(3), true, Priority::Never), None);
+        let slow = ElectionState {
+            sync_time: Duration::from_millis(300),
+            ..follower(1)
+        };
+        assert_eq!(election_timeout(&slow, true, Priority::ById), Some(1230));
+        let founder = ElectionState {
+            vote: Vote::default(),
+            ..follower(1)
+        };
+        assert_eq!(election_timeout(&founder, false, Priority::ById), Some(0));
+        let leader = ElectionState {
+            is_leader: true,
+            ..follower(2)
+        };
+        assert_eq!(election_timeout(&leader, false, Priority::ById), None);
+    }
+
+    #[test]
+    fn the_leader_and_its_transferee_must_be_a_majority_of_each_voter_set() {
+        for (voters, expected) in [
+            (&[&[1, 2][..]][..], true),
+            (&[&[1, 2, 3]], true),
+            (&[&[1, 2, 3, 4]], false),
+            // Member 2 is being removed.
+            (&[&[1, 2, 3], &[1, 3]], false),
+        ] {
+            let sets = voters.iter().map(|ids| ids.iter().copied().collect());
+            let transferee = ElectionState {
+                voters: sets.collect(),
+                ..follower(1)
+            };
+            assert_eq!(transferee.is_quorum_with(2), expected, "{voters:?}");
+        }
+    }
+
+    #[test]
+    fn a_leaderless_voter_grants_a_pre_vote_to_an_up_to_date_candidate() {
+        let voter = follower(3);
+        let grants = |voter: &ElectionState| POLICY.grants_pre_vote(voter, false, None);
+        assert!(grants(&voter));
+        let is_led = ElectionState {
+            since_leader_contact: Duration::from_millis(399),
+            ..voter.clone()
+        };
+        let knows_more = ElectionState {
+            last_log_id: Some(LogId::default()),
+            ..voter.clone()
+        };
+        assert!(!grants(&is_led) && !grants(&knows_more));
+        let leader = ElectionState {
+            is_leader: true,
+            ..voter
+        };
+        assert!(!grants(&leader) && POLICY.grants_pre_vote(&leader, true, None));
+    }
+
+    /// After how many milliseconds leader 1 of three steps down, if it does within a minute. `ages` returns how many
+    /// milliseconds before a given time a peer last acknowledged a message, responded, and sent a request.
+    fn steps_down_after(
+        policy: ElectionPolicy,
+        ages: impl Fn(MemberId, u64) -> [u64; 3],
+    ) -> Option<u64> {
+        let elected = Instant::now();
+        let mut record = LeaderCheck::new(elected);
+        let at = |millis| elected + Duration::from_millis(millis);
+        (0..60_000).step_by(100).find(|now: &u64| {
+            let contact = |id| {
+                let [accepted, responded, vote_requests] =
+                    ages(id, *now).map(|age| now.checked_sub(age).map(at));
+                let contact = LastContact {
+                    last_ack: accepted,
+                    last_response: responded,
+                    last_request: vote_requests,
+                };
+                (id, contact)
+            };
+            let state = LeaderState {
+                me: 1,
+                voters: vec![(1..=3).collect()],
+                contacts: ContactSnapshot {
+                    now: at(*now),
+                    peers: [2, 3].map(contact).into(),
+                },
+                slowest_write: Duration::ZERO,
+            };
+            record.next_action(policy, &state) == LeaderAction::StepDown
+        })
+    }
+
+    const NEVER: u64 = u64::MAX;
+
+    #[test]
+    fn a_leader_needs_a_quorum_of_voters_that_are_each_in_contact_in_both_directions() {
+        for (second, third, expected) in [
+            ([0, 0, 0], [NEVER; 3], None),
+            ([0, 0, NEVER], [0, 0, NEVER], Some(3_000)),
+            ([0, 0, NEVER], [NEVER, NEVER, 0], Some(3_000)),
+            // Nobody hears from the leader, or only a member that is loading.
+            ([NEVER, NEVER, 0], [NEVER; 3], None),
+            ([NEVER, 0, 0], [NEVER; 3], None),
+            // The leader is heard over a link whose round trip exceeds the lease.
+            ([500, 0, NEVER], [NEVER; 3], Some(3_400)),
+        ] {
+            let ages = |id, _| if id == 2 { second } else { third };
+            assert_eq!(
+                steps_down_after(POLICY, ages),
+                expected,
+                "{second:?} {third:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_follower_that_returns_has_time_to_send_a_request() {
+        let returns = |_, now| match now {
+            ..20_000 => [NEVER; 3],
+            20_000..22_000 => [0, 0, NEVER],
+            _ => [0, 0, 0],
+        };
+        assert_eq!(steps_down_after(POLICY, returns), None);
+    }
+
+    /// The pauses are too short for an election.
+    #[test]
+    fn short_pauses_of_its_heartbeats_do_not_keep_a_leader_without_a_quorum() {
+        let pauses = |_, now: u64| {
+            let age = (now % 2_000).saturating_sub(1_400);
+            [age, age, NEVER]
+        };
+        assert_eq!(steps_down_after(POLICY, pauses), Some(3_000));
+    }
+
+    #[test]
+    fn longer_election_timeouts_allow_for_rarer_contact() {
+        let distant = ElectionPolicy {
+            leader_lease: Duration::from_secs(2),
+        };
+        assert_eq!(
+            steps_down_after(distant, |_, _| [4_000, 1_500, 4_000]),
+            None
+        );
+        assert_eq!(steps_down_after(distant, |_, _| [0, 0, NEVER]), Some(6_000));
+    }
+
+    #[test]
+    fn a_leader_steps_down_only_for_a_clearly_faster_voter() {
+        assert!(should_step_down(0, 2) && should_step_down(1, 5) && should_step_down(10, 16));
+        assert!(!should_step_down(0, 1) && !should_step_down(1, 4) && !should_step_down(10, 15));
+    }
+}

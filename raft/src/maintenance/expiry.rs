@@ -1,0 +1,316 @@
+//! Removes obsolete data at the leader, in small steps: the claims of ended attachments, and the attachments at absent
+//! members of producers whose sessions at the other members have ended.
+//!
+//! The leader also records its time in the registry, and marks topics and channels without producers as idle. The
+//! registry removes idle names when their retention has passed. The first `Time` event starts the history, as soon as
+//! all members can read it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::event::Event;
+use raftlookupd_storage::registry::db::{RegistrationDb, ReleasedCursor};
+use raftlookupd_storage::registry::values::{RegistrationKey, UnixMillis};
+use tokio::time::Instant;
+
+use crate::cluster_state::feature_levels::FeatureLevels;
+use crate::cluster_state::leader_contact::LeaderContact;
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::registry_state::RegistryState;
+use crate::health::{PEER_SILENCE_TIMEOUT, RaisedAlarm};
+use crate::monitor::reports::Reports;
+use crate::owner::GracePeriod;
+use crate::read::clock::{ClusterClock, millis};
+use crate::write::proposer::Proposer;
+
+/// Interval between checks for rows to sweep. Such rows are invisible in the meantime.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The number of sweeps in one log entry.
+const SWEEPS_PER_ENTRY: usize = 8;
+
+/// Interval between checks for expired producers and names.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of rows examined in one read of the registry.
+const SCAN_PAGE_ROWS: usize = 1000;
+
+const MAX_EVENTS_PER_ENTRY: usize = 256;
+
+/// The longest interval between two `Time` events, and between two scans for names without producers.
+const MAX_TICK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The shortest such interval, for short retentions and while many names expire.
+const MIN_TICK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval between attempts to start the history. A script that starts a member and creates topics expects to find
+/// them in the history.
+const HISTORY_START_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Interval between comparisons of the leader's time with its wall clock.
+const CLOCK_SLEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Applying an `Idle` event searches all claims of a topic for each of its names.
+const MAX_NAMES_PER_IDLE_EVENT: usize = 64;
+
+/// Sweeps until the member stops.
+pub(crate) async fn sweep_periodically(
+    view: ClusterView,
+    state: Arc<RegistryState>,
+    proposer: Arc<Proposer>,
+) {
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        while view.is_leader() && state.read(RegistrationDb::needs_sweep) {
+            let sweeps = vec![Event::Sweep; SWEEPS_PER_ENTRY];
+            if let Err(error) = proposer.submit_leader_events(sweeps).await {
+                tracing::debug!(%error, "sweep not committed; retrying");
+                break;
+            }
+        }
+    }
+}
+
+/// Expires producers and names while this member leads.
+pub(crate) struct ExpiryTask {
+    pub(crate) view: ClusterView,
+    pub(crate) state: Arc<RegistryState>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
+    /// Also has the grace cutoffs that the other members report.
+    pub(crate) reports: Arc<Reports>,
+    pub(crate) proposer: Arc<Proposer>,
+}
+
+impl ExpiryTask {
+    /// Runs until the member stops.
+    pub(crate) async fn run(self) {
+        let started_at = std::time::Instant::now();
+        let mut grace = GracePeriod::default();
+        loop {
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            let length = grace.check(started_at.elapsed(), self.has_quorum());
+            let own_cutoff = length.map(|length| self.clock.now().saturating_sub(millis(length)));
+            self.reports
+                .record_grace_cutoff(self.view.own_id(), own_cutoff);
+            if self.view.is_leader() && self.state.read(RegistrationDb::has_absent_attachments) {
+                self.expire_names().await;
+                if let Some(cutoff) = self.reports.latest_grace_cutoff() {
+                    self.expire_producers(cutoff).await;
+                }
+            }
+        }
+    }
+
+    fn has_quorum(&self) -> bool {
+        if self.view.is_leader() {
+            return self.view.leads_with_quorum(PEER_SILENCE_TIMEOUT);
+        }
+        self.leader_contact
+            .up_to_date_at()
+            .is_some_and(|at| at.elapsed() < PEER_SILENCE_TIMEOUT)
+    }
+
+    /// Expires producers whose last session ended up to this time.
+    async fn expire_producers(&self, until: UnixMillis) {
+        let mut cursor = None;
+        loop {
+            let (found, next_cursor) = self
+                .state
+                .read(|db| db.expirable_producers(until, cursor, SCAN_PAGE_ROWS));
+            let events = found
+                .into_iter()
+                .map(|(producer, ended)| Event::Expire { producer, ended });
+            let Some(producers) = self.propose(events.collect()).await else {
+                return;
+            };
+            if producers > 0 {
+                tracing::info!(
+                    producers,
+                    "unlisted nsqds that stopped while a member that listed them was away"
+                );
+            }
+            cursor = next_cursor;
+            if cursor.is_none() {
+                return;
+            }
+            // Other tasks must not wait for all pages.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn expire_names(&self) {
+        let mut cursor: Option<ReleasedCursor> = None;
+        loop {
+            let (found, next_cursor) = self
+                .state
+                .read(|db| db.expirable_names(cursor.as_ref(), SCAN_PAGE_ROWS));
+            let events = found.into_iter().map(|found| Event::ExpireName {
+                producer: found.producer,
+                topic: found.name.0.to_string(),
+                channel: found.name.1.as_deref().map(String::from),
+                released: found.released,
+            });
+            if self.propose(events.collect()).await.is_none() || next_cursor.is_none() {
+                return;
+            }
+            cursor = next_cursor;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Proposes the events, and returns their number. Returns `None` if some were not committed; the next check finds
+    /// them again.
+    async fn propose(&self, events: Vec<Event>) -> Option<usize> {
+        for chunk in events.chunks(MAX_EVENTS_PER_ENTRY) {
+            if let Err(error) = self.proposer.submit_leader_events(chunk.to_vec()).await {
+                tracing::debug!(%error, "expiry not committed; retrying");
+                return None;
+            }
+        }
+        Some(events.len())
+    }
+}
+
+/// Slews the cluster's time towards this member's wall clock while it leads.
+pub(crate) async fn slew_to_wall_clock(
+    view: ClusterView,
+    clock: Arc<ClusterClock>,
+    wall_clock: fn() -> UnixMillis,
+) {
+    loop {
+        if view.is_leader() {
+            clock.slew_towards(wall_clock());
+        }
+        tokio::time::sleep(CLOCK_SLEW_INTERVAL).await;
+    }
+}
+
+/// Records the time and marks idle names while this member leads.
+pub(crate) struct RetentionTask {
+    pub(crate) view: ClusterView,
+    pub(crate) feature_levels: FeatureLevels,
+    pub(crate) state: Arc<RegistryState>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) reports: Arc<Reports>,
+    /// How long names without producers are kept; zero is indefinitely.
+    pub(crate) retention: Duration,
+}
+
+impl RetentionTask {
+    /// Runs until the member stops.
+    pub(crate) async fn run(self) {
+        let interval = tick_interval(self.retention);
+        self.proposer
+            .enable_event_timestamps(millis(self.retention));
+        let mut last_scan: Option<Instant> = None;
+        let mut was_paused = false;
+        loop {
+            // A read-only member refuses the registrations and pins that would keep a name, so that time must not count.
+            let is_paused = self.is_any_member_read_only();
+            let counts_towards_retention =
+                !std::mem::replace(&mut was_paused, is_paused) && !is_paused;
+            if self.view.is_leader() {
+                let max_elapsed = if counts_towards_retention {
+                    interval * 2
+                } else {
+                    Duration::ZERO
+                };
+                self.propose_tick(max_elapsed).await;
+                if last_scan.is_none_or(|last_scan| last_scan.elapsed() >= interval) {
+                    self.mark_idle().await;
+                    last_scan = Some(Instant::now());
+                }
+            }
+            tokio::time::sleep(self.next_tick_delay(interval, is_paused)).await;
+        }
+    }
+
+    fn is_any_member_read_only(&self) -> bool {
+        self.reports
+            .all_alarms()
+            .iter()
+            .any(RaisedAlarm::is_read_only)
+    }
+
+    /// The time until the next `Time` event, chosen so that names are removed on time.
+    fn next_tick_delay(&self, interval: Duration, is_paused: bool) -> Duration {
+        let next = |db: &RegistrationDb| {
+            (
+                db.keeps_history(),
+                db.next_removal_in_ms().filter(|_| !is_paused),
+            )
+        };
+        match self.state.read(next) {
+            (false, _) => HISTORY_START_INTERVAL,
+            (true, None) => interval,
+            (true, Some(remaining)) => {
+                Duration::from_millis(remaining).clamp(MIN_TICK_INTERVAL, interval)
+            }
+        }
+    }
+
+    /// Records the time. At most `max_elapsed` of the time since the last `Time` event counts towards the retention.
+    async fn propose_tick(&self, max_elapsed: Duration) {
+        let time = Event::ClockTick {
+            at: self.clock.now(),
+            max_elapsed_ms: millis(max_elapsed),
+            retention_ms: millis(self.retention),
+        };
+        // Not worth a warning: during a rolling upgrade, this is the normal state.
+        if self.feature_levels.check_supported(&time).is_ok() {
+            self.propose(time).await;
+        }
+    }
+
+    /// Marks names without producers, and removes the marks of names that are pinned or deleted.
+    async fn mark_idle(&self) {
+        if self.state.read(RegistrationDb::keeps_history)
+            && self.scan(RegistrationDb::unmarked_idle_names_after).await
+        {
+            self.scan(RegistrationDb::stale_idle_marks_after).await;
+        }
+    }
+
+    /// Proposes `Idle` events for all names that a scan finds. Returns `false` if the scan was interrupted.
+    async fn scan<C>(
+        &self,
+        find: impl Fn(&RegistrationDb, Option<&C>, usize) -> (Vec<RegistrationKey>, Option<C>),
+    ) -> bool {
+        let mut cursor = None;
+        loop {
+            let (found, next_cursor) = self
+                .state
+                .read(|db| find(db, cursor.as_ref(), SCAN_PAGE_ROWS));
+            for names in found.chunks(MAX_NAMES_PER_IDLE_EVENT) {
+                let names = names.to_vec();
+                if !self.propose(Event::UpdateIdle { names }).await {
+                    return false;
+                }
+            }
+            if next_cursor.is_none() {
+                return true;
+            }
+            cursor = next_cursor;
+            // Most pages propose nothing; other tasks must not wait for all of them.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn propose(&self, event: Event) -> bool {
+        let outcome = self.proposer.submit_leader_events(vec![event]).await;
+        if let Err(error) = &outcome {
+            tracing::debug!(%error, "not recorded; the next interval repeats it");
+        }
+        outcome.is_ok()
+    }
+}
+
+/// The interval between `Time` events, short enough that a retention is accurate to a tenth.
+fn tick_interval(retention: Duration) -> Duration {
+    match retention {
+        Duration::ZERO => MAX_TICK_INTERVAL,
+        retention => (retention / 10).clamp(MIN_TICK_INTERVAL, MAX_TICK_INTERVAL),
+    }
+}

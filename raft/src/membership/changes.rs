@@ -1,0 +1,614 @@
+//! Changes the membership at the request of members and operators. The leader makes one change at a time, through joint
+//! consensus (thesis, 4.3).
+
+mod interrupted;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ChangeMembers;
+use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::ClientWriteResponse;
+use raftlookupd_storage::event::Event;
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::error::Elapsed;
+
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::registry_state::RegistryState;
+use crate::election::transfer::LeadershipTransfer;
+use crate::membership::quorum_check::{self, MembershipStep, ProbedMember, UnsafeChange};
+use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient, RPC_TIMEOUT};
+use crate::peer::message::{
+    Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult,
+};
+use crate::read::barrier::ReadIndexClient;
+use crate::types::{PeerNode, Raft, TypeConfig};
+use crate::write::proposer::Proposer;
+
+/// A learner that lags by at most this many entries may become a voter.
+const MAX_PROMOTION_LAG_ENTRIES: u64 = 100;
+
+/// Timeout for one membership change. The requester then retries.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a change waits for the previous change. The requester then retries.
+const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The leader's side of membership changes.
+pub(crate) struct MembershipCoordinator {
+    pub(super) hello: Hello,
+    cluster: u128,
+    pub(super) raft: Raft,
+    pub(crate) view: ClusterView,
+    pub(crate) peers: PeerClient,
+    pub(super) state: Arc<RegistryState>,
+    pub(super) proposer: Arc<Proposer>,
+    pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
+    pub(super) read_index_client: Arc<ReadIndexClient>,
+    pub(crate) change_lock: Mutex<()>,
+    /// Whether this member listens for connections from other members.
+    is_listening: bool,
+}
+
+impl MembershipCoordinator {
+    pub(crate) fn new(
+        hello: Hello,
+        cluster: u128,
+        state: Arc<RegistryState>,
+        leadership_transfer: Arc<LeadershipTransfer>,
+        read_index_client: Arc<ReadIndexClient>,
+        is_listening: bool,
+    ) -> Self {
+        MembershipCoordinator {
+            hello,
+            cluster,
+            raft: leadership_transfer.raft.clone(),
+            view: leadership_transfer.view.clone(),
+            peers: leadership_transfer.peers.clone(),
+            proposer: leadership_transfer.proposer.clone(),
+            state,
+            leadership_transfer,
+            read_index_client,
+            change_lock: Mutex::const_new(()),
+            is_listening,
+        }
+    }
+
+    /// Admits a member with an empty data path as a learner. The member must have been announced, or replace a member
+    /// of the same name that has lost its disk. A retried request returns the same id.
+    pub(crate) async fn admit_learner(&self, node: PeerNode) -> RpcResult<JoinResponse> {
+        let _guard = self.change_lock.lock().await;
+        let members = self.view.nodes();
+        let cluster = self.cluster;
+        if let Some((id, _)) = members
+            .iter()
+            .find(|(_, existing)| existing.instance == node.instance)
+        {
+            return Ok(JoinResponse { cluster, id: *id });
+        }
+        if !self.read_index_client.confirm_leadership().await {
+            return Err(RemoteError::NotLeader);
+        }
+        let announced = members
+            .iter()
+            .find(|(_, existing)| existing.name == node.name);
+        let Some((_, existing)) = announced else {
+            return Err(RemoteError::Rejected(not_announced_message(&node)));
+        };
+        let (id, name, address) = (self.next_id(&members), &node.name, &node.address);
+        if let Some((id, existing)) = announced.filter(|(_, existing)| existing.is_announced()) {
+            check_announced_address(existing, &node)?;
+            tracing::info!(id, name, address, "an announced member joined as a learner");
+            self.set_node(*id, node).await?;
+            return Ok(JoinResponse { cluster, id: *id });
+        }
+        self.check_name_is_free(&node, &members).await?;
+        let old = existing.address.as_str();
+        tracing::info!(
+            id,
+            name,
+            address,
+            old,
+            "a member with an empty data path joined as a learner"
+        );
+        self.add_learner(id, node).await?;
+        Ok(JoinResponse { cluster, id })
+    }
+
+    /// An id that no member has ever had. A removed member is no longer in the membership, but its
+    /// row stays in the registry.
+    fn next_id(&self, members: &BTreeMap<MemberId, PeerNode>) -> MemberId {
+        let in_membership = members.last_key_value().map(|(id, _)| *id);
+        let in_registry = self.state.read(|db| db.max_member_id());
+        in_membership.max(in_registry).map_or(1, |last| last + 1)
+    }
+
+    async fn add_learner(&self, id: MemberId, node: PeerNode) -> RpcResult<()> {
+        let added = self.raft.add_learner(id, node, false);
+        to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, added).await)
+    }
+
+    async fn set_node(&self, id: MemberId, node: PeerNode) -> RpcResult<()> {
+        self.change(ChangeMembers::SetNodes([(id, node)].into()))
+            .await
+    }
+
+    /// Checks that a member may be replaced by another of its name. If the old instance still
+    /// responds, it has not lost its disk: the new member was started with the wrong name.
+    async fn check_name_is_free(
+        &self,
+        node: &PeerNode,
+        members: &BTreeMap<MemberId, PeerNode>,
+    ) -> RpcResult<()> {
+        for existing in members
+            .values()
+            .filter(|existing| existing.name == node.name)
+        {
+            let response = self
+                .peers
+                .call_address(
+                    &existing.address,
+                    self.hello.clone(),
+                    CONNECT_AND_RPC_TIMEOUT,
+                )
+                .await;
+            if response.is_ok_and(|response| response.identity.instance == existing.instance) {
+                return Err(RemoteError::NameTaken {
+                    name: existing.name.clone(),
+                    address: existing.address.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Records a member's address, and makes a learner that has caught up a voter, replacing all
+    /// other members of its name.
+    pub(crate) async fn promote(
+        &self,
+        PromoteRequest { id, address }: PromoteRequest,
+    ) -> RpcResult<()> {
+        let _guard = self.change_lock.lock().await;
+        self.complete_interrupted_change().await?;
+        self.update_address(id, address).await?;
+        let members = self.view.nodes();
+        let Some(node) = members.get(&id) else {
+            return Err(RemoteError::Rejected(format!(
+                "member {id} is not a learner here"
+            )));
+        };
+        let replaced: BTreeSet<MemberId> = members
+            .iter()
+            .filter(|(other, existing)| **other != id && existing.name == node.name)
+            .map(|(other, _)| *other)
+            .collect();
+        if !self.view.voters().contains(&id) || !replaced.is_empty() {
+            self.make_voter(id, &replaced).await?;
+            let replaced = replaced.len();
+            tracing::info!(name = node.name, id, replaced, "learner promoted to voter");
+        }
+        let removals: Vec<Event> = replaced
+            .into_iter()
+            .map(|member| Event::RemoveMember { member })
+            .collect();
+        if removals.is_empty() {
+            Ok(())
+        } else {
+            self.proposer.submit_leader_events(removals).await
+        }
+    }
+
+    /// Makes a learner that has caught up a voter, replacing these members.
+    async fn make_voter(&self, id: MemberId, replaced: &BTreeSet<MemberId>) -> RpcResult<()> {
+        let lag = self
+            .leadership_transfer
+            .lag(id)
+            .filter(|lag| *lag <= MAX_PROMOTION_LAG_ENTRIES);
+        if lag.is_none() {
+            return Err(RemoteError::Rejected("it has not caught up yet".into()));
+        }
+        let steps = match replaced.first() {
+            None => vec![None],
+            Some(_) => replaced.iter().copied().map(Some).collect(),
+        };
+        let probed = self.probe_members(&self.view.nodes()).await;
+        for replaces in steps {
+            let step = MembershipStep::Promote {
+                learner: id,
+                replaces,
+            };
+            quorum_check::check(&probed, step, true)
+                .map_err(|unsafe_change| RemoteError::Rejected(unsafe_change.to_string()))?;
+        }
+        let mut voters = self.view.voters();
+        voters.insert(id);
+        voters.retain(|voter| !replaced.contains(voter));
+        self.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
+        let mut to_remove: BTreeSet<MemberId> = self.view.nodes().into_keys().collect();
+        to_remove.retain(|id| replaced.contains(id));
+        if to_remove.is_empty() {
+            return Ok(());
+        }
+        self.change(ChangeMembers::RemoveNodes(to_remove)).await
+    }
+
+    /// Replaces the node's address. This is safe because the handshake names the recipient, so
+    /// another member at that address refuses the connection.
+    async fn update_address(&self, id: MemberId, address: String) -> RpcResult<()> {
+        let node = self.view.node(id);
+        let Some(moved) = node.filter(|node| node.address != address) else {
+            return Ok(());
+        };
+        tracing::info!(
+            name = moved.name,
+            from = moved.address,
+            to = address,
+            "a member's address has changed"
+        );
+        let node = PeerNode { address, ..moved };
+        self.set_node(id, node).await
+    }
+
+    pub(super) async fn change(&self, change: ChangeMembers<MemberId, PeerNode>) -> RpcResult<()> {
+        let changed = self.raft.change_membership(change, false);
+        to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, changed).await)
+    }
+
+    /// Like [`change`](Self::change), but removed voters stay as learners.
+    pub(super) async fn change_retaining_learners(
+        &self,
+        change: ChangeMembers<MemberId, PeerNode>,
+    ) -> RpcResult<()> {
+        let changed = self.raft.change_membership(change, true);
+        to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, changed).await)
+    }
+
+    /// Applies an operator's change. After [`RemoteError::NotLeader`], the outcome is unknown: either nothing was done,
+    /// or the change is in the log and undecided. The caller retries it at the leader.
+    pub(crate) async fn apply_operator_change(
+        &self,
+        change: MembershipChange,
+    ) -> RpcResult<AffectedMember> {
+        // Without a quorum, the change before this one may never end.
+        let lock_result = tokio::time::timeout(CHANGE_LOCK_TIMEOUT, self.change_lock.lock()).await;
+        let Ok(_guard) = lock_result else {
+            return Err(RemoteError::NotLeader);
+        };
+        if !self.read_index_client.confirm_leadership().await {
+            return Err(RemoteError::NotLeader);
+        }
+        match change {
+            MembershipChange::Add { name, address } => self.announce(name, address).await,
+            MembershipChange::Remove { member, force } => self.remove(&member, force).await,
+            MembershipChange::TransferLeader { to } => {
+                self.transfer_leadership(to.as_deref()).await
+            }
+            MembershipChange::Move { member, address } => {
+                self.change_address(&member, address).await
+            }
+        }
+    }
+
+    /// The progress of all members.
+    pub(crate) fn progress(&self) -> RpcResult<Vec<ReplicationProgress>> {
+        if !self.view.is_leader() {
+            return Err(RemoteError::NotLeader);
+        }
+        let progress = self.view.nodes().into_keys().map(|id| ReplicationProgress {
+            id,
+            lag: if id == self.view.own_id() {
+                Some(0)
+            } else {
+                self.leadership_transfer.lag(id)
+            },
+            since_last_ack: if id == self.view.own_id() {
+                Some(Duration::ZERO)
+            } else {
+                self.view
+                    .contacts()
+                    .last(id)
+                    .last_ack
+                    .map(|at| at.elapsed())
+            },
+        });
+        Ok(progress.collect())
+    }
+
+    /// Announces a member as a learner without an instance. That way the announcement is
+    /// replicated, survives a change of leader, is listed, and fixes the node id.
+    async fn announce(&self, name: String, address: String) -> RpcResult<AffectedMember> {
+        if !self.is_listening {
+            return Err(RemoteError::Rejected(format!(
+                "{} accepts no connections from other members: restart it with --peer-address=0.0.0.0:4162 and \
+                 --peer-broadcast-address=HOST:4162, where the other members reach it; its data is kept",
+                self.hello.name
+            )));
+        }
+        let members = self.view.nodes();
+        for (id, existing) in &members {
+            if existing.name == name && existing.is_announced() {
+                if existing.address != address {
+                    let node = PeerNode::announced(name.clone(), address);
+                    self.set_node(*id, node).await?;
+                }
+                return Ok(AffectedMember { id: *id, name });
+            }
+            if existing.name == name {
+                return Err(RemoteError::Rejected(format!(
+                    "{name} is already a member (id {id}, at {}); if its machine is gone, start it \
+                     with the same name and an empty data path, or remove it first",
+                    existing.address
+                )));
+            }
+            if existing.address == address {
+                return Err(RemoteError::Rejected(format!(
+                    "{address} is the address of member {} (id {id})",
+                    existing.name
+                )));
+            }
+        }
+        let id = self.next_id(&members);
+        tracing::info!(id, name, address, "announced a new member");
+        let node = PeerNode::announced(name.clone(), address);
+        self.add_learner(id, node).await?;
+        Ok(AffectedMember { id, name })
+    }
+
+    /// Changes the address of a member that cannot report the address itself, because it is stopped or cannot reach the
+    /// other members. A running member would immediately restore its old address.
+    async fn change_address(&self, member: &str, address: String) -> RpcResult<AffectedMember> {
+        let members = self.view.nodes();
+        let (id, node) = find_member(&members, member)?;
+        let name = node.name.clone();
+        if node.address == address {
+            return Ok(AffectedMember { id, name });
+        }
+        if let Some((other, existing)) = members
+            .iter()
+            .find(|(_, existing)| existing.address == address)
+        {
+            return Err(RemoteError::Rejected(format!(
+                "{address} is the address of member {} (id {other})",
+                existing.name
+            )));
+        }
+        if id == self.view.own_id() || self.instance_at(&node.address).await == Some(node.instance)
+        {
+            return Err(RemoteError::Rejected(format!(
+                "{name} responds at {}: stop it, and start it with --peer-broadcast-address={address}; it then \
+                 records the new address itself",
+                node.address
+            )));
+        }
+        if let Some(found) = self.instance_at(&address).await
+            && found != node.instance
+        {
+            return Err(RemoteError::Rejected(format!(
+                "the process at {address} is not {name} (id {id}): check which member runs there"
+            )));
+        }
+        tracing::info!(
+            id,
+            name,
+            from = node.address,
+            to = address,
+            "changed a member's address"
+        );
+        self.set_node(id, PeerNode { address, ..node }).await?;
+        Ok(AffectedMember { id, name })
+    }
+
+    /// The instance of the process that responds at an address.
+    async fn instance_at(&self, address: &str) -> Option<u128> {
+        let response = self
+            .peers
+            .call_address(address, self.hello.clone(), CONNECT_AND_RPC_TIMEOUT)
+            .await;
+        response.ok().map(|response| response.identity.instance)
+    }
+
+    async fn remove(&self, member: &str, force: bool) -> RpcResult<AffectedMember> {
+        let members = self.view.nodes();
+        let (id, node) = find_member(&members, member)?;
+        self.complete_interrupted_change().await?;
+        let members = self.view.nodes();
+        if !members.contains_key(&id) {
+            let name = node.name;
+            return Ok(AffectedMember { id, name });
+        }
+        let probed = self.probe_members(&members).await;
+        quorum_check::check(&probed, MembershipStep::Remove(id), force).map_err(to_remote_error)?;
+        if id == self.view.own_id() {
+            let transfer_error = self.leadership_transfer.transfer(None).await.err();
+            // The next leader will remove this member.
+            return Err(
+                transfer_error.map_or(RemoteError::NotLeader, |transfer_error| {
+                    RemoteError::Rejected(format!(
+                        "{} is the leader, and cannot transfer leadership: {transfer_error}",
+                        node.name
+                    ))
+                }),
+            );
+        }
+        self.demote_and_remove(id).await?;
+        tracing::info!(id, name = node.name, force, "removed a member");
+        // The member verifies the notification with its peers. If the notification is lost, the member finds out by
+        // polling them.
+        if let Err(error) = self.peers.call(id, &node, RemovalNotice, RPC_TIMEOUT).await {
+            tracing::debug!(name = node.name, %error, "could not notify the removed member");
+        }
+        let name = node.name;
+        Ok(AffectedMember { id, name })
+    }
+
+    /// Demotes a member to a learner, and then removes it.
+    async fn demote_and_remove(&self, id: MemberId) -> RpcResult<()> {
+        if self.view.voters().contains(&id) {
+            let voter = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
+            self.change_retaining_learners(voter).await?;
+        }
+        self.remove_learner(id).await
+    }
+
+    async fn transfer_leadership(&self, to: Option<&str>) -> RpcResult<AffectedMember> {
+        let members = self.view.nodes();
+        let to = to.map(|member| find_member(&members, member)).transpose()?;
+        if let Some((id, node)) = &to {
+            let name = node.name.clone();
+            if *id == self.view.own_id() {
+                return Ok(AffectedMember { id: *id, name });
+            }
+            if !self.view.voters().contains(id) {
+                return Err(RemoteError::Rejected(format!("{name} does not vote yet")));
+            }
+        }
+        let result = self
+            .leadership_transfer
+            .transfer(to.map(|(id, _)| id))
+            .await;
+        let id =
+            result.map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()))?;
+        let name = members.get(&id).map(|node| node.name.clone());
+        Ok(AffectedMember {
+            id,
+            name: name.unwrap_or_default(),
+        })
+    }
+
+    /// Finds out which members respond with the instance that is recorded in the membership.
+    async fn probe_members(&self, members: &Members) -> Vec<ProbedMember> {
+        let voters = self.view.voters();
+        let mut probes = JoinSet::new();
+        for (id, node) in members.clone() {
+            let (peers, hello) = (self.peers.clone(), self.hello.clone());
+            let (is_self, voter) = (id == self.view.own_id(), voters.contains(&id));
+            probes.spawn(async move {
+                let response = peers
+                    .call_address(&node.address, hello, CONNECT_AND_RPC_TIMEOUT)
+                    .await;
+                let is_recorded_instance =
+                    response.is_ok_and(|response| response.identity.instance == node.instance);
+                let is_reachable = is_self || is_recorded_instance;
+                let name = node.name;
+                ProbedMember {
+                    id,
+                    name,
+                    is_voter: voter,
+                    is_reachable,
+                }
+            });
+        }
+        let mut probed = probes.join_all().await;
+        probed.sort_by_key(|member| member.id);
+        probed
+    }
+}
+
+type WriteResult = Result<ClientWriteResponse<TypeConfig>, RaftError<MemberId, WriteError>>;
+type WriteError = ClientWriteError<MemberId, PeerNode>;
+
+/// Translates openraft's result of a change. Only a change that is certainly not in the log is reported as rejected.
+fn to_rpc_result(written: Result<WriteResult, Elapsed>) -> RpcResult<()> {
+    match written {
+        Ok(Ok(_)) => Ok(()),
+        Err(_)
+        | Ok(Err(RaftError::Fatal(_) | RaftError::APIError(
+            ClientWriteError::ForwardToLeader(_)
+            // The change before this one is not committed, so there is no quorum for another.
+            | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
+        ))) => Err(RemoteError::NotLeader),
+        Ok(Err(error)) => Err(RemoteError::Rejected(error.to_string())),
+    }
+}
+
+/// The error for a member that no operator has announced: one wrong line in a configuration must
+/// not create a voter.
+fn not_announced_message(node: &PeerNode) -> String {
+    let PeerNode { name, address, .. } = node;
+    format!(
+        "no member called {name} was announced: to admit it, run `raftlookupd cluster add {name} \
+         {address}` against a member of the cluster"
+    )
+}
+
+fn check_announced_address(announced: &PeerNode, node: &PeerNode) -> RpcResult<()> {
+    let PeerNode { name, address, .. } = node;
+    if announced.address == *address {
+        return Ok(());
+    }
+    Err(RemoteError::Rejected(format!(
+        "{name} was announced at {}, but reports the address {address}: correct its \
+         --peer-broadcast-address, or run `raftlookupd cluster add {name} {address}`",
+        announced.address
+    )))
+}
+
+type Members = BTreeMap<MemberId, PeerNode>;
+
+/// Finds a member by name or node id.
+pub(super) fn find_member(members: &Members, name_or_id: &str) -> RpcResult<(MemberId, PeerNode)> {
+    let named: Vec<_> = members
+        .iter()
+        .filter(|(_, node)| node.name == name_or_id)
+        .collect();
+    match named[..] {
+        [(id, node)] => return Ok((*id, node.clone())),
+        [] => {}
+        _ => {
+            let ids: Vec<String> = named.iter().map(|(id, _)| id.to_string()).collect();
+            return Err(RemoteError::Rejected(format!(
+                "{name_or_id} is being replaced: specify one of the node ids, {}",
+                ids.join(" or ")
+            )));
+        }
+    }
+    let by_id = name_or_id.parse().ok().and_then(|id| {
+        let node: &PeerNode = members.get(&id)?;
+        Some((id, node.clone()))
+    });
+    by_id.ok_or_else(|| {
+        let existing: Vec<&str> = members.values().map(|node| node.name.as_str()).collect();
+        RemoteError::UnknownMember(format!(
+            "no member is called {name_or_id:?}; there are {}",
+            existing.join(", ")
+        ))
+    })
+}
+
+fn to_remote_error(unsafe_change: UnsafeChange) -> RemoteError {
+    match unsafe_change {
+        UnsafeChange::UnknownMember(_) => RemoteError::UnknownMember(unsafe_change.to_string()),
+        _ => RemoteError::Rejected(unsafe_change.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_named_by_name_or_id() {
+        let node = |name: &str| PeerNode::announced(name.into(), String::new());
+        let members = [
+            (1, node("a")),
+            (2, node("b")),
+            (4, node("b")),
+            (5, node("1")),
+        ]
+        .into();
+        let found = |name_or_id| find_member(&members, name_or_id).map(|(id, _)| id);
+        assert_eq!(found("a"), Ok(1));
+        assert_eq!(found("4"), Ok(4));
+        assert_eq!(found("1"), Ok(5), "names take precedence");
+        let both = found("b").unwrap_err().to_string();
+        assert!(both.ends_with("one of the node ids, 2 or 4"), "{both}");
+        for unknown in ["c", "3", "", "-1"] {
+            let unknown = found(unknown);
+            assert!(matches!(unknown, Err(RemoteError::UnknownMember(_))));
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Asks the leader to record this member's address and to promote it to a voter, until the membership shows both.
+
+mod initial_cluster;
+mod removal;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::task::JoinSet;
+
+use crate::cluster_state::view::ClusterView;
+use crate::membership::changes::MembershipCoordinator;
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
+use crate::peer::identity::handshake::ConnectionRefusal;
+use crate::peer::message::{Hello, PromoteRequest};
+use crate::types::PeerNode;
+
+pub(crate) use initial_cluster::warn_if_initial_cluster_differs;
+pub(crate) use removal::monitor_removal;
+
+/// Interval between requests.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval between checks whether this member is still a voter.
+const VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Interval between log lines.
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Timeout for reporting this member's address to one peer, which then dials the new and the old address.
+const ADDRESS_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Timeout for a promotion request, which includes a membership change.
+const PROMOTE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Makes this member a voter at its current address.
+pub(crate) struct VoterReconciler {
+    pub(crate) hello: Hello,
+    pub(crate) request: PromoteRequest,
+    pub(crate) view: ClusterView,
+    pub(crate) membership: Arc<MembershipCoordinator>,
+    pub(crate) peers: PeerClient,
+}
+
+impl VoterReconciler {
+    /// Keeps this member a voter for as long as it runs. A member is left as a learner if its removal is interrupted
+    /// and not retried.
+    pub(crate) async fn run(self) {
+        loop {
+            self.reconcile().await;
+            while self.is_reconciled() {
+                tokio::time::sleep(VOTER_CHECK_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Asks the leader to record this member's address and to promote it, until both are done.
+    async fn reconcile(&self) {
+        let mut last_logged = std::time::Instant::now();
+        while !self.is_reconciled() {
+            if let Err(error) = self.request_promotion().await
+                && last_logged.elapsed() > WAITING_LOG_INTERVAL
+            {
+                last_logged = std::time::Instant::now();
+                tracing::info!(error, "waiting to be admitted as a voter");
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn request_promotion(&self) -> Result<(), String> {
+        let request = self.request.clone();
+        if self.view.is_leader() {
+            let result = self.membership.promote(request).await;
+            return result.map_err(|remote_error| remote_error.to_string());
+        }
+        let leader = match self.view.remote_leader() {
+            Some(leader) => Some(leader),
+            None => self.leader_known_to_others().await,
+        };
+        let Some((leader, node)) = leader else {
+            self.broadcast_address().await;
+            return Err("no leader is known".into());
+        };
+        let result = self
+            .peers
+            .call(leader, &node, request.clone(), PROMOTE_TIMEOUT)
+            .await;
+        let result = match result {
+            // Until the leader has recorded this member's new address, it treats it as unknown.
+            Err(
+                CallError::ConnectionRefused
+                | CallError::NoResponse(_)
+                | CallError::ProtocolMismatch(_)
+                | CallError::Rejected {
+                    refusal: ConnectionRefusal::DialBackFailed { .. },
+                    ..
+                },
+            ) => {
+                self.peers
+                    .call_any_address(leader, &node, request, PROMOTE_TIMEOUT)
+                    .await
+            }
+            result => result,
+        };
+        result.map_err(|error| error.to_string())
+    }
+
+    /// Reports this member's address to all other members. Without a leader, the address cannot be recorded in the log,
+    /// but the members need each other's votes to elect one.
+    async fn broadcast_address(&self) {
+        let mut reports = JoinSet::new();
+        for (id, node) in self.view.nodes() {
+            if id == self.request.id {
+                continue;
+            }
+            let (peers, request) = (self.peers.clone(), self.request.clone());
+            // The responses do not matter: there is no leader to record the address.
+            reports.spawn(async move {
+                drop(
+                    peers
+                        .call_any_address(id, &node, request, ADDRESS_REPORT_TIMEOUT)
+                        .await,
+                )
+            });
+        }
+        reports.join_all().await;
+    }
+
+    /// The leader as known to another member. No leader can reach a member that has moved, and a
+    /// restarted member may not know which leader it followed.
+    async fn leader_known_to_others(&self) -> Option<(MemberId, PeerNode)> {
+        for (id, node) in self.view.nodes() {
+            if id == self.request.id {
+                continue;
+            }
+            let hello = self.hello.clone();
+            let response = self
+                .peers
+                .call_any_address(id, &node, hello, CONNECT_AND_RPC_TIMEOUT)
+                .await;
+            let formed = response.ok().and_then(|response| response.cluster);
+            let leader = formed.and_then(|formed| {
+                formed
+                    .members
+                    .into_iter()
+                    .find(|(id, _)| Some(*id) == formed.leader)
+            });
+            if let Some(leader) = leader.filter(|(id, _)| *id != self.request.id) {
+                return Some(leader);
+            }
+        }
+        None
+    }
+
+    /// Whether this member is a voter, is recorded at its address, and is the only member with its name. In a joint
+    /// configuration it does not count as a voter yet, because the leader may die before it completes the change.
+    fn is_reconciled(&self) -> bool {
+        let mut others = self.view.nodes();
+        let Some(node) = others.remove(&self.request.id) else {
+            return false;
+        };
+        node.address == self.request.address
+            && self.view.stable_voters().contains(&self.request.id)
+            && !others.values().any(|other| other.name == node.name)
+    }
+}

@@ -1,0 +1,245 @@
+//! Detects that this member was removed from the cluster.
+//!
+//! The leader notifies a removed member once. A member that misses the notification receives no further messages, so it
+//! polls the other members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::cluster_state::leader_contact::LeaderContact;
+use crate::cluster_state::view::{ClusterView, is_majority};
+use crate::error::{FatalError, FatalSender};
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
+use crate::peer::message::Hello;
+
+/// After this long without a leader, this member may have been removed.
+const LEADER_SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
+
+/// Pause before a notified member checks whether it was removed.
+const NOTIFICATION_DELAY: Duration = Duration::from_millis(100);
+
+/// Interval between checks for a removal.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Stops the member when a majority of the voters that it knows have a leader and do not list it as a member. A single
+/// voter may lag behind, but a majority cannot, since a majority has accepted every change.
+pub(crate) async fn monitor_removal(
+    hello: Hello,
+    cluster: u128,
+    view: ClusterView,
+    contact: Arc<LeaderContact>,
+    peers: PeerClient,
+    fatal_sender: FatalSender,
+) {
+    let mut last_leader_contact = Instant::now();
+    let mut notified = None::<Instant>;
+    loop {
+        tokio::select! {
+            () = contact.wait_for_removal() => notified = Some(Instant::now()),
+            () = tokio::time::sleep(REMOVAL_CHECK_INTERVAL) => {}
+        }
+        let was_notified =
+            notified.is_some_and(|notified| notified.elapsed() < LEADER_SILENCE_THRESHOLD);
+        if was_notified {
+            // This member may still have to respond to the operator's request, and the other members have to learn of
+            // the change.
+            tokio::time::sleep(NOTIFICATION_DELAY).await;
+        }
+        // A learner keeps its last leader indefinitely, even if that no longer sends heartbeats.
+        if view.is_leader() {
+            last_leader_contact = Instant::now();
+        }
+        last_leader_contact = last_leader_contact.max(
+            view.contacts()
+                .last_leader_contact()
+                .map_or(last_leader_contact, Instant::from_std),
+        );
+        let may_be_removed =
+            was_notified || last_leader_contact.elapsed() > LEADER_SILENCE_THRESHOLD;
+        if may_be_removed && is_removed(&hello, cluster, &view, &peers).await {
+            fatal_sender.send_replace(Some(FatalError::removed(&hello.name)));
+            return;
+        }
+    }
+}
+
+async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &PeerClient) -> bool {
+    // Only the other voters count. A leaving member does not get the last entry of its removal, and still sees itself
+    // as a voter.
+    let others = view.other_voters();
+    let voters = others.len();
+    let mut confirmations = 0;
+    for (id, node) in others {
+        let response = peers
+            .call_any_address(id, &node, hello.clone(), CONNECT_AND_RPC_TIMEOUT)
+            .await;
+        let formed = response.ok().and_then(|response| response.cluster);
+        let unknown = formed.is_some_and(|formed| {
+            formed.id == cluster
+                && formed.leader.is_some()
+                && formed.members.iter().all(|(id, _)| *id != view.own_id())
+        });
+        confirmations += usize::from(unknown);
+    }
+    is_majority(confirmations, voters)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use raftlookupd_storage::registry::values::MemberId;
+    use tokio::sync::watch;
+    use tokio::task::JoinSet;
+
+    use super::*;
+    use crate::peer::message::{ClusterInfo, HelloResponse, Request, Response};
+    use crate::testing::{FakeMetrics, fake_peers, node, run};
+
+    const CLUSTER: u128 = 7;
+
+    /// A member's response: its cluster, its leader and its members. `None` if it hangs.
+    type PeerView = Option<(u128, Option<MemberId>, Vec<MemberId>)>;
+
+    /// The responses of members that list this one, and of members that do not.
+    fn lists_us() -> PeerView {
+        Some((CLUSTER, Some(2), vec![1, 2, 3]))
+    }
+
+    fn misses_us() -> PeerView {
+        Some((CLUSTER, Some(2), vec![2, 3]))
+    }
+
+    fn hello(id: MemberId) -> Hello {
+        Hello {
+            name: node(id).name,
+            instance: node(id).instance,
+            initial_cluster: Vec::new(),
+        }
+    }
+
+    /// Member 1, which checks.
+    struct Fixture {
+        metrics: FakeMetrics,
+        contact: Arc<LeaderContact>,
+        fatal_sender: FatalSender,
+        request_count: Arc<Mutex<usize>>,
+        _tasks: JoinSet<()>,
+    }
+
+    impl Fixture {
+        /// Creates a cluster in which members 2 and 3 also vote, and give these responses.
+        fn new(responses: [PeerView; 2]) -> Fixture {
+            let request_count = Arc::<Mutex<usize>>::default();
+            let count = request_count.clone();
+            let peers = fake_peers(move |id, request| {
+                assert!(matches!(request, Request::Hello(_)));
+                *count.lock().unwrap() += 1;
+                let response = responses[if id == 2 { 0 } else { 1 }].clone();
+                async move {
+                    let Some((cluster, leader, members)) = response else {
+                        return std::future::pending().await;
+                    };
+                    let members = members.into_iter().map(|id| (id, node(id))).collect();
+                    Response::Hello(HelloResponse {
+                        identity: hello(id),
+                        cluster_id: Some(cluster),
+                        is_loaded: true,
+                        cluster: Some(ClusterInfo {
+                            id: cluster,
+                            members,
+                            leader,
+                        }),
+                    })
+                }
+            });
+            let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
+            let contact = Arc::<LeaderContact>::default();
+            let fatal_sender = watch::Sender::new(None);
+            let mut tasks = JoinSet::new();
+            tasks.spawn(monitor_removal(
+                hello(1),
+                CLUSTER,
+                metrics.view(),
+                contact.clone(),
+                peers,
+                fatal_sender.clone(),
+            ));
+            Fixture {
+                metrics,
+                contact,
+                fatal_sender,
+                request_count,
+                _tasks: tasks,
+            }
+        }
+
+        /// Whether the member finds within this time that it was removed.
+        async fn detects_removal_within(&self, seconds: u64) -> bool {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            matches!(*self.fatal_sender.borrow(), Some(FatalError::Removed(_)))
+        }
+    }
+
+    #[test]
+    fn a_notified_member_checks_at_once() {
+        run(async {
+            let fixture = Fixture::new([misses_us(), misses_us()]);
+            fixture.contact.record_removal();
+            assert!(fixture.detects_removal_within(1).await);
+        });
+    }
+
+    #[test]
+    fn a_notification_alone_is_not_enough() {
+        run(async {
+            let fixture = Fixture::new([lists_us(), lists_us()]);
+            fixture.contact.record_removal();
+            assert!(!fixture.detects_removal_within(60).await);
+        });
+    }
+
+    #[test]
+    fn a_member_without_a_leader_asks_the_others() {
+        run(async {
+            let fixture = Fixture::new([misses_us(), misses_us()]);
+            assert!(!fixture.detects_removal_within(4).await);
+            assert_eq!(*fixture.request_count.lock().unwrap(), 0, "too early");
+            assert!(fixture.detects_removal_within(4).await);
+        });
+    }
+
+    #[test]
+    fn a_leader_does_not_ask() {
+        run(async {
+            let fixture = Fixture::new([misses_us(), misses_us()]);
+            fixture.metrics.set_leader(Some(1));
+            assert!(!fixture.detects_removal_within(60).await);
+            assert_eq!(*fixture.request_count.lock().unwrap(), 0);
+        });
+    }
+
+    #[test]
+    fn only_a_majority_with_a_leader_can_confirm_a_removal() {
+        run(async {
+            for (what, responses) in [
+                ("one of them lags behind", [misses_us(), lists_us()]),
+                ("one of them hangs", [misses_us(), None]),
+                (
+                    "one of them has no leader",
+                    [misses_us(), Some((CLUSTER, None, vec![2, 3]))],
+                ),
+                (
+                    "one of them belongs to another cluster",
+                    [misses_us(), Some((8, Some(2), vec![2, 3]))],
+                ),
+            ] {
+                let fixture = Fixture::new(responses);
+                assert!(!fixture.detects_removal_within(60).await, "{what}");
+                assert!(*fixture.request_count.lock().unwrap() > 10, "{what}");
+            }
+        });
+    }
+}

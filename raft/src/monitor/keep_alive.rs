@@ -1,0 +1,576 @@
+//! Sends keep-alives to the leader, which records the members that are away.
+//!
+//! When a member's process dies, its attachments stay listed, since its nsqds are most likely
+//! alive. Recording it as away hides nothing by itself: the registry hides the attachments of a
+//! member that is away for too long, and removes what an nsqd releases at another member meanwhile.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::event::{Event, MemberBatch};
+use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
+use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
+use tokio::time::Instant;
+
+use crate::cluster_state::leader_contact::LeaderContact;
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::registry_state::RegistryState;
+use crate::health::PEER_SILENCE_TIMEOUT;
+use crate::monitor::failure_detector::{FailureDetector, ObservedMember};
+use crate::peer::client::{PeerClient, RPC_TIMEOUT};
+use crate::peer::contacts::Contacts;
+use crate::peer::message::KeepAliveRequest;
+use crate::read::clock::{ClusterClock, millis};
+use crate::write::proposer::Proposer;
+
+/// A leader without a quorum for this long records no absences: it may itself be cut off.
+const MAX_QUORUM_AGE: Duration = Duration::from_secs(1);
+
+/// Interval between keep-alives.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between checks while no leader is known. The response to the first keep-alive carries the
+/// cluster's time.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long after a silent period the first batch of a restarted member may arrive.
+const FIRST_BATCH_WINDOW: Duration = Duration::from_secs(10);
+
+/// Returns the `Away` event for the absence before this batch, if the absence ended with a restart and was not recorded
+/// because the leader had no quorum. Without the event, the registry would assume that the member was alive until
+/// shortly before the restart, and would wait for nsqds that stopped during the absence.
+pub(crate) fn unrecorded_absence(
+    contacts: &Contacts,
+    batch: &MemberBatch,
+    db: &RegistrationDb,
+    at: UnixMillis,
+) -> Option<Event> {
+    let row = db.member(batch.member)?;
+    if batch.sequence != 1 || batch.incarnation <= row.incarnation || row.away.is_some() {
+        return None;
+    }
+    let silence = contacts.get(batch.member)?.last_silence?;
+    let now = Instant::now().into_std();
+    let just_ended = now.duration_since(silence.end) < FIRST_BATCH_WINDOW;
+    just_ended.then(|| Event::Away {
+        member: batch.member,
+        last_heard: at.saturating_sub(millis(now.duration_since(silence.start))),
+        at,
+    })
+}
+
+/// Sends this member's keep-alives, and records absent members while it leads.
+pub(crate) struct KeepAliveTask {
+    pub(crate) view: ClusterView,
+    pub(crate) peers: PeerClient,
+    pub(crate) state: Arc<RegistryState>,
+    pub(crate) proposer: Arc<Proposer>,
+    /// Triggers a batch, which ends this member's absence.
+    pub(crate) force_next_batch: Box<dyn Fn() + Send + Sync>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
+    pub(crate) clock: Arc<ClusterClock>,
+    /// How long a member may be away before its nsqds are hidden.
+    pub(crate) member_timeout: Duration,
+}
+
+/// The absences that have been logged.
+#[derive(Default)]
+struct LoggedAbsences {
+    away: BTreeSet<MemberId>,
+    hidden: BTreeSet<MemberId>,
+}
+
+impl KeepAliveTask {
+    /// Runs until the member stops.
+    pub(crate) async fn run(self) {
+        let mut detector = FailureDetector::default();
+        let mut logged = LoggedAbsences::default();
+        loop {
+            if self.view.leads_with_quorum(MAX_QUORUM_AGE) {
+                self.record_absences(&mut detector).await;
+            } else {
+                detector.reset();
+                self.send_keep_alive().await;
+            }
+            self.log_absence(&mut logged);
+            let is_away = |db: &RegistrationDb| {
+                db.member(self.view.own_id())
+                    .is_some_and(|row| row.away.is_some())
+            };
+            if self.state.read(is_away) {
+                (self.force_next_batch)();
+            }
+            let pause = match self.view.leader() {
+                Some(_) => KEEP_ALIVE_INTERVAL,
+                None => LEADER_POLL_INTERVAL,
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Sends a keep-alive to the leader, unless this member leads.
+    async fn send_keep_alive(&self) {
+        let Some((leader, node)) = self.view.remote_leader() else {
+            return;
+        };
+        let sent_at = Instant::now();
+        let response = self
+            .peers
+            .call(leader, &node, KeepAliveRequest, RPC_TIMEOUT)
+            .await;
+        match response {
+            // The reply may have sat in the socket buffer while this process was suspended.
+            Ok(_) if sent_at.elapsed() > RPC_TIMEOUT => {}
+            Ok(status) => {
+                self.view
+                    .contacts()
+                    .record_round_trip(leader, sent_at.elapsed());
+                self.clock.adopt(status.time);
+                let is_isolated = status.quorum_age > PEER_SILENCE_TIMEOUT;
+                self.leader_contact.record_isolation(leader, is_isolated);
+                // While other members write, the newest entries arrive a little later than the response.
+                let applied =
+                    tokio::time::timeout(RPC_TIMEOUT, self.state.wait_applied(status.index));
+                if applied.await == Ok(true)
+                    && let Some(at) = sent_at.checked_sub(status.quorum_age)
+                {
+                    self.leader_contact.record_up_to_date(at.into_std());
+                }
+            }
+            Err(error) => {
+                tracing::debug!(leader = node.name, %error, "keep-alive not acknowledged");
+            }
+        }
+    }
+
+    async fn record_absences(&self, detector: &mut FailureDetector) {
+        let mut others = self.view.nodes();
+        let contacts = self.view.contacts();
+        contacts.retain(|id| others.contains_key(&id));
+        others.remove(&self.view.own_id());
+        let others = others.into_keys().map(|id| (id, contacts.last(id)));
+        let observed: Vec<ObservedMember> = self.state.read(|db| {
+            others
+                .map(|(member, last)| ObservedMember {
+                    member,
+                    last_contact: last.last_request.max(last.last_ack),
+                    is_exempt: db.member(member).is_none_or(|row| row.away.is_some()),
+                })
+                .collect()
+        });
+        let previous_leader_contact = contacts.last_leader_contact();
+        let absent = detector.detect(
+            Instant::now().into_std(),
+            previous_leader_contact,
+            &observed,
+        );
+        let at = self.clock.now();
+        let mut events: Vec<Event> = absent
+            .iter()
+            .map(|absent| Event::Away {
+                member: absent.member,
+                last_heard: at.saturating_sub(millis(absent.silence)),
+                at,
+            })
+            .collect();
+        for member in self.orphaned_members() {
+            tracing::warn!(
+                member,
+                "member removed from the cluster: its nsqds are unlisted"
+            );
+            events.push(Event::RemoveMember { member });
+        }
+        if events.is_empty() {
+            return;
+        }
+        // If this fails, the next check repeats it. The events are idempotent.
+        if let Err(error) = self.proposer.submit_leader_events(events).await {
+            tracing::warn!(%error, "could not record a member's absence; retrying");
+        }
+    }
+
+    /// Members that are in the registry, but no longer in the cluster. The leader that removed them
+    /// may have died before it recorded the removal.
+    fn orphaned_members(&self) -> Vec<MemberId> {
+        let members = self.view.nodes();
+        self.state.read(|db| {
+            let gone = |id: &MemberId| !members.contains_key(id);
+            db.current_members().filter(gone).collect()
+        })
+    }
+
+    /// Logs one line for each transition, at every member.
+    fn log_absence(&self, logged: &mut LoggedAbsences) {
+        let context = QueryContext {
+            now: self.clock.now(),
+            tombstone_lifetime_ms: 0,
+            away_timeout_ms: millis(self.member_timeout),
+        };
+        let (mut away, mut hidden) = (BTreeSet::new(), BTreeSet::new());
+        for (id, node) in &self.view.nodes() {
+            let member = node.name.as_str();
+            let (is_away, is_hidden, nsqds) = self.state.read(|db| {
+                let is_away = db.member(*id).is_some_and(|row| row.away.is_some());
+                (
+                    is_away,
+                    db.is_member_hidden(*id, context),
+                    db.attachment_count(*id),
+                )
+            });
+            if is_away && !logged.away.contains(id) {
+                tracing::warn!(member, nsqds, "member away: its nsqds stay listed for now");
+            }
+            if is_hidden && !logged.hidden.contains(id) {
+                let timeout_s = self.member_timeout.as_secs();
+                tracing::warn!(
+                    member,
+                    nsqds,
+                    timeout_s,
+                    "member away for too long: its nsqds are hidden until it returns"
+                );
+            }
+            if !is_away && logged.away.contains(id) {
+                tracing::info!(member, nsqds, "member back");
+            }
+            away.extend(is_away.then_some(*id));
+            hidden.extend(is_hidden.then_some(*id));
+        }
+        *logged = LoggedAbsences { away, hidden };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! Tests member 1 of three, in virtual time: what it records as the leader, and learns as a
+    //! follower.
+
+    use std::sync::Mutex;
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+    use raftlookupd_storage::event::{BatchResult, Proposal};
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::consensus::registry_state::AppliedPoint;
+    use crate::peer::message::{KeepAliveResponse, Request, Response};
+    use crate::tasks::Tasks;
+    use crate::testing::{
+        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run, settle,
+    };
+    use crate::write::proposer::EntryWriter;
+
+    /// Applies proposals to the registry, unless it has lost its quorum.
+    struct FakeLog {
+        state: Arc<RegistryState>,
+        commits: Arc<AtomicBool>,
+        proposed: Arc<Mutex<Vec<Event>>>,
+    }
+
+    impl EntryWriter for FakeLog {
+        async fn write(&self, entry: Proposal) -> Option<Vec<BatchResult>> {
+            self.proposed
+                .lock()
+                .unwrap()
+                .extend(entry.leader_events.clone());
+            if !self.commits.load(Ordering::Relaxed) {
+                return None;
+            }
+            self.state.write(|db| db.apply(&entry)).unwrap();
+            Some(Vec::new())
+        }
+
+        async fn confirm_leadership(&self) -> bool {
+            true
+        }
+    }
+
+    struct Fixture {
+        metrics: FakeMetrics,
+        view: ClusterView,
+        state: Arc<RegistryState>,
+        applied: watch::Sender<AppliedPoint>,
+        commits: Arc<AtomicBool>,
+        proposed: Arc<Mutex<Vec<Event>>>,
+        forced_batches: Arc<AtomicUsize>,
+        leader_contact: Arc<LeaderContact>,
+        clock: Arc<ClusterClock>,
+        tasks: Tasks,
+    }
+
+    /// The leader's response to a keep-alive.
+    const STATUS: KeepAliveResponse = KeepAliveResponse {
+        time: 5_000_000,
+        index: 3,
+        quorum_age: Duration::ZERO,
+    };
+
+    impl Fixture {
+        /// Creates a cluster in which these members have proposed something.
+        fn new(leader: MemberId, members: &[MemberId]) -> Fixture {
+            let (state, applied) = empty_registry();
+            let fence = |member: &MemberId| MemberBatch {
+                member: *member,
+                incarnation: 1,
+                sequence: 1,
+                at: 0,
+                events: Vec::new(),
+            };
+            let entry = Proposal {
+                batches: members.iter().map(fence).collect(),
+                leader_events: Vec::new(),
+            };
+            state.write(|db| db.apply(&entry)).unwrap();
+            let commits = Arc::new(AtomicBool::new(true));
+            let (proposed, mut tasks) = (Arc::<Mutex<Vec<Event>>>::default(), Tasks::default());
+            let log = FakeLog {
+                state: state.clone(),
+                commits: commits.clone(),
+                proposed: proposed.clone(),
+            };
+            let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(leader));
+            let view = metrics.view();
+            let clock = Arc::new(ClusterClock::starting_at(1_000_000));
+            let forced_batches = Arc::<AtomicUsize>::default();
+            let count = forced_batches.clone();
+            let task = KeepAliveTask {
+                view: view.clone(),
+                peers: fake_peers(|id, request| async move {
+                    assert!(id == 2 && matches!(request, Request::KeepAlive(_)));
+                    Response::KeepAlive(STATUS)
+                }),
+                state: state.clone(),
+                proposer: Proposer::start(log, current_levels(), clock.clone(), &mut tasks),
+                force_next_batch: Box::new(move || {
+                    count.fetch_add(1, Ordering::Relaxed);
+                }),
+                leader_contact: Arc::default(),
+                clock,
+                member_timeout: Duration::from_secs(300),
+            };
+            let leader_contact = task.leader_contact.clone();
+            let clock = task.clock.clone();
+            tasks.spawn(task.run());
+            Fixture {
+                metrics,
+                view,
+                state,
+                applied,
+                commits,
+                proposed,
+                forced_batches,
+                leader_contact,
+                clock,
+                tasks,
+            }
+        }
+
+        /// Makes member 3 acknowledge this leader's messages from now on.
+        fn start_acks(&mut self) {
+            let view = self.view.clone();
+            self.tasks.spawn(async move {
+                loop {
+                    view.contacts().record_ack(3, Instant::now().into_std());
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            });
+        }
+
+        fn proposed(&self) -> Vec<Event> {
+            std::mem::take(&mut self.proposed.lock().unwrap())
+        }
+    }
+
+    /// The members recorded as away, with the seconds since they were last heard.
+    fn away(events: &[Event]) -> Vec<(MemberId, u64)> {
+        events
+            .iter()
+            .filter_map(|event| match event {
+                Event::Away {
+                    member,
+                    last_heard,
+                    at,
+                } => Some((*member, (at - last_heard) / 1000)),
+                _ => None,
+            })
+            .collect()
+    }
+
+    async fn advance_seconds(seconds: u64) {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        settle().await;
+    }
+
+    #[test]
+    fn a_silent_member_is_recorded_once() {
+        run(async {
+            let mut fixture = Fixture::new(1, &[1, 2, 3]);
+            fixture.start_acks();
+            for _ in 0..5 {
+                advance_seconds(1).await;
+                fixture.view.contacts().record_request(2);
+            }
+            advance_seconds(2).await;
+            assert_eq!(fixture.proposed(), []);
+            advance_seconds(3).await;
+            let recorded = away(&fixture.proposed());
+            assert!(matches!(recorded[..], [(2, 3..=4)]), "{recorded:?}");
+            advance_seconds(60).await;
+            assert_eq!(fixture.proposed(), []);
+            assert!(
+                fixture
+                    .state
+                    .read(|db| db.member(2).unwrap().away.is_some())
+            );
+        });
+    }
+
+    #[test]
+    fn an_uncommitted_record_is_retried() {
+        run(async {
+            let mut fixture = Fixture::new(1, &[1, 2, 3]);
+            fixture.start_acks();
+            fixture.commits.store(false, Ordering::Relaxed);
+            advance_seconds(20).await;
+            let tried = away(&fixture.proposed());
+            assert!((4..=6).contains(&tried.len()), "{tried:?}");
+            fixture.commits.store(true, Ordering::Relaxed);
+            advance_seconds(5).await;
+            assert!(
+                fixture
+                    .state
+                    .read(|db| db.member(2).unwrap().away.is_some())
+            );
+        });
+    }
+
+    #[test]
+    fn a_leader_without_a_quorum_records_no_absence() {
+        run(async {
+            let mut fixture = Fixture::new(1, &[1, 2, 3]);
+            advance_seconds(60).await;
+            assert_eq!(fixture.proposed(), []);
+            // From then on, every member has the full timeout again.
+            fixture.start_acks();
+            advance_seconds(3).await;
+            assert_eq!(fixture.proposed(), []);
+            advance_seconds(3).await;
+            assert_eq!(away(&fixture.proposed()).len(), 1);
+        });
+    }
+
+    #[test]
+    fn a_follower_records_no_absence() {
+        run(async {
+            let mut fixture = Fixture::new(2, &[1, 2, 3]);
+            fixture.start_acks();
+            advance_seconds(60).await;
+            assert_eq!(fixture.proposed(), []);
+        });
+    }
+
+    #[test]
+    fn removed_members_are_removed_from_the_registry() {
+        run(async {
+            let mut fixture = Fixture::new(1, &[1, 2, 3, 12]);
+            fixture.start_acks();
+            advance_seconds(2).await;
+            assert_eq!(fixture.proposed(), [Event::RemoveMember { member: 12 }]);
+        });
+    }
+
+    #[test]
+    fn a_keep_alive_updates_the_clock_and_shows_whether_the_registry_is_current() {
+        run(async {
+            let fixture = Fixture::new(2, &[1, 2, 3]);
+            advance_seconds(2).await;
+            assert!(fixture.clock.now() >= STATUS.time);
+            assert_eq!(
+                fixture.leader_contact.up_to_date_at(),
+                None,
+                "entry 3 is missing"
+            );
+            fixture.applied.send_replace(applied_point(3));
+            let before = Instant::now().into_std();
+            advance_seconds(2).await;
+            assert!(fixture.leader_contact.up_to_date_at() > Some(before));
+        });
+    }
+
+    #[test]
+    fn the_first_leader_is_contacted_soon() {
+        run(async {
+            let fixture = Fixture::new(2, &[1, 2, 3]);
+            fixture.metrics.set_leader(None);
+            advance_seconds(2).await;
+            let before = fixture.clock.now();
+            assert!(before < STATUS.time);
+            fixture.metrics.set_leader(Some(2));
+            tokio::time::sleep(2 * LEADER_POLL_INTERVAL).await;
+            assert!(fixture.clock.now() >= STATUS.time);
+        });
+    }
+
+    #[test]
+    fn a_member_recorded_as_away_reports_its_presence() {
+        run(async {
+            let fixture = Fixture::new(2, &[1, 2, 3]);
+            advance_seconds(5).await;
+            assert_eq!(fixture.forced_batches.load(Ordering::Relaxed), 0);
+            let away = Event::Away {
+                member: 1,
+                last_heard: 0,
+                at: 1,
+            };
+            let entry = Proposal {
+                batches: Vec::new(),
+                leader_events: vec![away],
+            };
+            fixture.state.write(|db| db.apply(&entry)).unwrap();
+            advance_seconds(2).await;
+            assert!(fixture.forced_batches.load(Ordering::Relaxed) > 0);
+        });
+    }
+
+    #[test]
+    fn an_absence_that_nobody_recorded_is_known_when_the_member_restarts() {
+        run(async {
+            // Member 2 leads, so this one records nothing.
+            let fixture = Fixture::new(2, &[1, 2]);
+            let batch = |incarnation, sequence| MemberBatch {
+                member: 2,
+                incarnation,
+                sequence,
+                at: 0,
+                events: Vec::new(),
+            };
+            let missed = |batch: &MemberBatch| {
+                let found = |db: &RegistrationDb| {
+                    unrecorded_absence(fixture.view.contacts(), batch, db, 60_000)
+                };
+                fixture.state.read(found)
+            };
+            fixture.view.contacts().record_request(2);
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            fixture.view.contacts().record_request(2);
+            assert_eq!(missed(&batch(2, 1)), None, "it was never away");
+            tokio::time::sleep(Duration::from_secs(9)).await;
+            fixture.view.contacts().record_request(2);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            fixture.view.contacts().record_request(2);
+            let away = Event::Away {
+                member: 2,
+                last_heard: 50_000,
+                at: 60_000,
+            };
+            assert_eq!(missed(&batch(2, 1)), Some(away.clone()));
+            assert_eq!(missed(&batch(1, 2)), None, "it has not restarted");
+            let recorded = Proposal {
+                batches: Vec::new(),
+                leader_events: vec![away],
+            };
+            fixture.state.write(|db| db.apply(&recorded)).unwrap();
+            assert_eq!(missed(&batch(2, 1)), None, "it is recorded");
+        });
+    }
+}

@@ -1,0 +1,244 @@
+//! Verifies, after a start, that this member's registry matches the cluster's. Until then, the member serves no
+//! linearizable reads, and provides no read index as the leader.
+//!
+//! After members were restored from older copies, two logs can have different entries with equal log ids. Raft cannot
+//! detect that, and the handshake detects it only if a peer has a record of the lost history. So each start compares
+//! state hashes first. That also keeps a diverged member fenced across restarts, without a record on disk.
+//!
+//! | situation | result |
+//! |---|---|
+//! | the member started without entries | verified: all of its entries come from this cluster |
+//! | a quorum has the same registry, after all entries that the member started with | verified |
+//! | the leader has the same registry there, and provides a read index | verified: the member need not reach the others |
+//! | the leader's read index is before an entry that the member has applied | the histories have forked |
+//!
+//! A peer of another version counts as having the same registry, since the hashes cannot be compared. The periodic
+//! [comparisons](crate::monitor::reports) find the differences that arise later.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::task::JoinSet;
+
+use crate::monitor::reports::ReportCollector;
+use crate::peer::client::RPC_TIMEOUT;
+use crate::peer::message::StateHashRequest;
+use crate::read::barrier::FetchReadIndex;
+
+/// Pause before a peer is asked for the second time. It usually lacks only the announcement of the last commit.
+const MIN_BACKOFF: Duration = Duration::from_millis(5);
+
+/// The longest pause, and the pause for a peer that does not respond.
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
+
+/// How long a comparison waits for entries that the peer has applied. It delays no other comparison.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Verifies the registry of one member.
+pub(crate) struct StateVerification<R> {
+    pub(crate) collector: ReportCollector,
+    pub(crate) read_index_client: R,
+    /// Returns the index of the last entry in the log; 0 if there is none.
+    pub(crate) last_index: Box<dyn Fn() -> u64 + Send + Sync>,
+}
+
+impl<R: FetchReadIndex> StateVerification<R> {
+    /// Returns when the registry is verified.
+    pub(crate) async fn run(self) {
+        let initial_last_index = (self.last_index)();
+        if initial_last_index == 0 {
+            return;
+        }
+        let this = Arc::new(self);
+        let view = &this.collector.feature_levels.view;
+        let (mut comparisons, mut compared_peers) = (JoinSet::new(), BTreeSet::new());
+        let mut matching = BTreeSet::from([view.own_id()]);
+        while !view.is_quorum(&matching) {
+            for (id, _) in view.other_voters() {
+                if compared_peers.insert(id) {
+                    comparisons.spawn(this.clone().wait_for_match(id, initial_last_index));
+                }
+            }
+            // Raft publishes the voters only once it runs.
+            let pause = if view.voters().is_empty() {
+                MIN_BACKOFF
+            } else {
+                MAX_BACKOFF
+            };
+            tokio::select! {
+                Some(Ok(id)) = comparisons.join_next() => matching.extend(id),
+                () = tokio::time::sleep(pause) => {
+                    if this.verified_leader().await.is_some_and(|id| matching.contains(&id)) {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the peer once it has the same registry; `None` if it is no longer a member. `initial_last_index` is the last index of
+    /// the log at the start.
+    async fn wait_for_match(
+        self: Arc<Self>,
+        id: MemberId,
+        initial_last_index: u64,
+    ) -> Option<MemberId> {
+        let collector = &self.collector;
+        let view = &collector.feature_levels.view;
+        let mut backoff = MIN_BACKOFF;
+        loop {
+            let (node, leader) = (view.node(id)?, view.leader());
+            if let Ok(theirs) = collector
+                .peers
+                .call(id, &node, StateHashRequest, RPC_TIMEOUT)
+                .await
+            {
+                if collector.has_other_version(id) {
+                    return Some(id);
+                }
+                let is_match = collector.compare(id, &node, theirs, APPLY_TIMEOUT).await;
+                collector.fence_if_diverged();
+                // Histories are equal up to their fork. Entries that a leader has replaced no longer count.
+                if is_match && theirs.index >= initial_last_index.min((self.last_index)()) {
+                    return Some(id);
+                }
+            } else {
+                backoff = MAX_BACKOFF;
+            }
+            if view.leader() == leader {
+                view.wait_for_leader_change(backoff).await;
+            }
+            backoff = if view.leader() == leader {
+                (2 * backoff).min(MAX_BACKOFF)
+            } else {
+                MIN_BACKOFF
+            };
+        }
+    }
+
+    /// The leader, if it is another member and provides a read index, which shows that its own registry is verified.
+    async fn verified_leader(&self) -> Option<MemberId> {
+        let collector = &self.collector;
+        let view = &collector.feature_levels.view;
+        let (leader, node) = view.remote_leader()?;
+        let applied = collector.state.applied_index();
+        let index = self.read_index_client.fetch_read_index().await?;
+        if view.leader() != Some(leader) {
+            return None;
+        }
+        if index < applied {
+            let compared = &collector.reports.comparisons;
+            compared.record_fork(leader, &node.name, true);
+            collector.fence_if_diverged();
+            return None;
+        }
+        Some(leader)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! Tests member 1, which has started with ten entries and follows member 2, in virtual time.
+
+    use super::*;
+    use crate::cluster_state::feature_levels::FeatureLevels;
+    use crate::config::UnusableFiles;
+    use crate::consensus::registry_state::AppliedPoint;
+    use crate::monitor::reports::{Reports, SettingsComparison};
+    use crate::peer::message::{RemoteError, Response, StateHashResponse};
+    use crate::testing::{
+        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run,
+    };
+    use crate::write::resource_limits::ResourceLimits;
+
+    /// A leader that provides this read index.
+    struct FakeLeader(Option<u64>);
+
+    impl FetchReadIndex for FakeLeader {
+        async fn fetch_read_index(&self) -> Option<u64> {
+            self.0
+        }
+    }
+
+    #[derive(Debug, PartialEq)]
+    enum Outcome {
+        Verified,
+        Waits,
+        Fenced,
+    }
+
+    /// The index and the state hash of members 2, 3 and so on. Here, the hash after each entry is its index.
+    type Peers = &'static [Option<(u64, u128)>];
+
+    async fn verify(others: Peers, read_index: Option<u64>) -> Outcome {
+        let (state, progress) = empty_registry();
+        for index in 5..=10 {
+            let point = AppliedPoint {
+                state_hash: index.into(),
+                ..applied_point(index)
+            };
+            state.record_hash(point);
+            progress.send_replace(point);
+        }
+        let peers = fake_peers(move |id, _| async move {
+            match others[id as usize - 2] {
+                Some((index, state_hash)) => {
+                    Response::StateHash(StateHashResponse { index, state_hash })
+                }
+                None => Response::Error(RemoteError::Loading),
+            }
+        });
+        let voters: Vec<MemberId> = (1..).take(others.len() + 1).collect();
+        let metrics = FakeMetrics::new(&[&voters], Some(2));
+        let reports = Reports::new(
+            "m1".into(),
+            Arc::new(ResourceLimits::new(std::env::temp_dir(), Some(0), Some(0))),
+            SettingsComparison::new(Vec::new()),
+            Box::new(|| None),
+            UnusableFiles::default(),
+        );
+        let verification = StateVerification {
+            collector: ReportCollector {
+                feature_levels: FeatureLevels {
+                    view: metrics.view(),
+                    ..current_levels()
+                },
+                peers,
+                state: state.clone(),
+                reports: Arc::new(reports),
+            },
+            read_index_client: FakeLeader(read_index),
+            last_index: Box::new(|| 10),
+        };
+        match tokio::time::timeout(Duration::from_secs(5), verification.run()).await {
+            Ok(()) => Outcome::Verified,
+            Err(_) if state.is_diverged() => Outcome::Fenced,
+            Err(_) => Outcome::Waits,
+        }
+    }
+
+    #[test]
+    fn a_registry_is_verified_by_a_quorum_or_by_a_verified_leader() {
+        const SAME: Option<(u64, u128)> = Some((10, 10));
+        const OTHER: Option<(u64, u128)> = Some((10, 99));
+        let rows: [(Peers, _, _); 7] = [
+            (&[None, SAME], None, Outcome::Verified),
+            (&[SAME, None, None, None], None, Outcome::Waits),
+            (&[SAME, None, None, None], Some(10), Outcome::Verified),
+            (&[None, SAME, None, None], Some(10), Outcome::Waits),
+            // The histories may fork after entry 7.
+            (&[Some((7, 7)), Some((7, 7))], None, Outcome::Waits),
+            (&[OTHER, OTHER], Some(10), Outcome::Fenced),
+            // The hash after entry 3 is not remembered here.
+            (&[Some((3, 3)), None], Some(3), Outcome::Fenced),
+        ];
+        run(async move {
+            for (others, read_index, expected) in rows {
+                let outcome = verify(others, read_index).await;
+                assert_eq!(outcome, expected, "{others:?}, {read_index:?}");
+            }
+        });
+    }
+}

@@ -1,0 +1,372 @@
+//! Fences a process whose data path is a copy: either a duplicate of a running member's data path, or a rolled-back
+//! version of its own.
+//!
+//! A rolled-back member normally sets its data aside and rejoins as a new member. But if all members are restored at
+//! once, each lacks something that the newer copies have recorded, and none can lead without the others. So if no
+//! leader is known and all other voters respond, a member collects their records of it, and relearns its history from
+//! them.
+//!
+//! Restored members that are a majority may also continue without the other members. The history has then forked, and
+//! one side rejoins as new members: see [`forks`].
+
+pub(super) mod forks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftlookupd_storage::data_dir::{Store, set_aside};
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::task::JoinSet;
+
+use crate::cluster_state::identity::{OwnMembership, relearn};
+use crate::cluster_state::view::ClusterView;
+use crate::config::{BootstrapMode, MemberConfig};
+use crate::consensus::log_store::log_info;
+use crate::error::{Error, FatalError, FatalSender, Result};
+use crate::node::startup::OpenedMember;
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
+use crate::peer::identity::boot_history::PeerRecord;
+use crate::peer::identity::handshake::{FenceReason, LocalIdentity};
+use crate::peer::message::{Hello, LogInfo, LogInfoRequest, PromoteRequest};
+use crate::peer::verifier::PeerVerifier;
+use crate::runtime::run_blocking;
+
+/// Interval between attempts to find a cluster with a leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Interval between log lines while there is no leader.
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The other members may be about to elect a leader. They need this member's vote only if they cannot.
+const RELEARN_DELAY: Duration = Duration::from_secs(2);
+
+/// Interval at which this member's address is reported to peers that do not know it.
+const ADDRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Timeout for such a report. The peer dials the new and the old address before it responds.
+const ADDRESS_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// If this member stops before it has stored the watermarks of its peers, it may fail to detect the rollback of a peer
+/// whose copy lacks nothing else.
+const KNOWN_PEERS_PERSIST_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Opens the data path, and bootstraps or joins a cluster. If the peers' records show that the data path was rolled
+/// back, the member relearns its history from them, or sets the data aside and starts over.
+pub(super) async fn open_and_join(
+    mut config: MemberConfig,
+) -> Result<(OpenedMember, OwnMembership)> {
+    // Taken out, so that the port is closed with the server.
+    let listener = config.peer_listener.take();
+    let config = Arc::new(config);
+    loop {
+        let mut opened = OpenedMember::open(config.clone(), listener.as_ref()).await?;
+        match opened.check_fencing().await {
+            None => {
+                let own = opened.bootstrap_or_join().await?;
+                return Ok((opened, own));
+            }
+            Some(fence_reason @ FenceReason::DuplicateNode { .. }) => {
+                return Err(Error::Membership(describe_fence_reason(&fence_reason)));
+            }
+            Some(FenceReason::RolledBack { reported_by }) => {
+                recover_from_rollback(opened, &reported_by).await?
+            }
+            Some(FenceReason::Forked { from }) => forks::rejoin(opened, &from).await?,
+        }
+    }
+}
+
+impl OpenedMember {
+    /// Stops serving peers, and returns the store.
+    async fn close(mut self) -> Store {
+        self.stop.cancel();
+        self.tasks.shutdown().await;
+        self.store
+    }
+
+    /// Sets the data aside, so that the member rejoins as a new one. Returns the directory that has the data.
+    async fn set_aside(self) -> Result<PathBuf> {
+        let data_path = self.config.data_path.clone();
+        let store = self.close().await;
+        run_blocking(move || {
+            store.close()?;
+            Ok(set_aside(&data_path)?)
+        })
+        .await
+    }
+
+    /// Performs a handshake with every known address, including this member's own, to find out whether this process is
+    /// fenced. Slow peers are not waited for, because every later connection begins with the same check.
+    async fn check_fencing(&self) -> Option<FenceReason> {
+        self.identity.membership.as_ref()?;
+        let mut addresses = vec![self.config.peer_broadcast_address.clone()];
+        let known_addresses = self.verifier.known_addresses();
+        addresses.extend(known_addresses.keys().cloned());
+        let listed = self.hello.initial_cluster.iter();
+        addresses.extend(listed.map(|(_, address)| address.clone()));
+        addresses.sort();
+        addresses.dedup();
+        let mut handshakes = tokio::task::JoinSet::new();
+        for address in addresses {
+            let verifier = self.verifier.clone();
+            // A peer that does not cover this record reports whether a majority has continued after its rollback.
+            let known = known_addresses
+                .get(&address)
+                .and_then(|id| verifier.peer_record(*id));
+            handshakes.spawn(async move {
+                // The handshake itself fences this process if the response calls for it.
+                if let Err(error) = verifier.identify(&address, known).await {
+                    tracing::debug!(address, %error, "could not ask a peer whether this member is fenced");
+                }
+            });
+        }
+        handshakes.join_all().await;
+        forks::fence_if_forked_from_leader(&self.hello, &self.peers).await;
+        self.local_identity.fence_reason().borrow().clone()
+    }
+}
+
+/// Recovers from a rollback. If there is a leader that can readmit this member, sets the data aside. If instead all
+/// other voters respond but have no leader, as when all data paths were restored, relearns the history from them.
+async fn recover_from_rollback(opened: OpenedMember, reported_by: &str) -> Result<()> {
+    let display_path = opened.config.data_path.display().to_string();
+    if opened.config.bootstrap_mode == BootstrapMode::SingleMember {
+        return Err(Error::Membership(format!(
+            "{display_path} was restored from an older copy: member {reported_by} remembers votes or log entries that this data \
+             path does not have. Start this member with an empty --data-path and the --initial-cluster of the \
+             other members: it then rejoins as a new member"
+        )));
+    }
+    let started_at = Instant::now();
+    let mut last_logged: Option<Instant> = None;
+    let evidence = loop {
+        if cluster_has_leader(&opened.hello, &opened.peers).await {
+            break None;
+        }
+        if started_at.elapsed() > RELEARN_DELAY
+            && let Some(evidence) = collect_evidence(&opened).await
+        {
+            break Some(evidence);
+        }
+        if last_logged.is_none_or(|at| at.elapsed() > WAITING_LOG_INTERVAL) {
+            last_logged = Some(Instant::now());
+            tracing::warn!(
+                data_path = display_path,
+                remembered_by = reported_by,
+                "the data path was restored from an older copy: waiting for a leader, to rejoin as a new \
+                 member, or for all other members. If the other members are lost, run raftlookupd recover \
+                 --data-path {display_path}"
+            );
+            opened.config.startup.set_waiting(&format!(
+                "the data path was restored from an older copy, so this member has to rejoin as a new one, but \
+                 there is no leader. If the other members are lost, run raftlookupd recover --data-path {display_path}"
+            ));
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+    let own = opened
+        .local_identity
+        .cluster_node_id()
+        .map_or(0, |place| place.id);
+    let Some(mut evidence) = evidence else {
+        let set_aside_dir = opened.set_aside().await?;
+        tracing::warn!(
+            data_path = display_path,
+            remembered_by = reported_by,
+            kept = %set_aside_dir.display(),
+            "the data path was restored from an older copy: it was set aside, and this member rejoins \
+             as a new one"
+        );
+        return Ok(());
+    };
+    // Ignore members of a history from which this member has forked. They rejoin once this member has a leader.
+    evidence.retain(|_, other| {
+        !other
+            .record
+            .is_some_and(|known| opened.local_identity.has_forked(&known))
+    });
+    let store = opened.close().await;
+    run_blocking(move || {
+        let known: Vec<_> = evidence.values().filter_map(|other| other.record).collect();
+        let mut logs = vec![log_info(&store.log())?];
+        logs.extend(evidence.into_values().map(|other| other.log));
+        relearn(&store, own, &known, &logs)?;
+        Ok(store.close()?)
+    })
+    .await?;
+    tracing::warn!(
+        data_path = display_path,
+        remembered_by = reported_by,
+        "the data path was restored from an older copy, and no other member leads: continuing from the newest \
+         data that there is"
+    );
+    Ok(())
+}
+
+/// Whether a member in `--initial-cluster` knows a leader.
+async fn cluster_has_leader(me: &Hello, peers: &PeerClient) -> bool {
+    for (name, address) in &me.initial_cluster {
+        if *name == me.name {
+            continue;
+        }
+        let response = peers
+            .call_address(address, me.clone(), CONNECT_AND_RPC_TIMEOUT)
+            .await
+            .ok();
+        if response
+            .and_then(|response| response.cluster?.leader)
+            .is_some()
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Stops the member when this process is fenced.
+pub(crate) async fn stop_when_fenced(me: Arc<LocalIdentity>, fatal_sender: FatalSender) {
+    let mut receiver = me.fence_reason();
+    let fence_reason = receiver.wait_for(Option::is_some).await;
+    if let Some(fence_reason) = fence_reason
+        .ok()
+        .and_then(|fence_reason| fence_reason.clone())
+    {
+        let reason = describe_fence_reason(&fence_reason);
+        fatal_sender.send_replace(Some(match fence_reason {
+            FenceReason::RolledBack { .. } | FenceReason::Forked { .. } => {
+                FatalError::DataPathOutdated(reason)
+            }
+            FenceReason::DuplicateNode { .. } => FatalError::Membership(reason),
+        }));
+    }
+}
+
+/// Reports this member's address to peers that cannot verify this process. After a move, even the leader has to do
+/// that, because a peer that does not know the new address rejects the connection that would replicate it.
+pub(crate) async fn report_address_periodically(
+    view: ClusterView,
+    peers: PeerClient,
+    own: PromoteRequest,
+) {
+    loop {
+        tokio::time::sleep(ADDRESS_REPORT_INTERVAL).await;
+        let contacts = peers.contacts();
+        let mut reports = JoinSet::new();
+        for (id, node) in view.nodes() {
+            if contacts
+                .get(id)
+                .is_some_and(|contact| contact.rejects_our_address)
+            {
+                let (peers, own) = (peers.clone(), own.clone());
+                // The response does not matter: the peer accepts this process once it has verified the address.
+                reports.spawn(async move {
+                    drop(
+                        peers
+                            .call_any_address(id, &node, own, ADDRESS_REPORT_TIMEOUT)
+                            .await,
+                    )
+                });
+            }
+        }
+        reports.join_all().await;
+    }
+}
+
+/// Stores the watermarks of the peers periodically, for as long as the member runs.
+pub(crate) async fn persist_known_peers_periodically(verifier: Arc<PeerVerifier>) {
+    loop {
+        tokio::time::sleep(KNOWN_PEERS_PERSIST_INTERVAL).await;
+        let verifier = verifier.clone();
+        let stored = run_blocking(move || Ok(verifier.persist()?)).await;
+        if let Err(error) = stored {
+            tracing::warn!(%error, "could not store the known peers");
+        }
+    }
+}
+
+fn describe_fence_reason(fence_reason: &FenceReason) -> String {
+    match fence_reason {
+        FenceReason::RolledBack { reported_by } => format!(
+            "the data path was restored from an older copy: member {reported_by} remembers votes or log entries that \
+             this data path does not have. This member catches up when it starts again"
+        ),
+        FenceReason::Forked { from } => format!(
+            "the history of this member has forked from that of member {from}, because data paths were restored \
+             from older copies, and the cluster continues with the other history. This member rejoins as a new \
+             one when it starts again"
+        ),
+        FenceReason::DuplicateNode {
+            reported_by,
+            address,
+        } => format!(
+            "{reported_by} reports another process of this member at {address}: one of the two runs on a copy of the \
+             other's data path. Stop the process that should not run; a new member needs an empty --data-path \
+             and a name of its own"
+        ),
+    }
+}
+
+/// What another member knows that helps to recover from a rollback.
+pub(crate) struct PeerEvidence {
+    /// Its record of this member, if they have met.
+    pub(crate) record: Option<PeerRecord>,
+    /// The end of its log.
+    pub(crate) log: LogInfo,
+}
+
+/// Queries the members at all known addresses. Returns the evidence of the other voters, by id; `None` if one of them
+/// is missing, or none has loaded.
+async fn collect_evidence(opened: &OpenedMember) -> Option<BTreeMap<MemberId, PeerEvidence>> {
+    let listed = opened.hello.initial_cluster.iter();
+    let mut addresses: BTreeSet<String> = listed.map(|(_, address)| address.clone()).collect();
+    addresses.extend(opened.verifier.known_addresses().into_keys());
+    let mut evidence = collect_evidence_at(opened, &addresses).await;
+    let voters = |evidence: &BTreeMap<MemberId, PeerEvidence>| {
+        let loaded = evidence
+            .values()
+            .filter(|peer_evidence| !peer_evidence.log.voters.is_empty());
+        let newest = loaded.max_by_key(|peer_evidence| peer_evidence.log.last_log_id);
+        newest.map(|newest| newest.log.voters.clone())
+    };
+    // Some voters may be known only to the other members.
+    let more: BTreeSet<String> = voters(&evidence)?
+        .into_iter()
+        .map(|(_, address)| address)
+        .filter(|candidate| !addresses.contains(candidate))
+        .collect();
+    evidence.extend(collect_evidence_at(opened, &more).await);
+    let own = opened.local_identity.cluster_node_id()?.id;
+    let mut voters: BTreeSet<MemberId> = voters(&evidence)?.into_iter().map(|(id, _)| id).collect();
+    // A member that was removed must not come back.
+    let is_voter = voters.remove(&own);
+    evidence.retain(|id, _| voters.contains(id));
+    (is_voter && evidence.len() == voters.len()).then_some(evidence)
+}
+
+async fn collect_evidence_at(
+    opened: &OpenedMember,
+    addresses: &BTreeSet<String>,
+) -> BTreeMap<MemberId, PeerEvidence> {
+    let mut requests = JoinSet::new();
+    for address in addresses.clone() {
+        let (peers, verifier) = (opened.peers.clone(), opened.verifier.clone());
+        let own = opened.local_identity.cluster_node_id();
+        requests.spawn(async move {
+            let peer = verifier.identify(&address, None).await.ok()?;
+            let place = peer.identity.cluster_node_id?;
+            let other = own.is_some_and(|own| own.cluster == place.cluster && own.id != place.id);
+            if !other {
+                return None;
+            }
+            let log = peers
+                .call_address(&address, LogInfoRequest, CONNECT_AND_RPC_TIMEOUT)
+                .await
+                .ok()?;
+            let known = peer.record;
+            Some((place.id, PeerEvidence { record: known, log }))
+        });
+    }
+    requests.join_all().await.into_iter().flatten().collect()
+}

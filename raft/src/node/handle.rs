@@ -1,0 +1,429 @@
+//! Provides the interface that the rest of the program uses: write, barrier, read and status.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use raftlookupd_storage::data_dir::Store;
+use raftlookupd_storage::event::Event;
+use raftlookupd_storage::feature_level::UNKNOWN_LEVEL;
+use raftlookupd_storage::registry::db::RegistrationDb;
+use raftlookupd_storage::registry::values::{MemberId, Requester, UnixMillis};
+use tokio::runtime::Handle;
+
+use crate::config::MemberConfig;
+use crate::consensus::registry_state::TopicWatch;
+use crate::error::{self, Error, Result};
+use crate::health::{Alarm, CommonSetting, Health, MemberHealth, Role, VoterChange, WriteTimes};
+use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
+use crate::node::Node;
+use crate::node::status::{MemberStatus, NodeMetrics, Status};
+use crate::offline::backup::{self, BackupSource, ReadyBackup};
+use crate::owner::SharedOwner;
+use crate::runtime::RaftRuntime;
+use crate::write::requests::PendingEvent;
+use crate::write::resource_limits::SpaceLevel;
+
+/// A handle to the Raft node of a running member. Cheap to clone.
+#[derive(Clone)]
+pub struct NodeHandle {
+    node: Arc<Node>,
+    /// Owned by the handles, so that the store is closed with the last handle even if peer connections still hold the
+    /// node.
+    store: Arc<Mutex<Option<Store>>>,
+    runtime: Arc<RaftRuntime>,
+}
+
+impl std::fmt::Debug for NodeHandle {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter
+            .debug_struct("Registry")
+            .field("own", &self.node.own_membership)
+            .finish_non_exhaustive()
+    }
+}
+
+impl NodeHandle {
+    /// Opens the data path, bootstraps or rejoins the cluster, and loads the stored state. Waits indefinitely for the
+    /// other members; dropping the future cancels the start. `owner` provides the events of this member's sessions.
+    /// Call [`wait_until_caught_up`](Self::wait_until_caught_up) before reading.
+    ///
+    /// # Errors
+    /// [`Error::Storage`] if the data path cannot be used, [`Error::Membership`] if the cluster cannot be bootstrapped
+    /// as configured, [`Error::Fatal`] if Raft does not start.
+    pub async fn start(config: MemberConfig, owner: SharedOwner) -> Result<NodeHandle> {
+        let runtime = RaftRuntime::start()?;
+        let handle = runtime.handle()?;
+        let (node, store) =
+            RaftRuntime::run(&handle, Node::start(config, owner, Handle::current())).await??;
+        Ok(NodeHandle {
+            node,
+            store: Arc::new(Mutex::new(Some(store))),
+            runtime: Arc::new(runtime),
+        })
+    }
+
+    /// Waits until this member has applied what its cluster had committed when the member started. A voter with older
+    /// data stops waiting if there is no leader. A new member may wait indefinitely.
+    pub async fn wait_until_caught_up(&self) {
+        self.node.wait_until_caught_up().await;
+    }
+
+    /// This member's Raft node id.
+    pub fn member_id(&self) -> MemberId {
+        self.node.own_membership.id
+    }
+
+    /// Queues a single event from an HTTP request, without waiting. The event is retried until it is committed or the
+    /// returned future is dropped. `client` is recorded in the history.
+    ///
+    /// # Errors
+    /// [`Error::LevelTooLow`], [`Error::QueueFull`] or [`Error::Stopping`]. The event was not queued.
+    pub fn submit(&self, event: Event, client: Option<Requester>) -> Result<PendingEvent> {
+        self.node.feature_levels.check_supported(&event)?;
+        self.node.batcher.submit(event, client)
+    }
+
+    /// Queues an event that records a change which has already happened, without waiting. The event is retried until it
+    /// is committed.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    pub fn submit_detached(&self, event: Event, client: Option<Requester>) -> Result<()> {
+        self.node.feature_levels.check_supported(&event)?;
+        self.node.batcher.submit_detached(event, client)
+    }
+
+    /// Submits an event and waits for its outcome. `client` is as for [`submit`](Self::submit).
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`] or [`Error::NoQuorum`] if the event was not proposed, [`Error::OutcomeUnknown`] after the
+    /// timeout, [`Error::EventRejected`] if the registry rejected the event.
+    pub async fn write(
+        &self,
+        event: Event,
+        client: Option<Requester>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let started = Instant::now();
+        if !self.node.resource_limits.admits([&event]) {
+            return Err(Error::DiskFull);
+        }
+        // Fails early if there is no quorum.
+        self.barrier(timeout).await?;
+        let mut pending = self.submit(event, client)?;
+        let remaining = timeout.saturating_sub(started.elapsed());
+        match tokio::time::timeout(remaining, &mut pending).await {
+            Ok(result) => result,
+            Err(_) if pending.withdraw() => Err(Error::NoQuorum),
+            Err(_) => Err(Error::OutcomeUnknown),
+        }
+    }
+
+    /// Makes the next [`read`](Self::read) linearizable: after `Ok`, it includes everything that any member
+    /// acknowledged before this call. Concurrent callers share ReadIndex rounds.
+    ///
+    /// # Errors
+    /// [`Error::NoQuorum`] after the timeout, or immediately if there has been no quorum for seconds.
+    pub async fn barrier(&self, timeout: Duration) -> Result<()> {
+        self.node.barrier.wait(timeout).await
+    }
+
+    /// Runs a query on this member's registry. The query must be short: it blocks the state
+    /// machine, and with it all other readers.
+    pub fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
+        self.node.state.read(query)
+    }
+
+    /// Subscribes to changes of a topic's lookup result or, with `None`, of the list of topics. To miss no change, read
+    /// the registry after this call, and again whenever [`TopicWatch::changed`] resolves.
+    pub fn watch(&self, topic: Option<&str>) -> TopicWatch {
+        self.node.state.watch(topic)
+    }
+
+    /// The cluster's time, in milliseconds since the Unix epoch. Events are stamped with this time, and tombstones
+    /// expire by it. After a [`barrier`](Self::barrier), it equals the leader's time.
+    pub fn now(&self) -> UnixMillis {
+        self.node.clock.now()
+    }
+
+    /// Whether this member refuses writes other than deletes, because its disk or the leader's is
+    /// almost full.
+    pub fn is_read_only(&self) -> bool {
+        self.node.resource_limits.is_read_only()
+    }
+
+    /// Whether this member's disk has enough space left to append deletes and other removals to the log.
+    pub fn accepts_removals(&self) -> bool {
+        self.node.resource_limits.level() < SpaceLevel::Exhausted
+    }
+
+    /// Whether this member knows of a leader.
+    pub fn has_leader(&self) -> bool {
+        self.node.view.leader().is_some()
+    }
+
+    /// For how long this member may have missed changes.
+    ///
+    /// On a follower, this is the time since its registry last included everything that a leader with a quorum had
+    /// committed. On the leader, it is the time since a quorum last acknowledged a message. If neither has happened
+    /// since the start, it is the age of the last time recorded in the registry.
+    pub fn staleness(&self) -> Duration {
+        let confirmed = self.node.barrier.last_confirmed();
+        let since = confirmed.max(self.node.leader_contact.up_to_date_at());
+        // This also holds for a former leader, since nothing was committed without it while it had a quorum.
+        let quorum_age = self.node.view.quorum_age();
+        let age = since.map(|since| since.elapsed());
+        let known = if self.node.view.is_leader() {
+            quorum_age.or(age)
+        } else {
+            age.into_iter().chain(quorum_age).min()
+        };
+        known.unwrap_or_else(|| {
+            self.node
+                .state
+                .read(RegistrationDb::last_tick_time)
+                .map(|at| self.now().saturating_sub(at))
+                .map_or_else(|| self.node.barrier.uptime(), Duration::from_millis)
+        })
+    }
+
+    /// Changes the membership. The request is forwarded to the leader.
+    ///
+    /// # Errors
+    /// [`Error::UnknownMember`] or [`Error::ChangeRejected`], with the reason, if nothing was changed;
+    /// [`Error::NoQuorum`] if no leader was found in time; [`Error::OutcomeUnknown`] if the leader did not respond.
+    pub async fn change_membership(
+        &self,
+        change: MembershipChange,
+        timeout: Duration,
+    ) -> Result<AffectedMember> {
+        self.node.change_forwarder().forward(change, timeout).await
+    }
+
+    /// The progress of all members, as seen by the leader; `None` if no leader responds.
+    pub async fn progress(&self) -> Option<Vec<ReplicationProgress>> {
+        self.node.change_forwarder().progress().await
+    }
+
+    /// Takes a backup of everything that this member has applied. After a [`barrier`](Self::barrier), the backup
+    /// includes every acknowledged write. `stale` records that there was no barrier, and `software` is the version of
+    /// this program.
+    ///
+    /// # Errors
+    /// [`Error::Loading`] if this member has never applied an entry, [`Error::DiskFull`] or [`Error::StorageFailed`] if
+    /// the backup could not be taken.
+    pub async fn backup(&self, software: &'static str, stale: bool) -> Result<ReadyBackup> {
+        let node = &self.node;
+        let last_applied = node.state.applied_log_id().ok_or(Error::Loading)?;
+        let source = BackupSource {
+            cluster: node.own_membership.cluster,
+            member: node.hello.name.clone(),
+            software,
+            now: self.now(),
+            stale,
+        };
+        match backup::take(&node.raft, &node.snapshots, last_applied, source).await {
+            Err(Error::StorageFailed(_)) if self.is_read_only() => Err(Error::DiskFull),
+            result => result,
+        }
+    }
+
+    /// Whether this member leads, and a quorum has acknowledged one of its messages within this time.
+    pub fn leads_with_quorum(&self, within: Duration) -> bool {
+        self.node.view.leads_with_quorum(within)
+    }
+
+    /// The status shown to operators.
+    pub fn status(&self) -> Status {
+        let metrics = self.node.raft.metrics().borrow().clone();
+        let (voters, contacts) = (self.node.view.stable_voters(), self.node.peers.contacts());
+        let software = self.node.feature_levels.software_versions();
+        let members = self
+            .node
+            .view
+            .nodes()
+            .into_iter()
+            .map(|(id, node)| MemberStatus {
+                id,
+                has_joined: !node.is_announced(),
+                name: node.name,
+                peer_address: node.address,
+                tcp_address: self.node.reports.tcp_address(id),
+                is_voter: voters.contains(&id),
+                version: software
+                    .get(&id)
+                    .map(|software_info| software_info.version.clone()),
+                feature_level: software
+                    .get(&id)
+                    .map_or(UNKNOWN_LEVEL, |software_info| software_info.level),
+                last_contact: contacts.last(id).last_response.map(|at| at.elapsed()),
+            });
+        let (pending_events, committed_events) = self.node.batcher.event_counts();
+        let applied = self.node.state.applied_point();
+        let contact = &self.node.leader_contact;
+        let leader = self.node.view.confirmed_leader();
+        Status {
+            cluster_id: format!("{:032x}", self.node.own_membership.cluster),
+            id: self.node.own_membership.id,
+            name: self.node.hello.name.clone(),
+            initial_cluster: self.node.hello.initial_cluster.clone(),
+            leader: leader.filter(|leader| contact.isolated_leader() != Some(*leader)),
+            term: metrics.current_term,
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            applied_index: applied.log_id.map_or(0, |id| id.index),
+            snapshot_index: metrics.snapshot.map_or(0, |id| id.index),
+            purged_index: metrics.purged.map_or(0, |id| id.index),
+            state_hash: format!("{:032x}", applied.state_hash),
+            pending_events,
+            committed_events,
+            log_bytes: self.node.wal.live_bytes(),
+            registry_rebuilt: self.node.was_rebuilt,
+            sync_durations: self.node.wal.sync_histogram(),
+            scrub_counts: self.node.scrub_report.counts(),
+            read_only: self.node.resource_limits.level() > SpaceLevel::Enough,
+            disk_free_bytes: self.node.resource_limits.free_bytes(),
+            feature_level: self.node.feature_levels.cluster_level(),
+            members: members.collect(),
+        }
+    }
+
+    /// Returns the counters and timings of this member.
+    pub fn metrics(&self) -> NodeMetrics {
+        NodeMetrics::collect(&self.node)
+    }
+
+    /// The health of the cluster, as far as this member can tell. `timeout` limits the wait for the leader's report of
+    /// the members' progress.
+    pub async fn health(&self, timeout: Duration) -> Health {
+        // Without a leader that has a quorum, there is nobody to ask.
+        let request = async {
+            self.status().leader?;
+            self.progress().await
+        };
+        let progress = tokio::time::timeout(timeout, request).await.ok().flatten();
+        // A distant leader may not respond in time, so fall back to its last periodic report.
+        let progress = progress.or_else(|| self.node.reports.progress());
+        let status = self.status();
+        let progress = progress.filter(|_| status.leader.is_some());
+        let has_progress = progress.is_some();
+        let progress: BTreeMap<MemberId, ReplicationProgress> = progress
+            .into_iter()
+            .flatten()
+            .map(|progress_entry| (progress_entry.id, progress_entry))
+            .collect();
+        let contacts = self.node.peers.contacts();
+        let is_reachable = |id| {
+            let contact = contacts.get(id);
+            id == status.id
+                || contact.is_some_and(|contact| {
+                    contact.last.last_response.is_some() && contact.consecutive_failures == 0
+                })
+        };
+        let members: Vec<MemberHealth> = status
+            .members
+            .into_iter()
+            .map(|member| {
+                let known = progress.get(&member.id);
+                MemberHealth {
+                    id: member.id,
+                    name: member.name,
+                    address: member.peer_address,
+                    is_reachable: is_reachable(member.id),
+                    refusal: contacts.get(member.id).and_then(|contact| contact.refusal),
+                    role: Role::from_flags(member.has_joined, member.is_voter),
+                    lag: known.and_then(|known| known.lag),
+                    since_last_ack: known.and_then(|known| known.since_last_ack),
+                    version: member.version,
+                    feature_level: member.feature_level,
+                }
+            })
+            .collect();
+        let acked: BTreeSet<MemberId> = members
+            .iter()
+            .filter(|member| member.has_recent_ack())
+            .map(|member| member.id)
+            .collect();
+        Health {
+            id: status.id,
+            leader: status.leader,
+            has_progress,
+            failure_tolerance: match (status.leader, has_progress) {
+                (None, _) => Some(0),
+                (Some(_), true) => Some(self.node.view.failure_tolerance(&acked)),
+                (Some(_), false) => None,
+            },
+            voter_change: self.voter_change(),
+            members,
+            alarms: self.node.reports.all_alarms(),
+            write_times: self.write_times(),
+            staleness: self.staleness(),
+        }
+    }
+
+    /// How long the last writes of this member took; `None` if there was none since it started.
+    pub fn write_times(&self) -> Option<WriteTimes> {
+        self.node.leader_client.write_times()
+    }
+
+    fn voter_change(&self) -> Option<VoterChange> {
+        let (change, nodes) = (self.node.view.joint_voters()?, self.node.view.nodes());
+        let names = |ids: &BTreeSet<MemberId>, without: &BTreeSet<MemberId>| {
+            ids.difference(without)
+                .filter_map(|id| Some(nodes.get(id)?.name.clone()))
+                .collect()
+        };
+        Some(VoterChange {
+            joining: names(&change.new, &change.old),
+            leaving: names(&change.old, &change.new),
+        })
+    }
+
+    /// The problems of this member.
+    pub fn alarms(&self) -> Vec<Alarm> {
+        self.node.reports.own_alarms()
+    }
+
+    /// Sets the security settings that this member reports to its peers.
+    pub fn report_security_settings(&self, settings: Vec<CommonSetting>) {
+        *self.node.reports.settings.security() = settings;
+    }
+
+    /// The name and the last reported settings of each member, including this one.
+    pub fn settings_by_member(&self) -> Vec<(String, Vec<CommonSetting>)> {
+        let settings = &self.node.reports.settings;
+        let mut members = vec![(self.node.config.name.clone(), settings.for_peers())];
+        members.extend(settings.reported().values().cloned());
+        members
+    }
+
+    /// Sets the reason why scheduled backups fail; `None` clears the alarm.
+    pub fn report_backup_error(&self, problem: Option<String>) {
+        *self.node.reports.backup_error() = problem;
+    }
+
+    /// Waits until the member cannot continue: [`Error::StorageFailed`], [`Error::Membership`] or
+    /// [`Error::Fatal`].
+    pub async fn wait_for_fatal_error(&self) -> Error {
+        error::wait_for_fatal_error(&self.node.fatal_sender).await
+    }
+
+    /// Marks this member as shutting down, so that no leader transfers its leadership to it.
+    pub fn announce_shutdown(&self) {
+        self.node.peers.shutting_down.cancel();
+    }
+
+    /// Transfers leadership if this member leads, stops, and closes the store. Queued events are
+    /// dropped.
+    pub async fn shutdown(&self) {
+        let Ok(handle) = self.runtime.handle() else {
+            return;
+        };
+        let (node, store) = (self.node.clone(), self.store.clone());
+        let stop = async move { node.stop(&store).await };
+        if let Err(error) = RaftRuntime::run(&handle, stop).await {
+            tracing::warn!(%error, "did not stop cleanly; no acknowledged write is lost");
+        }
+    }
+}

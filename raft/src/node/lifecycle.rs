@@ -1,0 +1,388 @@
+//! Starts a member and its tasks, and stops it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftlookupd_storage::data_dir::Store;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{MAX_LOG_GROWTH_BYTES, MemberConfig};
+use crate::consensus::store_monitor::compaction::Compaction;
+use crate::consensus::store_monitor::monitor_store;
+use crate::consensus::store_monitor::scrub::Scrubber;
+use crate::election::campaign::LeaderMonitor;
+use crate::election::transfer::transfer_before_shutdown;
+use crate::error::{Error, FatalError, FatalSender, Result};
+use crate::maintenance::expiry::{
+    ExpiryTask, RetentionTask, slew_to_wall_clock, sweep_periodically,
+};
+use crate::maintenance::low_disk::LowDiskMonitor;
+use crate::membership::reconciler::{
+    VoterReconciler, monitor_removal, warn_if_initial_cluster_differs,
+};
+use crate::monitor::keep_alive::KeepAliveTask;
+use crate::monitor::reports::ReportCollector;
+use crate::monitor::transitions::log_transitions;
+use crate::monitor::verification::StateVerification;
+use crate::node::Node;
+use crate::node::fencing;
+use crate::node::fencing::forks::monitor_forks;
+use crate::node::fencing::{
+    persist_known_peers_periodically, report_address_periodically, stop_when_fenced,
+};
+use crate::owner::SharedOwner;
+use crate::peer::message::PromoteRequest;
+use crate::read::barrier::ReadIndexClient;
+use crate::read::catch_up::CatchUp;
+use crate::runtime::run_blocking;
+use crate::tasks::Tasks;
+
+/// How long a new Raft node may take to publish the membership that it has loaded.
+const MEMBERSHIP_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the cause of a failed task may take to be reported. The store is checked once a second.
+const FAILURE_CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Node {
+    /// Opens the data path, bootstraps or joins a cluster, and starts to participate.
+    pub(crate) async fn start(
+        config: MemberConfig,
+        owner: SharedOwner,
+        reader_runtime: Handle,
+    ) -> Result<(Arc<Node>, Store)> {
+        let (opened, own) = fencing::open_and_join(config).await?;
+        let is_listening = opened.is_listening;
+        let (node, store, mut tasks) = opened.load(own, owner, &reader_runtime).await?;
+        if !is_listening {
+            node.check_single_member().await?;
+        }
+        node.record_loaded_membership().await;
+        node.spawn_background_tasks(&mut tasks);
+        tasks.spawn(monitor_forks(Arc::downgrade(&node)));
+        node.spawn_verification(&mut tasks);
+        node.spawn_catch_up(&mut tasks);
+        node.config.startup.set_waiting(
+            "the leader has not sent all data of the cluster yet. The leader cannot send it without a quorum, \
+             or while this member's disk is full",
+        );
+        tokio::spawn(supervise(
+            tasks,
+            node.fatal_sender.clone(),
+            node.stop.clone(),
+        ));
+        Ok((node, store))
+    }
+
+    /// Waits until this member has the data of its cluster.
+    pub(crate) async fn wait_until_caught_up(&self) {
+        // Cannot fail: `self` has the sender.
+        let _ = self.is_caught_up.subscribe().wait_for(|has| *has).await;
+    }
+
+    /// Stops the member and closes the store. A leader transfers its leadership first.
+    pub(crate) async fn stop(&self, store: &Mutex<Option<Store>>) {
+        self.batcher.close();
+        if self.view.is_leader() && !self.view.other_voters().is_empty() {
+            transfer_before_shutdown(&self.leadership_transfer).await;
+        }
+        self.stop.cancel();
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "raft did not stop cleanly");
+        }
+        let store = store.lock().take();
+        let Some(store) = store else { return };
+        let (verifier, pending_disconnects) =
+            (self.verifier.clone(), self.pending_disconnects.clone());
+        let closed = run_blocking(move || {
+            let peers_stored = verifier.persist();
+            let disconnects_stored = pending_disconnects.persist_all();
+            store.close()?;
+            peers_stored?;
+            disconnects_stored
+        })
+        .await;
+        if let Err(error) = closed {
+            tracing::warn!(%error, "the store did not close cleanly");
+        }
+    }
+
+    /// Records the last membership entry that Raft has loaded. The log store only sees those that are appended.
+    async fn record_loaded_membership(&self) {
+        let read_state = self.log_store.read_state();
+        let recorded = self.raft.with_raft_state(move |state| {
+            if let Some(id) = state.membership_state.effective().log_id() {
+                read_state.record_membership_entry(id.index);
+            }
+        });
+        // If Raft has stopped, another task reports that.
+        let _ = recorded.await;
+    }
+
+    /// Checks that a member that accepts no connections is the only one.
+    async fn check_single_member(&self) -> Result<()> {
+        // Raft publishes the membership only once it runs. If it fails, another task reports that.
+        let mut metrics = self.raft.metrics();
+        let known = metrics.wait_for(|metrics| metrics.membership_config.nodes().next().is_some());
+        let _ = tokio::time::timeout(MEMBERSHIP_LOAD_TIMEOUT, known).await;
+        if self.view.nodes().len() > 1 {
+            return Err(Error::Membership(
+                "its cluster has other members, but it does not listen for their connections: start it with \
+                 --peer-address"
+                    .into(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Starts to compare the registry with those of the other members.
+    fn spawn_verification(&self, tasks: &mut Tasks) {
+        let (log, barrier) = (self.log_store.clone(), self.barrier.clone());
+        let verification = StateVerification {
+            collector: self.report_collector(),
+            read_index_client: self.read_index_client(),
+            last_index: Box::new(move || log.last_readable_log_id().map_or(0, |last| last.index)),
+        };
+        tasks.spawn_finite(async move {
+            verification.run().await;
+            barrier.record_verified();
+        });
+    }
+
+    /// Starts to wait for the cluster's data.
+    fn spawn_catch_up(&self, tasks: &mut Tasks) {
+        let catch_up = CatchUp {
+            read_index_client: self.read_index_client(),
+            view: self.view.clone(),
+            state: self.state.clone(),
+            leader_timeout: 3 * self.config.election_timeout.end,
+        };
+        let is_caught_up = self.is_caught_up.clone();
+        tasks.spawn_finite(async move {
+            catch_up.run().await;
+            is_caught_up.send_replace(true);
+        });
+    }
+
+    /// Starts the tasks that monitor the cluster and this member.
+    fn spawn_background_tasks(&self, tasks: &mut Tasks) {
+        self.spawn_cluster_tasks(tasks);
+        self.spawn_storage_tasks(tasks);
+        let reconciler = self.voter_reconciler();
+        let reports = report_address_periodically(
+            self.view.clone(),
+            self.peers.clone(),
+            reconciler.request.clone(),
+        );
+        let fatal_sender = &self.fatal_sender;
+        let (view, state, proposer) = (&self.view, &self.state, &self.proposer);
+        tasks.spawn(reconciler.run());
+        tasks.spawn(self.membership.clone().monitor_interrupted_changes());
+        tasks.spawn(reports);
+        tasks.spawn(sweep_periodically(
+            view.clone(),
+            state.clone(),
+            proposer.clone(),
+        ));
+        let clock = self.clock.clone();
+        let expiry = ExpiryTask {
+            view: view.clone(),
+            state: state.clone(),
+            clock,
+            leader_contact: self.leader_contact.clone(),
+            reports: self.reports.clone(),
+            proposer: proposer.clone(),
+        };
+        tasks.spawn(expiry.run());
+        let retention = RetentionTask {
+            view: view.clone(),
+            feature_levels: self.feature_levels.clone(),
+            state: state.clone(),
+            clock: self.clock.clone(),
+            proposer: proposer.clone(),
+            reports: self.reports.clone(),
+            retention: self.config.registration_retention,
+        };
+        tasks.spawn(retention.run());
+        let wall_clock = self.config.wall_clock;
+        tasks.spawn(slew_to_wall_clock(
+            view.clone(),
+            self.clock.clone(),
+            wall_clock,
+        ));
+        let (me, verifier) = (self.local_identity.clone(), self.verifier.clone());
+        tasks.spawn(stop_when_fenced(me, fatal_sender.clone()));
+        tasks.spawn(persist_known_peers_periodically(verifier));
+        tasks.spawn(self.pending_disconnects.clone().persist_periodically());
+        tasks.spawn(self.report_collector().run());
+    }
+
+    fn spawn_storage_tasks(&self, tasks: &mut Tasks) {
+        let (log, snapshots) = (self.wal.clone(), self.snapshots.clone());
+        let scrub = Scrubber {
+            log: log.clone(),
+            snapshots: snapshots.clone(),
+            report: self.scrub_report.clone(),
+            interval: self.config.scrub_interval,
+            stop: self.stop.clone(),
+        };
+        // It ends at once if checks are disabled.
+        tasks.spawn_finite(scrub.run());
+        let compaction = Compaction {
+            raft: self.raft.clone(),
+            log: log.clone(),
+            snapshots,
+            snapshot_entries: self.config.snapshot_count,
+            snapshot_log_bytes: MAX_LOG_GROWTH_BYTES,
+            scrub_report: self.scrub_report.clone(),
+        };
+        tasks.spawn(compaction.run());
+        let space = self.resource_limits.clone();
+        let set_hanging = move |is_hanging| space.set_sync_hanging(is_hanging);
+        tasks.spawn(monitor_store(log, self.fatal_sender.clone(), set_hanging));
+        let low_disk = LowDiskMonitor {
+            resource_limits: self.resource_limits.clone(),
+            state: self.state.clone(),
+            membership: self.membership.clone(),
+            batcher: self.batcher.clone(),
+        };
+        tasks.spawn(low_disk.run());
+        let (space, batcher) = (self.resource_limits.clone(), self.batcher.clone());
+        tasks.spawn(async move { space.monitor(|| batcher.wake()).await });
+    }
+
+    fn spawn_cluster_tasks(&self, tasks: &mut Tasks) {
+        let keep_alive = self.keep_alive_task();
+        let (raft, view, own) = (&self.raft, &self.view, &self.own_membership);
+        let (hello, peers) = (&self.hello, &self.peers);
+        let (contact, fatal_sender) = (&self.leader_contact, &self.fatal_sender);
+        tasks.spawn(self.elections.clone().run(self.resource_limits.clone()));
+        let leader_monitor = LeaderMonitor {
+            policy: self.elections.policy,
+            probe: self.commit_probe(),
+            proposer: self.proposer.clone(),
+            leadership_transfer: self.leadership_transfer.clone(),
+        };
+        tasks.spawn(leader_monitor.run());
+        let timeout = self.config.election_timeout.start;
+        tasks.spawn(log_transitions(
+            view.clone(),
+            raft.clone(),
+            timeout,
+            fatal_sender.clone(),
+        ));
+        tasks.spawn_finite(warn_if_initial_cluster_differs(
+            hello.clone(),
+            own.cluster,
+            view.clone(),
+            peers.clone(),
+        ));
+        tasks.spawn(keep_alive.run());
+        tasks.spawn(monitor_removal(
+            hello.clone(),
+            own.cluster,
+            view.clone(),
+            contact.clone(),
+            peers.clone(),
+            fatal_sender.clone(),
+        ));
+    }
+
+    fn read_index_client(&self) -> ReadIndexClient {
+        ReadIndexClient::new(
+            self.read_index_source.clone(),
+            self.clock.clone(),
+            self.peers.clone(),
+        )
+    }
+
+    fn report_collector(&self) -> ReportCollector {
+        ReportCollector {
+            state: self.state.clone(),
+            feature_levels: self.feature_levels.clone(),
+            peers: self.peers.clone(),
+            reports: self.reports.clone(),
+        }
+    }
+
+    fn keep_alive_task(&self) -> KeepAliveTask {
+        let batcher = self.batcher.clone();
+        KeepAliveTask {
+            view: self.view.clone(),
+            peers: self.peers.clone(),
+            state: self.state.clone(),
+            proposer: self.proposer.clone(),
+            force_next_batch: Box::new(move || batcher.force_next_batch()),
+            leader_contact: self.leader_contact.clone(),
+            clock: self.clock.clone(),
+            member_timeout: self.config.member_timeout,
+        }
+    }
+
+    fn voter_reconciler(&self) -> VoterReconciler {
+        VoterReconciler {
+            hello: self.hello.clone(),
+            request: PromoteRequest {
+                id: self.own_membership.id,
+                address: self.config.peer_broadcast_address.clone(),
+            },
+            view: self.view.clone(),
+            membership: self.membership.clone(),
+            peers: self.peers.clone(),
+        }
+    }
+}
+
+/// Runs the tasks until the member stops, and stops it if one of them fails.
+async fn supervise(mut tasks: Tasks, fatal_sender: FatalSender, stop: CancellationToken) {
+    let supervision = async {
+        let reason = tasks.wait_for_failure().await;
+        // Several tasks end when Raft or the store fails. The task that knows the cause comes first.
+        let mut fatal_errors = fatal_sender.subscribe();
+        let reported = fatal_errors.wait_for(Option::is_some);
+        if tokio::time::timeout(FAILURE_CAUSE_TIMEOUT, reported)
+            .await
+            .is_err()
+        {
+            fatal_sender.send_replace(Some(FatalError::Other(reason)));
+        }
+    };
+    // The other tasks keep running until the member stops, because they are needed to transfer the leadership.
+    stop.run_until_cancelled(supervision).await;
+    stop.cancelled().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::error::wait_for_fatal_error;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_task_stops_the_member_unless_another_knows_the_cause() {
+        for (cause, expected) in [
+            (None, "panicked"),
+            (Some("no disk"), "the store failed: no disk"),
+        ] {
+            let (mut tasks, fatal_sender) = (Tasks::default(), watch::Sender::new(None));
+            tasks.spawn(async { panic!("injected") });
+            if let Some(cause) = cause {
+                let fatal_sender = fatal_sender.clone();
+                tasks.spawn(async move {
+                    tokio::time::sleep(FAILURE_CAUSE_TIMEOUT / 2).await;
+                    fatal_sender.send_replace(Some(FatalError::Storage(cause.into())));
+                });
+            }
+            tokio::spawn(supervise(
+                tasks,
+                fatal_sender.clone(),
+                CancellationToken::new(),
+            ));
+            tokio::time::sleep(2 * FAILURE_CAUSE_TIMEOUT).await;
+            let error = wait_for_fatal_error(&fatal_sender).await.to_string();
+            assert!(error.ends_with(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,627 @@
+//! Handles the requests of peers, by passing them to Raft, the proposer or the membership coordinator. Entries are
+//! acknowledged when they are durable.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
+};
+use raftlookupd_storage::event::{BatchResult, MemberBatch};
+use raftlookupd_storage::registry::db::RegistrationDb;
+use raftlookupd_storage::registry::values::MemberId;
+
+use crate::cluster_state::leader_contact::StepDown;
+use crate::consensus::durable_index::DurableIndex;
+use crate::consensus::validation::{InvalidMessage, check_entries, check_snapshot, check_vote};
+use crate::monitor::keep_alive::unrecorded_absence;
+use crate::node::Node;
+use crate::peer::contacts::Contacts;
+use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
+use crate::peer::identity::handshake::{
+    ClusterNodeId, ConnectionRefusal, HandshakeRequest, LocalIdentity, PeerIdentity, RemoteCaller,
+};
+use crate::peer::message::{
+    ClusterInfo, CommitProbeRequest, EarlyVoteRequest, Hello, HelloResponse, HoldVoteRequest,
+    KeepAliveResponse, LeaseRequest, LeaseResponse, LogInfo, MemberReport, PromoteRequest,
+    ReadIndexRequest, ReadIndexResponse, RemoteError, Request, Response, RpcResult,
+    StateHashResponse, StepDownRequest, SubmitBatchRequest, TimedChangeRequest,
+};
+use crate::peer::rate_limit::LogRateLimiter;
+use crate::peer::server::RpcService;
+use crate::peer::verifier::PeerVerifier;
+use crate::types::{LeaderId, PeerNode, Raft, TypeConfig, Vote};
+use crate::write::requests::is_expired;
+use crate::write::resource_limits::SpaceLevel;
+
+/// Handles the peer requests of one member. Before [`RpcHandler::set_node`], it only reports its identity and the end
+/// of its log.
+pub(crate) struct RpcHandler {
+    local_identity: Arc<LocalIdentity>,
+    hello: Hello,
+    verifier: Arc<PeerVerifier>,
+    /// The end of the log at startup.
+    initial_log: LogInfo,
+    node: OnceLock<Arc<Node>>,
+    rejection_log_limiter: LogRateLimiter,
+}
+
+impl RpcHandler {
+    pub(crate) fn new(
+        me: Arc<LocalIdentity>,
+        hello: Hello,
+        verifier: Arc<PeerVerifier>,
+        initial_log: LogInfo,
+    ) -> Self {
+        RpcHandler {
+            local_identity: me,
+            hello,
+            verifier,
+            initial_log,
+            node: OnceLock::new(),
+            rejection_log_limiter: LogRateLimiter::default(),
+        }
+    }
+
+    /// Starts to handle all requests. Only the first call has an effect.
+    pub(crate) fn set_node(&self, node: Arc<Node>) {
+        let state = node.state.clone();
+        self.verifier.set_incarnation_lookup(move |id| {
+            state.read(|db| db.member(id).map_or(0, |row| row.incarnation))
+        });
+        let read_state = node.read_index_source.read_state.clone();
+        self.local_identity
+            .set_vote_source(move || read_state.vote().map(|vote| vote.leader_id));
+        let _ = self.node.set(node);
+    }
+
+    /// The address and name of a member; `None` while this one is loading.
+    fn peer_node(&self, id: MemberId) -> Option<PeerNode> {
+        self.node.get()?.view.node(id)
+    }
+
+    /// The refusal for a process that claims to be this member.
+    fn duplicate_node_refusal(&self, id: MemberId) -> ConnectionRefusal {
+        let own = |(name, _): &&(String, String)| *name == self.hello.name;
+        let listed = || {
+            self.hello
+                .initial_cluster
+                .iter()
+                .find(own)
+                .map(|(_, own)| own.clone())
+        };
+        let address = self
+            .peer_node(id)
+            .map(|member| member.address)
+            .or_else(listed);
+        ConnectionRefusal::DuplicateNode {
+            id,
+            address: address.unwrap_or_else(|| "the address you dialled".into()),
+        }
+    }
+
+    /// This member's name and instance, and its cluster if there is one.
+    fn hello_response(&self) -> HelloResponse {
+        let formed = self.node.get().and_then(|node| {
+            let members: Vec<_> = node.view.nodes().into_iter().collect();
+            (!members.is_empty()).then_some(ClusterInfo {
+                id: node.own_membership.cluster,
+                members,
+                // A leader that has lost its quorum cannot admit the caller.
+                leader: node.view.confirmed_leader(),
+            })
+        });
+        HelloResponse {
+            identity: self.hello.clone(),
+            cluster_id: self
+                .local_identity
+                .cluster_node_id()
+                .map(|place| place.cluster),
+            is_loaded: self.node.get().is_some(),
+            cluster: formed,
+        }
+    }
+
+    fn log_info(&self) -> LogInfo {
+        let Some(node) = self.node.get() else {
+            return self.initial_log.clone();
+        };
+        let nodes = node.view.nodes();
+        let voters = node
+            .view
+            .voters()
+            .into_iter()
+            .filter_map(|id| Some((id, nodes.get(&id)?.address.clone())));
+        LogInfo {
+            term: node.view.term(),
+            last_log_id: node.log_store.last_readable_log_id(),
+            voters: voters.collect(),
+        }
+    }
+
+    fn node(&self) -> RpcResult<&Node> {
+        self.node.get().map(Arc::as_ref).ok_or(RemoteError::Loading)
+    }
+
+    /// Logs a message that no correct member sends, and returns the error that rejects it.
+    fn reject_invalid(&self, node: &Node, from: MemberId, invalid: InvalidMessage) -> RemoteError {
+        let reason = invalid.to_string();
+        if self
+            .rejection_log_limiter
+            .allows(&from.to_string(), Instant::now())
+        {
+            let peer = node.peer_name(from);
+            tracing::error!(peer, reason, "rejected a message from a peer");
+        }
+        RemoteError::Rejected(reason)
+    }
+
+    async fn handle_member_request(&self, from: MemberId, request: Request) -> RpcResult<Response> {
+        let node = self.node()?;
+        if node.view.is_member(from) {
+            node.view.contacts().record_request(from);
+        }
+        let reject = |invalid| self.reject_invalid(node, from, invalid);
+        Ok(match request {
+            Request::AppendEntries(request) => self.handle_append(node, from, request).await?,
+            Request::SubmitBatch(SubmitBatchRequest { batch, waited }) => {
+                Response::SubmitBatch(node.submit(from, batch, waited).await?)
+            }
+            Request::InstallSnapshot(request) => {
+                node.validate_vote(from, &request.vote).map_err(reject)?;
+                node.check_space()?;
+                if !node.has_stale_term(&request.vote) {
+                    let applied = node.state.applied_log_id();
+                    check_snapshot(&request.meta, applied).map_err(reject)?;
+                }
+                Response::InstallSnapshot(Ok(node.install_snapshot_chunk(from, request).await?))
+            }
+            Request::Vote(request) => {
+                node.validate_vote(from, &request.vote).map_err(reject)?;
+                // The candidate has voted for itself.
+                self.record_watermark(from, &request.vote, 0);
+                Response::Vote(Ok(self.handle_vote(node, request).await?))
+            }
+            Request::PreVote(pre_vote) => {
+                let response = node.elections.handle_pre_vote(from, pre_vote).await;
+                Response::PreVote(response.ok_or(RemoteError::Loading)?)
+            }
+            Request::EarlyVote(EarlyVoteRequest(request)) => {
+                node.validate_vote(from, &request.vote).map_err(reject)?;
+                Response::EarlyVote(self.handle_vote(node, request).await?)
+            }
+            Request::CommitProbe(CommitProbeRequest { duration }) => {
+                Response::CommitProbe(node.commit_probe().run(duration).await)
+            }
+            Request::ProbeEntry(_) => {
+                node.commit_probe().acknowledge().await;
+                Response::ProbeEntry(())
+            }
+            Request::ReadIndex(ReadIndexRequest { leader }) => {
+                Response::ReadIndex(node.read_index(from, leader).await)
+            }
+            Request::Lease(LeaseRequest { leader }) => {
+                Response::Lease(node.read_index_with_lease(from, leader).await)
+            }
+            Request::HoldVote(HoldVoteRequest { leader }) => {
+                Response::HoldVote(node.read_index_source.read_state.hold_vote(leader))
+            }
+            Request::ConfirmLeader(following) => {
+                Response::ConfirmLeader(node.read_index_source.has_voted_for(following.leader))
+            }
+            Request::KeepAlive(_) => Response::KeepAlive(node.keep_alive_response()?),
+            Request::DiskState(_) | Request::StepDown(_)
+                if node.peers.shutting_down.is_cancelled() =>
+            {
+                // Another member must take over.
+                return Err(RemoteError::Rejected("it is stopping".into()));
+            }
+            Request::DiskState(_) | Request::StepDown(_) if node.state.is_diverged() => {
+                // It must not take over, even if an operator has named it.
+                let reason = "its registry has diverged from the cluster's";
+                return Err(RemoteError::Rejected(reason.into()));
+            }
+            Request::StepDown(StepDownRequest { transferee }) => {
+                let leader = from;
+                node.leader_contact
+                    .record_step_down(StepDown { leader, transferee });
+                Response::StepDown(())
+            }
+            Request::Change(change) => {
+                Response::Change(node.membership.apply_operator_change(change).await?)
+            }
+            Request::TimedChange(TimedChangeRequest {
+                change,
+                sent_at: sent,
+            }) => {
+                if is_expired(sent, node.clock.now()) {
+                    let reason = "the change arrived too late: retry it";
+                    return Err(RemoteError::Rejected(reason.into()));
+                }
+                Response::TimedChange(node.membership.apply_operator_change(change).await?)
+            }
+            Request::Progress(_) => Response::Progress(node.membership.progress()?),
+            Request::DiskState(_) => Response::DiskState(node.resource_limits.disk_state()),
+            Request::StateHash(_) => Response::StateHash(node.state_hash_response()),
+            Request::Report(_) => Response::Report(node.report()),
+            Request::Removed(_) => {
+                node.leader_contact.record_removal();
+                Response::Removed(())
+            }
+            Request::Promote(promote) => Response::Promote(node.membership.promote(promote).await?),
+            Request::RetiredSubmit(_) | Request::RetiredAlarms(_) => {
+                return Err(RemoteError::Rejected(
+                    "this request is no longer supported".into(),
+                ));
+            }
+            Request::Hello(_) | Request::Join(_) | Request::LogInfo(_) => {
+                return self.handle_guest_request(request).await;
+            }
+        })
+    }
+
+    /// Passes a vote request to Raft, unless this member must not vote for the candidate.
+    async fn handle_vote(
+        &self,
+        node: &Node,
+        request: VoteRequest<MemberId>,
+    ) -> RpcResult<VoteResponse<MemberId>> {
+        let reason = if !self.local_identity.may_vote_for(request.last_log_id) {
+            "the candidate lacks entries that this member may have acknowledged"
+        } else if node.elections.outranks(request.vote.leader_id) {
+            "this member is a candidate itself"
+        } else {
+            return Ok(node.raft.vote(request).await?);
+        };
+        Err(RemoteError::Rejected(reason.into()))
+    }
+
+    async fn handle_append(
+        &self,
+        node: &Node,
+        from: MemberId,
+        mut request: AppendEntriesRequest<TypeConfig>,
+    ) -> RpcResult<Response> {
+        let reject = |invalid| self.reject_invalid(node, from, invalid);
+        node.validate_vote(from, &request.vote).map_err(reject)?;
+        node.validate_entries(from, &request).map_err(reject)?;
+        let space_error = if request.entries.is_empty() {
+            None
+        } else {
+            node.check_space().err()
+        };
+        if space_error.is_some() {
+            // The remaining request is a heartbeat. Without heartbeats, this member would campaign, and its higher term
+            // would depose the leader as soon as there is space again.
+            request.entries.clear();
+        }
+        // A leader has everything on disk that it announces as committed.
+        let committed = request.leader_commit.map_or(0, |last| last.index + 1);
+        self.record_watermark(from, &request.vote, committed);
+        let durable = node.log_store.durable_index();
+        let response = append_durably(&node.raft, &durable, node.view.contacts(), request).await?;
+        match space_error {
+            Some(space_error) if !matches!(response, AppendEntriesResponse::HigherVote(_)) => {
+                Err(space_error)
+            }
+            _ => Ok(Response::AppendEntries(Ok(response))),
+        }
+    }
+
+    async fn verify_move(&self, promote: &PromoteRequest) -> RpcResult<()> {
+        let node = self.node()?;
+        let id = promote.id;
+        let unknown = || RemoteError::Rejected(format!("member {id} is not a member here"));
+        let member = node.view.node(id).ok_or_else(unknown)?;
+        let place = ClusterNodeId {
+            cluster: node.own_membership.cluster,
+            id,
+        };
+        self.verifier
+            .verify_move(place, &member, &promote.address)
+            .await
+            .map_err(RemoteError::Rejected)
+    }
+
+    fn record_watermark(&self, from: MemberId, vote: &Vote, next_index: u64) {
+        self.verifier
+            .raise_watermark(from, AckWatermark::new(vote.leader_id, next_index));
+    }
+
+    async fn handle_guest_request(&self, request: Request) -> RpcResult<Response> {
+        match request {
+            Request::Hello(_) => Ok(Response::Hello(self.hello_response())),
+            Request::LogInfo(_) => Ok(Response::LogInfo(self.log_info())),
+            Request::Join(join) => {
+                let admitted = self.node()?.membership.admit_learner(join.node).await?;
+                Ok(Response::Join(admitted))
+            }
+            // Connections from a member at a new address are refused until the address is recorded.
+            Request::Promote(promote) => {
+                self.verify_move(&promote).await?;
+                let node = self.node()?;
+                node.membership.promote(promote).await?;
+                Ok(Response::Promote(()))
+            }
+            _ => Err(RemoteError::Rejected(
+                "only members may send this request".into(),
+            )),
+        }
+    }
+}
+
+impl RpcService for RpcHandler {
+    fn identity(&self) -> PeerIdentity {
+        self.local_identity.identity()
+    }
+
+    async fn admit(
+        &self,
+        handshake_request: &HandshakeRequest,
+    ) -> Result<RemoteCaller, ConnectionRefusal> {
+        let from = &handshake_request.from;
+        if let Some(place) = from
+            .cluster_node_id
+            .filter(|_| self.local_identity.is_duplicate(from))
+        {
+            return Err(self.duplicate_node_refusal(place.id));
+        }
+        let known = |id| self.peer_node(id).map(|member| member.instance);
+        let is_superseded = || {
+            self.node()
+                .is_ok_and(|node| node.wins_fork_against(handshake_request))
+        };
+        let sender = match self.local_identity.admit(handshake_request, known) {
+            Err(ConnectionRefusal::ReceiverRolledBack) if is_superseded() => {
+                Err(ConnectionRefusal::Forked)
+            }
+            admitted => admitted,
+        }?;
+        if let RemoteCaller::Member { id, .. } = sender {
+            let recorded = self.peer_node(id).map(|member| member.address);
+            self.verifier.verify(id, from, recorded).await?;
+        }
+        Ok(sender)
+    }
+
+    fn peer_record(&self, handshake_request: &HandshakeRequest) -> Option<PeerRecord> {
+        let (ours, theirs) = (
+            self.local_identity.cluster_node_id()?,
+            handshake_request.from.cluster_node_id?,
+        );
+        let same = ours.cluster == theirs.cluster;
+        same.then(|| self.verifier.peer_record(theirs.id)).flatten()
+    }
+
+    fn is_still_verified(&self, sender: RemoteCaller) -> bool {
+        match sender {
+            // While this member loads, it may not know the caller's address, so it cannot verify the process.
+            RemoteCaller::Member {
+                id,
+                boot_id: start,
+                is_known: known,
+            } => self.verifier.is_verified(id, start) || !(known || self.peer_node(id).is_some()),
+            RemoteCaller::Guest => true,
+        }
+    }
+
+    async fn handle(&self, from: RemoteCaller, request: Request) -> Response {
+        let result = match from {
+            RemoteCaller::Member { id, .. } => self.handle_member_request(id, request).await,
+            RemoteCaller::Guest => self.handle_guest_request(request).await,
+        };
+        result.unwrap_or_else(Response::Error)
+    }
+}
+
+impl Node {
+    fn report(&self) -> MemberReport {
+        MemberReport {
+            alarms: self.reports.alarms_for_peers(),
+            settings: self.reports.settings.for_peers(),
+            grace_cutoff: self.reports.own_grace_cutoff(self.view.own_id()),
+            tcp_address: self.config.tcp_address.clone(),
+            state: Some(self.state_hash_response()),
+            progress: self.membership.progress().ok(),
+        }
+    }
+
+    fn state_hash_response(&self) -> StateHashResponse {
+        let applied = self.state.applied_point();
+        StateHashResponse {
+            index: applied.log_id.map_or(0, |id| id.index),
+            state_hash: applied.state_hash,
+        }
+    }
+
+    /// Rejects a request that needs disk space if there is none.
+    fn check_space(&self) -> RpcResult<()> {
+        match self.resource_limits.level() {
+            SpaceLevel::Enough | SpaceLevel::Low => Ok(()),
+            SpaceLevel::Exhausted => Err(RemoteError::DiskFull),
+        }
+    }
+
+    /// Proposes a member's batch, whose oldest write has waited there for this long.
+    async fn submit(
+        &self,
+        from: MemberId,
+        batch: MemberBatch,
+        waited: Duration,
+    ) -> RpcResult<BatchResult> {
+        if batch.member != from {
+            return Err(RemoteError::Rejected(
+                "the batch belongs to another member".into(),
+            ));
+        }
+        // A member that knows that the leader is low on space sends no events that need space. A batch that it built
+        // earlier must not block its later batches.
+        self.check_space()?;
+        let now = self.clock.now();
+        let missed =
+            |db: &RegistrationDb| unrecorded_absence(self.view.contacts(), &batch, db, now);
+        if let Some(absence) = self.state.read(missed) {
+            // If this fails, the registry estimates when the member was last alive.
+            let _ = self.proposer.submit_leader_events(vec![absence]).await;
+        }
+        self.proposer.submit(batch, waited).await
+    }
+
+    /// The peer's name for log lines; its id if it is not a member.
+    fn peer_name(&self, peer: MemberId) -> String {
+        let member = self.view.node(peer);
+        member.map_or_else(|| peer.to_string(), |member| member.name)
+    }
+
+    /// Checks the vote of a leader or candidate.
+    fn validate_vote(&self, from: MemberId, vote: &Vote) -> Result<(), InvalidMessage> {
+        check_vote(vote, from, self.view.term())
+    }
+
+    /// Whether this is the vote of a former leader, which may still have entries that were replaced since. openraft
+    /// rejects its messages, whatever they contain.
+    fn has_stale_term(&self, vote: &Vote) -> bool {
+        vote.leader_id.term < self.view.term()
+    }
+
+    /// Checks a leader's entries against the applied ones, and records a fork of the two histories.
+    fn validate_entries(
+        &self,
+        from: MemberId,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(), InvalidMessage> {
+        let log_id_at = |index| self.log_store.log_id_at(index);
+        let Err(invalid) = check_entries(request, self.state.applied_log_id(), log_id_at) else {
+            return Ok(());
+        };
+        match request.leader_commit {
+            // This applies even if this member has the higher term, which is no reason to depose the leader of another
+            // history.
+            Some(committed) if invalid.proves_fork(committed) => {
+                let has_quorum = committed.leader_id == request.vote.leader_id;
+                let compared = &self.reports.comparisons;
+                compared.record_fork(from, &self.peer_name(from), has_quorum);
+                compared.fence_if_diverged(&self.state, &self.view);
+                Err(invalid)
+            }
+            _ if self.has_stale_term(&request.vote) => Ok(()),
+            _ => Err(invalid),
+        }
+    }
+
+    async fn install_snapshot_chunk(
+        &self,
+        from: MemberId,
+        request: InstallSnapshotRequest<TypeConfig>,
+    ) -> RpcResult<InstallSnapshotResponse<MemberId>> {
+        let vote = request.vote;
+        let (offset, bytes, last) = (request.offset, request.data.len(), request.done);
+        if offset == 0 {
+            let peer = self.peer_name(from);
+            tracing::info!(peer, "receiving a snapshot");
+        }
+        if last {
+            let (peer, bytes) = (self.peer_name(from), offset.saturating_add(bytes as u64));
+            tracing::info!(peer, bytes, "snapshot received, installing it");
+        }
+        let response = self.raft.install_snapshot(request).await?;
+        // The response to a rejected snapshot has a different vote.
+        if response.vote == vote {
+            self.view.contacts().record_leader_contact();
+        }
+        Ok(response)
+    }
+
+    async fn read_index(&self, from: MemberId, leader: LeaderId) -> Option<ReadIndexResponse> {
+        let source = &self.read_index_source;
+        // Taken before the quorum is checked: members must confirm the leader after this point.
+        let index = source.read_index(leader)?;
+        self.read_signals.for_follower(from).notify_one();
+        if self.view.contacts().take_missed_append(from) {
+            // The follower has probably restarted, and serves nsqds after the next heartbeat.
+            let _ = self.raft.trigger().heartbeat().await;
+        }
+        if !self.barrier.is_verified() {
+            return None;
+        }
+        let is_confirmed = self.is_quorum_with(from)
+            || self
+                .barrier
+                .wait_for_next_round(self.view.rpc_timeout())
+                .await
+                .is_ok();
+        is_confirmed.then(|| ReadIndexResponse {
+            index,
+            time: self.clock.now(),
+        })
+    }
+
+    /// Provides a read index, with a lease if a quorum has held its votes since the follower's request.
+    async fn read_index_with_lease(
+        &self,
+        from: MemberId,
+        leader: LeaderId,
+    ) -> Option<LeaseResponse> {
+        let (read_state, received_at) = (&self.read_index_source.read_state, Instant::now());
+        let point = self.read_index(from, leader).await?;
+        let is_leased = self.config.read_lease
+            && read_state.hold_vote(leader)
+            && (self.is_quorum_with(from) || read_state.leases().has_lease_since(received_at))
+            && read_state.leases().grant(from, point.index, Instant::now());
+        Some(LeaseResponse {
+            read_index: point,
+            is_lease_granted: is_leased,
+        })
+    }
+
+    fn is_quorum_with(&self, follower: MemberId) -> bool {
+        let both = BTreeSet::from([self.view.own_id(), follower]);
+        self.read_index_source.is_quorum(&both)
+    }
+
+    /// This member's status as the leader.
+    fn keep_alive_response(&self) -> RpcResult<KeepAliveResponse> {
+        let source = &self.read_index_source;
+        let leader = source.committed_leader().ok_or(RemoteError::NotLeader)?;
+        let index = source.read_index(leader).ok_or(RemoteError::NotLeader)?;
+        let quorum_age = self.view.quorum_age();
+        Ok(KeepAliveResponse {
+            time: self.clock.now(),
+            index,
+            quorum_age: quorum_age.unwrap_or(Duration::MAX),
+        })
+    }
+}
+
+/// Appends entries, and waits until they are durable. Fails with [`RemoteError::Rejected`] if they could not be
+/// appended or synced.
+async fn append_durably(
+    raft: &Raft,
+    durable: &DurableIndex,
+    contacts: &Contacts,
+    request: AppendEntriesRequest<TypeConfig>,
+) -> RpcResult<AppendEntriesResponse<MemberId>> {
+    let last = request
+        .entries
+        .last()
+        .map(|entry| entry.log_id)
+        .or(request.prev_log_id);
+    let response = raft.append_entries(request).await?;
+    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        contacts.record_leader_contact();
+    }
+    if let AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) = response {
+        // The leader counts every acknowledged entry towards the quorum.
+        if let Some(last) = last
+            && let Err(error) = durable.wait_until_durable(last.index).await
+        {
+            return Err(RemoteError::Rejected(error.to_string()));
+        }
+    }
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests;

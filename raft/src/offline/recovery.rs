@@ -1,0 +1,371 @@
+//! Inspects a data path that is not in use, and makes a new cluster from it after a lost quorum.
+//!
+//! The new cluster has a different id, so that the remaining members of the old cluster can never take part in it. Its
+//! only member keeps its whole log, so every acknowledged write that this member had received survives. The member
+//! keeps its node id, unless it was being removed. The other members must be added again, with empty data paths.
+//!
+//! This is also the way to upgrade a cluster whose data paths must be converted (`format_3`).
+
+pub(crate) mod format_3;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use openraft::{EntryPayload, Membership, StoredMembership as Stored};
+use raftlookupd_storage::data_dir::{FORMAT_FILE, Store};
+use raftlookupd_storage::encoding::{decode, encode};
+use raftlookupd_storage::fs::durable::disk_space;
+use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
+use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
+use raftlookupd_storage::wal::StoredVote;
+use tokio::sync::oneshot;
+
+use crate::cluster_state::identity::{self, Identity, IdentityFile};
+use crate::consensus::data_path;
+use crate::consensus::log_store::LogStore;
+use crate::consensus::state_machine::StateMachine;
+use crate::error::{Error, Result};
+use crate::peer::verifier;
+use crate::types::{Entry, LeaderId, LogId, PeerNode, StoredMembership};
+use format_3::LegacyMember;
+
+/// The contents of a data path.
+#[derive(Debug, Clone)]
+pub struct DataPathInfo {
+    /// The data path.
+    pub data_path: PathBuf,
+    /// The member's name.
+    pub name: String,
+    /// The cluster's id (32 hexadecimal digits) and the member's node id in it; `None` if it
+    /// belongs to no cluster.
+    pub cluster_node_id: Option<(String, MemberId)>,
+    /// The members as far as this one knew, by node id: name, address, and whether it votes.
+    pub members: BTreeMap<MemberId, (String, String, bool)>,
+    /// Term and index of the last log entry.
+    pub last_entry: (u64, u64),
+    /// The last term in which the member has voted.
+    pub vote_term: u64,
+    /// The size of the registry once the whole log is applied.
+    pub totals: Totals,
+    /// The time of the last batch in the log, by the cluster's clock. File times are less reliable, because a copy is
+    /// newer than its contents.
+    pub last_change: Option<UnixMillis>,
+}
+
+/// A member as its data path describes it.
+struct StoredMember {
+    identity: Identity,
+    /// The newest membership in the log.
+    membership: StoredMembership,
+    last_log_id: Option<LogId>,
+    vote_term: u64,
+    /// A new node id for the member if the registry has recorded its removal, and so refuses its batches.
+    replacement_id: Option<MemberId>,
+    totals: Totals,
+    last_change: Option<UnixMillis>,
+}
+
+/// A data path that this process has opened exclusively.
+struct OfflineStore {
+    store: Store,
+    file: IdentityFile,
+    stored_member: StoredMember,
+}
+
+/// Reads the contents of a data path.
+///
+/// # Errors
+/// [`Error::Membership`] if there is no member in it, [`Error::Storage`] if it is in use or
+/// damaged.
+pub fn inspect(data_path: &Path) -> Result<DataPathInfo> {
+    if let Some(member) = LegacyMember::open(data_path)? {
+        return Ok(member.stored_member.info(data_path));
+    }
+    // The version that wrote the data may still be needed.
+    let offline = OfflineStore::open(data_path, StateMachine::load_read_only)?;
+    offline.store.close()?;
+    Ok(offline.stored_member.info(data_path))
+}
+
+/// Makes the member the only one of a new cluster. If interrupted, the call can be repeated.
+///
+/// # Errors
+/// The errors of [`inspect`], and [`Error::Membership`] if the member never belonged to a cluster.
+pub async fn force_new_cluster(data_path: &Path) -> Result<DataPathInfo> {
+    if let Some(mut member) = LegacyMember::open(data_path)? {
+        member.stored_member.reset_to_single_member(data_path)?;
+        member.convert()?;
+        return inspect(data_path);
+    }
+    let OfflineStore {
+        store,
+        file,
+        mut stored_member,
+    } = OfflineStore::open(data_path, StateMachine::load)?;
+    check_space(data_path, REQUIRED_FREE_BYTES)?;
+    let id = stored_member.reset_to_single_member(data_path)?;
+    // The old cluster's id is replaced first: from here on, this member cannot vote there.
+    file.save(&stored_member.identity)?;
+    verifier::clear_known_peers(data_path)?;
+    let log = store.log();
+    let (last_term, next) = stored_member.last_log_id.map_or((0, 0), |last| {
+        (last.leader_id.term, last.index.saturating_add(1))
+    });
+    let term = last_term.max(stored_member.vote_term).saturating_add(1);
+    log.save_vote(StoredVote {
+        term,
+        node_id: id,
+        committed: false,
+    })?;
+    let alone = stored_member.membership.membership().clone();
+    let entry = Entry {
+        log_id: LogId::new(LeaderId::new(term, id), next),
+        payload: EntryPayload::Membership(alone),
+    };
+    let (done, synced) = oneshot::channel();
+    let bytes = encode("a log entry", &entry)?;
+    log.append(vec![(next, bytes)], move |outcome| {
+        // Only this function waits.
+        let _ = done.send(outcome);
+    })?;
+    let synced = synced.await.map_err(|error| error.to_string());
+    synced
+        .and_then(|outcome| outcome.map_err(|error| error.to_string()))
+        .map_err(Error::StorageFailed)?;
+    // The data path stays locked while any handle exists.
+    drop(log);
+    store.close()?;
+    inspect(data_path)
+}
+
+impl StoredMember {
+    fn info(&self, data_path: &Path) -> DataPathInfo {
+        let voters: Vec<MemberId> = self.membership.voter_ids().collect();
+        let members = self.membership.nodes().map(|(id, node)| {
+            let votes = voters.contains(id);
+            (*id, (node.name.clone(), node.address.clone(), votes))
+        });
+        let cluster_node_id = self.identity.membership.as_ref();
+        let last = self
+            .last_log_id
+            .map(|last| (last.leader_id.term, last.index));
+        DataPathInfo {
+            data_path: data_path.to_path_buf(),
+            name: self.identity.name.clone(),
+            cluster_node_id: cluster_node_id.map(|own| (format!("{:032x}", own.cluster), own.id)),
+            members: members.collect(),
+            last_entry: last.unwrap_or_default(),
+            vote_term: self.vote_term,
+            totals: self.totals,
+            last_change: self.last_change,
+        }
+    }
+
+    /// Records the state of the registry after the whole log is applied.
+    fn record_registry(&mut self, db: &RegistrationDb) {
+        self.totals = db.totals();
+        let own = self.identity.membership.as_ref();
+        let removed = own.filter(|own| db.member(own.id).is_some_and(|row| row.removed));
+        self.replacement_id = removed.map(|own| {
+            let known = self.membership.nodes().map(|(id, _)| *id);
+            known.chain(db.max_member_id()).max().unwrap_or(own.id) + 1
+        });
+    }
+
+    /// Makes the member the only one of a cluster of its own. Returns its node id.
+    fn reset_to_single_member(&mut self, data_path: &Path) -> Result<MemberId> {
+        let Some(own) = &mut self.identity.membership else {
+            return Err(unrecoverable_error(
+                data_path,
+                "its member never belonged to a cluster",
+            ));
+        };
+        let known = self.membership.membership().get_node(&own.id);
+        let node = known.cloned().unwrap_or_else(|| PeerNode {
+            name: self.identity.name.clone(),
+            address: String::new(),
+            instance: self.identity.instance,
+        });
+        own.id = self.replacement_id.unwrap_or(own.id);
+        own.cluster = rand::random();
+        own.initial_members = None;
+        let alone = Membership::new(vec![[own.id].into()], BTreeMap::from([(own.id, node)]));
+        self.membership = Stored::new(None, alone);
+        Ok(own.id)
+    }
+}
+
+impl OfflineStore {
+    fn open(
+        data_path: &Path,
+        load: fn(&Store, &LogStore) -> raftlookupd_storage::Result<StateMachine>,
+    ) -> Result<OfflineStore> {
+        let exists = |name: &str| data_path.join(name).exists();
+        if !exists(identity::FILE_NAME) || !exists(FORMAT_FILE) {
+            return Err(unrecoverable_error(
+                data_path,
+                "it does not contain a complete member",
+            ));
+        }
+        let store = data_path::open(data_path)?;
+        let (file, identity) = IdentityFile::read(data_path)?;
+        let log = LogStore::new(store.log())?;
+        let machine = load(&store, &log)?;
+        let mut stored_member = StoredMember {
+            identity,
+            membership: machine.membership(),
+            last_log_id: machine.state().applied_log_id(),
+            vote_term: store.log().vote()?.map_or(0, |vote| vote.term),
+            replacement_id: None,
+            totals: Totals::default(),
+            last_change: None,
+        };
+        replay(&store, &machine, &mut stored_member)?;
+        machine.state().read(|db| stored_member.record_registry(db));
+        Ok(OfflineStore {
+            store,
+            file,
+            stored_member,
+        })
+    }
+}
+
+/// Applies the rest of the log to the registry in memory, since the tables lag behind it.
+fn replay(store: &Store, machine: &StateMachine, stored_member: &mut StoredMember) -> Result<()> {
+    const MAX_READ_BYTES: usize = 8 << 20;
+    let log = store.log();
+    let purged: Option<LogId> = match log.purge_point()? {
+        Some((_, point)) => Some(decode("a purge point", &point)?),
+        None => None,
+    };
+    let applied = stored_member.last_log_id;
+    stored_member.last_log_id = applied.max(purged);
+    let mut next = purged.map_or(0, |purged| purged.index.saturating_add(1));
+    loop {
+        let entries = log.read(next, u64::MAX, MAX_READ_BYTES)?;
+        if entries.is_empty() {
+            return Ok(());
+        }
+        for (index, bytes) in entries {
+            let entry: Entry = decode("a log entry", &bytes)?;
+            stored_member.last_log_id = stored_member.last_log_id.max(Some(entry.log_id));
+            next = index.saturating_add(1);
+            match entry.payload {
+                EntryPayload::Membership(changed) => {
+                    stored_member.membership = Stored::new(Some(entry.log_id), changed);
+                }
+                EntryPayload::Normal(proposal) => {
+                    let times = proposal.batches.iter().map(|batch| batch.at);
+                    stored_member.last_change = stored_member.last_change.max(times.max());
+                    if Some(entry.log_id) > applied {
+                        machine.state().write(|db| db.apply(&proposal))?;
+                    }
+                }
+                EntryPayload::Blank => {}
+            }
+        }
+    }
+}
+
+/// Free bytes that the records of a new cluster may need: the log grows in steps of a megabyte.
+const REQUIRED_FREE_BYTES: u64 = 4 << 20;
+
+/// Refuses a full disk before anything is changed. A member that has left its old cluster but not created the new one
+/// cannot start.
+fn check_space(data_path: &Path, needed: u64) -> Result<()> {
+    let free = disk_space(data_path)?.free_bytes;
+    if free >= needed {
+        return Ok(());
+    }
+    Err(Error::Membership(format!(
+        "the disk of {} has {free} bytes free, and this needs {needed}. Free some space, and repeat the command. \
+         Nothing was changed",
+        data_path.display()
+    )))
+}
+
+fn unrecoverable_error(data_path: &Path, why: &str) -> Error {
+    Error::Membership(format!(
+        "{} cannot be recovered: {why}. Give the --data-path of a stopped member",
+        data_path.display()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    //! Tests making a new cluster from data paths that were written without a process.
+
+    use raftlookupd_storage::event::{Event, Proposal};
+
+    use super::*;
+    use crate::cluster_state::identity::OwnMembership;
+
+    /// Writes the data path of a member that belongs to a cluster of three, with this event in its log.
+    async fn write(data_path: &Path, id: MemberId, event: Event) {
+        let store = Store::open(data_path).unwrap();
+        let members = [1, 2, 3].map(|id| {
+            let node = PeerNode {
+                name: format!("m{id}"),
+                address: format!("h{id}:4162"),
+                instance: id.into(),
+            };
+            (id, node)
+        });
+        let membership = Membership::new(vec![[1, 2, 3].into()], BTreeMap::from(members));
+        let proposal = Proposal {
+            leader_events: vec![event],
+            ..Proposal::default()
+        };
+        let payloads = [
+            EntryPayload::Membership(membership),
+            EntryPayload::Normal(proposal.into()),
+        ];
+        let entries = (0..).zip(payloads).map(|(index, payload)| {
+            let log_id = LogId::new(LeaderId::new(1, 1), index);
+            let entry = Entry { log_id, payload };
+            (index, encode("a log entry", &entry).unwrap())
+        });
+        let (done, synced) = oneshot::channel();
+        let appended = store
+            .log()
+            .append(entries.collect(), |outcome| done.send(outcome).unwrap());
+        appended.unwrap();
+        synced.await.unwrap().unwrap();
+        store.close().unwrap();
+        let identity = Identity {
+            instance: id.into(),
+            name: format!("m{id}"),
+            incarnation: 1,
+            membership: Some(OwnMembership {
+                cluster: 7,
+                id,
+                initial_members: None,
+            }),
+        };
+        IdentityFile::new(data_path).save(&identity).unwrap();
+    }
+
+    /// The registry refuses the batches of a removed member, so it could never register anything again.
+    #[tokio::test]
+    async fn a_member_that_was_being_removed_gets_another_id() {
+        for (removed, expected) in [(2, 3), (3, 4)] {
+            let dir = tempfile::tempdir().unwrap();
+            let event = Event::RemoveMember { member: removed };
+            write(dir.path(), 3, event).await;
+            let contents = force_new_cluster(dir.path()).await.unwrap();
+            let (cluster, id) = contents.cluster_node_id.unwrap();
+            assert_ne!(cluster, format!("{:032x}", 7));
+            assert_eq!(id, expected);
+            let members: Vec<_> = contents.members.into_keys().collect();
+            assert_eq!(members, [expected]);
+        }
+    }
+
+    #[test]
+    fn a_full_disk_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        check_space(dir.path(), 1).unwrap();
+        let error = check_space(dir.path(), u64::MAX).unwrap_err().to_string();
+        assert!(error.ends_with("Nothing was changed"), "{error}");
+    }
+}

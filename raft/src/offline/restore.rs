@@ -1,0 +1,412 @@
+//! Creates the data path of one member of a new cluster from a backup.
+//!
+//! The operator restores each member with the same backup, member list and token. Everything that the members must
+//! agree on is derived from these inputs: the cluster id, the node ids, the instances, and where the log begins. So the
+//! members need not communicate, and the first start is an ordinary election.
+//!
+//! - The new id always differs from that of the backed-up cluster, so that its members, should they
+//!   still run, can never take part.
+//! - A member that had the same name in the old cluster keeps its node id, and with it the attachments of its nsqds,
+//!   which stay listed as after a restart. The new leader removes the attachments of other members. A member that was
+//!   being removed gets a new id, because the registry refuses batches with the old id.
+//! - Other names get node ids that no member ever had.
+//!
+//! The identity is written last. A data path without it is refused, so an interrupted restore never
+//! starts as an incomplete member.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use openraft::Membership;
+use raftlookupd_storage::backup::{BackupOrigin, BackupReader};
+use raftlookupd_storage::data_dir::Store;
+use raftlookupd_storage::encoding::encode;
+use raftlookupd_storage::own_files;
+use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
+use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_storage::rows::row_hash;
+use raftlookupd_storage::wal::StoredVote;
+
+use crate::cluster_state::identity::{Identity, IdentityFile, OwnMembership};
+use crate::consensus::applied_state::AppliedState;
+use crate::error::{Error, Result};
+use crate::types::{LogId, PeerNode, StoredMembership};
+
+/// The data path to be created.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestorePlan {
+    /// The member's data path; must not have the data of a member.
+    pub data_path: PathBuf,
+    /// The member's name, one of `members`.
+    pub name: String,
+    /// All members: names, and `host:port` of their peer interfaces.
+    pub members: BTreeMap<String, String>,
+    /// Distinguishes clusters made from the same backup with the same members.
+    pub token: String,
+}
+
+/// The created data path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoreSummary {
+    /// The new cluster's id, 32 hexadecimal digits.
+    pub cluster: String,
+    /// The member's node id.
+    pub id: MemberId,
+    /// The last log entry in the backup. The new log continues after it.
+    pub index: u64,
+    /// The registry's totals.
+    pub totals: Totals,
+}
+
+/// The members of the backed-up cluster.
+struct OldMembers<'a> {
+    membership: &'a StoredMembership,
+    /// The highest node id in the registry, which includes removed members.
+    max_member_id: Option<MemberId>,
+    /// Whether the registry has recorded the removal of a member. The membership may still contain it.
+    is_removed: &'a dyn Fn(MemberId) -> bool,
+}
+
+/// Everything that all members must agree on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct NewCluster {
+    cluster: u128,
+    members: BTreeMap<MemberId, PeerNode>,
+}
+
+/// Creates the data path of one member.
+///
+/// # Errors
+/// [`Error::Storage`] if the backup cannot be used or the data path cannot be written,
+/// [`Error::Membership`] if the data path has a member's data or the plan is inconsistent.
+pub fn restore<R: Read>(backup: BackupReader<R>, plan: &RestorePlan) -> Result<RestoreSummary> {
+    if !plan.members.contains_key(&plan.name) {
+        let reason = format!("no member of the new cluster is called {:?}", plan.name);
+        return Err(Error::Membership(reason));
+    }
+    check_unused(&plan.data_path)?;
+    let origin = backup.origin().clone();
+    let decoded = backup.load()?;
+    let applied_state = AppliedState::decode(&decoded.applied_state)?;
+    let last = applied_state
+        .last_applied
+        .filter(|last| last.index == origin.index)
+        .ok_or_else(|| {
+            Error::Membership("the backup's header names a different log entry".into())
+        })?;
+    let old_members = OldMembers {
+        membership: &applied_state.membership,
+        max_member_id: decoded.db.max_member_id(),
+        is_removed: &|id| decoded.db.member(id).is_some_and(|row| row.removed),
+    };
+    let new_cluster = NewCluster::derive(&origin, &old_members, plan)?;
+    let id = new_cluster.id_of(&plan.name)?;
+    // The first start will raise it.
+    let incarnation = decoded.db.member(id).map_or(0, |row| row.incarnation);
+    let store = Store::open(&plan.data_path)?;
+    let voters = new_cluster.members.keys().copied().collect();
+    let membership = Membership::new(vec![voters], new_cluster.members.clone());
+    initialize_data_path(&store, &decoded.db, last, membership, id)?;
+    store.close()?;
+    let instance = new_cluster.members.get(&id).map_or(0, |node| node.instance);
+    IdentityFile::new(&plan.data_path).save(&Identity {
+        instance,
+        name: plan.name.clone(),
+        incarnation,
+        membership: Some(OwnMembership {
+            cluster: new_cluster.cluster,
+            id,
+            initial_members: None,
+        }),
+    })?;
+    Ok(RestoreSummary {
+        cluster: format!("{:032x}", new_cluster.cluster),
+        id,
+        index: last.index,
+        totals: decoded.db.totals(),
+    })
+}
+
+/// Fills a new data path: writes a vote, the tables, a snapshot file, and a log that begins after it, in this
+/// order.
+pub(crate) fn initialize_data_path(
+    store: &Store,
+    db: &RegistrationDb,
+    last: LogId,
+    membership: Membership<MemberId, PeerNode>,
+    id: MemberId,
+) -> Result<()> {
+    let log = store.log();
+    // The vote comes first: a data path with a vote but no identity is refused, should the restore
+    // be interrupted. Like every vote, it has a later term than the log.
+    log.save_vote(StoredVote {
+        term: last.leader_id.term.saturating_add(1),
+        node_id: id,
+        committed: false,
+    })?;
+    let applied_state = AppliedState {
+        last_applied: Some(last),
+        membership: StoredMembership::new(Some(last), membership),
+    };
+    let applied_state = applied_state.encode()?;
+    let checkpoint = store.checkpoint();
+    checkpoint.install(db, &applied_state)?;
+    if let Some(frozen) = checkpoint.freeze(db, &applied_state)? {
+        frozen.write_snapshot(&store.snapshots(), last.index)?;
+    }
+    Ok(log.purge(last.index, &encode("a purge point", &last)?)?)
+}
+
+impl NewCluster {
+    fn derive(
+        origin: &BackupOrigin,
+        old_members: &OldMembers<'_>,
+        plan: &RestorePlan,
+    ) -> Result<NewCluster> {
+        let old: BTreeMap<MemberId, &PeerNode> = old_members
+            .membership
+            .nodes()
+            .map(|(id, node)| (*id, node))
+            .collect();
+        let last_old = old.last_key_value().map(|(id, _)| *id);
+        let mut next = last_old
+            .max(old_members.max_member_id)
+            .map_or(1, |last| last + 1);
+        let mut members = BTreeMap::new();
+        for (name, address) in &plan.members {
+            // If a member was being replaced, both nodes are recorded; the newer one has the
+            // sessions.
+            let mut newest_first = old.iter().rev();
+            let kept = newest_first
+                .find(|(id, node)| node.name == *name && !(old_members.is_removed)(**id));
+            let id = kept.map_or(next, |(id, _)| *id);
+            if kept.is_none() {
+                next += 1;
+            }
+            members.insert(id, (name, address));
+        }
+        let seed = encode("a new cluster", &(origin, &members, &plan.token))?;
+        let cluster = row_hash(b"cluster", &seed);
+        if cluster == origin.cluster {
+            return Err(Error::Membership("specify a different --token".into()));
+        }
+        let members = members.into_iter().map(|(id, (name, address))| {
+            let instance = row_hash(&cluster.to_be_bytes(), name.as_bytes());
+            let node = PeerNode {
+                name: name.clone(),
+                address: address.clone(),
+                instance,
+            };
+            (id, node)
+        });
+        Ok(NewCluster {
+            cluster,
+            members: members.collect(),
+        })
+    }
+
+    fn id_of(&self, name: &str) -> Result<MemberId> {
+        let mut members = self.members.iter();
+        let own = members.find(|(_, node)| node.name == name);
+        let lost = || raftlookupd_storage::Error::invariant("a member of the plan was lost");
+        Ok(own.map(|(id, _)| *id).ok_or_else(lost)?)
+    }
+}
+
+/// Refuses a data path with a member's data, so that nothing is ever overwritten. Other files do not matter.
+fn check_unused(data_path: &Path) -> Result<()> {
+    let found = own_files::list_existing(data_path)?;
+    if found.is_empty() {
+        return Ok(());
+    }
+    let (display_path, found) = (data_path.display(), found.join(", "));
+    Err(Error::Membership(format!(
+        "{display_path} is not empty, but has the data of a member ({found}): use another --data-path, or set that \
+         data aside with `raftlookupd recover --data-path={display_path} --set-aside`"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    //! Tests that the members of a restored cluster agree, in a model with random clusters.
+
+    use std::collections::BTreeSet;
+
+    use rand::rngs::StdRng;
+    use rand::seq::IndexedRandom;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+    use crate::types::LeaderId;
+
+    const NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
+
+    /// The backed-up cluster. Some of its members were replaced or removed earlier.
+    struct OldCluster {
+        origin: BackupOrigin,
+        membership: StoredMembership,
+        used_ids: BTreeSet<MemberId>,
+        last_known: Option<MemberId>,
+        /// Members whose removal was interrupted: they are in the membership.
+        removed: BTreeSet<MemberId>,
+    }
+
+    fn random_old_cluster(random: &mut StdRng) -> OldCluster {
+        let (mut members, mut used_ids) = (BTreeMap::new(), BTreeSet::new());
+        for id in 1..=random.random_range(1..9) {
+            used_ids.insert(id);
+            if random.random_bool(0.6) {
+                let name = NAMES.choose(random).unwrap();
+                let node = PeerNode {
+                    name: name.to_string(),
+                    address: format!("old-{name}:4162"),
+                    instance: random.random(),
+                };
+                members.insert(id, node);
+            }
+        }
+        let voters = members.keys().copied().collect();
+        let last = LogId::new(LeaderId::new(random.random_range(1..9), 1), 50);
+        let last_known = used_ids
+            .iter()
+            .copied()
+            .filter(|_| random.random_bool(0.8))
+            .max();
+        // An id that is neither in the membership nor in the registry was never used.
+        let known = last_known.max(members.last_key_value().map(|(id, _)| *id));
+        used_ids.retain(|id| Some(*id) <= known);
+        let removed = members
+            .keys()
+            .copied()
+            .filter(|_| random.random_bool(0.2))
+            .collect();
+        OldCluster {
+            origin: BackupOrigin {
+                cluster: random.random(),
+                member: "a".into(),
+                index: 50,
+                term: last.leader_id.term,
+                state_hash: random.random(),
+                taken_at: random.random(),
+                stale: false,
+            },
+            membership: StoredMembership::new(Some(last), Membership::new(vec![voters], members)),
+            used_ids,
+            last_known,
+            removed,
+        }
+    }
+
+    fn plan(random: &mut StdRng) -> RestorePlan {
+        let mut members = BTreeMap::new();
+        for _ in 0..random.random_range(1..6) {
+            let name = NAMES.choose(random).unwrap();
+            members.insert(name.to_string(), format!("new-{name}:4162"));
+        }
+        RestorePlan {
+            data_path: PathBuf::new(),
+            name: members.first_key_value().unwrap().0.clone(),
+            members,
+            token: String::new(),
+        }
+    }
+
+    fn derive_cluster(old_cluster: &OldCluster, plan: &RestorePlan) -> NewCluster {
+        let known = OldMembers {
+            membership: &old_cluster.membership,
+            max_member_id: old_cluster.last_known,
+            is_removed: &|id| old_cluster.removed.contains(&id),
+        };
+        NewCluster::derive(&old_cluster.origin, &known, plan).unwrap()
+    }
+
+    #[test]
+    fn all_members_agree_and_no_node_id_is_used_twice() {
+        for seed in 0..2_000 {
+            let random = &mut StdRng::seed_from_u64(seed);
+            let (old_cluster, plan) = (random_old_cluster(random), plan(random));
+            let derived = derive_cluster(&old_cluster, &plan);
+            assert_ne!(derived.cluster, old_cluster.origin.cluster);
+            let named: BTreeMap<&str, (&MemberId, &PeerNode)> = derived
+                .members
+                .iter()
+                .map(|(id, node)| (node.name.as_str(), (id, node)))
+                .collect();
+            assert!(named.keys().eq(plan.members.keys()), "seed {seed}");
+            assert_eq!(named.len(), derived.members.len(), "seed {seed}");
+            let mut instances = BTreeSet::new();
+            for (name, (id, node)) in named {
+                // Each member derives the same.
+                let here = RestorePlan {
+                    name: name.into(),
+                    data_path: format!("/data/{name}").into(),
+                    ..plan.clone()
+                };
+                assert_eq!(derive_cluster(&old_cluster, &here), derived, "seed {seed}");
+                assert_eq!(derived.id_of(name).unwrap(), *id);
+                assert_eq!(node.address, plan.members[name]);
+                assert!(instances.insert(node.instance), "seed {seed}");
+                let old: Vec<MemberId> = old_cluster
+                    .membership
+                    .nodes()
+                    .filter(|(id, node)| node.name == name && !old_cluster.removed.contains(id))
+                    .map(|(id, _)| *id)
+                    .collect();
+                if old.is_empty() {
+                    assert!(
+                        !old_cluster.used_ids.contains(id),
+                        "seed {seed}: {name} is {id}"
+                    )
+                } else {
+                    assert!(old.contains(id), "seed {seed}: {name} is {id}")
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn any_difference_makes_another_cluster() {
+        for seed in 0..200 {
+            let random = &mut StdRng::seed_from_u64(seed);
+            let (old_cluster, plan) = (random_old_cluster(random), plan(random));
+            let derived = derive_cluster(&old_cluster, &plan);
+            let (mut token, mut moved, mut fewer) = (plan.clone(), plan.clone(), plan.clone());
+            token.token = "again".into();
+            moved
+                .members
+                .insert(plan.name.clone(), "elsewhere:1".into());
+            fewer.members.insert("z".into(), "z:1".into());
+            let mut later = OldCluster {
+                membership: old_cluster.membership.clone(),
+                used_ids: old_cluster.used_ids.clone(),
+                removed: old_cluster.removed.clone(),
+                origin: old_cluster.origin.clone(),
+                ..old_cluster
+            };
+            later.origin.taken_at = later.origin.taken_at.wrapping_add(1);
+            let others = [
+                derive_cluster(&old_cluster, &token),
+                derive_cluster(&old_cluster, &moved),
+                derive_cluster(&old_cluster, &fewer),
+                derive_cluster(&later, &plan),
+            ];
+            for other in others {
+                assert_ne!(other.cluster, derived.cluster, "seed {seed}");
+            }
+        }
+    }
+
+    #[test]
+    fn nothing_is_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(check_unused(&dir.path().join("missing")).is_ok());
+        // A new disk has this directory, and nsqd its files.
+        std::fs::create_dir(dir.path().join("lost+found")).unwrap();
+        std::fs::write(dir.path().join("nsqd.dat"), "").unwrap();
+        assert!(check_unused(dir.path()).is_ok());
+        std::fs::write(dir.path().join("identity"), "").unwrap();
+        let error = check_unused(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("the data of a member (identity)"), "{error}");
+    }
+}

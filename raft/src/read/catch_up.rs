@@ -1,0 +1,241 @@
+//! Waits, after a start, until this member has the data of its cluster.
+//!
+//! A member that serves reads earlier does harm: nsqd trusts an empty list of channels, and its first messages miss the
+//! channels. So a member serves reads only once it has applied everything that was committed when it first reached a
+//! leader:
+//!
+//! | member | leader | serves reads |
+//! |---|---|---|
+//! | new, or with an empty data path | any | once it has caught up |
+//! | voter with older data | reached | once it has caught up |
+//! | voter with older data | none, or none with a quorum | from the older data, marked stale |
+//!
+//! A member becomes a voter only when it has caught up, so each voter has data.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::registry_state::RegistryState;
+use crate::read::barrier::FetchReadIndex;
+
+/// Pause before a leader is asked again, unless another one becomes known.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Interval between requests that show whether the leader is still there.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A leader that provides no read index for this long has no quorum.
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between log lines.
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Waits for the data of one member.
+pub(crate) struct CatchUp<R> {
+    pub(crate) read_index_client: R,
+    pub(crate) view: ClusterView,
+    pub(crate) state: Arc<RegistryState>,
+    /// A voter stops waiting after this long without contact with a leader.
+    pub(crate) leader_timeout: Duration,
+}
+
+impl<R: FetchReadIndex> CatchUp<R> {
+    /// Returns when this member may serve reads.
+    pub(crate) async fn run(self) {
+        let started_at = Instant::now();
+        let (mut confirmed, mut last_logged) = (started_at, started_at);
+        let mut target_index = None;
+        loop {
+            let index = self.read_index_client.fetch_read_index().await;
+            if index.is_some() {
+                confirmed = Instant::now();
+            }
+            target_index = target_index.or(index);
+            if let Some(target_index) = target_index
+                && self.is_applied_soon(target_index).await
+            {
+                return;
+            }
+            let has_quorum = target_index.is_some() || started_at.elapsed() < NO_QUORUM_TIMEOUT;
+            let has_leader_contact = self.last_leader_contact().max(Some(confirmed))
+                > Instant::now().checked_sub(self.leader_timeout);
+            if self.view.voters().contains(&self.view.own_id())
+                && !(has_quorum && has_leader_contact)
+            {
+                tracing::warn!("no leader yet: serving reads from local state, which may be stale");
+                return;
+            }
+            if last_logged.elapsed() >= WAITING_LOG_INTERVAL {
+                last_logged = Instant::now();
+                let applied = self.state.applied_index();
+                tracing::info!(
+                    applied,
+                    wanted = target_index,
+                    "still loading: waiting for the leader's data"
+                );
+            }
+            if target_index.is_none() {
+                self.view.wait_for_leader_change(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Waits briefly for this index to be applied, and returns whether it is.
+    async fn is_applied_soon(&self, index: u64) -> bool {
+        let applied = self.state.wait_applied(index);
+        tokio::time::timeout(LEADER_CHECK_INTERVAL, applied).await == Ok(true)
+    }
+
+    /// When a leader last sent something.
+    fn last_leader_contact(&self) -> Option<Instant> {
+        self.view
+            .contacts()
+            .last_leader_contact()
+            .map(Instant::from_std)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! Tests when a member begins to serve reads, with a leader that the test controls.
+
+    use std::sync::Mutex;
+
+    use tokio::sync::watch;
+    use tokio::task::JoinHandle;
+
+    use super::*;
+    use crate::consensus::registry_state::AppliedPoint;
+    use crate::testing::{FakeMetrics, applied_point, empty_registry, run};
+
+    const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+    /// A leader that provides this read index.
+    #[derive(Clone, Default)]
+    struct FakeLeader(Arc<Mutex<Option<u64>>>);
+
+    impl FetchReadIndex for FakeLeader {
+        async fn fetch_read_index(&self) -> Option<u64> {
+            *self.0.lock().unwrap()
+        }
+    }
+
+    /// Member 1 after its start.
+    struct Fixture {
+        leader: FakeLeader,
+        applied: watch::Sender<AppliedPoint>,
+        view: ClusterView,
+        running: JoinHandle<()>,
+    }
+
+    impl Fixture {
+        fn new(voters: &[u64]) -> Fixture {
+            let (state, progress) = empty_registry();
+            let (leader, view) = (
+                FakeLeader::default(),
+                FakeMetrics::new(&[voters], None).view(),
+            );
+            let catch_up = CatchUp {
+                read_index_client: leader.clone(),
+                view: view.clone(),
+                state,
+                leader_timeout: LEADER_TIMEOUT,
+            };
+            Fixture {
+                leader,
+                applied: progress,
+                view,
+                running: tokio::spawn(catch_up.run()),
+            }
+        }
+
+        fn set_read_index(&self, index: Option<u64>) {
+            *self.leader.0.lock().unwrap() = index;
+        }
+
+        /// Whether the member serves reads after this time.
+        async fn is_ready_after(&self, time: Duration) -> bool {
+            tokio::time::sleep(time).await;
+            self.running.is_finished()
+        }
+    }
+
+    #[test]
+    fn a_member_is_ready_once_it_has_applied_the_first_read_index() {
+        run(async {
+            for voters in [&[1, 2, 3][..], &[2, 3]] {
+                let fixture = Fixture::new(voters);
+                fixture.set_read_index(Some(10));
+                assert!(!fixture.is_ready_after(LEADER_CHECK_INTERVAL).await);
+                // Others write faster than this member applies.
+                fixture.set_read_index(Some(1_000));
+                fixture.applied.send_replace(applied_point(9));
+                assert!(
+                    !fixture.is_ready_after(60 * LEADER_TIMEOUT).await,
+                    "however long"
+                );
+                fixture.applied.send_replace(applied_point(10));
+                assert!(fixture.is_ready_after(Duration::from_millis(1)).await);
+            }
+        });
+    }
+
+    #[test]
+    fn a_voter_without_a_leader_serves_its_local_state() {
+        run(async {
+            let fixture = Fixture::new(&[1, 2, 3]);
+            assert!(
+                !fixture
+                    .is_ready_after(LEADER_TIMEOUT - RETRY_INTERVAL)
+                    .await
+            );
+            assert!(fixture.is_ready_after(3 * RETRY_INTERVAL).await);
+            // The leader is lost halfway.
+            let fixture = Fixture::new(&[1, 2, 3]);
+            fixture.set_read_index(Some(10));
+            assert!(!fixture.is_ready_after(5 * LEADER_TIMEOUT).await);
+            fixture.set_read_index(None);
+            assert!(
+                fixture
+                    .is_ready_after(LEADER_TIMEOUT + 2 * LEADER_CHECK_INTERVAL)
+                    .await
+            );
+        });
+    }
+
+    #[test]
+    fn a_new_member_is_never_ready_without_data() {
+        run(async {
+            let fixture = Fixture::new(&[2, 3]);
+            assert!(!fixture.is_ready_after(10 * NO_QUORUM_TIMEOUT).await);
+        });
+    }
+
+    #[test]
+    fn a_voter_stops_waiting_for_a_leader_without_a_quorum() {
+        run(async {
+            let fixture = Fixture::new(&[1, 2, 3]);
+            let view = fixture.view.clone();
+            let heartbeats = tokio::spawn(async move {
+                loop {
+                    view.contacts().record_leader_contact();
+                    tokio::time::sleep(LEADER_TIMEOUT / 10).await;
+                }
+            });
+            assert!(
+                !fixture
+                    .is_ready_after(NO_QUORUM_TIMEOUT - LEADER_TIMEOUT)
+                    .await
+            );
+            assert!(
+                fixture
+                    .is_ready_after(LEADER_TIMEOUT + 2 * RETRY_INTERVAL)
+                    .await
+            );
+            heartbeats.abort();
+        });
+    }
+}
