@@ -5,11 +5,11 @@
 use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use raftlookupd::http::pages::Listing;
+use raftlookupd::http::listing::Listing;
 use raftlookupd::nsqd::owner::PendingRegistrations;
-use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
-use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
+use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
+use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
+use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
 const QUERY_CONTEXT: QueryContext = QueryContext {
     now: 1_700_000_000_000,

@@ -5,21 +5,21 @@
 //!
 //! - `flags` declares and parses the settings; `settings` combines and checks them.
 //! - `go_args` (the command line and its help), `environment` and `file` read the sources.
-//! - `addresses`, `initial_cluster` and `announce_allow` parse values that contain addresses. PURE.
+//! - `initial_cluster` and `announce_allow` parse values that contain addresses. PURE.
+//! - `security` compares the security settings of the members. PURE.
 
-mod addresses;
 mod announce_allow;
 mod environment;
 mod file;
 mod flags;
 mod go_args;
 mod initial_cluster;
+pub(crate) mod security;
 mod settings;
 
 use std::ffi::OsString;
 
 use crate::error::Result;
-pub(crate) use addresses::{check_host_port, join_host_port, split_host_port};
 pub use announce_allow::AnnounceAllowList;
 pub(crate) use environment::{ENDPOINTS_VAR, TOKEN_VAR};
 pub use flags::Config;
@@ -82,7 +82,7 @@ pub fn load(
     let settings = [file.settings, from_environment, from_flags].concat();
     let config = Config::parse_canonical(&settings, Source::CommandLine)?.finalize(hostname)?;
     let address_warning =
-        addresses::unusable_host_warning("broadcast-address", config.broadcast_address());
+        crate::net::address::unusable_host_warning("broadcast-address", config.broadcast_address());
     Ok(Invocation::Member {
         config: Box::new(config),
         warnings: ignored

@@ -14,21 +14,21 @@
 //! - `listing` writes the responses that list the registry, `response_pool` limits their memory, and `cache` shares
 //!   them between requests. `explanation` formats the responses of /explain and /events.
 
-mod answer;
-mod arguments;
 mod audit;
 pub(crate) mod cache;
+mod client_quirks;
 mod connection;
-#[cfg(test)]
-mod description;
 pub(crate) mod error;
 mod explanation;
 mod handlers;
 pub(crate) mod limits;
-pub(crate) mod long_answers;
-mod misread;
-pub mod pages;
+pub mod listing;
+#[cfg(test)]
+mod openapi;
+mod query;
 mod read;
+mod response;
+pub(crate) mod response_pool;
 mod router;
 mod watching;
 
@@ -50,20 +50,20 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
-use crate::accept::{ConnectionLimiter, accept_loop};
-use crate::access::AuthFile;
-use crate::durations::to_millis;
+use crate::auth::AuthFile;
 use crate::logging::Log;
+use crate::logging::upstream;
 use crate::metrics::Metrics;
-use crate::nsqd::keeper::OwnerHandle;
+use crate::net::accept::{ConnectionLimiter, accept_loop};
+use crate::nsqd::handle::OwnerHandle;
 use crate::security::socket::ClientTlsAcceptor;
-use crate::upstream_log;
-use answer::LongPollWait;
+use crate::text::durations::to_millis;
 use cache::ResponseCache;
 use connection::client::ClientSocket;
 use error::HttpError;
 use limits::{RequestLimiter, read_body};
-use long_answers::ResponsePools;
+use response::LongPollWait;
+use response_pool::ResponsePools;
 
 /// Probes, scrapers and `raftlookupd events --follow` poll these paths every few seconds, so they are logged at debug
 /// level.
@@ -181,8 +181,8 @@ impl HttpInterface {
             .metrics
             .record_request(path, status, processing_time);
         let is_debug = is_rate_limited || POLLED_PATHS.contains(&path);
-        upstream_log::http_request(is_debug, &method, &uri, status, remote, elapsed);
-        misread::adapt_response(&method, &uri, accept.as_ref(), response)
+        upstream::http_request(is_debug, &method, &uri, status, remote, elapsed);
+        client_quirks::adapt_response(&method, &uri, accept.as_ref(), response)
     }
 }
 

@@ -9,17 +9,16 @@
 //!
 //! PURE marks code without clocks, sockets, disks, locks or `async`.
 //!
-//! - [`commands`] selects a command by the first argument of the command line. Without a command, a member runs:
-//!   [`config`] reads its flags, environment and file, and [`logging`] starts the log.
-//! - [`run`] (`member`) binds the listeners (`listen`), starts the servers, loads the registry, and stops everything
-//!   on a signal ([`signals`]). `accept` shares the connections of a port among its clients.
+//! - [`cli`] selects a command by the first argument of the command line. Without a command, a member runs: [`config`]
+//!   reads its flags, environment and file, and [`logging`] starts the log.
+//! - [`server`] binds the listeners (`net`), starts the servers, loads the registry, and stops everything on a signal.
 //! - [`nsqd`] serves nsqds. [`nsqd::protocol`] (PURE) decodes one connection, and [`nsqd::owner`] (PURE) tracks what
 //!   all connections have registered.
-//! - [`http`] serves consumers and operators, with the JSON types of [`api`], which the commands also read. `access`
+//! - [`http`] serves consumers and operators, with the JSON types of [`api`], which the commands also read. `auth`
 //!   authorizes requests by their tokens.
-//! - `security` loads certificates, the cluster's secret and tokens, and reloads them when their files change.
-//! - `user_file` reads the files that users write, and `escape` (PURE) makes untrusted text safe to display.
-//! - `metrics` exposes metrics for Prometheus; [`upstream_log`] writes the same log lines as nsqlookupd.
+//! - `security` loads certificates, the cluster secret and tokens, and reloads them when their files change.
+//! - `metrics` exposes metrics for Prometheus.
+//! - `text` parses and formats durations, JSON and TOML, and escapes untrusted text.
 //! - [`error`] has the exit statuses.
 //!
 //! # Invariants
@@ -27,33 +26,20 @@
 //! - A member that stops does not unlist its nsqds, so consumers do not notice a rolling restart.
 //! - Every reason for the process to end is one line in the log, and an exit status.
 
-mod accept;
-mod access;
 pub mod api;
-pub mod commands;
+mod auth;
+pub mod cli;
 pub mod config;
-mod durations;
 pub mod error;
-mod escape;
 #[cfg(any(test, fuzzing))]
 #[path = "../fuzz/checks/clients.rs"]
 pub mod fuzzing;
 pub mod http;
-mod json;
-mod listen;
 pub mod logging;
-mod member;
 mod metrics;
+mod net;
 pub mod nsqd;
 mod security;
-mod security_settings;
-mod service_manager;
-pub mod signals;
-mod suggestion;
-pub mod system_limits;
-mod toml_text;
-pub mod upstream_log;
-mod user_file;
+pub mod server;
+mod text;
 pub mod version;
-
-pub use member::run;

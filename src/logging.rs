@@ -7,6 +7,7 @@
 //! The levels have nsqlookupd's names. `line` formats a `tracing` event.
 
 mod line;
+pub mod upstream;
 
 use std::fmt;
 use std::io::{self, BufWriter, Write};

@@ -5,11 +5,12 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use raftlookupd::commands::{CliAction, parse_args, print_text};
+use raftlookupd::cli::{CliAction, parse_args, print_text};
 use raftlookupd::config::{self, Config, Invocation};
 use raftlookupd::error::{CliError, Error, Result};
 use raftlookupd::logging::{Log, LogSettings};
-use raftlookupd::{signals, system_limits, version};
+use raftlookupd::server::{signals, system_limits};
+use raftlookupd::version;
 
 /// Returns more memory to the system after many small allocations, and supports heap profiles.
 #[cfg(feature = "profiles")]
@@ -90,7 +91,7 @@ fn restart() -> std::io::Error {
 async fn run_member(config: Config, log: Log) -> Result<()> {
     let stop = signals::shutdown_signal(config.stop_on_stdin_eof)?;
     signals::ignore_hangup()?;
-    raftlookupd::run(config, log, stop).await
+    raftlookupd::server::run(config, log, stop).await
 }
 
 fn block_on<T, E: From<Error>>(

@@ -7,27 +7,27 @@
 //! `encode` writes both formats. Each of the other modules has the metrics of one group.
 
 pub(crate) mod cluster;
+mod encode;
 mod http;
-mod page;
 mod process;
 mod sessions;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::accept::ConnectionLimiter;
+use crate::net::accept::ConnectionLimiter;
 use raftlookupd_raft::storage::error::IoErrorCounts;
 use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
 use raftlookupd_raft::{NodeHandle, NodeMetrics};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use encode::Encoder;
 use http::HttpMetrics;
-use page::Encoder;
 use process::{BackupMetrics, CertificateMetrics, ProcessMetrics};
 use sessions::{CommandMetrics, SessionMetrics};
 
+pub(crate) use encode::MetricsFormat;
 pub(crate) use http::ReadKind;
-pub(crate) use page::MetricsFormat;
 pub(crate) use sessions::{CommandKind, SessionCounts, SessionEvent};
 
 /// How long a scrape waits for an earlier scrape: less than Prometheus' scrape timeout.

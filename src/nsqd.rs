@@ -9,15 +9,15 @@
 
 use std::sync::Arc;
 
-use crate::accept::ConnectionLimiter;
 use crate::config::AnnounceAllowList;
 use crate::metrics::Metrics;
-use crate::nsqd::keeper::OwnerHandle;
+use crate::net::accept::ConnectionLimiter;
+use crate::nsqd::handle::OwnerHandle;
 use crate::security::socket::ClientTlsAcceptor;
 use crate::version;
 
 pub(crate) mod connection;
-pub(crate) mod keeper;
+pub(crate) mod handle;
 pub mod owner;
 pub mod protocol;
 

@@ -8,23 +8,23 @@
 //! - `settings_exchange`: reports this member's security settings to the other members.
 
 mod handshake;
-pub(crate) mod sharing;
+mod reload;
+pub(crate) mod settings_exchange;
 pub(crate) mod socket;
 pub(crate) mod tls;
-mod watched;
 mod x509;
 
 use std::sync::Arc;
 
 use raftlookupd_raft::{ClusterSecret, Security as PeerSecurity, UnusableFiles};
 
-use crate::access::{AccessRules, AuthFile, Scope};
+use crate::auth::{AccessRules, AuthFile, Scope};
 use crate::config::{Config, TlsFiles};
 use crate::error::Result;
 use crate::metrics::Metrics;
-use crate::toml_text::decode;
+use crate::text::toml_file::decode;
+use reload::{Loaded, Reload, Reloadable};
 use socket::{ClientTlsAcceptor, PeerTlsTransport};
-use watched::{Loaded, Reload, Reloadable};
 
 /// How the interfaces of a member are protected.
 pub(crate) struct InterfaceSecurity {
@@ -92,7 +92,7 @@ impl InterfaceSecurity {
     /// Returns the task that reloads changed files; `None` if there are no files.
     pub(crate) fn take_reload_task(&mut self) -> Option<impl Future<Output = ()> + Send + 'static> {
         let reloadables = std::mem::take(&mut self.reloadables);
-        (!reloadables.is_empty()).then(|| watched::reload_loop(reloadables))
+        (!reloadables.is_empty()).then(|| reload::reload_loop(reloadables))
     }
 }
 
@@ -118,7 +118,7 @@ const PEER_TLS_FLAGS: TlsFlagNames = ["peer-tls-cert", "peer-tls-key", "peer-tls
 
 const TLS_FLAGS: TlsFlagNames = ["tls-cert", "tls-key", "tls-root-ca-file"];
 
-fn flagged_files(files: &TlsFiles, flags: TlsFlagNames) -> Vec<watched::FlaggedFile> {
+fn flagged_files(files: &TlsFiles, flags: TlsFlagNames) -> Vec<reload::FlaggedFile> {
     let files = [
         Some(&files.certificate),
         Some(&files.key),

@@ -99,7 +99,6 @@ pub use node::status::{MemberStatus, NodeMetrics, PeerMetrics, Status};
 pub use peer::auth::ClusterSecret;
 pub use peer::connection::{ConnectFuture, Security, Stream, Transport};
 pub use peer::rate_limit::LogRateLimiter;
-pub use raftlookupd_storage as storage;
 pub use runtime::is_panic_fatal;
 pub use tasks::Tasks;
 pub use write::latency::registration_timeout;
@@ -109,4 +108,12 @@ pub use write::requests::PendingEvent;
 /// The log store and the state machine, for openraft's test suite.
 pub mod log {
     pub use crate::consensus::{log_store, state_machine};
+}
+
+/// The parts of the storage crate that the rest of the program needs. The WAL and the checkpoint are not among them.
+pub mod storage {
+    pub use raftlookupd_storage::{
+        Error, Result, backup, compact_map, data_dir, error, event, fs, histogram, history, memory,
+        own_files, panics, registry, snapshot, sorted_hash_map,
+    };
 }

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use crate::config::flags::{canonical_setting, declared_flags, env_var_name, type_name};
 use crate::error::{Error, Result};
-use crate::suggestion::closest_match;
+use crate::text::suggestion::closest_match;
 
 /// The prefix of all variables.
 const VAR_PREFIX: &str = "RAFTLOOKUPD_";

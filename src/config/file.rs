@@ -7,9 +7,9 @@ use toml::{Table, Value};
 
 use crate::config::flags::{canonical_setting, config_key, declared_flags, type_name};
 use crate::error::{Error, Result};
-use crate::suggestion::closest_match;
-use crate::toml_text::{decode, explain_error};
-use crate::user_file;
+use crate::text::suggestion::closest_match;
+use crate::text::toml_file::{decode, explain_error};
+use crate::text::user_file;
 
 /// Flags whose value is a list separated by commas. In the file it can also be a list or, if its
 /// entries have the form `a=b`, a table.

@@ -9,12 +9,14 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, CommandFactory, Parser};
 use raftlookupd_raft::Networks;
 
-use crate::config::addresses::check_host_port;
 use crate::config::announce_allow::AnnounceAllowList;
 use crate::config::initial_cluster::{InitialCluster, parse_initial_cluster, parse_member_name};
-use crate::durations::{multiply_decimal, parse_duration, parse_duration_with_days, parse_range};
 use crate::error::{Error, Result};
 use crate::logging::{LogFormat, LogLevel};
+use crate::net::address::check_host_port;
+use crate::text::durations::{
+    multiply_decimal, parse_duration, parse_duration_with_days, parse_range,
+};
 
 /// The help heading of nsqlookupd's flags.
 pub(super) const NSQLOOKUPD_HEADING: &str = "nsqlookupd";

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::addresses::check_host_port;
+use crate::net::address::check_host_port;
 
 /// The initial members: each name with the `host:port` of its peer interface.
 pub type InitialCluster = BTreeMap<String, String>;

@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::addresses::join_host_port;
 use crate::config::flags::{ClientAuthPolicy, Config, Source};
 use crate::config::initial_cluster::parse_member_name;
-use crate::durations::format_duration;
 use crate::error::{Error, Result};
 use crate::logging::LogSettings;
+use crate::net::address::join_host_port;
+use crate::text::durations::format_duration;
 
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -10,7 +10,7 @@ use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::storage::registry::values;
 
-use crate::access::Principal;
+use crate::auth::Principal;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 

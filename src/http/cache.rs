@@ -21,8 +21,8 @@ use raftlookupd_raft::storage::registry::db::Revision;
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::http::long_answers::{BuiltBody, CHUNK_BYTES, MAX_CACHED_CHUNKS};
-use crate::http::pages::{Listing, RegistrySource, Validity};
+use crate::http::listing::{Listing, RegistrySource, Validity};
+use crate::http::response_pool::{BuiltBody, CHUNK_BYTES, MAX_CACHED_CHUNKS};
 use crate::nsqd::owner::PendingRegistrations;
 
 /// Enough for about ten thousand topics with a few producers each.

@@ -2,7 +2,7 @@
 //! arrives.
 
 pub(super) mod client;
-mod targets;
+mod uri_escape;
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -25,12 +25,12 @@ use tokio::net::TcpStream;
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::accept::ConnectionPermit;
 use crate::http::HttpInterface;
 use crate::metrics::Metrics;
+use crate::net::accept::ConnectionPermit;
 use crate::security::socket::ClientTlsAcceptor;
 use client::ClientSocket;
-use targets::{EscapingStream, UnreadBodyLen};
+use uri_escape::{EscapingStream, UnreadBodyLen};
 
 /// How long a client may take to send a request's head. Idle connections are closed after the same time.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(120);

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use raftlookupd_raft::Error;
 use raftlookupd_raft::storage::event::Refusal;
 
-use crate::access::AuthError;
+use crate::auth::AuthError;
 
 /// An error response: `{"message":"..."}`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,9 +16,9 @@ use crate::api::{
     DeletedChannel, ExplainedConnection, ExplainedProducer, ExplainedTopic, FormerProducer,
     HistoryEvent,
 };
-use crate::config::join_host_port;
-use crate::durations::{format_duration, to_millis};
-use crate::escape::escape;
+use crate::net::address::join_host_port;
+use crate::text::durations::{format_duration, to_millis};
+use crate::text::escape::escape;
 
 /// What an explanation needs to know besides the registry.
 #[derive(Debug, Clone)]

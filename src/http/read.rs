@@ -9,15 +9,15 @@ use raftlookupd_raft::storage::registry::db::QueryContext;
 use raftlookupd_raft::{NodeHandle, TopicWatch};
 
 use crate::http::AppState;
-use crate::http::answer::{ApiResponse, StaleReason};
-use crate::http::arguments::QueryParams;
 use crate::http::cache::CacheQuery;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::long_answers::{BodyWriter, BuildError, BuiltBody, PoolKind, PooledWriter};
-use crate::http::pages::{Listing, PageSizes, Validity};
+use crate::http::listing::{Listing, PageSizes, Validity};
+use crate::http::query::QueryParams;
+use crate::http::response::{ApiResponse, StaleReason};
+use crate::http::response_pool::{BodyWriter, BuildError, BuiltBody, PoolKind, PooledWriter};
 use crate::metrics::ReadKind;
-use crate::nsqd::keeper::OwnerHandle;
+use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::{PendingRegistrations, PendingScan, PendingScope};
 
 /// Longer than an election, and short enough to respond within a second.

@@ -18,16 +18,16 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{self, MethodRouter};
 use tower::ServiceExt;
 
-use crate::access::{AuthFile, Grant, Scope};
+use crate::auth::{AuthFile, Grant, Scope};
 use crate::http::SharedState;
-use crate::http::answer::ApiResponse;
-use crate::http::arguments::{QueryParams, unescape_path};
 use crate::http::audit::Requester;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::handlers::{
     backup, changes, cluster, explain, health, lists, log_level, metrics, pprof, status, ui,
 };
+use crate::http::query::{QueryParams, unescape_path};
+use crate::http::response::ApiResponse;
 
 /// Values of `Allow`.
 const ALLOW_GET: &str = "GET, OPTIONS";

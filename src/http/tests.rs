@@ -15,13 +15,13 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::accept::ConnectionLimiter;
-use crate::access::{AccessRules, AuthFile};
+use crate::auth::{AccessRules, AuthFile};
 use crate::http::cache::ResponseCache;
-use crate::http::long_answers::ResponsePools;
+use crate::http::response_pool::ResponsePools;
 use crate::logging::{LogLevel, LogSettings};
 use crate::metrics::Metrics;
-use crate::nsqd::keeper::OwnerHandle;
+use crate::net::accept::ConnectionLimiter;
+use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
 
 /// A member that never loads, and a client.
@@ -534,7 +534,7 @@ async fn only_the_log_level_endpoint_uses_the_body() {
 /// A member with a token of each scope, and an expired one with all.
 pub(super) async fn member_with_tokens(anonymous: &str) -> TestMember {
     let entry = |name: &str, scopes: &str, rest: &str| {
-        let hash = crate::access::hash_token(name);
+        let hash = crate::auth::hash_token(name);
         format!("[tokens.{name}]\nhash = \"{hash}\"\nscopes = [{scopes}]\n{rest}\n")
     };
     let mut text = format!("anonymous = [{anonymous}]\n");

@@ -21,15 +21,15 @@ use raftlookupd_raft::TopicWatch;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::accept::Slot;
-use crate::durations::parse_duration;
-use crate::http::answer::{ApiResponse, BodyHash, BufferedResponse};
-use crate::http::arguments::QueryParams;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::pages::Listing;
+use crate::http::listing::Listing;
+use crate::http::query::QueryParams;
 use crate::http::read::RegistryRead;
+use crate::http::response::{ApiResponse, BodyHash, BufferedResponse};
 use crate::http::{AppState, SharedState};
+use crate::net::accept::Slot;
+use crate::text::durations::parse_duration;
 
 /// Larger values of `wait` are reduced to this limit.
 const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(10 * 60);

@@ -12,9 +12,10 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::escape::{MAX_ESCAPE_LEN, escape, needs_escape};
+use crate::logging::upstream;
 use crate::logging::{LogFormat, LogSettings};
-use crate::{json, upstream_log};
+use crate::text::escape::{MAX_ESCAPE_LEN, escape, needs_escape};
+use crate::text::json;
 
 /// Limit of the message and of each field in a line.
 const MAX_FIELD_BYTES: usize = 2 * 1024;
@@ -110,7 +111,7 @@ where
             Level::INFO => "INFO",
             Level::DEBUG | Level::TRACE => "DEBUG",
         };
-        let is_upstream_line = metadata.target() == upstream_log::TARGET;
+        let is_upstream_line = metadata.target() == upstream::TARGET;
         let fields = if is_upstream_line && self.0.format == LogFormat::Text {
             EventFields::message_only(event)
         } else {

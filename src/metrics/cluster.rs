@@ -7,8 +7,8 @@ use raftlookupd_raft::health::Alarm;
 use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
 use raftlookupd_raft::{NodeHandle, NodeMetrics, ProposalCounts, Status};
 
-use crate::metrics::page::Encoder;
-use crate::security_settings::compare;
+use crate::config::security::compare;
+use crate::metrics::encode::Encoder;
 
 /// Writes the metrics about the leader. A member without a status has not loaded, and knows no leader.
 pub(super) fn encode_leader(encoder: &mut Encoder, status: Option<&Status>) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 
-use super::page::Encoder;
+use super::encode::Encoder;
 
 /// The label of unknown paths. Clients must not be able to create labels.
 const OTHER_PATH_LABEL: &str = "other";
@@ -175,7 +175,7 @@ impl HttpMetrics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::page::MetricsFormat;
+    use crate::metrics::encode::MetricsFormat;
 
     #[test]
     fn unknown_paths_are_counted_under_one_label() {

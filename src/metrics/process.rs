@@ -13,7 +13,7 @@ use raftlookupd_raft::{NodeMetrics, Status};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::metrics::page::Encoder;
+use crate::metrics::encode::Encoder;
 use crate::version;
 
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 
-use crate::metrics::page::Encoder;
+use crate::metrics::encode::Encoder;
 
 /// An event of an nsqd session.
 #[derive(Debug, Clone, Copy)]
@@ -189,7 +189,7 @@ impl CommandMetrics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::page::MetricsFormat;
+    use crate::metrics::encode::MetricsFormat;
 
     #[test]
     fn each_event_has_its_name() {

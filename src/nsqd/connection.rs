@@ -14,14 +14,14 @@ use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
 use tokio_util::sync::CancellationToken;
 
-use crate::accept::{ConnectionPermit, accept_loop};
+use crate::logging::upstream;
 use crate::metrics::{CommandKind, Metrics, SessionEvent};
+use crate::net::accept::{ConnectionPermit, accept_loop};
 use crate::nsqd::TcpState;
-use crate::nsqd::keeper::OpenSession;
+use crate::nsqd::handle::OpenSession;
 use crate::nsqd::owner::{CloseReason, Verdict};
 use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
 use crate::security::socket::Socket;
-use crate::upstream_log;
 
 /// Once this many commands of a client await a response, no more input is read.
 const MAX_PIPELINED_COMMANDS: usize = 256;
@@ -68,7 +68,7 @@ pub(crate) async fn serve(
     permit: ConnectionPermit,
     stop: CancellationToken,
 ) {
-    upstream_log::new_client(remote);
+    upstream::new_client(remote);
     let Some(stream) = maybe_accept_tls(stream, remote, &state, &permit, stop.clone()).await else {
         return;
     };
@@ -87,7 +87,7 @@ pub(crate) async fn serve(
     };
     let stopped = connection.run(stop).await;
     if !stopped {
-        upstream_log::exiting(remote);
+        upstream::exiting(remote);
         connection.responses.clear();
         let mut stream = Some(connection.stream);
         if connection.is_evicted {
@@ -132,7 +132,7 @@ async fn maybe_accept_tls(
         Ok(socket) => Some(socket),
         Err(error) => {
             tracing::info!(%remote, %error, "a connection on the TCP port ended before its first command");
-            upstream_log::exiting(remote);
+            upstream::exiting(remote);
             None
         }
     }
@@ -287,7 +287,7 @@ impl Connection {
                 self.permit.mark_used();
                 let CommandTimer(command, started_at) = timer(CommandKind::Identify);
                 let remote = self.remote.to_string();
-                upstream_log::identified(&remote, &producer, &info);
+                upstream::identified(&remote, &producer, &info);
                 self.state
                     .metrics
                     .record_session_event(SessionEvent::Attached);
@@ -298,7 +298,7 @@ impl Connection {
             }
             (Action::Claim(topic, channel), Some(session)) => {
                 let timer = timer(CommandKind::Register);
-                upstream_log::registration(
+                upstream::registration(
                     self.remote,
                     RegistrationVerb::Register,
                     &topic,
@@ -310,7 +310,7 @@ impl Connection {
             (Action::Release(topic, channel), Some(session)) => {
                 let timer = timer(CommandKind::Unregister);
                 self.must_drain_responses = true;
-                upstream_log::registration(
+                upstream::registration(
                     self.remote,
                     RegistrationVerb::Unregister,
                     &topic,
@@ -382,7 +382,7 @@ impl Connection {
         }
         let text = error.to_bytes();
         let text = String::from_utf8_lossy(&text[..text.len().min(200)]);
-        upstream_log::protocol_error(self.remote, &text);
+        upstream::protocol_error(self.remote, &text);
     }
 }
 
@@ -487,10 +487,10 @@ pub(crate) async fn accept_nsqds(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::accept::ConnectionLimiter;
     use crate::metrics::Metrics;
+    use crate::net::accept::ConnectionLimiter;
     use crate::nsqd::IdentifyResponse;
-    use crate::nsqd::keeper::OwnerHandle;
+    use crate::nsqd::handle::OwnerHandle;
     use crate::nsqd::owner::OwnerSettings;
 
     fn state() -> Arc<TcpState> {

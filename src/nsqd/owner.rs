@@ -68,15 +68,15 @@
 //! - `tick`: timeouts and periodic checks.
 //! - `pending`: what responses add to the registry while the member cannot commit.
 
-mod answers;
 mod batches;
 mod budget;
 mod commands;
 mod pending;
 mod producer;
 mod reconcile;
+mod replies;
 mod session;
-mod ticking;
+mod tick;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::server::TlsStream;
 
-use crate::config::split_host_port;
+use crate::net::address::split_host_port;
 use crate::security::handshake::{accept, explain_handshake_error, explain_tls_error};
 use crate::security::tls::PeerTlsConfig;
 

@@ -18,7 +18,7 @@ use rustls::{
     SignatureScheme,
 };
 
-use crate::security::watched::Loaded;
+use crate::security::reload::Loaded;
 use crate::security::x509::expiry;
 
 /// The configurations for connections between members: `client` for outgoing connections, `server` for incoming ones.

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
 
-use raftlookupd::commands::{CliAction, select_action};
+use raftlookupd::cli::{CliAction, select_action};
 use raftlookupd::config;
 use raftlookupd::error::Result;
 

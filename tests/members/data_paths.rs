@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{wait_for, wait_until};
-use raftlookupd_raft::storage::data_dir::Store;
-use raftlookupd_raft::storage::wal::StoredVote;
+use raftlookupd_storage::data_dir::Store;
+use raftlookupd_storage::wal::StoredVote;
 
 const COPY_MESSAGE: &str = "copy of the other's data path";
 

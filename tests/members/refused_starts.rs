@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use raftlookupd_raft::storage::data_dir::Store;
+use raftlookupd_storage::data_dir::Store;
 
 /// Returns all files below a directory, with their contents.
 fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

@@ -13,9 +13,9 @@ use crate::support::member::{Member, copy_dir};
 use crate::support::skip::skip;
 use crate::support::traffic::Traffic;
 use crate::support::{operator, wait_for, wait_until};
-use raftlookupd_raft::storage::data_dir::{FORMAT_FILE, FORMAT_VERSION};
-use raftlookupd_raft::storage::feature_level::CURRENT_LEVEL;
-use raftlookupd_raft::storage::record_file::RecordFile;
+use raftlookupd_storage::data_dir::{FORMAT_FILE, FORMAT_VERSION};
+use raftlookupd_storage::feature_level::CURRENT_LEVEL;
+use raftlookupd_storage::record_file::RecordFile;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 

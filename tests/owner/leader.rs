@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftlookupd_raft::storage::event::Event;
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
-use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
+use raftlookupd_storage::event::Event;
+use raftlookupd_storage::registry::db::RegistrationDb;
+use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 
 /// Time without a keep-alive after which a member is away.
 pub const AWAY_TIMEOUT_MS: u64 = 3_000;

@@ -7,9 +7,9 @@ use raftlookupd::nsqd::owner::{
     CloseReason, Effect, Now, Owner, OwnerSettings, PendingScan, PendingScope, SessionId,
 };
 use raftlookupd_raft::owner::BatchBudget;
-use raftlookupd_raft::storage::event::{BatchResult, Event, Proposal};
-use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
-use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
+use raftlookupd_storage::event::{BatchResult, Event, Proposal};
+use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
+use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
 use crate::member::{Member, RequestId};
 

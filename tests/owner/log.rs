@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use raftlookupd_raft::storage::event::{BatchResult, Event, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
+use raftlookupd_storage::registry::db::RegistrationDb;
 
 pub struct Log {
     entries: Vec<Rc<Proposal>>,

@@ -5,9 +5,9 @@ use raftlookupd::nsqd::owner::{
     Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope,
 };
 use raftlookupd_raft::owner::BatchBudget;
-use raftlookupd_raft::storage::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
-use raftlookupd_raft::storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
-use raftlookupd_raft::storage::registry::values::MemberId;
+use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
+use raftlookupd_storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
+use raftlookupd_storage::registry::values::MemberId;
 
 /// A change requested over HTTP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

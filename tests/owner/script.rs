@@ -39,11 +39,9 @@ use raftlookupd::nsqd::owner::{
     CloseReason, CommandReply, Effect, Now, OwnerSettings, PendingScope, SessionId, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::{BatchBudget, GracePeriod};
-use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::db::{
-    QueryContext, RegistrationDb, SharedRegistrationKey,
-};
-use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
+use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
+use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb, SharedRegistrationKey};
+use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
 
 use crate::leader::{FailureDetector, expiry_events};
 use crate::log::{Log, reloaded};

@@ -6,9 +6,9 @@ use raftlookupd::nsqd::owner::{
     CommandReply, Effect, Now, OwnerSettings, SessionId, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::BatchBudget;
-use raftlookupd_raft::storage::event::{BatchResult, Proposal};
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
-use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
+use raftlookupd_storage::event::{BatchResult, Proposal};
+use raftlookupd_storage::registry::db::RegistrationDb;
+use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
 use crate::member::Member;
 

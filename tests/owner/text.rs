@@ -1,6 +1,6 @@
 //! Formats events for scripts and traces.
 
-use raftlookupd_raft::storage::event::{Event, Proposal};
+use raftlookupd_storage::event::{Event, Proposal};
 
 pub fn format_name(topic: &str, channel: Option<&str>) -> String {
     match channel {

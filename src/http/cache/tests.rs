@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::http::pages::PageSizes;
+use crate::http::listing::PageSizes;
 use crate::nsqd::owner::PendingNsqd;
 
 const TOPICS: [&str; 3] = ["a", "b", "c#ephemeral"];

@@ -13,7 +13,7 @@ use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::Grant;
+use crate::auth::Grant;
 use crate::http::error::HttpError;
 
 /// Delay before the next check if the socket became ready for another reason, such as the next request.

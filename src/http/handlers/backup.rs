@@ -12,10 +12,10 @@ use tokio::fs::File;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::http::answer::{ApiResponse, StaleReason};
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
 use crate::http::read::{BARRIER_TIMEOUT, Consistency};
+use crate::http::response::{ApiResponse, StaleReason};
 use crate::http::{AppState, SharedState};
 use crate::metrics::ReadKind;
 use crate::version;

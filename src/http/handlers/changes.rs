@@ -9,10 +9,10 @@ use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use raftlookupd_raft::{Error, NodeHandle};
 
 use crate::http::AppState;
-use crate::http::answer::ApiResponse;
-use crate::http::arguments::QueryParams;
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
+use crate::http::query::QueryParams;
+use crate::http::response::ApiResponse;
 use crate::nsqd::owner::{PendingScan, PendingScope};
 use crate::nsqd::protocol::identify::MAX_TOTAL_STRING_BYTES;
 use crate::nsqd::protocol::is_valid_name;

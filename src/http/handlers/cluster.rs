@@ -8,13 +8,14 @@ use raftlookupd_raft::health::Role;
 use raftlookupd_raft::{AffectedMember, MembershipChange, NodeHandle, ReplicationProgress};
 
 use crate::api::{ChangedMember, Member, Members};
-use crate::config::{check_host_port, parse_member_name};
-use crate::http::answer::ApiResponse;
-use crate::http::arguments::QueryParams;
+use crate::config::parse_member_name;
+use crate::config::security::flags_in_use;
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
+use crate::http::query::QueryParams;
+use crate::http::response::ApiResponse;
 use crate::http::{AppState, SharedState};
-use crate::security_settings::flags_in_use;
+use crate::net::address::check_host_port;
 
 /// Time after which the outcome of a change is reported as unknown, or as not started. Allows for an election, and for
 /// sending the last entries to a new leader.

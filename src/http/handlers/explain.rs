@@ -15,18 +15,18 @@ use crate::api::{
     Explained, ExplainedProducer, ExplainedTopic, History, HistoryEvent, IdleName, IdleNames,
     PinnedName,
 };
-use crate::durations::{format_duration, parse_duration_with_days, to_millis};
 use crate::http::SharedState;
-use crate::http::answer::ApiResponse;
-use crate::http::arguments::QueryParams;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::explanation::{ExplainContext, event_summary};
-use crate::http::long_answers::{BodyWriter, PoolKind};
-use crate::http::pages;
+use crate::http::listing;
+use crate::http::query::QueryParams;
 use crate::http::read::{BARRIER_TIMEOUT, Consistency, begin_read};
-use crate::nsqd::keeper::OwnerHandle;
+use crate::http::response::ApiResponse;
+use crate::http::response_pool::{BodyWriter, PoolKind};
+use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::{PendingRegistrations, PendingScope};
+use crate::text::durations::{format_duration, parse_duration_with_days, to_millis};
 
 /// GET /explain?topic=TOPIC[&producer=ADDRESS:PORT]. Without a producer, it explains all producers that have registered
 /// the topic. It runs on the thread for large responses, because a topic may have thousands of producers.
@@ -64,7 +64,7 @@ pub(in crate::http) async fn explain(
                 .map(|explained| writer.write_json(&explained))
             } else {
                 let since_last_ping = |producer: &ProducerId| owner.since_last_ping(producer);
-                pages::write_explanation(
+                listing::write_explanation(
                     registry,
                     pending,
                     &topic,

@@ -11,11 +11,11 @@ use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::health::{Health, MemberHealth, human_duration};
 
 use crate::api::{ChangingVoters, ClusterHealth, HealthMember, MemberAlarm};
+use crate::config::security::compare;
 use crate::http::SharedState;
-use crate::http::answer::ApiResponse;
-use crate::http::arguments::QueryParams;
 use crate::http::error::HttpError;
-use crate::security_settings::compare;
+use crate::http::query::QueryParams;
+use crate::http::response::ApiResponse;
 
 /// How long the leader may take to report the members' progress.
 const LEADER_REPORT_TIMEOUT: Duration = Duration::from_millis(75);

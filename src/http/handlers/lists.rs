@@ -8,14 +8,14 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 
 use crate::http::SharedState;
-use crate::http::answer::{ApiResponse, BodyHash};
-use crate::http::arguments::QueryParams;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::handlers::explain::explain_context;
-use crate::http::long_answers::PoolKind;
-use crate::http::pages::{self, Listing, PageSizes};
+use crate::http::listing::{self, Listing, PageSizes};
+use crate::http::query::QueryParams;
 use crate::http::read::{BARRIER_TIMEOUT, Consistency, begin_read};
+use crate::http::response::{ApiResponse, BodyHash};
+use crate::http::response_pool::PoolKind;
 use crate::http::watching::{EventStream, LongPoll, Watcher};
 use crate::nsqd::owner::PendingScope;
 
@@ -91,7 +91,7 @@ pub(in crate::http) async fn nsqds(
         move |registry, pending, writer, query_context| {
             let explain_context = explain_context(registry, query_context);
             let connections = |nsqd: &_| owner.remote_addresses(nsqd);
-            Ok(pages::write_nsqds(
+            Ok(listing::write_nsqds(
                 registry,
                 pending,
                 PageSizes::default(),
@@ -125,7 +125,7 @@ pub(in crate::http) async fn scrape_targets(
         PoolKind::Registry,
         move |registry, writer, query_context| {
             let sizes = PageSizes::default();
-            Ok(pages::write_scrape_targets(
+            Ok(listing::write_scrape_targets(
                 registry,
                 sizes,
                 query_context,
@@ -151,7 +151,7 @@ pub(in crate::http) async fn pinned(
         PoolKind::Registry,
         move |registry, writer, _| {
             let sizes = PageSizes::default();
-            Ok(pages::write_pinned(
+            Ok(listing::write_pinned(
                 registry,
                 sizes,
                 set.as_deref(),

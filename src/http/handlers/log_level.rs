@@ -4,10 +4,10 @@ use axum::body::Bytes;
 use axum::extract::State;
 
 use crate::http::SharedState;
-use crate::http::answer::ApiResponse;
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
 use crate::http::limits::BODY_PREFIX_BYTES;
+use crate::http::response::ApiResponse;
 use crate::logging::LogLevel;
 
 const MAX_VALUE_BYTES: usize = 16;

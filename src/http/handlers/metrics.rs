@@ -9,8 +9,8 @@ use flate2::write::GzEncoder;
 use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::storage::registry::db::{ProducerCounter, ProducerStates, QueryContext};
 
-use crate::http::answer::ApiResponse;
 use crate::http::error::HttpError;
+use crate::http::response::ApiResponse;
 use crate::http::{AppState, SharedState};
 use crate::metrics::{MetricsFormat, ScrapeInput};
 

@@ -6,10 +6,10 @@ mod profilers;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use crate::http::answer::ApiResponse;
-use crate::http::arguments::QueryParams;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::{HttpError, ProfileError};
+use crate::http::query::QueryParams;
+use crate::http::response::ApiResponse;
 
 /// The same default as in Go.
 const DEFAULT_PROFILE_SECONDS: u64 = 30;

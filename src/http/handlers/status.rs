@@ -6,8 +6,8 @@ use raftlookupd_raft::{MemberStatus, Status};
 
 use crate::api::{ClusterStatus, Info, StatusMember};
 use crate::http::SharedState;
-use crate::http::answer::ApiResponse;
 use crate::http::error::HttpError;
+use crate::http::response::ApiResponse;
 use crate::version;
 
 /// GET /ping.

@@ -2,8 +2,8 @@
 
 use axum::http::{HeaderValue, Uri};
 
-use crate::http::answer::ApiResponse;
 use crate::http::error::HttpError;
+use crate::http::response::ApiResponse;
 
 /// The path, content type and content of a file.
 type Asset = (&'static str, &'static str, &'static str);

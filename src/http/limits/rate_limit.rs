@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raftlookupd_raft::LogRateLimiter;
 
-use crate::accept::client_key;
 use crate::http::error::HttpError;
+use crate::net::accept::client_key;
 
 /// Applies the rate limit to the requests of all connections, and logs rejections.
 #[derive(Debug)]

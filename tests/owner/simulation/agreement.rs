@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use raftlookupd_raft::storage::event::{BatchResult, Event, MemberBatch, Proposal};
+use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 
 use super::actions::HttpRequest;
 use super::names::Name;

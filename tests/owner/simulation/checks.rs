@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftlookupd_raft::storage::event::{Event, Proposal};
-use raftlookupd_raft::storage::registry::db::QueryContext;
-use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
+use raftlookupd_storage::event::{Event, Proposal};
+use raftlookupd_storage::registry::db::QueryContext;
+use raftlookupd_storage::registry::values::{MemberId, ProducerId};
 
 use super::actions::{MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT};
 use super::names::{NAME_COUNT, Name};

@@ -5,9 +5,9 @@ use std::rc::Rc;
 
 use raftlookupd::nsqd::owner::{CloseReason, CommandReply, Effect, SessionId, Ticket, Verdict};
 use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, GracePeriod};
-use raftlookupd_raft::storage::event::Proposal;
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
-use raftlookupd_raft::storage::registry::values::MemberId;
+use raftlookupd_storage::event::Proposal;
+use raftlookupd_storage::registry::db::RegistrationDb;
+use raftlookupd_storage::registry::values::MemberId;
 
 use super::actions::Conditions;
 use super::pending::Exemptions;

@@ -2,9 +2,9 @@
 //! the name was deleted, and that it adds nothing else to its registry.
 
 use raftlookupd::nsqd::owner::PendingScope;
-use raftlookupd_raft::storage::event::{Event, Proposal};
-use raftlookupd_raft::storage::registry::db::QueryContext;
-use raftlookupd_raft::storage::registry::values::ProducerId;
+use raftlookupd_storage::event::{Event, Proposal};
+use raftlookupd_storage::registry::db::QueryContext;
+use raftlookupd_storage::registry::values::ProducerId;
 
 use super::actions::MEMBER_COUNT;
 use super::names::{NAME_COUNT, Name};

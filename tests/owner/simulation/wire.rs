@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use raftlookupd::nsqd::owner::{CommandReply, SessionId, Verdict};
-use raftlookupd_raft::storage::registry::values::PeerInfo;
+use raftlookupd_storage::registry::values::PeerInfo;
 
 use super::names::Name;
 use super::node::WaitingCommand;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{Now, Ticket};
 use raftlookupd_raft::owner::BatchBudget;
-use raftlookupd_raft::storage::event::{BatchResult, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
+use raftlookupd_storage::event::{BatchResult, MemberBatch, Proposal};
+use raftlookupd_storage::registry::values::{MemberId, ProducerId};
 
 use super::actions::{Action, Conditions, MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT, TimedAction};
 use super::checks::CheckerState;
@@ -118,7 +118,7 @@ pub struct Leader {
     pub node_index: usize,
     pub failure_detector: FailureDetector,
     pub pending_batches: BTreeMap<MemberId, (ProcessId, MemberBatch)>,
-    pub own_events: Vec<raftlookupd_raft::storage::event::Event>,
+    pub own_events: Vec<raftlookupd_storage::event::Event>,
     pub is_busy: bool,
 }
 

@@ -1,0 +1,457 @@
+//! Declares all commands in one enum, and selects one by the first argument. The default is to run a member, whose
+//! flags follow Go's rules instead of clap's.
+//!
+//! nsqlookupd ignores arguments that are not flags, and starts. Here an unknown first argument is rejected: a user who
+//! types `raftlookupd stats` does not want a new server that listens on every interface. When the program is invoked as
+//! `nsqlookupd`, for example from that program's service file, it ignores such arguments too.
+
+mod address;
+mod apply;
+mod backup;
+mod client;
+mod cluster;
+mod credentials;
+mod dev;
+mod doctor;
+mod generate;
+mod health;
+mod http_client;
+mod migrate;
+mod nsqd_client;
+mod nsqds;
+mod output;
+mod recover;
+mod registry;
+mod retry;
+mod token;
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, Subcommand};
+
+use crate::config;
+use crate::error::{CliError, Error, Result};
+use crate::nsqd::protocol::is_valid_name;
+use crate::text::suggestion::closest_match;
+pub use output::print_text;
+
+/// All commands, apart from `help` and `version`. Each is described where its flags are declared.
+#[derive(Debug, Parser)]
+#[command(
+    name = "raftlookupd",
+    bin_name = "raftlookupd",
+    no_binary_name = true,
+    disable_help_subcommand = true
+)]
+enum Command {
+    #[command(flatten)]
+    Registry(registry::RegistryCommand),
+    Apply(apply::ApplyCommand),
+    Nsqds(nsqds::NsqdsCommand),
+    Cluster(cluster::ClusterCommand),
+    Health(health::HealthCommand),
+    Doctor(doctor::DoctorCommand),
+    Dev(dev::DevCommand),
+    #[command(flatten)]
+    Migrate(migrate::MigrateCommand),
+    Backup(backup::BackupCommand),
+    Restore(backup::RestoreCommand),
+    Recover(recover::RecoverCommand),
+    Token(token::TokenCommand),
+    #[command(flatten)]
+    Generate(generate::GenerateCommand),
+}
+
+/// A command with its flags.
+#[derive(Debug)]
+pub struct ParsedCommand(Box<Command>);
+
+impl ParsedCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// The error that stopped the command; its kind determines the program's exit status.
+    pub async fn run(self) -> std::result::Result<ExitCode, CliError> {
+        match *self.0 {
+            Command::Registry(command) => registry::run(command).await?,
+            Command::Apply(command) => apply::run(command).await?,
+            Command::Nsqds(command) => nsqds::run(command).await?,
+            Command::Cluster(command) => cluster::run(command).await?,
+            Command::Health(command) => health::run(command).await?,
+            Command::Doctor(command) => doctor::run(command).await?,
+            Command::Dev(command) => dev::run(command).await?,
+            Command::Migrate(command) => return migrate::run(command).await,
+            Command::Backup(command) => backup::run(command).await?,
+            Command::Restore(command) => backup::run_restore(command).await?,
+            Command::Recover(command) => recover::run(command).await?,
+            Command::Token(command) => token::run(&command)?,
+            Command::Generate(command) => generate::run(&command)?,
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// The action that a command line selects.
+#[derive(Debug)]
+pub enum CliAction {
+    /// Run a member with these arguments.
+    RunMember(Vec<OsString>),
+    /// Run this command.
+    RunCommand(ParsedCommand),
+    /// Print this text: help, or the version.
+    Print(String),
+}
+
+/// Parses the command line of a program that was invoked by this name.
+///
+/// # Errors
+/// The same as [`select_action`], except that a program named `nsqlookupd` ignores unknown commands.
+pub fn parse_args(program: &OsStr, args: impl IntoIterator<Item = OsString>) -> Result<CliAction> {
+    let args: Vec<OsString> = args.into_iter().collect();
+    let is_nsqlookupd = Path::new(program).file_name() == Some(OsStr::new("nsqlookupd"));
+    match select_action(args.clone()) {
+        Err(Error::UnknownCommand(_)) if is_nsqlookupd => Ok(CliAction::RunMember(args)),
+        action => action,
+    }
+}
+
+/// Selects the command by the first argument after the program's name.
+///
+/// # Errors
+/// [`Error::UnknownCommand`] if it is neither a command nor a flag. [`Error::Usage`] if the flags of a command are
+/// invalid: one line that names the flag, its value, and the expected form.
+pub fn select_action(args: impl IntoIterator<Item = OsString>) -> Result<CliAction> {
+    let args = move_command_first(args.into_iter().collect())?;
+    let Some(first) = args.first().map(|arg| arg.to_string_lossy()) else {
+        return Ok(CliAction::RunMember(args));
+    };
+    match &*first {
+        "help" => help_action(args.get(1)),
+        "version" => Ok(CliAction::Print(crate::version::full_text())),
+        "topics" => parse_command(registry::rewrite_output_declared(args)),
+        "import" | "diff" => {
+            parse_command(args.into_iter().map(migrate::normalize_dashes).collect())
+        }
+        name if Command::has_subcommand(name) => parse_command(args),
+        flag if flag.starts_with('-') => {
+            reject_command_after_flags(&args)?;
+            Ok(CliAction::RunMember(args))
+        }
+        arg => Err(unknown_command(arg)),
+    }
+}
+
+/// Parses arguments that start with the name of a command.
+fn parse_command(args: Vec<OsString>) -> Result<CliAction> {
+    let error = match Command::try_parse_from(&args) {
+        Ok(command) => {
+            validate_flags(&command)?;
+            return Ok(CliAction::RunCommand(ParsedCommand(Box::new(command))));
+        }
+        Err(error) => error,
+    };
+    match error.kind() {
+        ErrorKind::DisplayHelp => Ok(CliAction::Print(error.to_string())),
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            let mut command = &Command::command();
+            for arg in &args {
+                command = command.find_subcommand(arg).unwrap_or(command);
+            }
+            let verbs = subcommand_names(command).collect::<Vec<_>>().join(", ");
+            Err(Error::Usage(format!(
+                "a subcommand is missing; use one of {verbs}"
+            )))
+        }
+        _ => Err(Error::Usage(one_line_message(&error))),
+    }
+}
+
+/// Checks the flags that depend on each other's values.
+fn validate_flags(command: &Command) -> Result<()> {
+    match command {
+        Command::Migrate(command) => command.validate(),
+        Command::Restore(command) => command.validate(),
+        Command::Recover(command) => command.validate(),
+        _ => Ok(()),
+    }
+}
+
+/// Condenses clap's error to one line. Its first line describes the error, and the following lines list missing flags
+/// or valid values. The rest is advice and usage.
+fn one_line_message(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let mut lines = text.lines().map(str::trim);
+    let line = lines.next().unwrap_or_default();
+    let line = line.strip_prefix("error: ").unwrap_or(line);
+    let details = match error.kind() {
+        ErrorKind::MissingRequiredArgument | ErrorKind::InvalidValue => {
+            lines.take_while(|line| !line.is_empty())
+        }
+        _ => return line.to_string(),
+    };
+    let details = details.collect::<Vec<_>>().join(", ");
+    format!("{line} {details}").trim_end().to_string()
+}
+
+/// Validates the name of a topic or channel.
+fn parse_topic_or_channel(text: &str) -> std::result::Result<String, String> {
+    if is_valid_name(text.as_bytes()) {
+        return Ok(text.into());
+    }
+    Err("a name has 1 to 64 letters, digits, '.', '_' or '-', and may end in #ephemeral".into())
+}
+
+/// A member ignores the arguments after its flags. If the first of them is a command, the user did not mean to start a
+/// member, unless `--` precedes it.
+fn reject_command_after_flags(args: &[OsString]) -> Result<()> {
+    match config::first_ignored_arg(args) {
+        Some(arg) if Command::has_subcommand(&arg) => Err(Error::UnknownCommand(format!(
+            "{arg:?} after the flags of a member: the command must come first, as in raftlookupd {arg} --help"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn subcommand_names(command: &clap::Command) -> impl Iterator<Item = &str> {
+    command.get_subcommands().map(clap::Command::get_name)
+}
+
+/// The flags of a member and all commands in one declaration, for completions and man pages.
+fn full_command() -> clap::Command {
+    let mut tree = Command::command();
+    // Gives each command its --help, which the member's declaration would switch off.
+    tree.build();
+    config::clap_command()
+        .about("A replicated, persistent drop-in replacement for nsqlookupd")
+        .version(crate::version::RAFTLOOKUPD_VERSION)
+        .subcommands(tree.get_subcommands().cloned())
+}
+
+/// Flags that only commands have, not members. Users who know etcdctl write them before the command.
+const LEADING_FLAGS: [&str; 6] = [
+    "--endpoints",
+    "--token-file",
+    "--ca-file",
+    "--cert-file",
+    "--key-file",
+    "--output",
+];
+
+/// Moves the flags that precede a command to the end of the arguments.
+fn move_command_first(mut args: Vec<OsString>) -> Result<Vec<OsString>> {
+    let mut flag_args = 0;
+    while let Some(arg) = args.get(flag_args).map(|arg| arg.to_string_lossy()) {
+        let name = arg.split('=').next().unwrap_or_default();
+        if !LEADING_FLAGS.contains(&name) {
+            break;
+        }
+        flag_args += if arg.contains('=') { 1 } else { 2 };
+    }
+    let Some(first) = args.first().filter(|_| flag_args > 0) else {
+        return Ok(args);
+    };
+    let next = args.get(flag_args).map(|arg| arg.to_string_lossy());
+    if next.is_none_or(|arg| arg.starts_with('-')) {
+        let flag = first.to_string_lossy();
+        return Err(Error::Usage(format!(
+            "{flag} belongs to a command, such as raftlookupd status {flag}"
+        )));
+    }
+    args.rotate_left(flag_args);
+    Ok(args)
+}
+
+/// `help`, or `help COMMAND`.
+fn help_action(command: Option<&OsString>) -> Result<CliAction> {
+    let arg = command.map_or("help".into(), |arg| arg.to_string_lossy());
+    match &*arg {
+        name if Command::has_subcommand(name) => parse_command(vec![name.into(), "--help".into()]),
+        arg if ["help", "version"].contains(&arg) || arg.starts_with('-') => {
+            Ok(CliAction::Print(config::usage()))
+        }
+        other => Err(unknown_command(other)),
+    }
+}
+
+fn unknown_command(arg: &str) -> Error {
+    let tree = Command::command();
+    let commands: Vec<&str> = subcommand_names(&tree).chain(["help", "version"]).collect();
+    let hint = match closest_match(arg, commands.iter().copied()) {
+        Some(command) => format!("did you mean {command:?}?"),
+        None => format!("the commands are {}", commands.join(", ")),
+    };
+    // Quoted, because the argument may contain anything and the message must stay on one line.
+    Error::UnknownCommand(format!("unknown command {arg:?}: {hint}"))
+}
+
+/// Parses a command line that must not ask for help.
+#[cfg(test)]
+fn parse_line(line: &str) -> Result<Command> {
+    match select_action(line.split_whitespace().map(OsString::from))? {
+        CliAction::RunCommand(command) => Ok(*command.0),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse_action(line: &str) -> Result<CliAction> {
+        select_action(line.split(' ').map(OsString::from))
+    }
+
+    fn runs_member(action: Result<CliAction>, line: &str) -> bool {
+        let flags: Vec<&str> = line.split_whitespace().collect();
+        matches!(action, Ok(CliAction::RunMember(args)) if args == flags)
+    }
+
+    #[test]
+    fn the_clap_declaration_is_valid() {
+        full_command().debug_assert();
+    }
+
+    #[test]
+    fn help_and_version_are_printed() {
+        for (line, text) in [
+            ("help", "Usage of raftlookupd:"),
+            ("help version", "Usage of raftlookupd:"),
+            ("help --name=a", "Usage of raftlookupd:"),
+            ("help cluster", "Usage: raftlookupd cluster"),
+            ("recover --help", "Usage: raftlookupd recover"),
+            ("topic create -h", "--endpoints"),
+            ("help diff", "Exit status:"),
+            ("import -help", "--from <URL,...>"),
+            ("version", crate::version::RAFTLOOKUPD_VERSION),
+        ] {
+            let action = parse_action(line).unwrap();
+            let is_printed = matches!(&action, CliAction::Print(printed) if printed.contains(text));
+            assert!(is_printed, "{line}: {action:?}");
+        }
+    }
+
+    #[test]
+    fn flags_without_a_command_start_a_member() {
+        for line in [
+            "--name=a stray",
+            "- stray",
+            "--name=a -- dev",
+            "-- status --bogus",
+        ] {
+            assert!(runs_member(parse_action(line), line), "{line}");
+        }
+        assert!(runs_member(select_action([]), ""));
+    }
+
+    #[test]
+    fn the_flags_of_a_command_may_come_first_or_last() {
+        for line in [
+            "--endpoints=a:1 --output json topic create a",
+            "topic --endpoints=a:1 create --output=json a",
+            "topic create a --endpoints a:1 --output json",
+        ] {
+            let Ok(Command::Registry(command)) = parse_line(line) else {
+                panic!("{line}");
+            };
+            assert_eq!(command.client_args.endpoints[0].to_string(), "http://a:1");
+            assert_eq!(
+                command.client_args.output,
+                output::OutputFormat::Json,
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
+    fn usage_errors_fit_on_one_line() {
+        for (line, expected) in [
+            ("lookup", "required arguments were not provided: <TOPIC>"),
+            (
+                "topic",
+                "a subcommand is missing; use one of create, delete, pin, unpin",
+            ),
+            (
+                "nodes --output=xml",
+                "invalid value 'xml' for '--output <OUTPUT>' [possible values: table, json]",
+            ),
+        ] {
+            let message = parse_line(line).unwrap_err().to_string();
+            assert!(message.ends_with(expected), "{message}");
+        }
+    }
+
+    #[test]
+    fn unknown_commands_are_ignored_when_invoked_as_nsqlookupd() {
+        let action = |program: &str, line: &str| {
+            parse_args(program.as_ref(), line.split(' ').map(OsString::from))
+        };
+        for program in ["nsqlookupd", "/usr/bin/nsqlookupd"] {
+            assert!(runs_member(action(program, "run --bogus"), "run --bogus"));
+            assert!(matches!(
+                action(program, "version"),
+                Ok(CliAction::Print(_))
+            ));
+        }
+        assert!(action("nsqlookupd/raftlookupd", "run").is_err());
+    }
+
+    #[test]
+    fn a_command_after_member_flags_is_rejected() {
+        for (line, command) in [
+            ("--data-path=/x status", "status"),
+            ("--data-path /x topic --bogus", "topic"),
+        ] {
+            let error = parse_action(line).unwrap_err();
+            let first = format!("the command must come first, as in raftlookupd {command} --help");
+            assert!(error.to_string().ends_with(&first), "{line}: {error}");
+            assert_eq!(error.exit_code(), 2);
+            let args = line.split(' ').map(OsString::from);
+            assert!(parse_args("nsqlookupd".as_ref(), args).is_ok(), "{line}");
+        }
+        for line in ["--name status", "--name=a start", "--version status"] {
+            assert!(parse_action(line).is_ok(), "{line}");
+        }
+    }
+
+    #[test]
+    fn command_flags_without_a_command_are_rejected() {
+        for line in [
+            "--endpoints=a:1",
+            "--endpoints a:1",
+            "--endpoints",
+            "--output=json --name=a",
+        ] {
+            let error = parse_action(line).unwrap_err().to_string();
+            assert!(error.contains("belongs to a command"), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn unknown_commands_are_rejected_with_a_hint() {
+        let all = "the commands are status, lookup, watch, topics, channels, nodes, explain, events, \
+                   tombstone, idle, topic, channel, apply, nsqds, cluster, health, doctor, dev, import, diff, backup, restore, \
+                   recover, token, completion, man, help, version";
+        for (line, arg, hint) in [
+            ("stats", "stats", "did you mean \"status\"?"),
+            ("join", "join", all),
+            ("member list", "member", all),
+            ("dvev --nodes=3", "dvev", "did you mean \"dev\"?"),
+            ("DEV", "DEV", "did you mean \"dev\"?"),
+            ("import-x", "import-x", "did you mean \"import\"?"),
+            ("ver", "ver", "did you mean \"version\"?"),
+            ("help dff", "dff", "did you mean \"diff\"?"),
+            ("", "", all),
+            ("a\nb", "a\\nb", all),
+        ] {
+            let error = parse_action(line).unwrap_err();
+            assert_eq!(
+                error.to_string(),
+                format!("unknown command \"{arg}\": {hint}")
+            );
+            assert_eq!(error.exit_code(), 2);
+        }
+    }
+}

@@ -1,0 +1,561 @@
+//! Sends requests to the endpoints of a cluster, in order, until one responds and has a quorum. Also declares the flags
+//! that name the endpoints.
+//!
+//! | what happens at an endpoint | a read | a change |
+//! |---|---|---|
+//! | no connection, or it is still loading | next endpoint | next endpoint |
+//! | it has no quorum | next endpoint; the least stale response is kept | next endpoint |
+//! | 429 | retried there | retried there |
+//! | the response is lost | next endpoint | the outcome is unknown; next endpoint only if it is safe to repeat |
+//!
+//! - `response` interprets what an endpoint has sent. PURE.
+
+mod response;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use axum::body::Bytes;
+use hyper::Method;
+use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
+use raftlookupd_raft::health::human_duration;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::task::JoinSet;
+
+use crate::api::{ClusterHealth, ClusterStatus};
+use crate::cli::address::Address;
+use crate::cli::credentials::{TlsArgs, authorization};
+use crate::cli::http_client::{BufferedResponse, HttpClient, RequestError, StreamingResponse};
+use crate::cli::output::{OutputFormat, print_note};
+use crate::cli::retry::{Throttle, rate_limit_delay};
+use crate::config::ENDPOINTS_VAR;
+use crate::error::{CliError, FailureKind};
+use response::{
+    EndpointResponse, Freshness, classify_request_error, combine_failures, decode_change,
+    decode_json, interpret, interpret_error, unknown_if_lost,
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout of the check that a member is running, if there are other endpoints to try.
+const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the check of an endpoint stays valid. A command can send thousands of requests.
+const ENDPOINT_CHECK_TTL: Duration = Duration::from_secs(1);
+
+/// Timeout for a response that the command can do without.
+const OPTIONAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Longer than a member takes for a change.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Timeout for the headers of a streamed response: longer than a member takes for a snapshot.
+const STREAM_START_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// Timeout for each chunk of a streamed response.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Large enough for the names of very many topics.
+pub(super) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+
+/// A client of one cluster, or of one nsqlookupd.
+pub(super) struct ClusterClient {
+    http: HttpClient,
+    endpoints: Vec<Address>,
+    response_timeout: Duration,
+    throttle: Throttle,
+    /// Endpoints that have failed. They are tried last.
+    failed_endpoints: RefCell<BTreeSet<String>>,
+    /// When each endpoint last passed the check that it is a member and does not hang.
+    checked_at: RefCell<BTreeMap<String, Instant>>,
+    /// Whether the user was told that responses are stale. A command can send thousands of requests.
+    has_warned_stale: Cell<bool>,
+}
+
+/// The kind of a request, which determines whether it can be retried after a lost response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RequestKind {
+    Read,
+    /// A change that has the same effect and the same response if it is made twice.
+    IdempotentChange,
+    Change,
+}
+
+impl ClusterClient {
+    /// Creates a client that sends this `Authorization` header, if any.
+    pub(super) fn new(
+        endpoints: Vec<Address>,
+        tls_args: &TlsArgs,
+        token: Option<HeaderValue>,
+    ) -> Result<ClusterClient, CliError> {
+        let mut headers = HeaderMap::new();
+        // Before 1.0, nsqlookupd answered in another form unless it was asked for this one.
+        let accept = HeaderValue::from_static("application/vnd.nsq; version=1.0");
+        headers.insert(ACCEPT, accept);
+        headers.extend(token.map(|token| (AUTHORIZATION, token)));
+        let tls = tls_args
+            .client_config(&endpoints)
+            .map_err(CliError::other)?;
+        Ok(ClusterClient {
+            http: HttpClient::new(tls, CONNECT_TIMEOUT, headers),
+            endpoints,
+            response_timeout: RESPONSE_TIMEOUT,
+            throttle: Throttle::default(),
+            failed_endpoints: RefCell::default(),
+            checked_at: RefCell::default(),
+            has_warned_stale: Cell::default(),
+        })
+    }
+
+    /// Sets the timeout of each response.
+    pub(super) fn with_timeout(self, response_timeout: Duration) -> ClusterClient {
+        ClusterClient {
+            response_timeout,
+            ..self
+        }
+    }
+
+    /// Sends a GET request to the first endpoint that responds and has a quorum. If none has a quorum, returns the
+    /// least stale response and prints a warning.
+    pub(super) async fn get(&self, path: &str) -> Result<Value, CliError> {
+        self.get_with_params(path, &[]).await
+    }
+
+    /// Like [`get`](Self::get), with query parameters.
+    pub(super) async fn get_with_params(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<Value, CliError> {
+        self.get_as(path, params, MAX_RESPONSE_BYTES).await
+    }
+
+    /// Like [`read`](Self::read), for a response that is not printed as JSON. A struct takes a fraction of the memory
+    /// of a [`Value`].
+    pub(super) async fn get_as<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+        max_bytes: usize,
+    ) -> Result<T, CliError> {
+        let read = async |endpoint: &Address| {
+            let url = endpoint.url(path, params);
+            let response = self.send(&Method::GET, &url, max_bytes).await?;
+            interpret(&Method::GET, path, &response, decode_json)
+        };
+        self.with_failover(RequestKind::Read, read).await
+    }
+
+    /// Reads the response of one endpoint, however stale.
+    pub(super) async fn get_from<T: DeserializeOwned>(
+        &self,
+        endpoint: &Address,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<T, CliError> {
+        let url = endpoint.url(path, params);
+        let response = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES).await?;
+        interpret(&Method::GET, path, &response, decode_json)?.content
+    }
+
+    /// Checks that an endpoint responds.
+    pub(super) async fn ping(&self) -> Result<(), CliError> {
+        let ping = async |endpoint: &Address| {
+            let url = endpoint.url("/ping", &[]);
+            let response = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES).await?;
+            interpret(&Method::GET, "/ping", &response, |_| Ok(()))
+        };
+        self.with_failover(RequestKind::Read, ping).await
+    }
+
+    /// Sends a change to the first endpoint that responds and has a quorum. It is made at most once.
+    pub(super) async fn post(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<Value, CliError> {
+        self.send_change(RequestKind::Change, path, params).await
+    }
+
+    /// Like [`post`](Self::post), for a change that is safe to repeat: if the response is lost, the next endpoint is
+    /// tried.
+    pub(super) async fn post_idempotent(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<Value, CliError> {
+        self.send_change(RequestKind::IdempotentChange, path, params)
+            .await
+    }
+
+    async fn send_change(
+        &self,
+        kind: RequestKind,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<Value, CliError> {
+        let post = async |endpoint: &Address| {
+            let url = endpoint.url(path, params);
+            let response = self.send(&Method::POST, &url, MAX_RESPONSE_BYTES).await?;
+            interpret(&Method::POST, path, &response, decode_change)
+        };
+        self.with_failover(kind, post).await
+    }
+
+    /// Tries the endpoints in order, until one responds and has a quorum. A member without a quorum has changed
+    /// nothing, and another member may have a quorum.
+    async fn with_failover<T>(
+        &self,
+        kind: RequestKind,
+        attempt: impl AsyncFn(&Address) -> Result<EndpointResponse<T>, CliError>,
+    ) -> Result<T, CliError> {
+        let mut failures = Vec::new();
+        let mut best: Option<(&Address, EndpointResponse<T>)> = None;
+        for endpoint in self.ordered_endpoints() {
+            let checked_attempt = async {
+                if kind != RequestKind::Read || self.endpoints.len() > 1 {
+                    self.check_endpoint(endpoint).await?;
+                }
+                attempt(endpoint).await
+            };
+            let is_final = match checked_attempt.await {
+                Ok(response) => {
+                    let freshness = response.freshness;
+                    if best
+                        .as_ref()
+                        .is_none_or(|(_, best)| freshness < best.freshness)
+                    {
+                        best = Some((endpoint, response));
+                    }
+                    freshness == Freshness::Current
+                }
+                Err(error) => {
+                    let is_lost = error.kind == FailureKind::OutcomeUnknown;
+                    self.failed_endpoints
+                        .borrow_mut()
+                        .insert(endpoint.to_string());
+                    failures.push(error.context(endpoint));
+                    is_lost && kind == RequestKind::Change
+                }
+            };
+            if is_final {
+                break;
+            }
+        }
+        let outcome = match best {
+            Some((endpoint, response)) => {
+                self.warn_if_stale(endpoint, response.freshness).await;
+                self.add_health_context(endpoint, response.content).await
+            }
+            None => Err(combine_failures(&failures)),
+        };
+        outcome.map_err(|error| unknown_if_lost(error, &failures))
+    }
+
+    /// Tells the user when responses become stale.
+    async fn warn_if_stale(&self, endpoint: &Address, freshness: Freshness) {
+        let Freshness::Stale(time) = freshness else {
+            self.has_warned_stale.set(false);
+            return;
+        };
+        if self.has_warned_stale.replace(true) {
+            return;
+        }
+        let health = self.fetch_health(endpoint).await;
+        let (time, reason) = (human_duration(time), problems_suffix(&health));
+        if health.quorum || reason.is_empty() {
+            print_note(&format!(
+                "stale: changes of the last {time} may be missing{reason}"
+            ));
+        } else {
+            // The problem that reports a lost quorum already says how stale the member is.
+            print_note(&format!("stale{reason}"));
+        }
+    }
+
+    /// Appends the cluster's health problems to an error that they may have caused.
+    async fn add_health_context<T>(
+        &self,
+        endpoint: &Address,
+        content: Result<T, CliError>,
+    ) -> Result<T, CliError> {
+        let error = match content {
+            Err(error)
+                if matches!(
+                    error.kind,
+                    FailureKind::NoQuorum | FailureKind::NoSpace | FailureKind::OutcomeUnknown
+                ) =>
+            {
+                error
+            }
+            content => return content,
+        };
+        let reason = problems_suffix(&self.fetch_health(endpoint).await);
+        Err(CliError {
+            reason: error.reason + &reason,
+            ..error
+        })
+    }
+
+    /// Returns the response of each endpoint, if there are several endpoints. Slow endpoints are left out.
+    pub(super) async fn get_from_each<T: DeserializeOwned + Send + 'static>(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> BTreeMap<String, T> {
+        let mut requests = JoinSet::new();
+        for endpoint in self.endpoints.iter().filter(|_| self.endpoints.len() > 1) {
+            let (name, url) = (endpoint.to_string(), endpoint.url(path, params));
+            let http = self.http.clone();
+            requests.spawn(async move {
+                let response = http
+                    .request(
+                        &Method::GET,
+                        &url,
+                        MAX_RESPONSE_BYTES,
+                        OPTIONAL_RESPONSE_TIMEOUT,
+                    )
+                    .await
+                    .ok()?;
+                Some((name, serde_json::from_slice(&response.body).ok()?))
+            });
+        }
+        requests.join_all().await.into_iter().flatten().collect()
+    }
+
+    /// The endpoints whose members belong to another cluster than this one.
+    pub(super) async fn endpoints_in_other_clusters(&self, cluster_id: &str) -> Vec<String> {
+        let mut statuses = self.get_from_each("/cluster/status", &[]).await;
+        statuses.retain(|_, status: &mut ClusterStatus| status.cluster_id != cluster_id);
+        statuses.into_keys().collect()
+    }
+
+    /// A member's report on the cluster's health; the default value if the request fails.
+    async fn fetch_health(&self, endpoint: &Address) -> ClusterHealth {
+        self.get_from(endpoint, "/cluster/health", &[])
+            .await
+            .unwrap_or_default()
+    }
+
+    /// The endpoints, with those that have failed earlier at the end.
+    fn ordered_endpoints(&self) -> Vec<&Address> {
+        let failed_endpoints = self.failed_endpoints.borrow();
+        let mut endpoints: Vec<&Address> = self.endpoints.iter().collect();
+        endpoints.sort_by_key(|endpoint| failed_endpoints.contains(&endpoint.to_string()));
+        endpoints
+    }
+
+    /// Checks that the endpoint does not hang and is not an nsqd. An nsqd has the same paths for topics and channels,
+    /// and would delete their messages.
+    async fn check_endpoint(&self, endpoint: &Address) -> Result<(), CliError> {
+        let name = endpoint.to_string();
+        let checked = self.checked_at.borrow().get(&name).copied();
+        if checked.is_some_and(|at| at.elapsed() < ENDPOINT_CHECK_TTL) {
+            return Ok(());
+        }
+        let url = endpoint.url("/info", &[]);
+        let timeout = match self.endpoints.len() {
+            1 => self.response_timeout,
+            _ => ENDPOINT_CHECK_TIMEOUT,
+        };
+        let response = self
+            .send_with_timeout(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout)
+            .await?;
+        let info = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
+        if info.get("tcp_port").is_some() {
+            let reason = "it is an nsqd: use the HTTP address of a member";
+            return Err(CliError::new(FailureKind::WrongServer, reason));
+        }
+        self.checked_at.borrow_mut().insert(name, Instant::now());
+        Ok(())
+    }
+
+    async fn send(
+        &self,
+        method: &Method,
+        url: &str,
+        max_bytes: usize,
+    ) -> Result<BufferedResponse, CliError> {
+        self.send_with_timeout(method, url, max_bytes, self.response_timeout)
+            .await
+    }
+
+    async fn send_with_timeout(
+        &self,
+        method: &Method,
+        url: &str,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, CliError> {
+        let sent = self.throttle.send(
+            async || self.http.request(method, url, max_bytes, timeout).await,
+            |sent| rate_limit_delay(sent.as_ref().ok()?.status, &sent.as_ref().ok()?.headers),
+        );
+        sent.await
+            .map_err(|error| classify_request_error(method, &error))
+    }
+
+    /// Starts streaming a long response from the first endpoint that responds and has a quorum.
+    pub(super) async fn stream(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<ResponseStream, CliError> {
+        let open = async |endpoint: &Address| self.open_stream(&endpoint.url(path, params)).await;
+        self.with_failover(RequestKind::Read, open).await
+    }
+
+    async fn open_stream(&self, url: &str) -> Result<EndpointResponse<ResponseStream>, CliError> {
+        let classify = |error| classify_request_error(&Method::GET, &error);
+        let opened = self.throttle.send(
+            async || self.http.get_streaming(url, STREAM_START_TIMEOUT).await,
+            |opened| {
+                rate_limit_delay(
+                    opened.as_ref().ok()?.status(),
+                    opened.as_ref().ok()?.headers(),
+                )
+            },
+        );
+        let streaming = opened.await.map_err(classify)?;
+        if streaming.status().is_success() {
+            return Ok(EndpointResponse {
+                content: Ok(ResponseStream(streaming)),
+                freshness: Freshness::Current,
+            });
+        }
+        let response = streaming.read_to_end(MAX_RESPONSE_BYTES, self.response_timeout);
+        interpret_error(&Method::GET, &response.await.map_err(classify)?)
+    }
+}
+
+/// A long response that is being read.
+pub(super) struct ResponseStream(StreamingResponse);
+
+impl ResponseStream {
+    /// The length of the response, if known.
+    pub(super) fn content_length(&self) -> Option<u64> {
+        self.0.content_length()
+    }
+
+    /// Returns the next chunk; `None` at the end.
+    pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, RequestError> {
+        self.0.next_chunk(CHUNK_TIMEOUT).await
+    }
+}
+
+/// Formats the problems of the cluster as a suffix that starts with a colon; empty if there are none.
+fn problems_suffix(health: &ClusterHealth) -> String {
+    if health.complaints.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", health.complaints.join("; "))
+    }
+}
+
+/// Deserializes a response.
+pub(super) fn parse_response<T: DeserializeOwned>(response: &Value) -> Result<T, CliError> {
+    T::deserialize(response).map_err(|error| {
+        let reason = format!("cannot parse the response: {error}");
+        CliError::new(FailureKind::Other, reason)
+    })
+}
+
+/// Where a member listens by default.
+pub(super) const LOCAL_ENDPOINT: &str = "127.0.0.1:4161";
+
+/// The endpoints of a command without `--endpoints`: those in the environment, or this machine's member.
+pub(super) static DEFAULT_ENDPOINTS: LazyLock<String> =
+    LazyLock::new(|| endpoints_variable().unwrap_or_else(|| LOCAL_ENDPOINT.into()));
+
+fn endpoints_variable() -> Option<String> {
+    let value = std::env::var_os(ENDPOINTS_VAR)?
+        .to_string_lossy()
+        .into_owned();
+    (!value.trim().is_empty()).then_some(value)
+}
+
+/// The endpoints in the environment, for commands whose default is not simply [`DEFAULT_ENDPOINTS`].
+pub(super) fn endpoints_from_environment() -> Result<Option<Vec<Address>>, CliError> {
+    let parse = |value: String| {
+        let endpoints: Result<_, _> = value.split(',').map(Address::parse).collect();
+        endpoints.map_err(|reason| {
+            let reason =
+                format!("invalid value {value:?} for {ENDPOINTS_VAR}: each address {reason}");
+            CliError::new(FailureKind::Usage, reason)
+        })
+    };
+    endpoints_variable().map(parse).transpose()
+}
+
+/// The flags that select the endpoints, the credentials and the output format.
+#[derive(Debug, clap::Args)]
+pub(super) struct ClientArgs {
+    /// Comma-separated HTTP addresses of members; the first member that responds and has a quorum is used. Set
+    /// RAFTLOOKUPD_ENDPOINTS to change the default
+    #[arg(long, global = true, value_name = "ADDRESS,...", value_delimiter = ',',
+        value_parser = Address::parse, default_value = DEFAULT_ENDPOINTS.as_str())]
+    pub(super) endpoints: Vec<Address>,
+    /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(super) token_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) tls_args: TlsArgs,
+    /// Output format
+    #[arg(long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    pub(super) output: OutputFormat,
+}
+
+impl ClientArgs {
+    /// Creates a client of these endpoints.
+    pub(super) fn client(&self) -> Result<ClusterClient, CliError> {
+        let token = authorization(self.token_file.as_deref())?;
+        ClusterClient::new(self.endpoints.clone(), &self.tls_args, token)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    /// The connection is closed by a task, while this thread waits for the server.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn no_change_is_sent_to_an_nsqd() {
+        let nsqd = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = Address::parse(&nsqd.local_addr().unwrap().to_string()).unwrap();
+        let server = std::thread::spawn(move || {
+            let (mut stream, _) = nsqd.accept().unwrap();
+            let mut request = [0; 4096];
+            let length = stream.read(&mut request).unwrap();
+            let info = r#"{"version":"1.3.0","http_port":4151,"tcp_port":4150}"#;
+            let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", info.len());
+            stream.write_all((head + info).as_bytes()).unwrap();
+            // Until the client hangs up.
+            let mut rest = String::new();
+            stream.read_to_string(&mut rest).unwrap();
+            (
+                String::from_utf8_lossy(&request[..length]).into_owned(),
+                rest,
+            )
+        });
+        let client = ClusterClient::new(vec![endpoint], &TlsArgs::default(), None).unwrap();
+        let error = client
+            .post("/topic/delete", &[("topic", "orders")])
+            .await
+            .unwrap_err();
+        assert_eq!(error.kind, FailureKind::WrongServer);
+        assert!(error.reason.contains("it is an nsqd"), "{error}");
+        drop(client);
+        // The connection is closed by a task of this runtime.
+        let joined = tokio::task::spawn_blocking(move || server.join().unwrap());
+        let (first, rest) = joined.await.unwrap();
+        assert!(first.starts_with("GET /info "), "{first}");
+        assert_eq!(rest, "");
+    }
+}

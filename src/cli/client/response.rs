@@ -1,0 +1,314 @@
+//! Interprets the response of an endpoint, or the lack of one. PURE.
+//!
+//! There are two levels of errors. An endpoint that has served the request, if only by rejecting it, gives an
+//! [`EndpointResponse`]. Otherwise the result is `Err`, and the caller should try another endpoint.
+
+use std::time::Duration;
+
+use hyper::header::HeaderMap;
+use hyper::{Method, StatusCode};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
+
+use crate::api::ErrorMessage;
+use crate::cli::credentials::TOKEN_ADVICE;
+use crate::cli::http_client::{BufferedResponse, RequestError};
+use crate::error::{CliError, FailureKind};
+use crate::text::escape::escape;
+
+/// How much of a parser's error is shown, in characters. It may quote the response.
+const MAX_REASON_CHARS: usize = 200;
+
+/// A response, or an error response.
+pub(super) struct EndpointResponse<T> {
+    pub(super) content: Result<T, CliError>,
+    pub(super) freshness: Freshness,
+}
+
+/// Whether the responding member has a quorum. The variants are ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Freshness {
+    /// The member has a quorum.
+    Current,
+    /// The member has no quorum, and may have missed the changes of this period.
+    Stale(Duration),
+    /// The member has no quorum, and says so in the body of its response.
+    NoQuorum,
+}
+
+/// Interprets the response to a request for `path`.
+pub(super) fn interpret<T>(
+    method: &Method,
+    path: &str,
+    response: &BufferedResponse,
+    decode: impl FnOnce(&[u8]) -> serde_json::Result<T>,
+) -> Result<EndpointResponse<T>, CliError> {
+    if response.status != StatusCode::OK && !is_health_report(response) {
+        return interpret_error(method, response);
+    }
+    let content = decode(&response.body).map_err(|error| {
+        let error: String = error.to_string().chars().take(MAX_REASON_CHARS).collect();
+        let reason = format!("{path} does not look like a lookupd's: {}", escape(&error));
+        CliError::new(FailureKind::WrongServer, reason)
+    })?;
+    let freshness = if path.starts_with("/cluster/") && lacks_leader(&response.body) {
+        Freshness::NoQuorum
+    } else {
+        Freshness::Current
+    };
+    Ok(EndpointResponse {
+        content: Ok(content),
+        freshness: staleness(&response.headers).map_or(freshness, Freshness::Stale),
+    })
+}
+
+pub(super) fn decode_json<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<T> {
+    serde_json::from_slice(body)
+}
+
+/// Responses to changes of the registry have no body.
+pub(super) fn decode_change(body: &[u8]) -> serde_json::Result<Value> {
+    decode_json(if body.is_empty() { b"null" } else { body })
+}
+
+/// Interprets an error response.
+pub(super) fn interpret_error<T>(
+    method: &Method,
+    response: &BufferedResponse,
+) -> Result<EndpointResponse<T>, CliError> {
+    let status = response.status;
+    let Ok(ErrorMessage { message, reason }) = serde_json::from_slice(&response.body) else {
+        let kind = match status.as_u16() {
+            429 => FailureKind::RateLimited,
+            // A proxy, which may have passed the request on.
+            500.. => kind_after_sending(method),
+            _ => FailureKind::WrongServer,
+        };
+        return Err(CliError::new(
+            kind,
+            format!("responded with {}", status.as_u16()),
+        ));
+    };
+    let text = escape(
+        reason
+            .as_deref()
+            .unwrap_or_else(|| describe_error_code(&message)),
+    );
+    let error = match &*message {
+        "LOADING" => return Err(CliError::new(FailureKind::Unreachable, text)),
+        // nsqlookupd's response to every path under /cluster.
+        "NOT_FOUND" => return Err(CliError::new(FailureKind::WrongServer, text)),
+        "UNAUTHORIZED" => {
+            CliError::new(FailureKind::AccessDenied, format!("{text}; {TOKEN_ADVICE}"))
+        }
+        _ => match (
+            status.as_u16(),
+            FailureKind::from_response(status.as_u16(), &message),
+        ) {
+            // Members use these statuses only with error codes that map to a kind. Some gateways use the same JSON.
+            (502 | 504, FailureKind::Other) => {
+                return Err(CliError::new(kind_after_sending(method), text));
+            }
+            (_, kind) => CliError::new(kind, text),
+        },
+    };
+    let freshness = match error.kind {
+        FailureKind::NoQuorum => Freshness::NoQuorum,
+        _ => Freshness::Current,
+    };
+    Ok(EndpointResponse {
+        content: Err(error),
+        freshness: staleness(&response.headers).map_or(freshness, Freshness::Stale),
+    })
+}
+
+/// Classifies a request that got no complete response.
+pub(super) fn classify_request_error(method: &Method, error: &RequestError) -> CliError {
+    let kind = match error {
+        RequestError::NotSent(_) => FailureKind::Unreachable,
+        RequestError::ResponseLost(_) => kind_after_sending(method),
+        RequestError::BodyTooLarge(..) => FailureKind::WrongServer,
+    };
+    CliError::new(kind, error.to_string())
+}
+
+/// The kind of a failure after the request may have reached a member.
+fn kind_after_sending(method: &Method) -> FailureKind {
+    if method.is_safe() {
+        FailureKind::Unreachable
+    } else {
+        FailureKind::OutcomeUnknown
+    }
+}
+
+/// Combines the failures of all endpoints.
+pub(super) fn combine_failures(failures: &[CliError]) -> CliError {
+    let mut kinds = failures.iter().map(|error| error.kind);
+    let first = kinds.next();
+    let common_kind = first.filter(|first| kinds.all(|kind| kind == *first));
+    let reasons: Vec<&str> = failures.iter().map(|error| &*error.reason).collect();
+    CliError::new(
+        common_kind.unwrap_or(FailureKind::Unreachable),
+        reasons.join("; "),
+    )
+}
+
+/// Once the response to a change was lost, a failure at another endpoint does not prove that nothing was changed. "Not
+/// found" is kept, because it describes the current state.
+pub(super) fn unknown_if_lost(error: CliError, earlier: &[CliError]) -> CliError {
+    let lost = earlier
+        .iter()
+        .find(|failure| failure.kind == FailureKind::OutcomeUnknown);
+    match lost {
+        Some(lost) if error.kind != FailureKind::NotFound => CliError::new(
+            FailureKind::OutcomeUnknown,
+            format!(
+                "the response was lost ({lost}), so the change may have been made; check, then retry"
+            ),
+        ),
+        _ => error,
+    }
+}
+
+/// How old a response is that no quorum has confirmed.
+fn staleness(headers: &HeaderMap) -> Option<Duration> {
+    // The member has a quorum, and the response only adds registrations that are not committed yet.
+    if headers
+        .get("x-raftlookupd-stale-reason")
+        .is_some_and(|reason| reason == "pending")
+    {
+        return None;
+    }
+    let millis = headers
+        .get("x-raftlookupd-staleness-ms")?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()?;
+    Some(Duration::from_millis(millis))
+}
+
+/// Responses under /cluster name the leader, unless the member knows none that has a quorum.
+fn lacks_leader(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct WithLeader {
+        leader: Value,
+    }
+    serde_json::from_slice(body).is_ok_and(|WithLeader { leader }| leader.is_null())
+}
+
+/// Whether this is the 503 response of /cluster/health: the cluster is unhealthy, but the request has not failed.
+fn is_health_report(response: &BufferedResponse) -> bool {
+    #[derive(Deserialize)]
+    struct Report {
+        healthy: Option<IgnoredAny>,
+    }
+    response.status == StatusCode::SERVICE_UNAVAILABLE
+        && serde_json::from_slice(&response.body).is_ok_and(|Report { healthy }| healthy.is_some())
+}
+
+/// Translates an error code into a message for the user.
+fn describe_error_code(message: &str) -> &str {
+    match message {
+        "NO_QUORUM" => "nothing was changed, since there is no quorum",
+        "OUTCOME_UNKNOWN" => {
+            "the leader did not respond in time, so the change may have been made; check, then retry"
+        }
+        "DISK_FULL" => "nothing was changed, since a disk or memory is almost full",
+        "TOPIC_NOT_FOUND" => "there is no such topic; see raftlookupd topics",
+        "CHANNEL_NOT_FOUND" => "there is no such channel; see raftlookupd channels TOPIC",
+        "INVALID_ARG_SINCE" => "--since must be a duration, such as 24h, or the id of an event",
+        "INVALID_ARG_LIMIT" => "the limit must be a number from 1 to 1000",
+        "INVALID_ARG_DRY_RUN" => "--dry-run must be a duration, such as 168h",
+        "INVALID_ARG_PRODUCER" => "an nsqd must be given as ADDRESS:PORT",
+        "TOO_MANY_WATCHERS" => "the member has too many watchers; try another member",
+        "TOO_MANY_REQUESTS" => {
+            "the member keeps refusing requests because of --max-request-rate-per-client"
+        }
+        "BUSY" => "the member is busy with other large responses; try again",
+        "LOADING" => "still loading",
+        "NOT_FOUND" => "not a raftlookupd",
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the kind of the failure, and whether the endpoint has served the request.
+    fn classify(method: &Method, status: u16, body: &str) -> (FailureKind, bool) {
+        let response = BufferedResponse {
+            status: StatusCode::from_u16(status).unwrap(),
+            headers: HeaderMap::new(),
+            body: body.into(),
+        };
+        match interpret(method, "/topic/delete", &response, decode_change) {
+            Ok(served) => (served.content.unwrap_err().kind, true),
+            Err(error) => (error.kind, false),
+        }
+    }
+
+    #[test]
+    fn an_error_of_a_proxy_leaves_the_outcome_of_a_change_unknown() {
+        for (status, body) in [
+            (502, "<html>"),
+            (503, "upstream reset"),
+            (504, r#"{"message":"Endpoint request timed out"}"#),
+        ] {
+            assert_eq!(
+                classify(&Method::POST, status, body),
+                (FailureKind::OutcomeUnknown, false)
+            );
+            assert_eq!(
+                classify(&Method::GET, status, body),
+                (FailureKind::Unreachable, false)
+            );
+        }
+    }
+
+    #[test]
+    fn error_codes_map_to_failure_kinds() {
+        for (status, message, expected) in [
+            (503, "NO_QUORUM", (FailureKind::NoQuorum, true)),
+            (503, "LOADING", (FailureKind::Unreachable, false)),
+            (429, "TOO_MANY_REQUESTS", (FailureKind::RateLimited, true)),
+            (504, "OUTCOME_UNKNOWN", (FailureKind::OutcomeUnknown, true)),
+        ] {
+            let body = format!(r#"{{"message":"{message}"}}"#);
+            assert_eq!(
+                classify(&Method::POST, status, &body),
+                expected,
+                "{message}"
+            );
+        }
+    }
+
+    #[test]
+    fn pending_registrations_do_not_count_as_staleness() {
+        for (reason, expected) in [
+            ("pending", None),
+            ("no-quorum", Some(Duration::from_secs(2))),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert("x-raftlookupd-staleness-ms", 2000.into());
+            headers.insert("x-raftlookupd-stale-reason", reason.parse().unwrap());
+            assert_eq!(staleness(&headers), expected, "{reason}");
+        }
+    }
+
+    #[test]
+    fn a_later_refusal_does_not_hide_a_lost_response() {
+        let lost = [CliError::new(
+            FailureKind::OutcomeUnknown,
+            "the connection was lost",
+        )];
+        let refused = CliError::new(FailureKind::NoQuorum, "nothing was changed");
+        assert_eq!(
+            unknown_if_lost(refused.clone(), &lost).kind,
+            FailureKind::OutcomeUnknown
+        );
+        assert_eq!(unknown_if_lost(refused.clone(), &[]), refused);
+    }
+}

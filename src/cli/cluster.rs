@@ -1,0 +1,569 @@
+//! Runs `raftlookupd cluster`: shows and changes the members of a cluster.
+//!
+//! The command uses the HTTP interface of the first endpoint that responds; that member forwards changes to the leader.
+//! Exit statuses distinguish the kinds of failures, so that scripts need not parse text.
+//!
+//! - `show` formats the list of members. PURE.
+//! - `status` reports the health of the cluster.
+
+mod show;
+mod status;
+
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use raftlookupd_raft::health::PEER_SILENCE_TIMEOUT;
+use serde_json::{Value, json};
+
+use crate::api::{Member, Members, Nsqds, RegisteredNsqd};
+use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
+use crate::cli::output::{OutputFormat, print_note, print_result};
+use crate::config::parse_member_name;
+use crate::error::{CliError, FailureKind};
+use crate::net::address::{check_host_port, join_host_port};
+use crate::text::durations::parse_duration_with_days;
+use crate::text::escape::escape;
+pub(super) use status::status;
+
+/// Shows and changes the members of a cluster
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Exit status: 0 success, 1 failure (status: not healthy), 2 invalid flags, 3 no endpoint responds,
+4 no quorum, 5 no such member, 6 refused because it is unsafe.")]
+pub(super) struct ClusterCommand {
+    #[command(flatten)]
+    pub(super) client_args: ClientArgs,
+    #[command(subcommand)]
+    pub(super) subcommand: ClusterSubcommand,
+}
+
+/// The subcommands of `raftlookupd cluster`.
+#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
+pub(super) enum ClusterSubcommand {
+    /// Checks that the cluster is healthy: it has a leader, and every member responds and is up to date
+    Status,
+    /// Lists the members
+    Members,
+    /// Announces a new member, which may then join
+    ///
+    /// The new member joins as a learner and becomes a voter when it has caught up. Start it with its --name, an empty
+    /// --data-path, and an --initial-cluster that lists both the new member and existing members.
+    Add {
+        /// Name of the new member (its --name)
+        #[arg(value_parser = parse_member_name)]
+        name: String,
+        /// Peer address of the new member (its --peer-broadcast-address)
+        #[arg(value_parser = parse_host_port)]
+        address: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Removes a member permanently, even the leader; its process exits
+    Remove {
+        /// Name or node id of the member
+        member: String,
+        /// Remove the member even if the cluster loses its quorum or its failure tolerance
+        #[arg(long)]
+        force: bool,
+    },
+    /// Replaces a member: announces the new one, waits until it is a voter, and removes the old one
+    ///
+    /// To reuse the name, the old member must be permanently down, for example because its machine or disk is lost. If
+    /// you choose a new name, the old member may still be running. Start the new member as described for `cluster add`.
+    Replace {
+        /// Name or node id of the member to replace
+        member: String,
+        /// Name of the new member (its --name)
+        #[arg(value_parser = parse_member_name)]
+        name: String,
+        /// Peer address of the new member (its --peer-broadcast-address)
+        #[arg(value_parser = parse_host_port)]
+        address: String,
+        /// Stop waiting after this time, without removing the old member
+        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_with_days)]
+        timeout: Duration,
+    },
+    /// Records a member's new address, if it cannot report the address itself
+    ///
+    /// A member that starts at a new address reports that address to the other members. Use this command for a member
+    /// that is stopped or cannot reach them. The member keeps its data.
+    Move {
+        /// Name or node id of the member
+        member: String,
+        /// New peer address of the member (its --peer-broadcast-address)
+        #[arg(value_parser = parse_host_port)]
+        address: String,
+    },
+    /// Transfers leadership to another member
+    TransferLeader {
+        /// Name or node id of the new leader [default: the fastest voter that accepts writes]
+        #[arg(long, value_name = "MEMBER")]
+        to: Option<String>,
+    },
+}
+
+/// Whether and how long a command waits for a new member.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct WaitArgs {
+    /// Wait until the member is a voter, and show its progress
+    #[arg(long)]
+    pub(super) wait: bool,
+    /// Stop waiting after this time
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_with_days)]
+    pub(super) timeout: Duration,
+}
+
+fn parse_host_port(text: &str) -> std::result::Result<String, String> {
+    check_host_port(text).map(|()| text.into())
+}
+
+/// Interval between checks of a joining member.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// If a quorum exists, it elects a leader within this time.
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An announced member that is not listed for this long was removed. The responding member may lag
+/// behind, in particular the new member itself, which learns of its announcement from the log.
+const UNLISTED_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs a subcommand. Results go to standard output, progress to standard error.
+pub(super) async fn run(cluster: ClusterCommand) -> Result<(), CliError> {
+    let client = cluster.client_args.client()?;
+    let output = cluster.client_args.output;
+    match cluster.subcommand {
+        ClusterSubcommand::Status => status(&client, output).await,
+        ClusterSubcommand::Members => {
+            let body = client.get("/cluster/members").await?;
+            let members = Members::parse(&body)?;
+            if members.leader.is_none() {
+                print_note("there is no leader with a quorum: showing one member's local view");
+            }
+            print_result(output, &body, &members.to_table())
+        }
+        ClusterSubcommand::Add {
+            name,
+            address,
+            wait,
+        } => add(&client, output, &name, &address, &wait).await,
+        ClusterSubcommand::Remove { member, force } => {
+            remove(&client, output, &member, force).await
+        }
+        ClusterSubcommand::Replace {
+            member,
+            name,
+            address,
+            timeout,
+        } => {
+            let replacement = Replacement {
+                name: &name,
+                address: &address,
+                timeout,
+            };
+            replace(&client, output, &member, &replacement).await
+        }
+        ClusterSubcommand::Move { member, address } => {
+            let params = [("name", &*member), ("address", &*address)];
+            let response = client.post_idempotent("/cluster/move", &params).await?;
+            let text = format!("{}: new address {address}\n", member_label(&response));
+            print_result(output, &response, &text)?;
+            suggest_nsqds_update(&client, "update --replace").await;
+            Ok(())
+        }
+        ClusterSubcommand::TransferLeader { to } => {
+            let params: Vec<_> = to.iter().map(|to| ("to", to.as_str())).collect();
+            let response = client.post("/cluster/transfer-leader", &params).await?;
+            print_result(
+                output,
+                &response,
+                &format!("{} is the leader\n", member_label(&response)),
+            )
+        }
+    }
+}
+
+async fn add(
+    client: &ClusterClient,
+    output: OutputFormat,
+    name: &str,
+    address: &str,
+    wait: &WaitArgs,
+) -> Result<(), CliError> {
+    let (response, instructions) = announce(client, name, address).await?;
+    let text = format!("{} may join: {instructions}\n", member_label(&response));
+    if wait.wait {
+        print_note(text.trim_end());
+        wait_for_voter(
+            client,
+            name,
+            ExpectedMember::Announced(member_id(&response)),
+            wait.timeout,
+        )
+        .await?;
+        print_result(
+            output,
+            &response,
+            &format!("{} is a voter\n", member_label(&response)),
+        )?;
+    } else {
+        print_result(output, &response, &text)?;
+    }
+    suggest_nsqds_update(client, "update").await;
+    Ok(())
+}
+
+/// Announces a member. Returns the response, and how to start the member.
+async fn announce(
+    client: &ClusterClient,
+    name: &str,
+    address: &str,
+) -> Result<(Value, String), CliError> {
+    let params = [("name", name), ("address", address)];
+    let response = client.post_idempotent("/cluster/add", &params).await?;
+    match start_instructions(client, name, address).await {
+        Ok(instructions) => Ok((response, instructions)),
+        Err(error) => Err(error.after_change(format!("{} was announced", member_label(&response)))),
+    }
+}
+
+/// The member that replaces another one.
+struct Replacement<'a> {
+    name: &'a str,
+    address: &'a str,
+    timeout: Duration,
+}
+
+/// Replaces a member. The new member becomes a voter before the old one is removed, so the cluster
+/// never shrinks. With the same name, the leader does both in one step.
+async fn replace(
+    client: &ClusterClient,
+    output: OutputFormat,
+    member: &str,
+    replacement: &Replacement<'_>,
+) -> Result<(), CliError> {
+    let Replacement {
+        name,
+        address,
+        timeout,
+    } = *replacement;
+    let members = members_with_leader(client).await?;
+    let Some(old) = members.find(member).cloned() else {
+        let reason = format!("there is no member {member}; see raftlookupd cluster members");
+        return Err(CliError::new(FailureKind::NotFound, reason));
+    };
+    let expected = if old.name == name {
+        if !stops_responding(client, old.id).await? {
+            let reason = format!(
+                "{name} (id {}) is still running: stop it first, or give the new member another \
+                 name",
+                old.id
+            );
+            return Err(CliError::new(FailureKind::Refused, reason));
+        }
+        let instructions = start_instructions(client, name, address).await?;
+        print_note(&format!("{name} may join: {instructions}"));
+        ExpectedMember::ReplacementOf(old.id)
+    } else if let Some(existing) = members.find(name)
+        && existing.peer_address == address
+        && existing.role != "announced"
+    {
+        // The new member joined during an earlier run of this command, which was interrupted.
+        ExpectedMember::Announced(existing.id)
+    } else {
+        let (result, instructions) = announce(client, name, address).await?;
+        print_note(&format!(
+            "{} may join: {instructions}",
+            member_label(&result)
+        ));
+        ExpectedMember::Announced(member_id(&result))
+    };
+    let new_id = wait_for_voter(client, name, expected, timeout).await?;
+    let result = json!({
+        "id": new_id, "name": name, "replaced": { "id": old.id, "name": old.name },
+    });
+    if old.name != name {
+        match request_removal(client, &old.id.to_string(), false).await {
+            Err(error) if error.kind != FailureKind::NotFound => {
+                return Err(error.context(format!("{name} is a voter; removing {}", old.name)));
+            }
+            Ok(_) | Err(_) => {}
+        }
+    }
+    let text = format!(
+        "{} is a voter and replaces {} (id {})\n",
+        member_label(&result),
+        old.name,
+        old.id
+    );
+    print_result(output, &result, &text)?;
+    if old.name == name && old.peer_address == address {
+        print_note(&format!(
+            "nsqds reconnect to {name} within half a minute: wait for them before you replace another member"
+        ));
+    }
+    suggest_nsqds_update(
+        client,
+        "update --replace: run this command before you replace another member",
+    )
+    .await;
+    Ok(())
+}
+
+/// Waits briefly for a leader, and returns the members. No member can join without a leader.
+async fn members_with_leader(client: &ClusterClient) -> Result<Members, CliError> {
+    let started = Instant::now();
+    loop {
+        let members = Members::parse(&client.get("/cluster/members").await?)?;
+        if members.leader.is_some() {
+            return Ok(members);
+        }
+        if started.elapsed() > LEADER_WAIT_TIMEOUT {
+            let reason = "nothing was changed, since there is no quorum: see raftlookupd status";
+            return Err(CliError::new(FailureKind::NoQuorum, reason));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The operator's next step after announcing a member: the command that starts it, with all members.
+async fn start_instructions(
+    client: &ClusterClient,
+    name: &str,
+    address: &str,
+) -> Result<String, CliError> {
+    let members = Members::parse(&client.get("/cluster/members").await?)?;
+    Ok(format!(
+        "start the new member with an empty data path, and with the security settings of the other members: \
+         --auth-file, allow-lists, secret and certificates\n\n  {}",
+        members.start_command(name, address)
+    ))
+}
+
+/// Waits for a member to stop responding; `false` if it keeps responding. The leader's last contact with a member that
+/// was just stopped is still recent for a moment.
+async fn stops_responding(client: &ClusterClient, id: u64) -> Result<bool, CliError> {
+    let started = Instant::now();
+    loop {
+        let members = Members::parse(&client.get("/cluster/members").await?)?;
+        let member = members.members.iter().find(|member| member.id == id);
+        if !member.is_some_and(Member::has_recent_contact) {
+            return Ok(true);
+        }
+        if started.elapsed() > PEER_SILENCE_TIMEOUT + POLL_INTERVAL {
+            return Ok(false);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Identifies the member to wait for, since an older one of the same name may still be listed.
+#[derive(Debug, Clone, Copy)]
+enum ExpectedMember {
+    /// The member announced with this id.
+    Announced(u64),
+    /// A member that replaces the lost one with this id.
+    ReplacementOf(u64),
+}
+
+/// Shows the progress of a member until it is a voter. Returns its id.
+async fn wait_for_voter(
+    client: &ClusterClient,
+    name: &str,
+    expected: ExpectedMember,
+    timeout: Duration,
+) -> Result<u64, CliError> {
+    let started = Instant::now();
+    let mut last_state = String::new();
+    let mut last_listed = Instant::now();
+    loop {
+        let state = match client.get("/cluster/members").await {
+            Ok(response) => {
+                let members = Members::parse(&response)?;
+                let has_leader = members.leader.is_some();
+                let (min_id, is_announced) = match expected {
+                    ExpectedMember::Announced(id) => (id, true),
+                    ExpectedMember::ReplacementOf(id) => (id.saturating_add(1), false),
+                };
+                match members.find_newest(name, min_id) {
+                    Some(member) if member.role == "voter" => return Ok(member.id),
+                    Some(member) => {
+                        last_listed = Instant::now();
+                        describe_progress(member)
+                    }
+                    None if is_announced && last_listed.elapsed() > UNLISTED_MEMBER_TIMEOUT => {
+                        let message = format!("{name} is no longer a member");
+                        return Err(CliError::new(FailureKind::NotFound, message));
+                    }
+                    None if !has_leader => "no member can join until there is a quorum".into(),
+                    None => format!("{name} has not joined yet"),
+                }
+            }
+            // The endpoint may be restarting.
+            Err(error) => error.reason,
+        };
+        if state != last_state {
+            print_note(&state);
+            last_state = state;
+        }
+        if started.elapsed() > timeout {
+            let reason = format!("stopped waiting: {last_state}; it may still join");
+            return Err(CliError::new(FailureKind::Other, reason));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn describe_progress(member: &Member) -> String {
+    let name = &member.name;
+    match (&*member.role, member.lag) {
+        ("announced", _) => format!("{name} has not joined yet"),
+        (_, None) => format!("{name} has joined, but has received no entries yet"),
+        (_, Some(0)) => format!("{name} has caught up, and is becoming a voter"),
+        (_, Some(lag)) => format!("{name} is catching up: {lag} entries behind"),
+    }
+}
+
+async fn remove(
+    client: &ClusterClient,
+    output: OutputFormat,
+    member: &str,
+    force: bool,
+) -> Result<(), CliError> {
+    let response = request_removal(client, member, force).await?;
+    print_result(
+        output,
+        &response,
+        &format!("{} was removed\n", member_label(&response)),
+    )?;
+    suggest_nsqds_update(client, "update --replace").await;
+    Ok(())
+}
+
+/// Tells the user how nsqds learn of a membership change, if there are nsqds. Each nsqd has its own list of members.
+async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
+    if !listed_nsqds(client).await.is_empty() {
+        print_note(&format!(
+            "nsqds learn the new addresses from raftlookupd nsqds {command}"
+        ));
+    }
+}
+
+/// The listed nsqds; empty if the request fails, since they are only needed for advice.
+async fn listed_nsqds(client: &ClusterClient) -> Vec<RegisteredNsqd> {
+    let response = client.get("/nsqds").await;
+    let known = response.and_then(|response| parse_response::<Nsqds>(&response));
+    known.map_or(Vec::new(), |known| known.nsqds)
+}
+
+/// Reports the nsqds that were connected only to this member. The cluster has forgotten them, so no later command can.
+fn report_stranded_nsqds(before: &[RegisteredNsqd], member: &str) {
+    for nsqd in before.iter().filter(|nsqd| nsqd.members == [member]) {
+        let address = join_host_port(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port);
+        print_note(&format!(
+            "the nsqd {} was connected only to {member}, and is no longer listed: give that nsqd another \
+             --lookupd-tcp-address",
+            escape(&address)
+        ));
+    }
+}
+
+async fn request_removal(
+    client: &ClusterClient,
+    member: &str,
+    force: bool,
+) -> Result<Value, CliError> {
+    let before = client.get("/cluster/members").await?;
+    let existing = Members::parse(&before)?.find(member).cloned();
+    let force = if force { "true" } else { "false" };
+    let params = [("name", member), ("force", force)];
+    let connected = listed_nsqds(client).await;
+    let response = match (
+        client.post_idempotent("/cluster/remove", &params).await,
+        existing,
+    ) {
+        // The endpoint itself was removed, and exited before it responded; another endpoint
+        // confirms the removal.
+        (Err(error), Some(existing)) if error.kind == FailureKind::NotFound => {
+            Ok(json!({ "id": existing.id, "name": existing.name }))
+        }
+        (response, _) => response,
+    }?;
+    report_stranded_nsqds(&connected, response["name"].as_str().unwrap_or_default());
+    Ok(response)
+}
+
+/// Returns the node id in the response to a change.
+fn member_id(response: &Value) -> u64 {
+    response["id"].as_u64().unwrap_or_default()
+}
+
+/// Formats a member as `d (id 4)`.
+fn member_label(response: &Value) -> String {
+    let name = response["name"].as_str().unwrap_or("?");
+    format!("{name} (id {})", response["id"])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::output::OutputFormat;
+    use crate::cli::{Command, parse_line};
+    use crate::error::Result;
+
+    fn parse_cluster(line: &str) -> Result<ClusterCommand> {
+        match parse_line(&format!("cluster {line}"))? {
+            Command::Cluster(cluster) => Ok(cluster),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn flags_may_come_before_or_after_the_subcommand() {
+        for line in [
+            "members --endpoints a:1,b:2 --output json",
+            "--endpoints a:1,b:2 --output=json members",
+        ] {
+            let cluster = parse_cluster(line).unwrap();
+            let endpoints = cluster
+                .client_args
+                .endpoints
+                .iter()
+                .map(ToString::to_string);
+            assert_eq!(endpoints.collect::<Vec<_>>(), ["http://a:1", "http://b:2"]);
+            assert_eq!(
+                (cluster.client_args.output, cluster.subcommand),
+                (OutputFormat::Json, ClusterSubcommand::Members)
+            );
+        }
+        let plain = parse_cluster("status").unwrap();
+        assert_eq!(
+            plain.client_args.endpoints[0].to_string(),
+            "http://127.0.0.1:4161"
+        );
+        assert_eq!(plain.client_args.output, OutputFormat::Table);
+    }
+
+    #[test]
+    fn invalid_command_lines_are_rejected() {
+        for (line, text) in [
+            ("join", "unrecognized subcommand 'join'"),
+            (
+                "add d",
+                "the following required arguments were not provided: <ADDRESS>",
+            ),
+            (
+                "add d host",
+                "invalid value 'host' for '<ADDRESS>': an address must be host:port, an IPv6 host in \
+                 brackets",
+            ),
+            (
+                "members --output yaml",
+                "invalid value 'yaml' for '--output <OUTPUT>' [possible values: table, json]",
+            ),
+        ] {
+            let error = parse_cluster(line).unwrap_err();
+            assert_eq!(error.to_string(), text, "{line}");
+            assert_eq!(error.exit_code(), 2);
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Runs `raftlookupd status` and `raftlookupd cluster status`: prints the state of a cluster on one screen.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use crate::api::{ClusterHealth, ClusterStatus, Members};
+use crate::cli::client::{ClusterClient, parse_response};
+use crate::cli::cluster::show::format_level;
+use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_result};
+use crate::error::{CliError, FailureKind};
+use crate::text::escape::escape;
+
+/// Prints the members, the size of the registry, and the problems.
+pub(in crate::cli) async fn status(
+    client: &ClusterClient,
+    output: OutputFormat,
+) -> Result<(), CliError> {
+    let mut response = client.get("/cluster/members").await?;
+    let members = Members::parse(&response)?;
+    let health: ClusterHealth = parse_response(&client.get("/cluster/health").await?)?;
+    let registry: ClusterStatus = parse_response(&client.get("/cluster/status").await?)?;
+    let mut problems: Vec<String> = match (health.quorum, health.failure_tolerance) {
+        // A distant leader does not respond within the timeout of a probe.
+        (true, None) => {
+            let alarms = health.alarms.into_iter().map(|alarm| alarm.summary);
+            members.problems().into_iter().chain(alarms).collect()
+        }
+        _ => health.complaints,
+    };
+    // Each of the clusters may be healthy by itself.
+    let foreign_endpoints = client
+        .endpoints_in_other_clusters(&registry.cluster_id)
+        .await
+        .into_iter();
+    problems.extend(foreign_endpoints.map(|endpoint| {
+        format!(
+            "{endpoint} belongs to another cluster: stop the member with the wrong data, set its data aside \
+             with `raftlookupd recover --set-aside`, and start the member again"
+        )
+    }));
+    let is_healthy = problems.is_empty();
+    // Each member knows only its own pending registrations.
+    let statuses = client
+        .get_from_each::<ClusterStatus>("/cluster/status", &[])
+        .await;
+    let pending: BTreeMap<String, usize> = statuses
+        .values()
+        .chain([&registry])
+        .filter(|status| status.pending_registrations > 0)
+        .map(|status| (status.name.clone(), status.pending_registrations))
+        .collect();
+    if let Value::Object(fields) = &mut response {
+        fields.insert("healthy".into(), is_healthy.into());
+        fields.insert("complaints".into(), json!(problems));
+        fields.insert("pending_registrations".into(), json!(pending));
+        fields.insert("warnings".into(), json!(health.warnings));
+        fields.insert("failure_tolerance".into(), json!(health.failure_tolerance));
+        let totals = json!({
+            "topics": registry.topics,
+            "channels": registry.channels,
+            "producers": registry.producers,
+        });
+        fields.insert("registry".into(), totals);
+    }
+    let tolerance = health.failure_tolerance;
+    let mut notes = String::new();
+    for warning in &health.warnings {
+        notes += &format!("warning: {}\n", escape(warning));
+    }
+    for (name, count) in &pending {
+        notes += &format!(
+            "pending at {name}: {}, listed there but not committed\n",
+            pluralize(*count, "registration")
+        );
+    }
+    let text = format!(
+        "{}\nregistry: {}\nfailure tolerance: {}\n\
+         feature level: {}\n{notes}{}\n",
+        members.to_table(),
+        format_registry_size(registry.topics, registry.channels, registry.producers),
+        tolerance.map_or_else(|| "-".into(), |members| members.to_string()),
+        format_level(members.feature_level),
+        if is_healthy {
+            "healthy".into()
+        } else {
+            problems
+                .iter()
+                .map(|text| format_problem(text))
+                .collect::<Vec<_>>()
+                .join("\n")
+        }
+    );
+    print_result(output, &response, &text)?;
+    // The problems are on standard output.
+    let unhealthy = |kind| Err(CliError::new(kind, "the cluster is not healthy"));
+    match (is_healthy, health.quorum) {
+        (true, _) => Ok(()),
+        (false, true) => unhealthy(FailureKind::Other),
+        (false, false) => unhealthy(FailureKind::NoQuorum),
+    }
+}
+
+/// Puts the reason for a problem, or what to do about it, on a line of its own.
+fn format_problem(problem: &str) -> String {
+    escape(problem).replacen(": ", "\n  ", 1)
+}

@@ -1,0 +1,127 @@
+//! Declares the flags for `https://` endpoints and reads the files that they name. Also reads the token that a command
+//! sends to a cluster.
+
+use std::path::{Path, PathBuf};
+
+use hyper::header::HeaderValue;
+use rustls::ClientConfig;
+
+use crate::cli::address::Address;
+use crate::config::TOKEN_VAR;
+use crate::error::{CliError, FailureKind};
+use crate::security::tls;
+use crate::text::user_file;
+
+/// How to give a token, for the errors of commands.
+pub(super) const TOKEN_ADVICE: &str = "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
+
+/// The value of `Authorization`; `None` without a token.
+pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, CliError> {
+    let (token, source) = match file {
+        Some(file) => {
+            let token = user_file::read(file).map_err(|error| {
+                let reason = format!("cannot read the token from {}: {error}", file.display());
+                CliError::new(FailureKind::Other, reason)
+            })?;
+            (
+                String::from_utf8_lossy(&token).into_owned(),
+                file.display().to_string(),
+            )
+        }
+        None => match std::env::var(TOKEN_VAR) {
+            Ok(token) if !token.is_empty() => (token, TOKEN_VAR.into()),
+            _ => return Ok(None),
+        },
+    };
+    bearer_header(&token).map(Some).ok_or_else(|| {
+        let reason = format!("{source} must contain one line with a token");
+        CliError::new(FailureKind::Other, reason)
+    })
+}
+
+fn bearer_header(token: &str) -> Option<HeaderValue> {
+    // Some editors begin a file with a byte order mark.
+    let token = token.trim_start_matches('\u{feff}').trim();
+    if token.is_empty() || token.contains(char::is_whitespace) {
+        return None;
+    }
+    let mut value = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}
+
+/// The system's bundle of trusted CAs: on Debian and Alpine, and on Fedora.
+const SYSTEM_CA_BUNDLES: [&str; 2] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+];
+
+/// The flags for HTTPS: the CA that verifies members, and the client certificate.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(super) struct TlsArgs {
+    /// CA certificate file for verifying members at https:// addresses [default: the system's CAs]
+    #[arg(long, global = true, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Client certificate file, if the members require one
+    #[arg(long, global = true, value_name = "FILE")]
+    cert_file: Option<PathBuf>,
+    /// Private key file for --cert-file [default: read the key from --cert-file]
+    #[arg(long, global = true, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
+impl TlsArgs {
+    /// Returns the TLS settings for requests to these addresses.
+    pub(super) fn client_config(&self, addresses: &[Address]) -> Result<ClientConfig, String> {
+        if !addresses.iter().any(Address::is_https) {
+            return tls::cli_client_config(None, None);
+        }
+        let ca = match &self.ca_file {
+            Some(file) => read_flag_file("--ca-file", file)?,
+            None => SYSTEM_CA_BUNDLES
+                .iter()
+                .find_map(|file| std::fs::read(file).ok())
+                .ok_or("https requires --ca-file: the system has no list of trusted CAs")?,
+        };
+        let identity = match &self.cert_file {
+            Some(file) => {
+                let key = self.key_file.as_ref().unwrap_or(file);
+                Some((
+                    read_flag_file("--cert-file", file)?,
+                    read_flag_file("--key-file", key)?,
+                ))
+            }
+            None => None,
+        };
+        let identity = identity
+            .as_ref()
+            .map(|(certificate, key)| (&**certificate, &**key));
+        tls::cli_client_config(Some(&ca), identity)
+    }
+}
+
+fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
+    user_file::read(file)
+        .map_err(|error| format!("{flag}: cannot read {}: {error}", file.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_one_word_on_one_line() {
+        for (text, expected) in [
+            ("rlk_1\n", Some("Bearer rlk_1")),
+            ("  rlk_1  ", Some("Bearer rlk_1")),
+            ("", None),
+            ("\n", None),
+            ("rlk_1\nrlk_2", None),
+            ("\u{1}", None),
+        ] {
+            let found = bearer_header(text);
+            let found = found.as_ref().map(|value| value.to_str().unwrap());
+            assert_eq!(found, expected, "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,319 @@
+//! Runs `raftlookupd dev`: a test cluster on this machine.
+//!
+//! Every member is a separate process, so `kill -9` has the same effect as in production.
+//!
+//! - `plan` determines what to start, as a [`ClusterPlan`]. PURE.
+//! - `setup` checks the plan against this machine, and stores it in the data path.
+//! - `certs` creates the certificates and the token for `--secure`.
+//! - `monitor` polls the members, and turns the observations into messages for the user.
+//!
+//! The members stop when this process ends, even if it is killed: each one reads from a pipe that
+//! only this process holds open. A member that dies is not restarted; instead, the command for it
+//! is printed.
+
+mod certs;
+mod monitor;
+mod plan;
+mod setup;
+
+use std::io::{IsTerminal, Write};
+use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
+use tokio::process::{Child, ChildStdin, Command};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::error::CliError;
+use crate::server::signals::shutdown_signal;
+use certs::DevCredentials;
+use monitor::{Monitor, STATUS_PATH};
+use plan::{ClusterPlan, MemberSpec};
+
+/// Starts the cluster and reports events, until a signal stops everything.
+pub(super) async fn run(dev: DevCommand) -> Result<(), CliError> {
+    let plan = ClusterPlan::new(dev)?;
+    plan.check_ports()?;
+    plan.save_base_port()?;
+    if let Some(credentials) = &plan.credentials {
+        credentials.create_if_missing()?;
+    }
+    let stop = shutdown_signal(false)?;
+    let console = Console::new(&plan);
+    let started: Result<Vec<_>, CliError> = plan
+        .members
+        .iter()
+        .map(|member| spawn_member(&plan, member))
+        .collect();
+    let started = started?;
+    let pids: Vec<u32> = started.iter().map(|process| process.pid).collect();
+    console.print_block(&plan.member_table(&pids));
+    console.print_block(&plan.example_commands(&pids));
+    let mut processes = JoinSet::new();
+    for (index, process) in started.into_iter().enumerate() {
+        processes.spawn(process.supervise(index, console.clone(), stop.clone()));
+    }
+
+    let mut monitor = Monitor::new(&plan, &pids);
+    let (observation_tx, mut observation_rx) = mpsc::channel(1);
+    let authorization = plan
+        .credentials
+        .as_ref()
+        .and_then(DevCredentials::authorization);
+    let poller = tokio::spawn(monitor::poll_members(
+        plan.http_ports(),
+        authorization,
+        observation_tx,
+    ));
+    let all_exited = loop {
+        let lines = tokio::select! {
+            Some(exit) = processes.join_next() => match exit {
+                Ok((index, description)) => monitor.on_exit(index, &description),
+                // Happens only when the runtime shuts down.
+                Err(_) => Vec::new(),
+            },
+            Some(observations) = observation_rx.recv() => monitor.observe(&observations),
+            () = stop.cancelled() => break false,
+        };
+        lines.iter().for_each(|line| console.print_message(line));
+        if processes.is_empty() && !monitor.has_had_leader() {
+            break true;
+        }
+    };
+    poller.abort();
+    if all_exited {
+        return Err(CliError::other(
+            "no member could start; see the messages above",
+        ));
+    }
+    console.print_message("stopping all members");
+    while processes.join_next().await.is_some() {}
+    monitor
+        .manual_stop_reminders()
+        .iter()
+        .for_each(|line| console.print_message(line));
+    let message = format!("stopped; the data remains in {}", plan.data_path.display());
+    console.print_message(&message);
+    Ok(())
+}
+
+/// All members run on this host.
+pub(super) const HOST: &str = "127.0.0.1";
+
+/// Runs a test cluster on this machine.
+///
+/// Starts members n1, n2, n3, ... as separate processes on 127.0.0.1, shows their logs and state,
+/// and stops all of them on Ctrl-C. The next start continues with their data.
+#[derive(Debug, Args)]
+pub(super) struct DevCommand {
+    /// Number of members [default: the number already in the data path, or 3]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
+    pub(super) nodes: Option<u16>,
+    /// Directory for the members' data directories
+    #[arg(long, default_value = "./raftlookupd-data-dev")]
+    pub(super) data_path: PathBuf,
+    /// TCP port of the first member, n1. Its HTTP port is one higher and its peer port two higher. Each further member
+    /// adds 100 [default: the port already used in the data path, or 4160]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) base_port: Option<u16>,
+    /// Enable TLS between members, HTTPS and an access token. Certificates are generated in the data path. The HTTPS
+    /// port of n1 is its TCP port plus 3
+    #[arg(long)]
+    pub(super) secure: bool,
+    /// Flags to pass to every member, such as --log-level=debug
+    #[arg(last = true, value_name = "MEMBER FLAGS")]
+    pub(super) member_flags: Vec<String>,
+}
+
+/// How long a member may take to stop before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A running member.
+struct MemberProcess {
+    pid: u32,
+    child: Child,
+    /// The member stops when this pipe is closed. The system closes it at the latest when this process ends.
+    stdin: Option<ChildStdin>,
+}
+
+/// Starts a member.
+fn spawn_member(plan: &ClusterPlan, member: &MemberSpec) -> Result<MemberProcess, CliError> {
+    let mut command = Command::new(&plan.program);
+    for (name, _) in std::env::vars_os() {
+        // These variables are meant for a single member.
+        if name.to_string_lossy().starts_with("RAFTLOOKUPD_") {
+            command.env_remove(name);
+        }
+    }
+    command
+        .args(plan.flags_for(member))
+        .args(["--log-prefix=", "--stop-on-stdin-eof"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        // Ctrl-C in this terminal must not reach the members: a second signal would end them
+        // immediately.
+        .process_group(0)
+        .kill_on_drop(true);
+    let mut child = command
+        .spawn()
+        .map_err(|error| CliError::other(format!("cannot start a member process: {error}")))?;
+    Ok(MemberProcess {
+        pid: child.id().unwrap_or(0),
+        stdin: child.stdin.take(),
+        child,
+    })
+}
+
+impl MemberProcess {
+    /// Shows the member's output until the member exits, and stops the member when `stop` is cancelled. Returns a
+    /// description of how it exited.
+    async fn supervise(
+        mut self,
+        index: usize,
+        console: Console,
+        stop: CancellationToken,
+    ) -> (usize, String) {
+        let mut readers = JoinSet::new();
+        if let Some(stdout) = self.child.stdout.take() {
+            readers.spawn(forward_output(stdout, index, console.clone()));
+        }
+        if let Some(stderr) = self.child.stderr.take() {
+            readers.spawn(forward_output(stderr, index, console));
+        }
+        let exit = tokio::select! {
+            exit = self.child.wait() => Some(exit),
+            () = stop.cancelled() => None,
+        };
+        let exit = match exit {
+            Some(exit) => exit,
+            None => {
+                self.stdin.take();
+                match tokio::time::timeout(STOP_TIMEOUT, self.child.wait()).await {
+                    Ok(exit) => exit,
+                    Err(_) => match self.child.kill().await {
+                        Ok(()) => self.child.wait().await,
+                        Err(error) => Err(error),
+                    },
+                }
+            }
+        };
+        // Print the member's last lines before the message about its exit.
+        readers.join_all().await;
+        (index, describe_exit(exit))
+    }
+}
+
+fn describe_exit(exit: std::io::Result<ExitStatus>) -> String {
+    use std::os::unix::process::ExitStatusExt;
+    match exit {
+        Ok(status) => match (status.code(), status.signal()) {
+            (Some(code), _) => format!("ended with exit code {code}"),
+            (None, Some(signal)) => format!("was killed by signal {signal}"),
+            (None, None) => format!("ended: {status}"),
+        },
+        Err(error) => format!("cannot be monitored: {error}"),
+    }
+}
+
+async fn forward_output(reader: impl AsyncRead + Unpin, index: usize, console: Console) {
+    let mut reader = BufReader::new(reader);
+    let mut line = Vec::new();
+    while let Ok(1..) = reader.read_until(b'\n', &mut line).await {
+        let text = String::from_utf8_lossy(&line);
+        // Hide log lines about our own status requests.
+        if !text.contains(STATUS_PATH) {
+            console.print_member_line(index, text.trim_end());
+        }
+        line.clear();
+    }
+}
+
+/// Prints to standard output. Cheap to clone.
+#[derive(Clone)]
+struct Console {
+    names: Arc<Vec<String>>,
+    use_colours: bool,
+}
+
+impl Console {
+    fn new(plan: &ClusterPlan) -> Console {
+        let names = plan.members.iter().map(|member| member.name.clone());
+        let colours_allowed = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        Console {
+            names: Arc::new(names.collect()),
+            use_colours: colours_allowed && std::io::stdout().is_terminal(),
+        }
+    }
+
+    /// Prints a member's log line.
+    fn print_member_line(&self, index: usize, line: &str) {
+        let name = self.names.get(index).map_or("?", String::as_str);
+        // Cyan, yellow, green, magenta, blue.
+        let colour = [36, 33, 32, 35, 34][index % 5];
+        self.write(&format!("{} | {line}\n", self.coloured(name, colour)));
+    }
+
+    /// Prints a message. Only its first line is marked, so that commands on the following lines can
+    /// be copied.
+    fn print_message(&self, line: &str) {
+        self.write(&format!("{} {line}\n", self.coloured("==>", 1)));
+    }
+
+    /// Prints several lines unchanged.
+    fn print_block(&self, text: &str) {
+        self.write(&format!("{text}\n"));
+    }
+
+    fn coloured(&self, text: &str, colour: u8) -> String {
+        if self.use_colours {
+            format!("\u{1b}[{colour}m{text}\u{1b}[0m")
+        } else {
+            text.to_string()
+        }
+    }
+
+    fn write(&self, text: &str) {
+        // A single write, so that lines do not mix. A closed pipe does not stop the cluster.
+        let _ = std::io::stdout().lock().write_all(text.as_bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cli::{Command, parse_line};
+
+    #[test]
+    fn flags_are_parsed() {
+        let read = |argv: &[&str]| match parse_line(&format!("dev {}", argv.join(" ")))? {
+            Command::Dev(dev) => Ok::<_, crate::error::Error>(dev),
+            other => panic!("{other:?}"),
+        };
+        let args = read(&[]).unwrap();
+        assert_eq!((args.nodes, args.base_port), (None, None));
+        let args = read(&[
+            "--nodes",
+            "5",
+            "--base-port=5000",
+            "--",
+            "--log-level=debug",
+        ])
+        .unwrap();
+        assert_eq!((args.nodes, args.base_port), (Some(5), Some(5000)));
+        assert_eq!(args.member_flags, ["--log-level=debug"]);
+        for argv in [
+            &["--nodes=0"][..],
+            &["--nodes=10"],
+            &["--base-port=0"],
+            &["stray"],
+            &["--x"],
+        ] {
+            assert!(read(argv).is_err(), "{argv:?}");
+        }
+    }
+}

@@ -1,0 +1,369 @@
+//! Runs `raftlookupd doctor`: makes the requests that consumers and new nsqds would make, and reports the problems.
+//!
+//! This file queries the members and probes the nsqds. `findings` (PURE) evaluates the results.
+
+mod findings;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use crate::api::{
+    Channels, ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics,
+};
+use crate::cli::address::Address;
+use crate::cli::client::{ClientArgs, ClusterClient};
+use crate::cli::credentials::TlsArgs;
+use crate::cli::nsqd_client::{
+    NsqdError, check_connect, fetch_info, is_loopback, is_unusable, resolve, try_addresses,
+};
+use crate::cli::output::{pluralize, print_note, print_result};
+use crate::cli::parse_topic_or_channel;
+use crate::error::{CliError, FailureKind};
+use crate::net::address::{join_host_port, split_host_port};
+use findings::{
+    ChannelsError, Finding, MemberReport, ProbeResult, Survey, SurveyedMember, SurveyedNsqd,
+    diagnose,
+};
+
+/// Finds out why consumers do not reach nsqds, or nsqds their lookupds
+///
+/// Run it where a consumer or an nsqd runs: it asks each endpoint, and then dials each listed nsqd
+/// there, as consumers would. Anybody who reaches a member's TCP port can register any address. So it
+/// only connects to it and asks which nsqd it is, without a token, follows no redirect, reads at most 64 KiB,
+/// and leaves out link-local addresses and those where clouds serve credentials.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  raftlookupd doctor --endpoints=host1:4161,host2:4161,host3:4161
+  raftlookupd doctor orders           check only the nsqds of this topic
+Exit status: 0 nothing is wrong, 1 a problem was found, 3 no endpoint responds.")]
+pub(super) struct DoctorCommand {
+    /// Only check the nsqds of this topic
+    #[arg(value_parser = parse_topic_or_channel)]
+    topic: Option<String>,
+    #[command(flatten)]
+    client_args: ClientArgs,
+}
+
+/// Checks everything, and prints what was found.
+pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliError> {
+    let mut survey = survey_cluster(&doctor.client_args, doctor.topic.as_deref()).await?;
+    probe_all(&mut survey.nsqds).await;
+    let findings = diagnose(&survey);
+    let checked = describe_checked(&survey);
+    let json_result = json!({ "checked": checked, "findings": findings });
+    let text = if findings.is_empty() {
+        format!("nothing is wrong: {checked}\n")
+    } else {
+        findings.iter().map(Finding::to_text).collect()
+    };
+    print_result(doctor.client_args.output, &json_result, &text)?;
+    let unused = survey.unused_members().join(", ");
+    if !unused.is_empty() {
+        print_note(&format!(
+            "none of these nsqds is connected to {unused}: see raftlookupd nsqds update"
+        ));
+    }
+    if findings.is_empty() {
+        return Ok(());
+    }
+    print_note(&format!("checked {checked}"));
+    let count = match findings.len() {
+        1 => "one finding".into(),
+        count => format!("{count} findings"),
+    };
+    Err(CliError::new(FailureKind::Other, count))
+}
+
+fn describe_checked(survey: &Survey) -> String {
+    let responding = survey.members.iter().filter(|member| member.report.is_ok());
+    let members = pluralize(responding.count(), "member");
+    let probed = survey
+        .nsqds
+        .iter()
+        .filter(|nsqd| nsqd.probe.is_some())
+        .count();
+    let nsqds = match survey.nsqds.len() {
+        all if all == probed => pluralize(all, "nsqd"),
+        all => format!("{probed} of {all} nsqds"),
+    };
+    format!("{members} and {nsqds}")
+}
+
+/// The same timeout as nsqd's for its request for channels.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Queries all endpoints.
+async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result<Survey, CliError> {
+    let client = client_args.client()?.with_timeout(RESPONSE_TIMEOUT);
+    let mut members = Vec::new();
+    let mut responding = Vec::new();
+    for endpoint in &client_args.endpoints {
+        let report = fetch_member_report(&client, &client_args.tls_args, endpoint, topic)
+            .await
+            .map_err(|error| error.reason);
+        if let Ok(report) = &report {
+            responding.push((endpoint, report.name.clone()));
+        }
+        members.push(SurveyedMember {
+            endpoint: endpoint.to_string(),
+            report,
+        });
+    }
+    let errors: Vec<String> = members
+        .iter()
+        .filter_map(|member| {
+            let reason = member.report.as_ref().err()?;
+            Some(format!("{}: {reason}", member.endpoint))
+        })
+        .collect();
+    let Some((endpoint, _)) = responding.first() else {
+        return Err(CliError::new(FailureKind::Unreachable, errors.join("; ")));
+    };
+    let registry = fetch_registry(&client, endpoint, topic).await;
+    let (topics, mut nsqds) = registry.map_err(|reason| {
+        let reason = format!("{endpoint}: {reason}");
+        CliError::new(FailureKind::Unreachable, reason)
+    })?;
+    for (endpoint, member) in responding {
+        if let Err(reason) = record_connections(&client, endpoint, &member, &mut nsqds).await {
+            print_note(&format!(
+                "{endpoint}: the connections of nsqds were not checked, which requires 0.2.0: {reason}"
+            ));
+        }
+    }
+    Ok(Survey {
+        members,
+        topic: topic.map(String::from),
+        topics,
+        nsqds,
+    })
+}
+
+async fn fetch_member_report(
+    client: &ClusterClient,
+    tls_args: &TlsArgs,
+    endpoint: &Address,
+    topic: Option<&str>,
+) -> Result<MemberReport, CliError> {
+    let status: ClusterStatus = client.get_from(endpoint, "/cluster/status", &[]).await?;
+    let health: ClusterHealth = client.get_from(endpoint, "/cluster/health", &[]).await?;
+    let topic = topic.unwrap_or("doctor");
+    let channels = match &status.http_address {
+        Some(address) => fetch_channels_at(address, topic, &status.cluster_id).await,
+        None => fetch_channels(endpoint, tls_args, topic, &status.cluster_id).await,
+    };
+    let http_address = status
+        .http_address
+        .unwrap_or_else(|| endpoint.host_port().into());
+    Ok(MemberReport {
+        name: status.name,
+        cluster_id: status.cluster_id,
+        initial_cluster: status.initial_cluster,
+        member_count: status.members.len(),
+        applied_index: status.applied_index,
+        state_hash: status.state_hash,
+        problems: health.complaints,
+        warnings: health.warnings,
+        http_address,
+        channels_error: channels.err(),
+    })
+}
+
+/// Requests the channels of a topic as an nsqd does: in plain HTTP, at the address that the member announces.
+async fn fetch_channels_at(
+    address: &str,
+    topic: &str,
+    cluster_id: &str,
+) -> Result<(), ChannelsError> {
+    let (host, port) = split_host_port(address).map_err(String::from)?;
+    let addresses = resolve(host, port.parse().unwrap_or_default()).await;
+    let fetch = async |address: SocketAddr| {
+        let address = Address::parse(&address.to_string())?;
+        fetch_channels(&address, &TlsArgs::default(), topic, cluster_id).await
+    };
+    try_addresses(&addresses.map_err(|error| error.to_string())?, fetch).await
+}
+
+/// Requests the channels of a topic without a token, and checks that they come from this cluster.
+async fn fetch_channels(
+    address: &Address,
+    tls_args: &TlsArgs,
+    topic: &str,
+    cluster_id: &str,
+) -> Result<(), ChannelsError> {
+    let client =
+        ClusterClient::new(vec![address.clone()], tls_args, None)?.with_timeout(RESPONSE_TIMEOUT);
+    let _: Channels = client
+        .get_from(address, "/channels", &[("topic", topic)])
+        .await?;
+    match client
+        .get_from::<ClusterStatus>(address, "/cluster/status", &[])
+        .await
+    {
+        Ok(status) if status.cluster_id != cluster_id => {
+            Err(format!("{} of another cluster responds there", status.name).into())
+        }
+        // The status may need a token.
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+impl From<CliError> for ChannelsError {
+    fn from(error: CliError) -> Self {
+        match error.kind {
+            FailureKind::AccessDenied => ChannelsError::Denied,
+            _ => ChannelsError::Unreachable(error.reason),
+        }
+    }
+}
+
+impl From<String> for ChannelsError {
+    fn from(reason: String) -> Self {
+        ChannelsError::Unreachable(reason)
+    }
+}
+
+/// Returns all topics, and the listed nsqds: those of one topic, or all.
+async fn fetch_registry(
+    client: &ClusterClient,
+    endpoint: &Address,
+    topic: Option<&str>,
+) -> Result<(Vec<String>, Vec<SurveyedNsqd>), CliError> {
+    let topics: Topics = client.get_from(endpoint, "/topics", &[]).await?;
+    let nodes: Nodes = client.get_from(endpoint, "/nodes", &[]).await?;
+    let of_topic =
+        |node: &ListedNsqd| topic.is_none_or(|topic| node.topics.iter().any(|name| name == topic));
+    let nsqds = nodes
+        .producers
+        .into_iter()
+        .filter(of_topic)
+        .map(|node| SurveyedNsqd {
+            tcp_port: port_or_zero(node.producer.tcp_port),
+            http_port: port_or_zero(node.producer.http_port),
+            host: node.producer.broadcast_address,
+            tombstones: node.topics.into_iter().zip(node.tombstones).collect(),
+            ..SurveyedNsqd::default()
+        });
+    Ok((topics.topics, nsqds.collect()))
+}
+
+fn producer_key(producer: &Producer) -> (String, u16) {
+    (
+        producer.broadcast_address.clone(),
+        port_or_zero(producer.tcp_port),
+    )
+}
+
+/// An nsqd can announce any number. Nothing listens on port 0.
+fn port_or_zero(announced: i64) -> u16 {
+    announced.try_into().unwrap_or_default()
+}
+
+/// Records where the nsqds are connected. Each member knows only its own connections, and members of version 0.1.0 do
+/// not list them.
+async fn record_connections(
+    client: &ClusterClient,
+    endpoint: &Address,
+    member: &str,
+    nsqds: &mut [SurveyedNsqd],
+) -> Result<(), CliError> {
+    let listed: Nsqds = client.get_from(endpoint, "/nsqds", &[]).await?;
+    let mut listed: BTreeMap<_, _> = listed
+        .nsqds
+        .into_iter()
+        .map(|entry| (producer_key(&entry.producer), entry))
+        .collect();
+    for nsqd in nsqds {
+        let Some(listed) = listed.remove(&(nsqd.host.clone(), nsqd.tcp_port)) else {
+            continue;
+        };
+        let members = nsqd.members.get_or_insert_default();
+        members.extend(listed.members);
+        // Without a quorum, the registry does not have new connections.
+        members.extend(listed.connections.first().map(|_| member.to_string()));
+        let is_remote = |origin: &String| {
+            origin
+                .parse()
+                .is_ok_and(|origin: SocketAddr| !is_loopback(origin.ip()))
+        };
+        if listed.connections.iter().any(is_remote) {
+            nsqd.remote_members.insert(member.into());
+        }
+        match &listed.connections[..] {
+            [entry] => nsqd
+                .origins
+                .extend(entry.rsplit_once(':').map(|(host, _)| host.into())),
+            // With their ports: nsqds behind one NAT come from the same host.
+            _ => nsqd.origins.extend(listed.connections),
+        }
+    }
+    Ok(())
+}
+
+/// How many nsqds are probed at the same time.
+const MAX_CONCURRENT_PROBES: usize = 16;
+
+/// Timeout for all probes together. The nsqds that have not been probed by then are not evaluated.
+const TOTAL_PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Probes all nsqds, with bounded concurrency.
+async fn probe_all(nsqds: &mut [SurveyedNsqd]) {
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
+    let deadline = Instant::now() + TOTAL_PROBE_TIMEOUT;
+    let mut probes = JoinSet::new();
+    for (index, nsqd) in nsqds.iter().cloned().enumerate() {
+        let permits = permits.clone();
+        probes.spawn(async move {
+            let _permit = permits.acquire_owned().await;
+            (index, probe_nsqd(&nsqd).await)
+        });
+    }
+    while let Ok(Some(Ok((index, result)))) = timeout_at(deadline, probes.join_next()).await {
+        if let Some(nsqd) = nsqds.get_mut(index) {
+            nsqd.probe = Some(result);
+        }
+    }
+}
+
+async fn probe_nsqd(nsqd: &SurveyedNsqd) -> ProbeResult {
+    let addresses = match resolve(&nsqd.host, nsqd.tcp_port).await {
+        Ok(addresses) => addresses,
+        Err(error) => return ProbeResult::Unresolved(error.to_string()),
+    };
+    if let Some(first) = addresses.first()
+        && addresses.iter().all(|address| is_unusable(address.ip()))
+    {
+        return ProbeResult::Unusable(first.ip().to_string());
+    }
+    if let Err(reason) = try_addresses(&addresses, check_connect).await {
+        return ProbeResult::Unreachable(reason);
+    }
+    let identify = async |address: SocketAddr| {
+        match fetch_info(SocketAddr::new(address.ip(), nsqd.http_port)).await {
+            Ok(info) => Ok(Some(info)),
+            // Only an nsqd responds like this. Its identity cannot be requested without its certificates.
+            Err(NsqdError::TlsRequired) => Ok(None),
+            Err(NsqdError::Other(reason)) => Err(reason),
+        }
+    };
+    match try_addresses(&addresses, identify).await {
+        Ok(Some(info)) if info.broadcast_address != nsqd.host || info.tcp_port != nsqd.tcp_port => {
+            let announced = join_host_port(&info.broadcast_address, info.tcp_port);
+            let version = info.version;
+            ProbeResult::OtherNsqd(format!(
+                "another nsqd {version}, which announces {announced}"
+            ))
+        }
+        Ok(_) => ProbeResult::Verified,
+        Err(reason) => ProbeResult::HttpUnreachable(reason),
+    }
+}

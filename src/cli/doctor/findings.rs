@@ -1,0 +1,709 @@
+//! Evaluates the data that `raftlookupd doctor` has collected. PURE.
+//!
+//! | kind | observation |
+//! |---|---|
+//! | `member-silent` | an endpoint does not respond |
+//! | `members-unasked` | the cluster has more members than endpoints were given |
+//! | `members-differ` | endpoints belong to different clusters, or hold different data |
+//! | `lists-differ` | members were started with different `--initial-cluster` |
+//! | `cluster` | a member reports a problem of the cluster |
+//! | `security-differs` | a member has other tokens, allow-lists or TLS settings |
+//! | `channels-refused` | a new nsqd would not get the channels of its topics there |
+//! | `member-address` | nsqds cannot use the address that a member announces |
+//! | `tombstoned` | tombstones hide all nsqds of a topic |
+//! | `no-such-topic` | the topic is unknown, or lists no nsqd |
+//! | `names-alike` | topics or nsqds whose names differ only in case |
+//! | `address-unknown` | an nsqd's address cannot be resolved here |
+//! | `address-unusable` | other machines cannot use an nsqd's address |
+//! | `unreachable` | the address does not accept connections from here |
+//! | `another-nsqd` | another program, or another nsqd, responds at the address |
+//! | `http-unreachable` | the nsqd cannot be identified, since its HTTP port does not respond |
+//! | `one-address` | one address is announced from several machines, or over several connections to a member |
+//! | `one-member` | an nsqd is registered at a single member |
+//! | `no-member` | an nsqd is still listed, but connected to no member |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use crate::cli::nsqd_client::is_loopback;
+use crate::net::address::{join_host_port, split_host_port};
+use crate::text::escape::escape;
+use crate::text::suggestion::closest_match;
+
+/// The length of a container's id, which Docker uses as the container's host name.
+const CONTAINER_ID_LEN: usize = 12;
+
+/// How many names one line lists.
+const MAX_NAMES_PER_LINE: usize = 5;
+
+/// All collected data.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// One for each endpoint.
+    pub(super) members: Vec<SurveyedMember>,
+    /// The topic to check, if only one.
+    pub(super) topic: Option<String>,
+    pub(super) topics: Vec<String>,
+    pub(super) nsqds: Vec<SurveyedNsqd>,
+}
+
+impl Survey {
+    /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
+    pub(super) fn unused_members(&self) -> Vec<&str> {
+        let used: BTreeSet<&String> = self
+            .nsqds
+            .iter()
+            .flat_map(|nsqd| &nsqd.members)
+            .flatten()
+            .collect();
+        self.members
+            .iter()
+            .flat_map(|member| &member.report)
+            .filter(|report| !used.is_empty() && !used.contains(&report.name))
+            .map(|report| &*report.name)
+            .collect()
+    }
+}
+
+/// An endpoint.
+#[derive(Debug)]
+pub(super) struct SurveyedMember {
+    pub(super) endpoint: String,
+    /// The member's report, or the reason why it does not respond.
+    pub(super) report: Result<MemberReport, String>,
+}
+
+/// What a member says about itself and its cluster.
+#[derive(Debug, Clone, Default)]
+pub(super) struct MemberReport {
+    pub(super) name: String,
+    pub(super) cluster_id: String,
+    pub(super) initial_cluster: Vec<String>,
+    pub(super) member_count: usize,
+    pub(super) applied_index: u64,
+    pub(super) state_hash: String,
+    pub(super) problems: Vec<String>,
+    /// Differences between the security settings of the members.
+    pub(super) warnings: Vec<String>,
+    /// The `host:port` at which nsqds request the channels of a topic.
+    pub(super) http_address: String,
+    /// Why nsqds do not get the channels there.
+    pub(super) channels_error: Option<ChannelsError>,
+}
+
+impl MemberReport {
+    fn announces_loopback(&self) -> bool {
+        split_host_port(&self.http_address).is_ok_and(|(host, _)| is_loopback_host(host))
+    }
+}
+
+/// Why an nsqd would not get the channels of a topic from a member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ChannelsError {
+    /// The member requires a token.
+    Denied,
+    /// The member does not respond at the address that it announces.
+    Unreachable(String),
+}
+
+/// Whether a host means the local machine wherever it is resolved. A machine's own name does not, even if it resolves to
+/// a loopback address there.
+fn is_loopback_host(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
+}
+
+/// A listed nsqd.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SurveyedNsqd {
+    pub(super) host: String,
+    pub(super) tcp_port: u16,
+    pub(super) http_port: u16,
+    /// For each of its topics, whether a tombstone hides it.
+    pub(super) tombstones: BTreeMap<String, bool>,
+    /// The members that have a connection from it; `None` if no member reports that.
+    pub(super) members: Option<BTreeSet<String>>,
+    /// The members that the nsqd does not reach over loopback, and that therefore probably run on another machine.
+    pub(super) remote_members: BTreeSet<String>,
+    /// Where these connections come from.
+    pub(super) origins: BTreeSet<String>,
+    /// `None` if the nsqd was not probed.
+    pub(super) probe: Option<ProbeResult>,
+}
+
+/// What was found at an nsqd's address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ProbeResult {
+    /// The expected nsqd responds.
+    Verified,
+    /// Its name does not resolve.
+    Unresolved(String),
+    /// Its name resolves to this address, which is never dialled.
+    Unusable(String),
+    /// It does not accept a connection.
+    Unreachable(String),
+    /// Its HTTP port does not identify it.
+    HttpUnreachable(String),
+    /// Another nsqd, or something else.
+    OtherNsqd(String),
+}
+
+/// Something that is wrong, and what to do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(super) struct Finding {
+    kind: &'static str,
+    /// The member, nsqd or topic.
+    about: String,
+    problem: String,
+    advice: String,
+}
+
+impl Finding {
+    fn new(kind: &'static str, about: &str, problem: String, advice: &str) -> Finding {
+        Finding {
+            kind,
+            about: about.into(),
+            problem,
+            advice: advice.into(),
+        }
+    }
+
+    /// Formats the finding as text. It is escaped, because it may quote nsqds and members.
+    pub(super) fn to_text(&self) -> String {
+        let lines = [
+            format!("{}: {}", self.about, self.problem),
+            format!("  {} ({})", self.advice, self.kind),
+        ];
+        lines.map(|line| format!("{}\n", escape(&line))).concat()
+    }
+}
+
+/// Returns the findings, those about members first.
+pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for member in &survey.members {
+        check_member(member, &survey.nsqds, &mut findings);
+    }
+    check_cluster(survey, &mut findings);
+    check_security(survey, &mut findings);
+    check_names(survey, &mut findings);
+    check_tombstones(survey, &mut findings);
+    // Loopback addresses are fine if everything runs on one machine. The endpoints are no evidence of that: operators
+    // also use 127.0.0.1 on the machine of a member that serves other machines.
+    let mut members = survey.members.iter().flat_map(|member| &member.report);
+    let is_single_machine = members.all(MemberReport::announces_loopback)
+        && survey
+            .nsqds
+            .iter()
+            .all(|nsqd| nsqd.remote_members.is_empty());
+    let members = survey
+        .members
+        .iter()
+        .flat_map(|member| &member.report)
+        .map(|report| report.member_count)
+        .max()
+        .unwrap_or_default();
+    for nsqd in &survey.nsqds {
+        check_nsqd(nsqd, members, is_single_machine, &mut findings);
+    }
+    findings
+}
+
+fn check_member(member: &SurveyedMember, nsqds: &[SurveyedNsqd], findings: &mut Vec<Finding>) {
+    let report = match &member.report {
+        Ok(report) => report,
+        Err(reason) => {
+            let advice = "Check that the member is running, that the address is correct, and that no firewall \
+                          blocks it.";
+            let problem = format!("does not respond: {reason}");
+            return findings.push(Finding::new(
+                "member-silent",
+                &member.endpoint,
+                problem,
+                advice,
+            ));
+        }
+    };
+    let address = &report.http_address;
+    let mut add = |kind, problem, advice| {
+        findings.push(Finding::new(kind, &member.endpoint, problem, advice))
+    };
+    let broadcast_advice = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or \
+                    channels can miss a topic's first messages.";
+    let has_remote_nsqds = nsqds
+        .iter()
+        .any(|nsqd| nsqd.remote_members.contains(&report.name));
+    match &report.channels_error {
+        Some(ChannelsError::Denied) => add(
+            "channels-refused",
+            "a new nsqd does not get the channels of its topics, because that requires a token"
+                .into(),
+            "nsqds send no token: add the scope nsqd to anonymous in the auth file, or channels can miss a \
+             topic's first messages.",
+        ),
+        Some(ChannelsError::Unreachable(reason)) => {
+            let problem = format!(
+                "tells nsqds to request channels at {address}, which fails from this machine: {reason}"
+            );
+            add("member-address", problem, broadcast_advice);
+        }
+        None if report.announces_loopback() && has_remote_nsqds => {
+            let problem = format!("tells nsqds on other machines to request channels at {address}");
+            add("member-address", problem, broadcast_advice);
+        }
+        None => {}
+    }
+}
+
+/// Finds the topics whose nsqds are all hidden. Hiding only some of them is how a topic is drained.
+fn check_tombstones(survey: &Survey, findings: &mut Vec<Finding>) {
+    let mut is_hidden = BTreeMap::new();
+    for (topic, is_tombstoned) in survey.nsqds.iter().flat_map(|nsqd| &nsqd.tombstones) {
+        *is_hidden.entry(topic).or_insert(true) &= is_tombstoned;
+    }
+    for (topic, is_hidden) in is_hidden {
+        if is_hidden && survey.topic.as_ref().is_none_or(|wanted| wanted == topic) {
+            let problem =
+                "lists no nsqd, because a tombstone hides every nsqd that has the topic".into();
+            let advice = "raftlookupd explain shows when the tombstones expire.";
+            findings.push(Finding::new("tombstoned", topic, problem, advice));
+        }
+    }
+}
+
+fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
+    let reports = || survey.members.iter().flat_map(|member| &member.report);
+    let clusters = group_by_value(reports(), |reports| reports.cluster_id.clone());
+    let listing = reports().filter(|reports| !reports.initial_cluster.is_empty());
+    let lists = group_by_value(listing, |reports| reports.initial_cluster.join(","));
+    if clusters.len() > 1 {
+        let problem = format!(
+            "the endpoints belong to different clusters: {}",
+            clusters.join("; ")
+        );
+        let advice = "Correct --endpoints, or compare --initial-cluster of all members. A member joins another \
+                      cluster only with an empty data path.";
+        findings.push(Finding::new("members-differ", "cluster", problem, advice));
+    } else if lists.len() > 1 {
+        let problem = format!("--initial-cluster differs: {}", lists.join("; "));
+        let advice = "List the current members in the configuration of each member. The change takes effect at the \
+                      next start.";
+        findings.push(Finding::new("lists-differ", "cluster", problem, advice));
+    }
+    let mut hashes = BTreeMap::new();
+    for reports in reports() {
+        let at = (&reports.cluster_id, reports.applied_index);
+        let (name, hash) = hashes
+            .entry(at)
+            .or_insert((&reports.name, &reports.state_hash));
+        if *hash != &reports.state_hash {
+            let problem = format!("{name} and {} hold different data", reports.name);
+            let advice =
+                "Replace one of them with an empty member: see raftlookupd cluster --help.";
+            findings.push(Finding::new("members-differ", "cluster", problem, advice));
+        }
+    }
+    let problems: BTreeSet<&String> = reports().flat_map(|reports| &reports.problems).collect();
+    for summary in problems {
+        let advice = "raftlookupd status shows the members.";
+        findings.push(Finding::new("cluster", "cluster", summary.clone(), advice));
+    }
+    let member_count = reports()
+        .map(|reports| reports.member_count)
+        .max()
+        .unwrap_or_default();
+    let queried: BTreeSet<&str> = reports().map(|reports| &*reports.name).collect();
+    if member_count > survey.members.len() && clusters.len() == 1 {
+        let problem = format!(
+            "the cluster has {member_count} members, but the endpoints include only {}",
+            join_truncated(&queried.into_iter().collect::<Vec<_>>())
+        );
+        let advice = "List the HTTP addresses of all members with --endpoints.";
+        findings.push(Finding::new("members-unasked", "cluster", problem, advice));
+    }
+}
+
+fn check_security(survey: &Survey, findings: &mut Vec<Finding>) {
+    let report = survey.members.iter().flat_map(|member| &member.report);
+    let warnings: BTreeSet<&String> = report.flat_map(|report| &report.warnings).collect();
+    let advice = "One member may allow requests that other members refuse: give all members the same flags and auth \
+                  file.";
+    findings.extend(
+        warnings
+            .into_iter()
+            .map(|warning| Finding::new("security-differs", "cluster", warning.clone(), advice)),
+    );
+}
+
+/// Groups the members by a value, and formats each value with the names of its members.
+fn group_by_value<'a>(
+    members: impl Iterator<Item = &'a MemberReport>,
+    value: fn(&MemberReport) -> String,
+) -> Vec<String> {
+    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for report in members {
+        groups.entry(value(report)).or_default().push(&report.name);
+    }
+    groups
+        .iter()
+        .map(|(value, names)| format!("{value} at {}", join_truncated(names)))
+        .collect()
+}
+
+fn check_names(survey: &Survey, findings: &mut Vec<Finding>) {
+    if let Some(topic) = &survey.topic {
+        let is_known = survey.topics.contains(topic);
+        if survey.nsqds.is_empty() {
+            let known = survey.topics.iter().map(String::as_str);
+            let problem = match closest_match(topic, known) {
+                _ if is_known => "lists no nsqd".into(),
+                Some(other) => format!("there is no such topic, but {other}"),
+                None => "there is no such topic".into(),
+            };
+            let advice = "A topic lists the nsqds that have received a message for it. Run raftlookupd explain for \
+                          details.";
+            findings.push(Finding::new("no-such-topic", topic, problem, advice));
+        }
+    }
+    let nsqds = survey.nsqds.iter().map(SurveyedNsqd::address);
+    for names in case_conflicts(survey.topics.iter().cloned())
+        .into_iter()
+        .chain(case_conflicts(nsqds))
+    {
+        let concerns = |topic: &String| names.contains(topic);
+        if survey.topics.iter().any(concerns) && !survey.topic.as_ref().is_none_or(concerns) {
+            continue;
+        }
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let problem = format!("{} differ only in case", join_truncated(&names));
+        let advice = "NSQ names are case-sensitive, so one of these is probably a mistake.";
+        findings.push(Finding::new("names-alike", names[0], problem, advice));
+    }
+}
+
+/// Groups of names that differ only in case.
+fn case_conflicts(names: impl Iterator<Item = String>) -> Vec<BTreeSet<String>> {
+    let mut groups: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for name in names {
+        let group = groups.entry(name.to_lowercase()).or_default();
+        group.insert(name);
+    }
+    groups
+        .into_values()
+        .filter(|names| names.len() > 1)
+        .collect()
+}
+
+fn check_nsqd(
+    nsqd: &SurveyedNsqd,
+    member_count: usize,
+    is_single_machine: bool,
+    findings: &mut Vec<Finding>,
+) {
+    let address = nsqd.address();
+    let mut add = |kind, problem: String, advice: &str| {
+        findings.push(Finding::new(kind, &address, problem, advice));
+    };
+    let broadcast_advice = "Start that nsqd with a --broadcast-address that consumers can reach.";
+    match &nsqd.probe {
+        // Whatever responds at such an address here, or does not, says nothing about the nsqd.
+        _ if is_loopback_host(&nsqd.host) && !is_single_machine => {
+            let problem = "announces an address that only its own machine can use".into();
+            add("address-unusable", problem, broadcast_advice);
+        }
+        Some(ProbeResult::Unresolved(reason)) => {
+            let is_id = nsqd.host.len() == CONTAINER_ID_LEN
+                && nsqd.host.chars().all(|c| c.is_ascii_hexdigit());
+            let hint = if is_id {
+                ", and looks like the id of a container"
+            } else {
+                ""
+            };
+            let problem = format!("its name does not resolve on this machine{hint}: {reason}");
+            add("address-unknown", problem, broadcast_advice);
+        }
+        Some(ProbeResult::Unusable(ip)) => {
+            let problem = format!(
+                "announces {ip}, which other machines cannot use; no connection was attempted"
+            );
+            add("address-unusable", problem, broadcast_advice);
+        }
+        Some(ProbeResult::Unreachable(reason)) => {
+            let problem = format!("cannot be reached from here: {reason}");
+            let advice = "Check that the nsqd is running, that no firewall blocks it, and that its \
+                          --broadcast-address is correct for clients on this machine.";
+            add("unreachable", problem, advice);
+        }
+        Some(ProbeResult::HttpUnreachable(reason)) => {
+            let problem = format!(
+                "accepts connections, but its HTTP port {} does not respond: {reason}",
+                nsqd.http_port
+            );
+            let advice =
+                "nsqadmin and HTTP producers need that port; see --broadcast-http-port of nsqd.";
+            add("http-unreachable", problem, advice);
+        }
+        Some(ProbeResult::OtherNsqd(what)) => {
+            add("another-nsqd", format!("there is {what}"), broadcast_advice)
+        }
+        Some(ProbeResult::Verified) | None => {}
+    }
+    if nsqd.origins.len() > 1 {
+        let origins: Vec<&str> = nsqd.origins.iter().map(String::as_str).collect();
+        let problem = format!("is announced from {}", join_truncated(&origins));
+        let advice = "If these are different nsqds, give each its own --broadcast-address.";
+        add("one-address", problem, advice);
+    }
+    if nsqd.members.as_ref().is_some_and(BTreeSet::is_empty) {
+        let problem = "is still listed, but connected to no member".into();
+        let advice = "New topics of this nsqd are not listed. If a member has just restarted, wait half a minute. \
+                      Otherwise, check that the nsqd is running and that its --lookupd-tcp-address is correct.";
+        add("no-member", problem, advice);
+    }
+    if let [member] = nsqd.members.iter().flatten().collect::<Vec<_>>()[..]
+        && member_count > 1
+    {
+        let problem = format!("is registered only at {member}");
+        let advice = "The nsqd has no lookupd while this member restarts: give it a second --lookupd-tcp-address, \
+                      or run raftlookupd nsqds update.";
+        add("one-member", problem, advice);
+    }
+}
+
+impl SurveyedNsqd {
+    pub(super) fn address(&self) -> String {
+        join_host_port(&self.host, self.tcp_port)
+    }
+}
+
+/// Joins names, and truncates a long list.
+fn join_truncated(names: &[&str]) -> String {
+    let shown = names
+        .iter()
+        .take(MAX_NAMES_PER_LINE)
+        .copied()
+        .collect::<Vec<_>>()
+        .join(", ");
+    match names.len().saturating_sub(MAX_NAMES_PER_LINE) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(name: &str) -> MemberReport {
+        MemberReport {
+            name: name.into(),
+            cluster_id: "1f".into(),
+            initial_cluster: vec!["a=h1:1".into(), "b=h2:1".into()],
+            member_count: 2,
+            applied_index: 7,
+            state_hash: "aa".into(),
+            http_address: format!("{name}:4161"),
+            ..MemberReport::default()
+        }
+    }
+
+    fn healthy_survey() -> Survey {
+        let member = |name: &str| SurveyedMember {
+            endpoint: format!("http://{name}:4161"),
+            report: Ok(report(name)),
+        };
+        Survey {
+            members: vec![member("a"), member("b")],
+            topic: None,
+            topics: vec!["orders".into(), "mails".into()],
+            nsqds: vec![SurveyedNsqd {
+                host: "nsqd1".into(),
+                tcp_port: 4150,
+                http_port: 4151,
+                tombstones: [("orders".into(), false)].into(),
+                members: Some(["a".into(), "b".into()].into()),
+                remote_members: ["a".into(), "b".into()].into(),
+                origins: ["10.0.0.7".into()].into(),
+                probe: Some(ProbeResult::Verified),
+            }],
+        }
+    }
+
+    /// Modifies a healthy survey, and returns the kinds of the findings.
+    fn finding_kinds(change: impl FnOnce(&mut Survey)) -> Vec<&'static str> {
+        let mut survey = healthy_survey();
+        change(&mut survey);
+        diagnose(&survey)
+            .iter()
+            .map(|findings| findings.kind)
+            .collect()
+    }
+
+    fn kinds_for_probe(probe: ProbeResult) -> Vec<&'static str> {
+        finding_kinds(|survey| survey.nsqds[0].probe = Some(probe))
+    }
+
+    #[test]
+    fn nothing_is_wrong_with_a_healthy_cluster() {
+        assert_eq!(diagnose(&healthy_survey()), []);
+        assert!(finding_kinds(|survey| survey.nsqds[0].probe = None).is_empty());
+    }
+
+    #[test]
+    fn member_problems_are_found() {
+        let silent = |survey: &mut Survey| survey.members[1].report = Err("refused".into());
+        assert_eq!(finding_kinds(silent), ["member-silent"]);
+        let change = |change: fn(&mut MemberReport)| {
+            finding_kinds(|survey| {
+                let report = survey.members[1].report.as_mut().unwrap();
+                change(report);
+            })
+        };
+        assert_eq!(
+            change(|report| report.member_count = 3),
+            ["members-unasked"]
+        );
+        assert_eq!(
+            change(|report| report.cluster_id = "2f".into()),
+            ["members-differ"]
+        );
+        assert_eq!(
+            change(|report| report.state_hash = "bb".into()),
+            ["members-differ"]
+        );
+        assert_eq!(
+            change(|report| report.initial_cluster.truncate(1)),
+            ["lists-differ"]
+        );
+        assert!(change(|report| report.initial_cluster.clear()).is_empty());
+        let late = change(|report| {
+            report.applied_index = 6;
+            report.state_hash = "bb".into();
+        });
+        assert!(late.is_empty(), "{late:?}");
+        assert_eq!(
+            change(|report| report.problems.push("b is away".into())),
+            ["cluster"]
+        );
+        let refused = change(|report| report.channels_error = Some(ChannelsError::Denied));
+        assert_eq!(refused, ["channels-refused"]);
+        let unreachable = change(|report| {
+            report.channels_error = Some(ChannelsError::Unreachable("refused".into()))
+        });
+        assert_eq!(unreachable, ["member-address"]);
+        let loopback = change(|report| report.http_address = "[::1]:4161".into());
+        assert_eq!(loopback, ["member-address"]);
+    }
+
+    #[test]
+    fn nsqd_address_problems_are_found() {
+        let reason = || "reason".to_string();
+        assert_eq!(
+            kinds_for_probe(ProbeResult::Unresolved(reason())),
+            ["address-unknown"]
+        );
+        assert_eq!(
+            kinds_for_probe(ProbeResult::Unusable(reason())),
+            ["address-unusable"]
+        );
+        assert_eq!(
+            kinds_for_probe(ProbeResult::Unreachable(reason())),
+            ["unreachable"]
+        );
+        assert_eq!(
+            kinds_for_probe(ProbeResult::HttpUnreachable(reason())),
+            ["http-unreachable"]
+        );
+        assert_eq!(
+            kinds_for_probe(ProbeResult::OtherNsqd(reason())),
+            ["another-nsqd"]
+        );
+        let local = |survey: &mut Survey| survey.nsqds[0].host = "127.0.0.1".into();
+        assert_eq!(finding_kinds(local), ["address-unusable"]);
+        let from_elsewhere = finding_kinds(|survey| {
+            local(survey);
+            survey.nsqds[0].probe = Some(ProbeResult::Unreachable(reason()));
+        });
+        assert_eq!(from_elsewhere, ["address-unusable"]);
+        let trial = finding_kinds(|survey| {
+            local(survey);
+            survey.nsqds[0].remote_members.clear();
+            for member in &mut survey.members {
+                member.report.as_mut().unwrap().http_address = "localhost:4161".into();
+            }
+        });
+        assert!(trial.is_empty(), "{trial:?}");
+    }
+
+    #[test]
+    fn a_container_id_is_recognised() {
+        let mut survey = healthy_survey();
+        survey.nsqds[0].host = "3f2a9c01b7de".into();
+        survey.nsqds[0].probe = Some(ProbeResult::Unresolved("no such host".into()));
+        let findings = diagnose(&survey);
+        assert!(
+            findings[0].problem.contains("id of a container"),
+            "{findings:?}"
+        );
+    }
+
+    #[test]
+    fn nsqd_registration_problems_are_found() {
+        let one = finding_kinds(|survey| {
+            assert!(survey.unused_members().is_empty());
+            survey.nsqds[0].members.as_mut().unwrap().remove("b");
+            assert_eq!(survey.unused_members(), ["b"]);
+        });
+        assert_eq!(one, ["one-member"]);
+        assert_eq!(
+            finding_kinds(|survey| survey.nsqds[0].members = Some(BTreeSet::new())),
+            ["no-member"]
+        );
+        assert!(finding_kinds(|survey| survey.nsqds[0].members = None).is_empty());
+        let shared = finding_kinds(|survey| {
+            survey.nsqds[0].origins.insert("10.0.0.8".into());
+        });
+        assert_eq!(shared, ["one-address"]);
+    }
+
+    #[test]
+    fn a_topic_is_reported_if_all_its_nsqds_are_tombstoned() {
+        let hide =
+            |survey: &mut Survey| survey.nsqds[0].tombstones = [("orders".into(), true)].into();
+        assert_eq!(finding_kinds(hide), ["tombstoned"]);
+        let one_of_two = finding_kinds(|survey| {
+            survey.nsqds.push(survey.nsqds[0].clone());
+            hide(survey);
+        });
+        assert!(one_of_two.is_empty(), "{one_of_two:?}");
+        let other_topic = finding_kinds(|survey| {
+            hide(survey);
+            survey.topic = Some("mails".into());
+        });
+        assert!(other_topic.is_empty(), "{other_topic:?}");
+    }
+
+    #[test]
+    fn unknown_and_similar_names_are_found() {
+        assert_eq!(
+            finding_kinds(|survey| survey.topics.push("Orders".into())),
+            ["names-alike"]
+        );
+        let other = finding_kinds(|survey| {
+            survey.topics.push("Orders".into());
+            survey.topic = Some("mails".into());
+        });
+        assert!(other.is_empty(), "{other:?}");
+        let unknown = finding_kinds(|survey| {
+            survey.topic = Some("order".into());
+            survey.nsqds.clear();
+        });
+        assert_eq!(unknown, ["no-such-topic"]);
+    }
+
+    #[test]
+    fn untrusted_text_is_escaped() {
+        let finding = Finding::new("cluster", "a\x1b[31m", "b\nc".into(), "d");
+        assert_eq!(finding.to_text(), "a\\u{1b}[31m: b\\nc\n  d (cluster)\n");
+    }
+}

@@ -1,0 +1,275 @@
+//! Runs `raftlookupd health`: sends a probe to one member, for the health checks of containers and
+//! for scripts.
+//!
+//! By default, it finds the member that runs in the same container, which may have been started with any
+//! `--http-address`, or only with `--https-address`.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use hyper::Method;
+use hyper::header::HeaderMap;
+use rustls::ClientConfig;
+
+use crate::cli::address::Address;
+use crate::cli::client::endpoints_from_environment;
+use crate::cli::credentials::TlsArgs;
+use crate::cli::http_client::HttpClient;
+use crate::cli::output::{print_note, print_text};
+use crate::cli::{CliAction, parse_args};
+use crate::config;
+use crate::config::{ENDPOINTS_VAR, Invocation, TlsFiles};
+use crate::error::{CliError, FailureKind};
+use crate::net::address::split_host_port;
+use crate::security::tls;
+use crate::text::escape::escape;
+use crate::text::user_file;
+
+/// Timeout for the whole request. A member responds to a probe within 100 ms in every state.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+
+/// Checks whether a member is ready
+///
+/// In a container, it finds the member's address by the flags, the environment and the configuration
+/// file that the member was started with.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  raftlookupd health
+  until raftlookupd health --probe=sync; do sleep 1; done   after a restart
+Exit status: 0 passed, 1 failed, 3 the member does not respond.")]
+pub(super) struct HealthCommand {
+    /// HTTP address of the member [default: the member in this container, or RAFTLOOKUPD_ENDPOINTS if it contains a
+    /// single address, or 127.0.0.1:4161]
+    #[arg(long, alias = "endpoints", value_name = "ADDRESS", value_parser = Address::parse)]
+    endpoint: Option<Address>,
+    #[command(flatten)]
+    tls_args: TlsArgs,
+    /// What to check
+    #[arg(long, value_enum, default_value_t = Probe::Ready)]
+    probe: Probe,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Probe {
+    /// The process serves requests
+    Live,
+    /// The member has loaded its data and serves lookups
+    Ready,
+    /// The member is ready, follows a leader that has a quorum, and is up to date
+    Sync,
+}
+
+/// Sends the probe, and prints a line.
+pub(super) async fn run(health: HealthCommand) -> std::result::Result<(), CliError> {
+    let command_line = std::fs::read(PID_1_CMDLINE_PATH).unwrap_or_default();
+    let flags = member_flags(&command_line);
+    let endpoint = match health.endpoint {
+        // A container's check is about its own member, wherever the other commands are sent.
+        None if flags.is_none() => endpoint_from_environment()?,
+        endpoint => endpoint,
+    };
+    let (endpoint, tls) = match endpoint {
+        Some(endpoint) => {
+            let tls = health
+                .tls_args
+                .client_config(std::slice::from_ref(&endpoint));
+            (endpoint, tls)
+        }
+        None => {
+            let member = find_local_member(flags.unwrap_or_default())?;
+            let tls = member.client_tls();
+            (member.address, tls)
+        }
+    };
+    let tls = tls.map_err(|reason| CliError::new(FailureKind::Other, reason))?;
+    let client = HttpClient::new(tls, RESPONSE_TIMEOUT, HeaderMap::new());
+    let url = match health.probe {
+        Probe::Live => endpoint.url("/livez", &[]),
+        Probe::Ready => endpoint.url("/readyz", &[]),
+        Probe::Sync => endpoint.url("/readyz", &[("sync", "")]),
+    };
+    let response = client
+        .request(&Method::GET, &url, MAX_RESPONSE_BYTES, RESPONSE_TIMEOUT)
+        .await
+        .map_err(|reason| {
+            CliError::new(FailureKind::Unreachable, format!("{endpoint}: {reason}"))
+        })?;
+    if response.status.is_success() {
+        return print_text("ok\n");
+    }
+    let report = String::from_utf8_lossy(&response.body);
+    let reason = failed_checks(&report, response.status.as_u16());
+    Err(CliError::other(escape(&reason)))
+}
+
+/// The endpoint in the environment. A list names a cluster, and does not say which member to check.
+fn endpoint_from_environment() -> Result<Option<Address>, CliError> {
+    let mut endpoints = endpoints_from_environment()?.unwrap_or_default();
+    if endpoints.len() > 1 {
+        print_note(&format!(
+            "{ENDPOINTS_VAR} has several addresses, so this machine's member is checked; --endpoint selects another"
+        ));
+        return Ok(None);
+    }
+    Ok(endpoints.pop())
+}
+
+/// Extracts the failed checks from a probe's response: `leader: no leader with a quorum is known`.
+fn failed_checks(report: &str, status: u16) -> String {
+    let failures = report.lines().filter_map(|line| line.strip_prefix("[-]"));
+    let failures: Vec<String> = failures
+        .map(|check| check.replacen(" failed: ", ": ", 1))
+        .collect();
+    if failures.is_empty() {
+        format!("responded with {status}; is this a raftlookupd?")
+    } else {
+        failures.join("; ")
+    }
+}
+
+/// The first process of a container: the member, or an init process that names it in its arguments.
+const PID_1_CMDLINE_PATH: &str = "/proc/1/cmdline";
+
+/// The names of the program. Images for NSQ call it nsqlookupd.
+const PROGRAM_NAMES: [&str; 2] = ["raftlookupd", "nsqlookupd"];
+
+/// The member in this container.
+struct LocalMember {
+    address: Address,
+    /// Its certificate, if it only serves HTTPS.
+    tls: Option<TlsFiles>,
+}
+
+impl LocalMember {
+    /// Returns the TLS settings for requests to this member.
+    fn client_tls(&self) -> Result<ClientConfig, String> {
+        let Some(files) = &self.tls else {
+            return tls::cli_client_config(None, None);
+        };
+        let certificate = read_file(&files.certificate)?;
+        let key = files
+            .ca_file
+            .as_ref()
+            .map(|_| read_file(&files.key))
+            .transpose()?;
+        tls::local_member_client_config(&certificate, key.as_deref())
+    }
+}
+
+fn read_file(file: &Path) -> Result<Vec<u8>, String> {
+    user_file::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
+}
+
+/// Finds the member's address from its flags and this process's environment.
+fn find_local_member(flags: Vec<OsString>) -> Result<LocalMember, CliError> {
+    let not_found = |reason: String| {
+        let reason = format!("cannot find the member's address, use --endpoint: {reason}");
+        CliError::new(FailureKind::Other, reason)
+    };
+    let invocation = config::load(flags, std::env::vars_os(), "localhost");
+    match invocation.map_err(|error| not_found(error.to_string()))? {
+        Invocation::Member { config, .. } => {
+            let (scheme, listen_address, tls) =
+                match (config.http_address(), config.https_address()) {
+                    (Some(address), _) => ("http", address, None),
+                    (None, Some(address)) => ("https", address, config.tls_files()),
+                    (None, None) => return Err(not_found("the member does not serve HTTP".into())),
+                };
+            let address = Address::parse(&format!("{scheme}://{}", dial_address(listen_address)))
+                .map_err(not_found)?;
+            Ok(LocalMember { address, tls })
+        }
+        Invocation::Help | Invocation::Version => {
+            Err(not_found("no member is running on this machine".into()))
+        }
+    }
+}
+
+/// Returns the member's flags from a command line of NUL-terminated arguments; `None` if it does not run a member.
+fn member_flags(command_line: &[u8]) -> Option<Vec<OsString>> {
+    // Empty arguments are values, as in `--log-prefix ""`.
+    let terminated = command_line.strip_suffix(b"\0").unwrap_or(command_line);
+    let mut args = terminated.split(|byte| *byte == 0).map(OsStr::from_bytes);
+    let program = args.find(|arg| {
+        let name = Path::new(arg).file_name().and_then(OsStr::to_str);
+        name.is_some_and(|name| PROGRAM_NAMES.contains(&name))
+    })?;
+    match parse_args(program, args.map(OsStr::to_os_string)) {
+        Ok(CliAction::RunMember(flags)) => Some(flags),
+        _ => None,
+    }
+}
+
+/// Converts an address to listen on to one that can be dialled.
+fn dial_address(listen_address: &str) -> String {
+    match split_host_port(listen_address) {
+        Ok(("" | "0.0.0.0", port)) => format!("127.0.0.1:{port}"),
+        Ok(("::", port)) => format!("[::1]:{port}"),
+        _ => listen_address.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_checks_are_listed() {
+        let report = "[+]loaded ok\n[-]leader failed: none is known\n[-]sync failed: late\n\
+                      readyz check failed\n";
+        assert_eq!(
+            failed_checks(report, 503),
+            "leader: none is known; sync: late"
+        );
+        let other = failed_checks("{\"message\":\"NOT_FOUND\"}", 404);
+        assert_eq!(other, "responded with 404; is this a raftlookupd?");
+    }
+
+    #[test]
+    fn member_flags_are_found_in_a_command_line() {
+        for (line, expected) in [
+            ("raftlookupd\0--name=a\0", &["--name=a"][..]),
+            (
+                "/nsqlookupd\0-http-address\0:5161\0",
+                &["-http-address", ":5161"],
+            ),
+            (
+                "/sbin/docker-init\0--\0/nsqlookupd\0--name=a\0",
+                &["--name=a"],
+            ),
+            (
+                "raftlookupd\0--log-prefix\0\0--name\0\0",
+                &["--log-prefix", "", "--name", ""],
+            ),
+            ("raftlookupd\0", &[]),
+        ] {
+            assert_eq!(member_flags(line.as_bytes()).unwrap(), expected, "{line}");
+        }
+        for line in [
+            "/usr/lib/systemd/systemd\0--system\0",
+            "raftlookupd\0health\0",
+            "",
+        ] {
+            assert_eq!(member_flags(line.as_bytes()), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn wildcard_addresses_are_dialled_on_loopback() {
+        for (listen_address, expected) in [
+            ("0.0.0.0:4161", "127.0.0.1:4161"),
+            (":5161", "127.0.0.1:5161"),
+            ("[::]:4161", "[::1]:4161"),
+            ("10.0.0.7:4161", "10.0.0.7:4161"),
+            ("[fd00::7]:4161", "[fd00::7]:4161"),
+        ] {
+            assert_eq!(dial_address(listen_address), expected);
+        }
+    }
+}

@@ -1,0 +1,450 @@
+//! Sends the HTTP requests of commands. Wraps hyper's client with timeouts, size limits and bounded concurrency.
+
+use std::error::Error;
+use std::fmt;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Body, Incoming};
+use hyper::header::HeaderMap;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::AlertDescription;
+use rustls::ClientConfig;
+use tokio::net::TcpStream;
+use tokio::task::{JoinSet, LocalSet};
+use tower::BoxError;
+use tower::timeout::Timeout;
+use tower::timeout::error::Elapsed as NotConnected;
+use tower::util::BoxCloneSyncService;
+
+use crate::error::CliError;
+use crate::text::durations::format_duration;
+
+/// Connects to the host of a URL.
+type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
+
+/// A client for `http://` and `https://`. Clones share the connection pool. It follows no redirects and ignores proxy
+/// settings, which are meant for the Internet and not for members.
+#[derive(Debug, Clone)]
+pub(super) struct HttpClient {
+    inner: Client<Connector, Full<Bytes>>,
+    headers: HeaderMap,
+    connect_timeout: Duration,
+}
+
+/// A response whose body is still arriving.
+pub(super) struct StreamingResponse(Response<Incoming>);
+
+/// A response whose body has been read completely.
+pub(super) struct BufferedResponse {
+    pub(super) status: StatusCode,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Vec<u8>,
+}
+
+/// Why a response is missing or incomplete.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum RequestError {
+    /// The request was not sent, so it had no effect. Holds the reason.
+    NotSent(String),
+    /// The request may have arrived, but no complete response did. Holds the reason.
+    ResponseLost(String),
+    /// The body exceeds the size limit. Holds the response's status and the limit in bytes.
+    BodyTooLarge(StatusCode, usize),
+}
+
+impl HttpClient {
+    /// Creates a client that sends these headers with each request. `connect_timeout` covers name resolution,
+    /// connecting and the TLS handshake.
+    pub(super) fn new(tls: ClientConfig, connect_timeout: Duration, headers: HeaderMap) -> Self {
+        let mut http = HttpConnector::new();
+        // Otherwise the connector rejects `https://` URLs.
+        http.enforce_http(false);
+        http.set_nodelay(true);
+        let connector = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http()
+            .enable_http1()
+            .wrap_connector(http);
+        let timed_connector = BoxCloneSyncService::new(Timeout::new(connector, connect_timeout));
+        HttpClient {
+            inner: Client::builder(TokioExecutor::new()).build(timed_connector),
+            headers,
+            connect_timeout,
+        }
+    }
+
+    /// Sends a request, and reads a response of up to `max_bytes`. The timeout covers both steps.
+    pub(super) async fn request(
+        &self,
+        method: &Method,
+        url: &str,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, RequestError> {
+        self.request_with_body(method, url, Bytes::new(), max_bytes, timeout)
+            .await
+    }
+
+    /// Sends a PUT request with a body, and reads the response, as [`request`](Self::request) does.
+    pub(super) async fn put(
+        &self,
+        url: &str,
+        body: Vec<u8>,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, RequestError> {
+        self.request_with_body(&Method::PUT, url, body.into(), max_bytes, timeout)
+            .await
+    }
+
+    async fn request_with_body(
+        &self,
+        method: &Method,
+        url: &str,
+        body: Bytes,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, RequestError> {
+        let exchange = async {
+            self.send(method, url, body)
+                .await?
+                .read_body(max_bytes)
+                .await
+        };
+        with_timeout(timeout, exchange).await
+    }
+
+    /// Sends a GET request, and returns as soon as the response's headers have arrived.
+    pub(super) async fn get_streaming(
+        &self,
+        url: &str,
+        timeout: Duration,
+    ) -> Result<StreamingResponse, RequestError> {
+        with_timeout(timeout, self.send(&Method::GET, url, Bytes::new())).await
+    }
+
+    async fn send(
+        &self,
+        method: &Method,
+        url: &str,
+        body: Bytes,
+    ) -> Result<StreamingResponse, RequestError> {
+        let url = url
+            .parse::<Uri>()
+            .map_err(|error| RequestError::NotSent(error.to_string()))?;
+        let mut request = Request::new(Full::new(body));
+        *request.method_mut() = method.clone();
+        *request.uri_mut() = url;
+        *request.headers_mut() = self.headers.clone();
+        let response = self.inner.request(request).await;
+        response.map(StreamingResponse).map_err(|error| {
+            if root_cause(&error).is::<NotConnected>() {
+                let limit = format_duration(self.connect_timeout);
+                return RequestError::NotSent(format!("no connection within {limit}"));
+            }
+            if error.is_connect() {
+                RequestError::NotSent(describe_error(&error))
+            } else {
+                RequestError::ResponseLost(describe_error(&error))
+            }
+        })
+    }
+}
+
+impl StreamingResponse {
+    pub(super) fn status(&self) -> StatusCode {
+        self.0.status()
+    }
+
+    pub(super) fn headers(&self) -> &HeaderMap {
+        self.0.headers()
+    }
+
+    /// The length of the body, if known.
+    pub(super) fn content_length(&self) -> Option<u64> {
+        self.0.body().size_hint().exact()
+    }
+
+    /// Returns the next chunk; `None` at the end.
+    pub(super) async fn next_chunk(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<Option<Bytes>, RequestError> {
+        with_timeout(timeout, self.read_chunk()).await
+    }
+
+    /// Reads the rest of the body, up to `max_bytes`.
+    pub(super) async fn read_to_end(
+        self,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, RequestError> {
+        with_timeout(timeout, self.read_body(max_bytes)).await
+    }
+
+    async fn read_body(mut self, max_bytes: usize) -> Result<BufferedResponse, RequestError> {
+        let mut body = Vec::new();
+        while let Some(chunk) = self.read_chunk().await? {
+            if body.len() + chunk.len() > max_bytes {
+                return Err(RequestError::BodyTooLarge(self.status(), max_bytes));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok(BufferedResponse {
+            status: self.status(),
+            headers: std::mem::take(self.0.headers_mut()),
+            body,
+        })
+    }
+
+    async fn read_chunk(&mut self) -> Result<Option<Bytes>, RequestError> {
+        while let Some(frame) = self.0.body_mut().frame().await {
+            // Trailers have no meaning here.
+            if let Ok(data) = frame
+                .map_err(|error| RequestError::ResponseLost(describe_error(&error)))?
+                .into_data()
+            {
+                return Ok(Some(data));
+            }
+        }
+        Ok(None)
+    }
+}
+
+async fn with_timeout<T>(
+    timeout: Duration,
+    work: impl Future<Output = Result<T, RequestError>>,
+) -> Result<T, RequestError> {
+    tokio::time::timeout(timeout, work)
+        .await
+        .unwrap_or_else(|_| {
+            let limit = format_duration(timeout);
+            Err(RequestError::ResponseLost(format!(
+                "no response within {limit}"
+            )))
+        })
+}
+
+fn describe_error(error: &(dyn Error + 'static)) -> String {
+    let cause = root_cause(error);
+    let advice = if cause
+        .downcast_ref::<hyper::Error>()
+        .is_some_and(hyper::Error::is_parse)
+    {
+        Some("the response is not HTTP; if the port is for HTTPS, use https://")
+    } else if cause
+        .downcast_ref::<std::io::Error>()
+        .is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof)
+    {
+        Some("the connection was lost")
+    } else {
+        find_tls_error(cause).and_then(tls_advice)
+    };
+    advice.map_or_else(|| cause.to_string(), String::from)
+}
+
+/// Finds the TLS error within an I/O error. `source` does not return it, and libraries nest I/O errors.
+fn find_tls_error<'a>(cause: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+    cause.downcast_ref().or_else(|| {
+        let contained = cause.downcast_ref::<std::io::Error>()?.get_ref()?;
+        find_tls_error(contained)
+    })
+}
+
+/// Returns advice for the TLS errors that the user's flags can cause.
+fn tls_advice(error: &rustls::Error) -> Option<&'static str> {
+    match error {
+        rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
+            Some("the response is not TLS; if the port is for plain HTTP, use http://")
+        }
+        rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer) => Some(
+            "its certificate is from an unknown CA (UnknownIssuer): specify the CA with --ca-file",
+        ),
+        rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => Some(
+            "it requires a certificate (CertificateRequired): provide one with --cert-file and --key-file",
+        ),
+        rustls::Error::AlertReceived(
+            AlertDescription::UnknownCA | AlertDescription::DecryptError,
+        ) => Some(
+            "it does not accept --cert-file, which must be from the CA in its --tls-root-ca-file",
+        ),
+        _ => None,
+    }
+}
+
+/// The innermost source of an error.
+fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error
+}
+
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RequestError::NotSent(reason) | RequestError::ResponseLost(reason) => {
+                f.write_str(reason)
+            }
+            RequestError::BodyTooLarge(status, max_bytes) => {
+                write!(
+                    f,
+                    "responded with {status} and a body of more than {max_bytes} bytes"
+                )
+            }
+        }
+    }
+}
+
+impl From<RequestError> for String {
+    fn from(reason: RequestError) -> String {
+        reason.to_string()
+    }
+}
+
+/// The limit of concurrent requests. A cluster commits the requests that arrive together in one log entry, so
+/// concurrency is what makes an import fast.
+const MAX_IN_FLIGHT_REQUESTS: usize = 32;
+
+/// Runs `work` for every item concurrently, and passes each result to `on_result` as it arrives. After an error, no new
+/// work is started, but the requests in flight are awaited.
+pub(super) async fn for_each_concurrent<I, T, W>(
+    items: impl IntoIterator<Item = I>,
+    work: impl Fn(I) -> W,
+    mut on_result: impl FnMut(T) -> Result<(), CliError>,
+) -> Result<(), CliError>
+where
+    W: Future<Output = Result<T, CliError>> + 'static,
+    T: 'static,
+{
+    let mut items = items.into_iter();
+    let mut in_flight = JoinSet::new();
+    let mut outcome = Ok(());
+    let run_all = async {
+        loop {
+            while outcome.is_ok()
+                && in_flight.len() < MAX_IN_FLIGHT_REQUESTS
+                && let Some(item) = items.next()
+            {
+                in_flight.spawn_local(work(item));
+            }
+            let Some(result) = in_flight.join_next().await else {
+                return outcome;
+            };
+            let result =
+                result.unwrap_or_else(|_| Err(CliError::other("a request ended unexpectedly")));
+            outcome = outcome.and(result.and_then(&mut on_result));
+        }
+    };
+    LocalSet::new().run_until(run_all).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+    use crate::security::tls;
+
+    #[tokio::test]
+    async fn https_to_a_plain_http_port_is_explained() {
+        let plain = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = plain.local_addr().unwrap();
+        let server = std::thread::spawn(move || {
+            let (mut stream, _) = plain.accept().unwrap();
+            let _ = stream.read(&mut [0; 4096]);
+            stream
+                .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                .unwrap();
+        });
+        let tls = tls::cli_client_config(None, None).unwrap();
+        let limit = Duration::from_secs(5);
+        let client = HttpClient::new(tls, limit, HeaderMap::new());
+        let url = format!("https://{address}/ping");
+        let response = client.request(&Method::GET, &url, 100, limit).await;
+        let reason = response.err().map(String::from).unwrap_or_default();
+        assert!(reason.starts_with("the response is not TLS"), "{reason}");
+        server.join().unwrap();
+    }
+
+    /// A hanging process still accepts connections, since the kernel does.
+    #[tokio::test]
+    async fn hanging_and_missing_servers_have_distinct_errors() {
+        let limit = Duration::from_millis(50);
+        let tls = tls::cli_client_config(None, None).unwrap();
+        let client = HttpClient::new(tls, limit, HeaderMap::new());
+        let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = hanging.local_addr().unwrap();
+        let reason = async |scheme: &str| {
+            let url = format!("{scheme}://{address}/ping");
+            client
+                .request(&Method::GET, &url, 100, 4 * limit)
+                .await
+                .err()
+                .map(String::from)
+                .unwrap_or_default()
+        };
+        assert_eq!(reason("https").await, "no connection within 50ms");
+        assert_eq!(reason("http").await, "no response within 200ms");
+        drop(hanging);
+        assert!(reason("http").await.starts_with("Connection refused"));
+    }
+
+    #[tokio::test]
+    async fn all_items_are_processed_with_bounded_concurrency() {
+        let in_flight = Arc::new(AtomicUsize::new(0));
+        let mut sum = 0;
+        let work = |number: usize| {
+            let in_flight = Arc::clone(&in_flight);
+            async move {
+                let others = in_flight.fetch_add(1, Ordering::SeqCst);
+                tokio::task::yield_now().await;
+                in_flight.fetch_sub(1, Ordering::SeqCst);
+                assert!(others < MAX_IN_FLIGHT_REQUESTS);
+                Ok::<_, CliError>(number)
+            }
+        };
+        let add = |number| {
+            sum += number;
+            Ok(())
+        };
+        for_each_concurrent(1..=100, work, add).await.unwrap();
+        assert_eq!(sum, 5050);
+    }
+
+    #[tokio::test]
+    async fn no_work_is_started_after_an_error() {
+        let started = Arc::new(AtomicUsize::new(0));
+        let work = |number: usize| {
+            started.fetch_add(1, Ordering::SeqCst);
+            async move {
+                match number {
+                    1 => Err(CliError::other("first")),
+                    number => Ok(number),
+                }
+            }
+        };
+        let mut done = Vec::new();
+        let record = |number| {
+            done.push(number);
+            Ok(())
+        };
+        let error = for_each_concurrent(0..1000, work, record)
+            .await
+            .unwrap_err();
+        assert_eq!(error.to_string(), "first");
+        let started = started.load(Ordering::SeqCst);
+        assert!(started < 1000, "{started}");
+        // Requests in flight are reported.
+        assert_eq!(done.len(), started - 1);
+    }
+}

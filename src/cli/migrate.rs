@@ -1,0 +1,268 @@
+//! Runs `raftlookupd import` and `raftlookupd diff`, which help to migrate from nsqlookupd to a
+//! cluster.
+//!
+//! Both commands `fetch` an `inventory` of the sources and of the cluster, through a `client` of each. `diff` prints
+//! how the inventories differ; `import` creates in the cluster what only the sources have. Everything uses the public
+//! HTTP interface, so each side can be an nsqlookupd or a member.
+//!
+//! # Invariants
+//! - Nothing is ever deleted, on either side, and nothing is written to a source.
+//! - Only what is missing is imported, so an import can be repeated at any time.
+//! - Everything is read before anything is written.
+//! - Names from the network are validated before they are used or printed.
+
+mod client;
+mod diff;
+mod fetch;
+mod import;
+mod inventory;
+mod progress;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Subcommand;
+
+use crate::cli::address::Address;
+use crate::cli::client::{ClientArgs, endpoints_from_environment};
+use crate::cli::credentials::TlsArgs;
+use crate::config::ENDPOINTS_VAR;
+use crate::error::{CliError, Error, FailureKind};
+
+/// A command of a migration, with its flags.
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum MigrateCommand {
+    /// Copies topics, channels and tombstones from running nsqlookupds to a cluster
+    ///
+    /// The import only creates what is missing and never deletes anything, so you can safely run it again. Names that
+    /// end in #ephemeral are skipped, because they are removed with their last nsqd. A tombstone is copied only if its
+    /// nsqd has registered the topic in the cluster; otherwise it would have no effect.
+    #[command(
+        verbatim_doc_comment,
+        after_help = "\
+Standard output: a line for each item once it is created, such as
+  + topic orders
+  + channel orders/billing
+  + tombstone orders nsqd1:4150
+and a summary. Exit status: 0 everything is imported, 1 the import failed (what was created stays; run
+it again), 2 the flags are invalid."
+    )]
+    Import(ImportArgs),
+    /// Compares the combined registries of running nsqlookupds with a cluster
+    ///
+    /// Compares topics, channels, the producers of each topic, and tombstones. For #ephemeral topics, only the
+    /// producers are compared, because nsqlookupd can keep such names after their last nsqd is gone and a cluster does
+    /// not.
+    #[command(
+        verbatim_doc_comment,
+        after_help = "\
+Standard output: a line for each difference, sorted by topic, such as
+  only at http://old:4161: channel orders/billing
+  only here: producer orders nsqd1:4150
+where \"here\" is the cluster. Exit status: 0 nothing differs, 1 something differs, 2 the comparison
+failed, or the flags are invalid."
+    )]
+    Diff(DiffArgs),
+}
+
+/// The flags of `raftlookupd import`.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ImportArgs {
+    #[command(flatten)]
+    registries: RegistryArgs,
+    /// Print what would be created, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The flags of `raftlookupd diff`.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct DiffArgs {
+    #[command(flatten)]
+    registries: RegistryArgs,
+}
+
+/// The registries to read.
+#[derive(Debug, clap::Args)]
+struct RegistryArgs {
+    /// HTTP addresses of all running nsqlookupds, such as http://old1:4161,http://old2:4161
+    #[arg(long, value_name = "URL,...", required = true, value_delimiter = ',',
+        value_parser = Address::parse)]
+    from: Vec<Address>,
+    /// Members of the cluster, tried in order [default: RAFTLOOKUPD_ENDPOINTS, or http://127.0.0.1:4161 if that is a
+    /// member]
+    #[arg(long, visible_alias = "endpoints", value_name = "URL,...", value_delimiter = ',', value_parser = Address::parse)]
+    to: Option<Vec<Address>>,
+    /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN]
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// File containing an access token for raftlookupds in --from
+    #[arg(long, value_name = "FILE")]
+    from_token_file: Option<PathBuf>,
+    /// Read a raftlookupd in --from even if it has no quorum; its responses may be out of date
+    #[arg(long)]
+    stale: bool,
+    #[command(flatten)]
+    tls_args: TlsArgs,
+}
+
+impl MigrateCommand {
+    /// Checks that no registry is on both sides.
+    pub(in crate::cli) fn validate(&self) -> Result<(), Error> {
+        let (MigrateCommand::Import(ImportArgs { registries, .. })
+        | MigrateCommand::Diff(DiffArgs { registries })) = self;
+        let to = match &registries.to {
+            Some(to) => Some(("--to", to.clone())),
+            None => endpoints_from_environment()
+                .map_err(|error| Error::Usage(error.reason))?
+                .map(|to| (ENDPOINTS_VAR, to)),
+        };
+        let Some((source, to)) = to else {
+            return Ok(());
+        };
+        match registries.from.iter().find(|from| to.contains(from)) {
+            Some(from) => Err(Error::Usage(format!(
+                "--from and {source} both name {from}"
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Rewrites `-flag` as `--flag`, because nsqlookupd's users may write one dash. No value starts with a dash.
+pub(in crate::cli) fn normalize_dashes(arg: OsString) -> OsString {
+    match arg.to_str() {
+        Some(text) if text.len() > 2 && text.starts_with('-') && !text.starts_with("--") => {
+            format!("-{text}").into()
+        }
+        _ => arg,
+    }
+}
+
+/// The non-ephemeral topics and channels of these nsqlookupds, or of the cluster if `from` is empty.
+pub(super) async fn durable_names(
+    client_args: &ClientArgs,
+    from: &[Address],
+) -> Result<BTreeMap<String, BTreeSet<String>>, CliError> {
+    let inventory = fetch::fetch_union(client_args, from)
+        .await
+        .map_err(|error| error.with_kind(FailureKind::Other))?;
+    Ok(inventory.durable_names())
+}
+
+/// Runs `import` or `diff`. Results go to standard output, everything else to standard error.
+pub(super) async fn run(command: MigrateCommand) -> Result<ExitCode, CliError> {
+    // Each has one exit status for all failures. For `diff` that is 2, since 1 means that something differs.
+    match command {
+        MigrateCommand::Import(import) => import::run(import)
+            .await
+            .map(|()| ExitCode::SUCCESS)
+            .map_err(|error| error.with_kind(FailureKind::Other)),
+        MigrateCommand::Diff(diff) => diff::run(diff)
+            .await
+            .map_err(|error| error.with_kind(FailureKind::Usage)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::{Command, parse_line};
+
+    fn parse_words(args: &[&str]) -> Result<Command, Error> {
+        parse_line(&args.join(" "))
+    }
+
+    fn parse_import(args: &[&str]) -> (String, String, bool) {
+        let join = |addresses: Vec<Address>| {
+            addresses
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        match parse_words(args).unwrap() {
+            Command::Migrate(MigrateCommand::Import(ImportArgs {
+                registries: RegistryArgs { from, to, .. },
+                dry_run,
+            })) => (join(from), join(to.unwrap_or_default()), dry_run),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn flags_are_parsed() {
+        let local = "";
+        for (args, from, to, dry_run) in [
+            (
+                &["import", "--from=http://a:1"][..],
+                "http://a:1",
+                local,
+                false,
+            ),
+            (
+                &["import", "-from", "a:1,http://b:2", "-dry-run"],
+                "http://a:1 http://b:2",
+                local,
+                true,
+            ),
+            (
+                &["import", "--from=a:1", "--from=b:2", "--to=c:3,d:4"],
+                "http://a:1 http://b:2",
+                "http://c:3 http://d:4",
+                false,
+            ),
+        ] {
+            let expected = (from.to_string(), to.to_string(), dry_run);
+            assert_eq!(parse_import(args), expected, "{args:?}");
+        }
+        assert!(matches!(
+            parse_words(&["diff", "-from=a:1"]).unwrap(),
+            Command::Migrate(MigrateCommand::Diff(_))
+        ));
+    }
+
+    #[test]
+    fn invalid_flags_are_rejected() {
+        for (args, text) in [
+            (
+                &["import"][..],
+                "the following required arguments were not provided: --from <URL,...>",
+            ),
+            (
+                &["import", "--from=ftp://a:1"],
+                "invalid value 'ftp://a:1' for '--from <URL,...>': must be http://host:port",
+            ),
+            (
+                &["diff", "--from=a:1,,b:2"],
+                "invalid value '' for '--from <URL,...>': must be http://host:port",
+            ),
+            (
+                &["diff", "--from=a:1", "--to=here"],
+                "invalid value 'here' for '--to <URL,...>': must be http://host:port",
+            ),
+            (
+                &["diff", "--from=a:1", "-dry-run"],
+                "unexpected argument '--dry-run' found",
+            ),
+            (
+                &["import", "--from=a:1", "b:1"],
+                "unexpected argument 'b:1' found",
+            ),
+            (
+                &["import", "--from"],
+                "a value is required for '--from <URL,...>' but none was supplied",
+            ),
+            (
+                &["import", "--from=a:1,b:1", "--to=c:1,http://B:1"],
+                "--from and --to both name http://b:1",
+            ),
+        ] {
+            let error = parse_words(args).unwrap_err();
+            assert_eq!(error.to_string(), text, "{args:?}");
+            assert_eq!(error.exit_code(), 2);
+        }
+    }
+}

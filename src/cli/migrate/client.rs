@@ -1,0 +1,88 @@
+//! Sends requests to one side of a migration: an nsqlookupd, or any member of a cluster that responds.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use hyper::header::HeaderValue;
+use serde::de::DeserializeOwned;
+
+use crate::cli::address::Address;
+use crate::cli::client::ClusterClient;
+use crate::cli::credentials::TlsArgs;
+use crate::cli::retry::{RETRY_TIMEOUT, retry};
+use crate::error::{CliError, FailureKind};
+
+/// Timeout for one response, including its body. /nodes of a large nsqlookupd is slow.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The error of a source that has no quorum.
+const STALE_ADVICE: &str =
+    "this member has no quorum, so its responses may be stale; use --stale to accept them";
+
+/// The role of a registry in a migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// Only read. `stale` also accepts responses that no quorum has confirmed.
+    Source { stale: bool },
+    /// The cluster. Only linearizable reads decide what is missing there.
+    Target,
+}
+
+/// A client of one side of a migration. Requests are retried, so ping it first to report a wrong address immediately.
+#[derive(Clone)]
+pub(super) struct LookupdClient {
+    role: Role,
+    /// Its addresses, for errors.
+    name: Rc<str>,
+    /// Sends requests without retries.
+    pub(super) client: Rc<ClusterClient>,
+}
+
+impl LookupdClient {
+    pub(super) fn new(
+        role: Role,
+        addresses: Vec<Address>,
+        tls_args: &TlsArgs,
+        token: Option<HeaderValue>,
+    ) -> Result<LookupdClient, CliError> {
+        let names: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        let client = ClusterClient::new(addresses, tls_args, token)?;
+        Ok(LookupdClient {
+            role,
+            name: names.join(",").into(),
+            client: Rc::new(client.with_timeout(RESPONSE_TIMEOUT)),
+        })
+    }
+
+    /// Sends a GET request. A read from a cluster is linearizable, unless stale responses are allowed.
+    pub(super) async fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+        max_bytes: usize,
+    ) -> Result<T, CliError> {
+        // nsqlookupd ignores this parameter. Without it, a member that has no quorum returns a stale response.
+        let consistency = match self.role {
+            Role::Source { stale: true } => "stale",
+            Role::Source { stale: false } | Role::Target => "linearizable",
+        };
+        let params = [params, &[("consistency", consistency)]].concat();
+        let read = async || self.client.get_as(path, &params, max_bytes).await;
+        retry(RETRY_TIMEOUT, read)
+            .await
+            .map_err(|error| match (self.role, error.kind) {
+                (Role::Source { .. }, FailureKind::NoQuorum) => {
+                    CliError::other(STALE_ADVICE).context(&self.name)
+                }
+                // These errors already name the endpoint.
+                (_, FailureKind::Unreachable | FailureKind::WrongServer) => error,
+                _ => error.context(&self.name),
+            })
+    }
+
+    /// Creates a topic, channel or tombstone, which is safe to repeat.
+    pub(super) async fn create(&self, path: &str, params: &[(&str, &str)]) -> Result<(), CliError> {
+        let post = async || self.client.post_idempotent(path, params).await;
+        retry(RETRY_TIMEOUT, post).await.map(drop)
+    }
+}

@@ -1,0 +1,270 @@
+//! Runs `raftlookupd import`: creates in the cluster what only the nsqlookupds list.
+
+use std::fmt;
+
+use crate::cli::http_client::for_each_concurrent;
+use crate::cli::migrate::ImportArgs;
+use crate::cli::migrate::client::LookupdClient;
+use crate::cli::migrate::diff::{Difference, Item, Side, compare};
+use crate::cli::migrate::fetch::Inventories;
+use crate::cli::migrate::inventory::Inventory;
+use crate::cli::migrate::progress::Progress;
+use crate::cli::output::print_text;
+use crate::error::CliError;
+
+/// Reads both sides and creates what is missing; a dry run only prints it. After an error, the items that were already
+/// created are reported and kept.
+pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
+    let inventories = Inventories::fetch(import.registries).await?;
+    let plan = ImportPlan::new(&inventories.source, &inventories.target);
+    let mut created = Counts::default();
+    let (title, outcome) = if import.dry_run {
+        let mut steps = plan.steps.iter();
+        (
+            "to be imported",
+            steps.try_for_each(|step| report_created(step, &mut created)),
+        )
+    } else {
+        (
+            "imported",
+            execute(&plan, &inventories.cluster, &mut created).await,
+        )
+    };
+    let summary = plan.summary(title, created).join("\n") + "\n";
+    outcome.and(print_text(&summary))
+}
+
+async fn execute(
+    plan: &ImportPlan,
+    cluster: &LookupdClient,
+    created: &mut Counts,
+) -> Result<(), CliError> {
+    let mut progress = Progress::new("importing".into(), plan.steps.len());
+    let work = |step: Item| {
+        let cluster = cluster.clone();
+        async move {
+            match create(&cluster, &step).await {
+                Ok(()) => Ok(step),
+                Err(error) => Err(error.context(format!("cannot create {step}"))),
+            }
+        }
+    };
+    for_each_concurrent(plan.steps.iter().cloned(), work, |step| {
+        progress.increment();
+        report_created(&step, created)
+    })
+    .await
+}
+
+/// Creating a channel creates its topic, so the order does not matter.
+async fn create(cluster: &LookupdClient, step: &Item) -> Result<(), CliError> {
+    match step {
+        Item::Topic(topic) => cluster.create("/topic/create", &[("topic", topic)]).await,
+        Item::Channel { topic, channel } => {
+            let params = [("topic", topic.as_str()), ("channel", channel)];
+            cluster.create("/channel/create", &params).await
+        }
+        Item::Tombstone {
+            topic,
+            producer,
+            http_port,
+        } => {
+            // nsqlookupd's form: no brackets around an IPv6 address.
+            let node = format!("{}:{http_port}", producer.broadcast_address);
+            let params = [("topic", topic.as_str()), ("node", &node)];
+            cluster.create("/topic/tombstone", &params).await
+        }
+        // Only an nsqd itself can register.
+        Item::Producer { .. } => Ok(()),
+    }
+}
+
+fn report_created(step: &Item, created: &mut Counts) -> Result<(), CliError> {
+    created.add(step);
+    print_text(&format!("+ {step}\n"))
+}
+
+/// The steps of an import.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ImportPlan {
+    /// Topics, channels and tombstones, in the order of their names.
+    pub(super) steps: Vec<Item>,
+    existing: Counts,
+    /// Ephemeral names are removed with their last claim, so they are not imported.
+    ephemeral_names: usize,
+    /// Tombstones whose nsqds have not registered the topic in the cluster. They would have no effect.
+    skipped_tombstones: usize,
+}
+
+/// The number of items that an import creates, by kind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Counts {
+    topics: usize,
+    channels: usize,
+    tombstones: usize,
+}
+
+impl ImportPlan {
+    /// Plans to create what the cluster lacks.
+    pub(super) fn new(source: &Inventory, target: &Inventory) -> ImportPlan {
+        let mut plan = ImportPlan {
+            ephemeral_names: source.count_ephemeral_names(),
+            ..ImportPlan::default()
+        };
+        let mut missing = Counts::default();
+        for Difference { side, item } in compare(source, target) {
+            match item {
+                _ if side == Side::Target => {}
+                Item::Producer { topic, producer } => {
+                    let listing = source.listing(&topic, &producer);
+                    if listing.is_some_and(|listing| listing.tombstoned) {
+                        plan.skipped_tombstones += 1;
+                    }
+                }
+                step => {
+                    missing.add(&step);
+                    plan.steps.push(step);
+                }
+            }
+        }
+        let all = source.durable_totals();
+        plan.existing = Counts {
+            topics: all.topics - missing.topics,
+            channels: all.channels - missing.channels,
+            tombstones: all.tombstones - missing.tombstones - plan.skipped_tombstones,
+        };
+        plan
+    }
+
+    /// The summary: the last lines of the output.
+    pub(super) fn summary(&self, title: &str, created: Counts) -> Vec<String> {
+        let mut lines = vec![
+            format!("{title}: {created}"),
+            format!("already there: {}", self.existing),
+        ];
+        if self.ephemeral_names > 0 {
+            lines.push(format!(
+                "skipped: #ephemeral names {}, which are removed with their last nsqd",
+                self.ephemeral_names
+            ));
+        }
+        if self.skipped_tombstones > 0 {
+            lines.push(format!(
+                "skipped: tombstones {}, which have no effect until their nsqds register with \
+                 the cluster",
+                self.skipped_tombstones
+            ));
+        }
+        let remaining = self.steps.len() - created.total();
+        if remaining > 0 {
+            lines.push(format!("not done: {remaining} of {}", self.steps.len()));
+        }
+        lines
+    }
+}
+
+impl Counts {
+    /// Counts an item.
+    pub(super) fn add(&mut self, item: &Item) {
+        match item {
+            Item::Topic(_) => self.topics += 1,
+            Item::Channel { .. } => self.channels += 1,
+            Item::Tombstone { .. } => self.tombstones += 1,
+            Item::Producer { .. } => {}
+        }
+    }
+
+    fn total(self) -> usize {
+        self.topics + self.channels + self.tombstones
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Counts {
+            topics,
+            channels,
+            tombstones,
+        } = self;
+        write!(
+            f,
+            "topics {topics}, channels {channels}, tombstones {tombstones}"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::migrate::diff::tests::inventory;
+
+    fn import_output(source: &[&str], target: &[&str]) -> String {
+        let plan = ImportPlan::new(&inventory(source), &inventory(target));
+        let mut created = Counts::default();
+        let steps = plan.steps.iter().map(|step| {
+            created.add(step);
+            format!("+ {step}")
+        });
+        let mut lines: Vec<String> = steps.collect();
+        lines.extend(plan.summary("imported", created));
+        lines.join("\n")
+    }
+
+    #[test]
+    fn only_missing_items_are_imported() {
+        assert_eq!(
+            import_output(
+                &["a: x y", "b: z +h:1", "c: v -h:1 -i:1 -j:1 +k:1"],
+                &["a: x w", "c: v +h:1 -i:1 +k:1", "d:"],
+            ),
+            "+ channel a/y\n\
+             + topic b\n\
+             + channel b/z\n\
+             + tombstone c h:1\n\
+             imported: topics 1, channels 2, tombstones 1\n\
+             already there: topics 2, channels 2, tombstones 1\n\
+             skipped: tombstones 1, which have no effect until their nsqds register with the cluster"
+        );
+    }
+
+    #[test]
+    fn ephemeral_names_are_skipped() {
+        assert_eq!(
+            import_output(
+                &["a: x#ephemeral", "b#ephemeral: y -h:1"],
+                &["b#ephemeral: +h:1"]
+            ),
+            "+ topic a\n\
+             + tombstone b#ephemeral h:1\n\
+             imported: topics 1, channels 0, tombstones 1\n\
+             already there: topics 0, channels 0, tombstones 0\n\
+             skipped: #ephemeral names 2, which are removed with their last nsqd"
+        );
+    }
+
+    #[test]
+    fn existing_items_are_not_planned_again() {
+        let all = ["a: x", "b: -h:1"];
+        let plan = ImportPlan::new(&inventory(&all), &inventory(&all));
+        assert_eq!(plan.steps, []);
+        assert_eq!(
+            plan.summary("imported", Counts::default())[1],
+            "already there: topics 2, channels 1, tombstones 1"
+        );
+    }
+
+    #[test]
+    fn the_summary_reports_a_partial_import() {
+        let plan = ImportPlan::new(&inventory(&["a: x"]), &inventory(&[]));
+        let mut created = Counts::default();
+        created.add(&plan.steps[0]);
+        assert_eq!(
+            plan.summary("imported", created),
+            [
+                "imported: topics 1, channels 0, tombstones 0",
+                "already there: topics 0, channels 0, tombstones 0",
+                "not done: 1 of 2",
+            ]
+        );
+    }
+}

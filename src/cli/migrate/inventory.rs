@@ -1,0 +1,211 @@
+//! Holds what a registry lists: topics, their channels, their producers. PURE.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
+
+use crate::api::ListedNsqd;
+use crate::net::address::join_host_port;
+use crate::text::escape::escape;
+
+/// The contents of one registry, or of several together.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Inventory {
+    /// By name; every name is valid.
+    pub(super) topics: BTreeMap<String, TopicContents>,
+}
+
+/// The contents of a topic.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct TopicContents {
+    /// Every name is valid.
+    pub(super) channels: BTreeSet<String>,
+    /// The active producers, including tombstoned ones.
+    pub(super) producers: BTreeMap<NsqdAddress, ProducerListing>,
+}
+
+/// Identifies an nsqd across registries.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct NsqdAddress {
+    pub(super) broadcast_address: String,
+    pub(super) tcp_port: i64,
+}
+
+/// How a producer is listed for a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ProducerListing {
+    pub(super) http_port: i64,
+    pub(super) tombstoned: bool,
+}
+
+/// The number of items of each kind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Totals {
+    pub(super) topics: usize,
+    pub(super) channels: usize,
+    pub(super) producers: usize,
+    pub(super) tombstones: usize,
+}
+
+impl Inventory {
+    /// Merges inventories. A producer is tombstoned if any inventory has a tombstone for it.
+    pub(super) fn union<'a>(inventories: impl IntoIterator<Item = &'a Inventory>) -> Inventory {
+        let mut union = Inventory::default();
+        for (name, topic) in inventories
+            .into_iter()
+            .flat_map(|inventory| &inventory.topics)
+        {
+            let merged = union.topics.entry(name.clone()).or_default();
+            merged.channels.extend(topic.channels.iter().cloned());
+            for (producer, listing) in &topic.producers {
+                merged.add_producer(producer.clone(), *listing);
+            }
+        }
+        union
+    }
+
+    /// Adds an nsqd to its topics. A topic that is not listed was deleted between the requests.
+    pub(super) fn add_nsqd(&mut self, node: ListedNsqd) {
+        for (index, name) in node.topics.iter().enumerate() {
+            let Some(topic) = self.topics.get_mut(name) else {
+                continue;
+            };
+            let producer = NsqdAddress {
+                broadcast_address: node.producer.broadcast_address.clone(),
+                tcp_port: node.producer.tcp_port,
+            };
+            let tombstoned = node.tombstones.get(index).copied().unwrap_or(false);
+            let http_port = node.producer.http_port;
+            topic.add_producer(
+                producer,
+                ProducerListing {
+                    http_port,
+                    tombstoned,
+                },
+            );
+        }
+    }
+
+    /// How the producer is listed for the topic.
+    pub(super) fn listing(&self, topic: &str, producer: &NsqdAddress) -> Option<&ProducerListing> {
+        self.topics.get(topic)?.producers.get(producer)
+    }
+
+    /// The topics with their channels, without ephemeral names.
+    pub(super) fn durable_names(self) -> BTreeMap<String, BTreeSet<String>> {
+        self.topics
+            .into_iter()
+            .filter(|(name, _)| !is_ephemeral(name))
+            .map(|(name, mut topic)| {
+                topic.channels.retain(|channel| !is_ephemeral(channel));
+                (name, topic.channels)
+            })
+            .collect()
+    }
+
+    /// Counts everything except ephemeral names.
+    pub(super) fn durable_totals(&self) -> Totals {
+        let mut totals = Totals::default();
+        for (name, topic) in &self.topics {
+            if !is_ephemeral(name) {
+                let channels = topic.channels.iter();
+                totals.topics += 1;
+                totals.channels += channels.filter(|channel| !is_ephemeral(channel)).count();
+            }
+            let tombstones = topic.producers.values();
+            totals.producers += topic.producers.len();
+            totals.tombstones += tombstones.filter(|listing| listing.tombstoned).count();
+        }
+        totals
+    }
+
+    /// Counts the ephemeral topics, and the ephemeral channels of other topics.
+    pub(super) fn count_ephemeral_names(&self) -> usize {
+        self.topics
+            .iter()
+            .map(|(name, topic)| {
+                if is_ephemeral(name) {
+                    return 1;
+                }
+                topic
+                    .channels
+                    .iter()
+                    .filter(|channel| is_ephemeral(channel))
+                    .count()
+            })
+            .sum()
+    }
+}
+
+impl TopicContents {
+    /// Adds a producer. Duplicates are merged, and the result is tombstoned if either of them is.
+    pub(super) fn add_producer(&mut self, producer: NsqdAddress, listing: ProducerListing) {
+        let known = self.producers.entry(producer).or_insert(listing);
+        known.tombstoned |= listing.tombstoned;
+    }
+}
+
+impl fmt::Display for NsqdAddress {
+    /// `broadcast_address:tcp_port`, escaped: nsqds may announce anything.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let address = join_host_port(&self.broadcast_address, self.tcp_port);
+        f.write_str(&escape(&address))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::Nodes;
+    use crate::cli::migrate::diff::tests::inventory;
+
+    #[test]
+    fn nsqds_are_added_with_their_tombstones() {
+        let mut read = inventory(&["a: x", "b:"]);
+        let nodes = r#"{"producers":[
+            {"remote_address":"1.2.3.4:5","hostname":"h","broadcast_address":"h","tcp_port":1,
+             "http_port":2,"version":"1.3.0","tombstones":[false,true,false],"topics":["a","b","gone"]},
+            {"broadcast_address":"h","tcp_port":1,"http_port":2,"tombstones":[false],"topics":["b"]},
+            {"broadcast_address":"i","tcp_port":1,"http_port":2,"tombstones":[],"topics":["a"]}]}"#;
+        let nodes: Nodes = serde_json::from_str(nodes).unwrap();
+        nodes
+            .producers
+            .into_iter()
+            .for_each(|node| read.add_nsqd(node));
+        assert_eq!(read, inventory(&["a: x +h:1 +i:1", "b: -h:1"]));
+    }
+
+    #[test]
+    fn union_merges_channels_and_tombstones() {
+        let one = inventory(&["a: x", "b: +h:1 +i:1"]);
+        let other = inventory(&["a: y", "b: -h:1"]);
+        assert_eq!(
+            Inventory::union([&one, &other]),
+            inventory(&["a: x y", "b: -h:1 +i:1"])
+        );
+        assert_eq!(Inventory::union([]), Inventory::default());
+    }
+
+    #[test]
+    fn totals_exclude_ephemeral_names() {
+        let all = inventory(&["a: x y#ephemeral +h:1", "b#ephemeral: z -h:1", "c:"]);
+        let durable = Totals {
+            topics: 2,
+            channels: 1,
+            producers: 2,
+            tombstones: 1,
+        };
+        assert_eq!(all.durable_totals(), durable);
+        assert_eq!(all.count_ephemeral_names(), 2);
+    }
+
+    #[test]
+    fn a_producer_address_is_escaped() {
+        let producer = NsqdAddress {
+            broadcast_address: "a\nb\u{1b}".into(),
+            tcp_port: -1,
+        };
+        assert_eq!(producer.to_string(), "a\\nb\\u{1b}:-1");
+    }
+}

@@ -1,0 +1,562 @@
+//! Runs `raftlookupd nsqds`: shows which members each nsqd is connected to, and `nsqds update` gives nsqds the members
+//! that they lack, without a restart.
+//!
+//! nsqd accepts a new list of lookupds while it runs, and connects immediately. An nsqd is changed only after verifying
+//! that it is the registered one. The nsqds are updated one at a time. Each first gets the new members in addition to
+//! its current list, and must register with them; otherwise its old list is restored. An address is dropped only while
+//! the nsqd is connected to all members that it keeps, and is restored if one of those connections depended on it.
+//!
+//! - `target` decides where the entries of an nsqd's list lead. PURE.
+//! - `plan` decides which members each nsqd gets. PURE.
+
+mod plan;
+mod target;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::api::{self, RegisteredNsqd};
+use crate::cli::address::parse_nsqd_address;
+use crate::cli::client::{ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, parse_response};
+use crate::cli::http_client::for_each_concurrent;
+use crate::cli::nsqd_client::{
+    NsqdError, ResolveError, check_connect, fetch_info, fetch_lookupds, is_loopback, resolve,
+    set_lookupds, try_addresses,
+};
+use crate::cli::output::{OutputFormat, format_table, pluralize, print_note, print_result};
+use crate::error::{CliError, FailureKind};
+use crate::net::address::{join_host_port, split_host_port};
+use crate::text::escape::escape;
+use plan::{AssignableMembers, ListChange, LookupdEntry, NsqdState, PlanOptions, plan_changes};
+use target::{EntryTarget, MemberAddresses, entry_target};
+
+/// How long an nsqd may take to register with a new member. It connects immediately, but queries its other lookupds
+/// first.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the members may take to learn the address of one that has just joined or moved.
+const MEMBER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long the members may take to notice that an nsqd has closed a connection.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between checks of the members or of an nsqd's registrations.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Shows which members each nsqd is connected to, and tells nsqds about new members
+///
+/// An nsqd has a list of lookupds, and registers with each. Two of them are enough: every member lists
+/// it. But an nsqd does not learn of members that were added to the cluster later.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  raftlookupd nsqds
+  raftlookupd nsqds update          show what would change
+  raftlookupd nsqds update --yes    apply the changes, such as after adding a member")]
+pub(super) struct NsqdsCommand {
+    #[command(flatten)]
+    client_args: ClientArgs,
+    #[command(subcommand)]
+    subcommand: Option<NsqdsSubcommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum NsqdsSubcommand {
+    /// Adds missing members to the lookupd lists of running nsqds
+    ///
+    /// The nsqds are updated one at a time. An nsqd is changed only if this machine can reach it and it matches the
+    /// registered nsqd. If an nsqd does not register with a new member within 30 seconds, its previous list is
+    /// restored. The change is lost when the nsqd restarts, so also add the members to the nsqd's configuration.
+    #[command(after_help = "\
+Exit status: 0 done (without --yes: changes shown); 1 an nsqd could not be changed; 3 no endpoint responds;
+5 there is no such nsqd; 6 a member does not respond, so nothing can be dropped.")]
+    Update(UpdateArgs),
+}
+
+#[derive(Debug, Args)]
+struct UpdateArgs {
+    /// Update only these nsqds, by broadcast address and TCP port
+    #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
+    nsqds: Vec<String>,
+    /// Make the changes; otherwise they are only shown
+    #[arg(long)]
+    yes: bool,
+    /// Also drop lookupds that are not members and do not respond, such as removed members
+    #[arg(long)]
+    replace: bool,
+    /// Give each nsqd this many members, evenly distributed [default: all]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    members: Option<u8>,
+}
+
+/// Runs the command.
+pub(super) async fn run(nsqds: NsqdsCommand) -> Result<(), CliError> {
+    let client = nsqds.client_args.client()?;
+    let output = nsqds.client_args.output;
+    match nsqds.subcommand {
+        None => {
+            let response = client.get("/nsqds").await?;
+            print_result(output, &response, &nsqd_table(&parse_response(&response)?))
+        }
+        Some(NsqdsSubcommand::Update(update)) => run_update(&client, output, update).await,
+    }
+}
+
+fn nsqd_table(response: &api::Nsqds) -> String {
+    let mut rows = vec![["NSQD", "VERSION", "MEMBERS"].map(String::from)];
+    rows.extend(response.nsqds.iter().map(|nsqd| {
+        let members = if nsqd.members.is_empty() {
+            "none at the moment".into()
+        } else {
+            nsqd.members.join(", ")
+        };
+        [nsqd_name(nsqd), nsqd.producer.version.clone(), members]
+    }));
+    format_table(&rows)
+}
+
+/// The address by which clients know an nsqd.
+fn nsqd_name(nsqd: &RegisteredNsqd) -> String {
+    join_host_port(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port)
+}
+
+/// An nsqd whose identity was verified, with the HTTP address at which it can be changed.
+struct VerifiedNsqd {
+    name: String,
+    http_address: SocketAddr,
+    state: NsqdState,
+}
+
+/// An nsqd that cannot be changed.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct SkippedNsqd {
+    nsqd: String,
+    reason: String,
+}
+
+async fn run_update(
+    client: &ClusterClient,
+    output: OutputFormat,
+    update: UpdateArgs,
+) -> Result<(), CliError> {
+    let members = usable_members(client, update.replace || update.members.is_some()).await?;
+    let (selected, others) = select_nsqds(
+        client.get_as("/nsqds", &[], MAX_RESPONSE_BYTES).await?,
+        &update.nsqds,
+    )?;
+    let (verified, skipped) = verify_all(selected, &members).await?;
+    let options = PlanOptions {
+        members_per_nsqd: update.members.map(usize::from),
+        drop_unreachable: update.replace,
+    };
+    let states: Vec<NsqdState> = verified
+        .iter()
+        .map(|candidate| candidate.state.clone())
+        .collect();
+    let other_connections: Vec<String> = others.into_iter().flat_map(|nsqd| nsqd.members).collect();
+    let mut changes: Vec<_> = verified
+        .iter()
+        .zip(plan_changes(&members, &states, &other_connections, options))
+        .collect();
+    changes.retain(|(_, change)| !change.is_empty());
+
+    let shown = changes.iter().map(|(nsqd, change)| {
+        json!({ "nsqd": nsqd.name, "added": change.added, "dropped": change.dropped })
+    });
+    let json_result = json!({ "changes": shown.collect::<Vec<_>>(), "skipped": skipped });
+    let lines = changes
+        .iter()
+        .map(|(nsqd, change)| format_change(&nsqd.name, change, &members));
+    print_result(output, &json_result, &lines.collect::<String>())?;
+    let problems = unfixable_problems(&verified, &skipped, options);
+    problems
+        .iter()
+        .for_each(|problem| print_note(&escape(problem)));
+
+    for (nsqd, change) in changes.iter().filter(|_| update.yes) {
+        apply_change(client, nsqd, change, &members).await?;
+        print_note(&format!("{} is changed", escape(&nsqd.name)));
+    }
+    match (changes.is_empty(), update.yes) {
+        (true, _) if problems.is_empty() => {
+            print_note("every listed nsqd already has the required members")
+        }
+        (true, _) => {}
+        (false, true) => print_note(
+            "this change is lost when an nsqd restarts: change --lookupd-tcp-address in its configuration as well",
+        ),
+        (false, false) => print_note("nothing was changed: use --yes to apply the changes"),
+    }
+    if update.yes && !skipped.is_empty() {
+        let reason = format!("{} left out", pluralize(skipped.len(), "nsqd"));
+        return Err(CliError::new(FailureKind::Other, reason));
+    }
+    Ok(())
+}
+
+/// Splits the nsqds into the selected ones and the others. Without names, all are selected.
+fn select_nsqds(
+    all: api::Nsqds,
+    names: &[String],
+) -> Result<(Vec<RegisteredNsqd>, Vec<RegisteredNsqd>), CliError> {
+    let plain_address = |nsqd: &RegisteredNsqd| {
+        format!(
+            "{}:{}",
+            nsqd.producer.broadcast_address, nsqd.producer.tcp_port
+        )
+    };
+    let is_known = |given: &String| all.nsqds.iter().any(|nsqd| plain_address(nsqd) == *given);
+    if let Some(unknown) = names.iter().find(|given| !is_known(given)) {
+        let reason = format!("no nsqd {unknown} is registered; see raftlookupd nsqds");
+        return Err(CliError::new(FailureKind::NotFound, reason));
+    }
+    let is_wanted =
+        |nsqd: &RegisteredNsqd| names.is_empty() || names.contains(&plain_address(nsqd));
+    Ok(all.nsqds.into_iter().partition(is_wanted))
+}
+
+/// Verifies the nsqds concurrently. Both returned lists are sorted by name.
+async fn verify_all(
+    nsqds: Vec<RegisteredNsqd>,
+    members: &AssignableMembers,
+) -> Result<(Vec<VerifiedNsqd>, Vec<SkippedNsqd>), CliError> {
+    let (mut verified, mut skipped) = (Vec::new(), Vec::new());
+    let addresses = member_addresses(members).await;
+    let verify = |nsqd: RegisteredNsqd| {
+        let (members, addresses) = (members.clone(), addresses.clone());
+        async move {
+            Ok::<_, CliError>((
+                nsqd_name(&nsqd),
+                verify_nsqd(nsqd, &members, &addresses).await,
+            ))
+        }
+    };
+    for_each_concurrent(nsqds, verify, |(nsqd, outcome)| {
+        match outcome {
+            Ok(candidate) => verified.push(candidate),
+            Err(error) => skipped.push(SkippedNsqd {
+                nsqd,
+                reason: error.to_string(),
+            }),
+        }
+        Ok(())
+    })
+    .await?;
+    verified.sort_by(|candidate, other| candidate.name.cmp(&other.name));
+    skipped.sort();
+    Ok((verified, skipped))
+}
+
+/// The problems that changing the lists cannot fix.
+fn unfixable_problems(
+    verified: &[VerifiedNsqd],
+    skipped: &[SkippedNsqd],
+    options: PlanOptions,
+) -> Vec<String> {
+    let mut problems = Vec::new();
+    for SkippedNsqd { nsqd, reason } in skipped {
+        problems.push(format!("{nsqd} is left out: {reason}"));
+    }
+    for VerifiedNsqd { name, state, .. } in verified {
+        let listed = state
+            .lookupds
+            .iter()
+            .filter_map(|entry| entry.member.as_ref());
+        for member in listed.filter(|member| !state.connected.contains(*member)) {
+            problems.push(format!(
+                "{name} has {member} in its list, but is not connected to it"
+            ));
+        }
+        let has_too_many = options
+            .members_per_nsqd
+            .is_some_and(|count| state.lookupds.len() > count);
+        for entry in state.lookupds.iter().filter(|entry| entry.is_uncertain) {
+            if has_too_many || (options.drop_unreachable && entry.member.is_none()) {
+                problems.push(format!(
+                    "{name} keeps {}: this machine cannot tell which lookupd the nsqd reaches at that address",
+                    entry.address
+                ));
+            }
+        }
+    }
+    problems
+}
+
+/// Formats a change: `nsqd1:4150: + d (host4:4160) - host1:4160`.
+fn format_change(nsqd: &str, change: &ListChange, members: &AssignableMembers) -> String {
+    let added = change.added.iter().map(|name| {
+        let address = members.get(name).map_or("", String::as_str);
+        format!(" + {name} ({address})")
+    });
+    let dropped = change.dropped.iter().map(|address| format!(" - {address}"));
+    let parts: String = added.chain(dropped).collect();
+    format!("{}:{}\n", escape(nsqd), escape(&parts))
+}
+
+/// The members that nsqds can connect to. With `require_all`, an unusable member is an error, because addresses must
+/// not be dropped unless all members are known.
+async fn usable_members(
+    client: &ClusterClient,
+    require_all: bool,
+) -> Result<AssignableMembers, CliError> {
+    let started = Instant::now();
+    let response = loop {
+        let mut response: api::Members = parse_response(&client.get("/cluster/members").await?)?;
+        response.members.retain(|member| member.role != "announced");
+        if are_all_reachable(&response.members).await || started.elapsed() > MEMBER_ADDRESS_TIMEOUT
+        {
+            break response;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let mut usable = AssignableMembers::new();
+    for member in &response.members {
+        let shares_address = |other: &api::Member| {
+            other.name != member.name && other.tcp_address == member.tcp_address
+        };
+        let reason = match (member.has_recent_contact(), &member.tcp_address) {
+            (true, Some(_)) if response.members.iter().any(shares_address) => {
+                "does not announce a --broadcast-address of its own"
+            }
+            (true, Some(address)) => {
+                usable.insert(member.name.clone(), address.clone());
+                continue;
+            }
+            (false, _) => "does not respond",
+            (true, None) => "has not reported its address for nsqds",
+        };
+        let name = &member.name;
+        if require_all {
+            let reason = format!("{name} {reason}: nothing can be dropped until it does");
+            return Err(CliError::new(FailureKind::Refused, reason));
+        }
+        print_note(&format!("{name} is left out: it {reason}"));
+    }
+    Ok(usable)
+}
+
+/// Whether all members accept connections at their recorded addresses.
+async fn are_all_reachable(members: &[api::Member]) -> bool {
+    for member in members {
+        let address = member.tcp_address.as_deref().unwrap_or_default();
+        let addresses = resolve_lookupd(address).await.unwrap_or_default();
+        if !member.has_recent_contact() || try_addresses(&addresses, check_connect).await.is_err() {
+            return false;
+        }
+    }
+    true
+}
+
+/// Resolves the addresses of the members, since nsqds can have other names for them.
+async fn member_addresses(members: &AssignableMembers) -> MemberAddresses {
+    let mut addresses = MemberAddresses::new();
+    for (name, address) in members {
+        let resolved = resolve_lookupd(address).await.unwrap_or_default();
+        addresses.insert(name.clone(), resolved);
+    }
+    addresses
+}
+
+/// Resolves `host:port`. The list is empty if the name has no address. Returns `None` if the resolver does not respond,
+/// or for forms that only Go understands, such as `:4160`.
+async fn resolve_lookupd(address: &str) -> Option<Vec<SocketAddr>> {
+    let (host, port) = split_host_port(address).ok()?;
+    if host.is_empty() {
+        return None;
+    }
+    match resolve(host, port.parse().ok()?).await {
+        Ok(addresses) => Some(addresses),
+        Err(ResolveError::Failed(_)) => Some(Vec::new()),
+        Err(ResolveError::Timeout) => None,
+    }
+}
+
+/// Verifies the nsqd at its announced address, and reads its list of lookupds.
+async fn verify_nsqd(
+    nsqd: RegisteredNsqd,
+    members: &AssignableMembers,
+    addresses: &MemberAddresses,
+) -> Result<VerifiedNsqd, NsqdError> {
+    let producer = &nsqd.producer;
+    let port = u16::try_from(producer.http_port).unwrap_or_default();
+    let resolved = resolve(&producer.broadcast_address, port).await;
+    let verify = async |address| {
+        let found = fetch_info(address).await?;
+        let is_same = found.broadcast_address == producer.broadcast_address
+            && i64::from(found.tcp_port) == producer.tcp_port
+            && found.version == producer.version;
+        let other = || NsqdError::Other("another nsqd responds at that address".into());
+        is_same.then_some(address).ok_or_else(other)
+    };
+    let http_address = try_addresses(&resolved.map_err(|error| error.to_string())?, verify).await?;
+    // A container's port can be published on loopback, but its own connections then come from another address.
+    let origin = producer.remote_address.parse::<SocketAddr>();
+    let is_local =
+        is_loopback(http_address.ip()) && origin.is_ok_and(|origin| is_loopback(origin.ip()));
+    let mut list = Vec::new();
+    for address in fetch_lookupds(http_address).await? {
+        let target = match resolve_lookupd(&address).await {
+            Some(resolved) => entry_target(&resolved, addresses, is_local),
+            None => EntryTarget::Uncertain,
+        };
+        list.push(classify_entry(address, target, members).await);
+    }
+    let name = nsqd_name(&nsqd);
+    let connected: BTreeSet<String> = nsqd.members.into_iter().collect();
+    let state = NsqdState {
+        connected,
+        lookupds: list,
+    };
+    Ok(VerifiedNsqd {
+        name,
+        http_address,
+        state,
+    })
+}
+
+async fn classify_entry(
+    address: String,
+    target: EntryTarget,
+    members: &AssignableMembers,
+) -> LookupdEntry {
+    let is_gone = match target {
+        EntryTarget::Foreign(foreign) => check_connect(foreign).await.is_err(),
+        EntryTarget::Unresolved => true,
+        EntryTarget::Member(_) | EntryTarget::Uncertain => false,
+    };
+    let announced_by = members.iter().find(|(_, own)| **own == address);
+    let (member, is_uncertain) = match (target, announced_by) {
+        (EntryTarget::Member(name), _) => (Some(name), false),
+        // The member must not be added a second time, however its address resolves here.
+        (_, Some((name, _))) => (Some(name.clone()), true),
+        (target, None) => (None, target == EntryTarget::Uncertain),
+    };
+    LookupdEntry {
+        address,
+        member,
+        is_unreachable: is_gone,
+        is_uncertain,
+    }
+}
+
+/// Changes the list of one nsqd. The nsqd must register with all new members before any address is dropped.
+async fn apply_change(
+    client: &ClusterClient,
+    nsqd: &VerifiedNsqd,
+    change: &ListChange,
+    members: &AssignableMembers,
+) -> Result<(), CliError> {
+    let to_error = |reason: String| {
+        let reason = format!("{}: {reason}", nsqd.name);
+        CliError::new(FailureKind::Other, reason)
+    };
+    let old: Vec<String> = nsqd
+        .state
+        .lookupds
+        .iter()
+        .map(|entry| entry.address.clone())
+        .collect();
+    let added = change.added.iter().filter_map(|name| members.get(name));
+    let list: Vec<String> = old.iter().chain(added).cloned().collect();
+    let set = async |list: &[String]| {
+        set_lookupds(nsqd.http_address, list)
+            .await
+            .map_err(|error| to_error(error.to_string()))
+    };
+    if !change.added.is_empty() {
+        set(&list).await?;
+        if let Some(missing) = wait_for_registration(client, nsqd, &change.added).await {
+            let outcome = restore_list(nsqd, &old).await;
+            let address = members.get(&missing).map_or("", String::as_str);
+            return Err(to_error(format!(
+                "it does not register at {missing}, and {outcome}; check that it can reach {address}"
+            )));
+        }
+    }
+    if !change.dropped.is_empty() {
+        if let Some(missing) = wait_for_registration(client, nsqd, &change.kept).await {
+            return Err(to_error(format!(
+                "it is not connected to {missing}, so nothing was dropped"
+            )));
+        }
+        let mut remaining = list.clone();
+        remaining.retain(|address| !change.dropped.contains(address));
+        set(&remaining).await?;
+        if let Some(lost) = find_lost_member(client, nsqd, change).await {
+            let outcome = restore_list(nsqd, &list).await;
+            return Err(to_error(format!(
+                "it needs one of the dropped addresses to reach {lost}, and {outcome}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Gives an nsqd an earlier list. Returns the outcome, as the end of a sentence about the nsqd.
+async fn restore_list(nsqd: &VerifiedNsqd, list: &[String]) -> String {
+    match set_lookupds(nsqd.http_address, list).await {
+        Ok(()) => "its previous list was restored".into(),
+        Err(error) => format!("its previous list could not be restored: {error}"),
+    }
+}
+
+/// Waits until an nsqd is connected to these members. After the timeout, returns a member that is still missing.
+async fn wait_for_registration(
+    client: &ClusterClient,
+    nsqd: &VerifiedNsqd,
+    members: &[String],
+) -> Option<String> {
+    let started = Instant::now();
+    loop {
+        let connected = connected_members(client, nsqd).await;
+        let missing = members.iter().find(|member| !connected.contains(member))?;
+        if started.elapsed() > REGISTRATION_TIMEOUT {
+            return Some(missing.clone());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until an nsqd has left the members that were dropped. Returns a member that it should have kept, but has
+/// lost: the nsqd's resolver may disagree with this machine's.
+async fn find_lost_member(
+    client: &ClusterClient,
+    nsqd: &VerifiedNsqd,
+    change: &ListChange,
+) -> Option<String> {
+    let dropped: Vec<&String> = nsqd
+        .state
+        .lookupds
+        .iter()
+        .filter(|entry| change.dropped.contains(&entry.address))
+        .filter_map(|entry| entry.member.as_ref())
+        .collect();
+    let started = Instant::now();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let connected = connected_members(client, nsqd).await;
+        let lost = change.kept.iter().find(|kept| !connected.contains(kept));
+        // A dropped entry without a known member gives no sign of when the nsqd has closed its connection.
+        let has_left = dropped.len() == change.dropped.len()
+            && !dropped.iter().any(|member| connected.contains(member));
+        if lost.is_some() || has_left || started.elapsed() > DISCONNECT_TIMEOUT {
+            return lost.cloned();
+        }
+    }
+}
+
+/// The members that an nsqd is connected to; none if no quorum confirms them.
+async fn connected_members(client: &ClusterClient, nsqd: &VerifiedNsqd) -> Vec<String> {
+    let params = [("consistency", "linearizable")];
+    let listed: Result<api::Nsqds, _> = client.get_as("/nsqds", &params, MAX_RESPONSE_BYTES).await;
+    let found = listed
+        .into_iter()
+        .flat_map(|listed| listed.nsqds)
+        .find(|candidate| nsqd_name(candidate) == nsqd.name);
+    found.map_or(Vec::new(), |candidate| candidate.members)
+}

@@ -1,0 +1,475 @@
+//! Runs the commands that show and change what the registry holds: `raftlookupd lookup`, `watch`,
+//! `explain`, `topic create` and others, and `status`.
+//!
+//! As with `raftlookupd cluster`, all requests go to the HTTP interface of the first endpoint that responds, and the
+//! exit status says what happened.
+//!
+//! - `show` formats results as text. PURE.
+//! - `events` prints and follows the history.
+//! - `watch` follows the changes of a topic.
+
+mod events;
+mod show;
+mod watch;
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, PinnedNames, Topics};
+use crate::cli::address::{Address, parse_nsqd_address};
+use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
+use crate::cli::output::{OutputFormat, print_note, print_result, print_text};
+use crate::cli::{apply, cluster, migrate, parse_topic_or_channel};
+use crate::error::{CliError, FailureKind};
+use crate::text::durations::{format_duration, parse_duration_with_days};
+use show::format_names;
+use watch::watch;
+
+/// A command about the registry, with its flags.
+#[derive(Debug)]
+pub(super) struct RegistryCommand {
+    pub(super) client_args: ClientArgs,
+    subcommand: RegistrySubcommand,
+}
+
+/// Each [`RegistrySubcommand`] is a top-level command with the flags of [`Target`]. clap's derive macros cannot add flags to all
+/// variants at once.
+impl Subcommand for RegistryCommand {
+    fn augment_subcommands(program: Command) -> Command {
+        let client_args = ClientArgs::augment_args(Command::new("target"));
+        let subcommands = RegistrySubcommand::augment_subcommands(Command::new("verbs"));
+        let with_client_args =
+            |subcommand: &Command| subcommand.clone().args(client_args.get_arguments());
+        program.subcommands(subcommands.get_subcommands().map(with_client_args))
+    }
+
+    fn augment_subcommands_for_update(program: Command) -> Command {
+        Self::augment_subcommands(program)
+    }
+
+    fn has_subcommand(name: &str) -> bool {
+        RegistrySubcommand::has_subcommand(name)
+    }
+}
+
+impl FromArgMatches for RegistryCommand {
+    fn from_arg_matches(program: &ArgMatches) -> Result<Self, clap::Error> {
+        let flags = program.subcommand().map_or(program, |(_, flags)| flags);
+        Ok(RegistryCommand {
+            subcommand: RegistrySubcommand::from_arg_matches(program)?,
+            client_args: ClientArgs::from_arg_matches(flags)?,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, program: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(program).map(|command| *self = command)
+    }
+}
+
+/// The commands about the registry.
+#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
+pub(super) enum RegistrySubcommand {
+    /// Shows the members, their problems, and the size of the registry
+    #[command(after_help = "\
+Example:
+  raftlookupd status --endpoints=host1:4161,host2:4161
+Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.")]
+    Status,
+    /// Shows the producers and channels of a topic, as consumers see them
+    #[command(after_help = "\
+Example:
+  raftlookupd lookup orders")]
+    Lookup {
+        /// The topic
+        #[arg(value_parser = parse_topic_or_channel)]
+        topic: String,
+    },
+    /// Prints the producers and channels of a topic, then each change, until interrupted
+    ///
+    /// With --output=json, each line is a complete lookup response.
+    #[command(after_help = "\
+Example:
+  raftlookupd watch orders --endpoints=host1:4161,host2:4161")]
+    Watch {
+        /// The topic
+        #[arg(value_parser = parse_topic_or_channel)]
+        topic: String,
+    },
+    /// Lists all topics
+    #[command(after_help = "\
+Example:
+  raftlookupd topics | grep orders
+  raftlookupd topics --output=declared > topics.toml   for raftlookupd apply")]
+    Topics {
+        /// Same as --output=declared: print a file for raftlookupd apply
+        #[arg(long)]
+        declared: bool,
+        /// With --declared: nsqlookupds to read instead of the cluster
+        #[arg(long, value_name = "URL,...", value_delimiter = ',', value_parser = Address::parse,
+            requires = "declared")]
+        from: Vec<Address>,
+    },
+    /// Lists the channels of a topic
+    #[command(after_help = "\
+Example:
+  raftlookupd channels orders")]
+    Channels {
+        /// The topic
+        #[arg(value_parser = parse_topic_or_channel)]
+        topic: String,
+    },
+    /// Lists the connected nsqds
+    #[command(after_help = "\
+Example:
+  raftlookupd nodes --output=json | jq -r '.producers[].broadcast_address'")]
+    Nodes,
+    /// Explains why an nsqd is or is not listed for a topic
+    #[command(after_help = "\
+Examples:
+  raftlookupd explain orders              all nsqds with this topic
+  raftlookupd explain orders nsqd1:4150   one nsqd")]
+    Explain {
+        /// The topic
+        #[arg(value_parser = parse_topic_or_channel)]
+        topic: String,
+        /// Broadcast address of an nsqd, and its TCP or HTTP port
+        #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
+        producer: Option<String>,
+    },
+    /// Shows what changed in the registry, when, and who caused it
+    #[command(after_help = "\
+Examples:
+  raftlookupd events --follow
+  raftlookupd events --topic=orders --since=24h")]
+    Events(EventsArgs),
+    /// Hides an nsqd from lookups of a topic for --tombstone-lifetime
+    #[command(after_help = "\
+Example:
+  raftlookupd tombstone orders nsqd1:4151")]
+    Tombstone {
+        /// The topic
+        #[arg(value_parser = parse_topic_or_channel)]
+        topic: String,
+        /// Broadcast address of an nsqd, and its TCP or HTTP port
+        #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
+        node: String,
+    },
+    /// Lists topics and channels that no nsqd has, and when they expire
+    #[command(after_help = "\
+Examples:
+  raftlookupd idle
+  raftlookupd idle --dry-run=168h   show what a --registration-retention of a week would remove")]
+    Idle {
+        /// Show only the names that would be removed if --registration-retention had this value
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration_with_days)]
+        dry_run: Option<Duration>,
+    },
+    /// Creates, deletes or pins a topic
+    #[command(subcommand)]
+    Topic(TopicSubcommand),
+    /// Creates, deletes or pins a channel
+    #[command(subcommand)]
+    Channel(ChannelSubcommand),
+}
+
+/// Rewrites `--output=declared` as `--declared`, because only `topics` has this output format.
+pub(super) fn rewrite_output_declared(args: Vec<OsString>) -> Vec<OsString> {
+    let mut rewritten: Vec<OsString> = Vec::new();
+    for arg in args {
+        let is_value = arg == "declared" && rewritten.pop_if(|last| last == "--output").is_some();
+        if is_value || arg == "--output=declared" {
+            rewritten.push("--declared".into());
+        } else {
+            rewritten.push(arg);
+        }
+    }
+    rewritten
+}
+
+/// Which events to show.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct EventsArgs {
+    /// Only events about this topic and its channels
+    #[arg(long, value_parser = parse_topic_or_channel)]
+    pub(super) topic: Option<String>,
+    /// Only events about this nsqd: its broadcast address, and its TCP or HTTP port
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
+    pub(super) producer: Option<String>,
+    /// Only events newer than this duration, such as 24h, or after the event with this id
+    #[arg(long, value_name = "DURATION|ID")]
+    pub(super) since: Option<String>,
+    /// Number of events to show, up to 1000
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    pub(super) limit: u16,
+    /// Keep printing new events until interrupted
+    #[arg(long)]
+    pub(super) follow: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct TopicArgs {
+    /// The topic
+    #[arg(value_parser = parse_topic_or_channel)]
+    pub(super) topic: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct ChannelArgs {
+    #[command(flatten)]
+    pub(super) topic_args: TopicArgs,
+    /// The channel
+    #[arg(value_parser = parse_topic_or_channel)]
+    pub(super) channel: String,
+}
+
+/// The subcommands of `raftlookupd topic`.
+#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
+pub(super) enum TopicSubcommand {
+    /// Creates a topic that no nsqd has registered yet
+    #[command(after_help = "\
+Example:
+  raftlookupd topic create orders")]
+    Create(TopicArgs),
+    /// Deletes a topic from the registry, with all its channels
+    ///
+    /// nsqds keep the topic, and register it again when they reconnect. To delete the topic from the nsqds as well, use
+    /// nsqadmin.
+    #[command(after_help = "\
+Example:
+  raftlookupd topic delete orders")]
+    Delete(TopicArgs),
+    /// Keeps a topic and its channels even if no nsqd has them
+    #[command(after_help = "\
+Example:
+  raftlookupd topic pin orders")]
+    Pin(TopicArgs),
+    /// Unpins a topic, so that it can expire after --registration-retention
+    #[command(after_help = "\
+Example:
+  raftlookupd topic unpin orders")]
+    Unpin(TopicArgs),
+}
+
+/// The subcommands of `raftlookupd channel`.
+#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
+pub(super) enum ChannelSubcommand {
+    /// Creates a channel, and its topic
+    ///
+    /// An nsqd that receives the topic's first message creates the channel, so no message is lost before a consumer
+    /// connects.
+    #[command(after_help = "\
+Example:
+  raftlookupd channel create orders billing")]
+    Create(ChannelArgs),
+    /// Deletes a channel from the registry
+    ///
+    /// nsqds keep the channel, and register it again when they reconnect. To delete the channel from the nsqds as well,
+    /// use nsqadmin.
+    #[command(after_help = "\
+Example:
+  raftlookupd channel delete orders billing")]
+    Delete(ChannelArgs),
+    /// Keeps a channel even if no nsqd has it
+    #[command(after_help = "\
+Example:
+  raftlookupd channel pin orders billing")]
+    Pin(ChannelArgs),
+    /// Unpins a channel, so that it can expire after --registration-retention
+    #[command(after_help = "\
+Example:
+  raftlookupd channel unpin orders billing")]
+    Unpin(ChannelArgs),
+}
+
+/// Runs a command. Results go to standard output, and warnings about stale results to standard error.
+pub(super) async fn run(registry: RegistryCommand) -> Result<(), CliError> {
+    let client = registry.client_args.client()?;
+    let output = registry.client_args.output;
+    match registry.subcommand {
+        RegistrySubcommand::Status => cluster::status(&client, output).await,
+        RegistrySubcommand::Lookup { topic } => {
+            let response = client
+                .get_with_params("/lookup", &[("topic", &topic)])
+                .await?;
+            print_response(output, &response, |body: Lookup| body.to_text(&topic))
+        }
+        RegistrySubcommand::Watch { topic } => watch(&client, output, &topic).await,
+        RegistrySubcommand::Topics {
+            declared: true,
+            from,
+        } => {
+            let topics = migrate::durable_names(&registry.client_args, &from).await?;
+            print_text(&apply::format_declaration(&topics))
+        }
+        RegistrySubcommand::Topics { .. } => {
+            let response = client.get("/topics").await?;
+            print_response(output, &response, |body: Topics| format_names(&body.topics))
+        }
+        RegistrySubcommand::Channels { topic } => {
+            let response = client
+                .get_with_params("/channels", &[("topic", &topic)])
+                .await?;
+            print_response(output, &response, |body: Channels| {
+                format_names(&body.channels)
+            })
+        }
+        RegistrySubcommand::Nodes => {
+            let response = client.get("/nodes").await?;
+            print_response(output, &response, |body: Nodes| body.to_text())
+        }
+        RegistrySubcommand::Explain {
+            topic,
+            producer: None,
+        } => {
+            let response = client
+                .get_with_params("/explain", &[("topic", &topic)])
+                .await?;
+            print_response(output, &response, |body: Explained| body.topic_text())
+        }
+        RegistrySubcommand::Explain {
+            topic,
+            producer: Some(producer),
+        } => {
+            let response = fetch_explanation(&client, &topic, &producer).await?;
+            let params = [("topic", &*topic), ("producer", &producer)];
+            let all: Vec<Explained> = client
+                .get_from_each("/explain", &params)
+                .await
+                .into_values()
+                .collect();
+            print_response(output, &response, |body: Explained| {
+                body.producer_text(&all)
+            })
+        }
+        RegistrySubcommand::Events(args) => events::run(&client, output, &args).await,
+        RegistrySubcommand::Idle { dry_run } => {
+            let dry_run = dry_run.map(format_duration);
+            let params = dry_run.as_deref().map(|retention| ("dry_run", retention));
+            let response = client.get_with_params("/idle", params.as_slice()).await?;
+            print_response(output, &response, |body: IdleNames| body.to_text())
+        }
+        RegistrySubcommand::Tombstone { topic, node } => {
+            tombstone(&client, output, &topic, &node).await
+        }
+        RegistrySubcommand::Topic(subcommand) => {
+            let (path, past_tense, name) = match &subcommand {
+                TopicSubcommand::Create(name) => ("/topic/create", "created", name),
+                TopicSubcommand::Delete(name) => ("/topic/delete", "deleted", name),
+                TopicSubcommand::Pin(name) => ("/topic/pin", "pinned", name),
+                TopicSubcommand::Unpin(name) => ("/topic/unpin", "unpinned", name),
+            };
+            change_name(&client, output, path, past_tense, &name.topic, None).await
+        }
+        RegistrySubcommand::Channel(subcommand) => {
+            let (path, past_tense, name) = match &subcommand {
+                ChannelSubcommand::Create(name) => ("/channel/create", "created", name),
+                ChannelSubcommand::Delete(name) => ("/channel/delete", "deleted", name),
+                ChannelSubcommand::Pin(name) => ("/channel/pin", "pinned", name),
+                ChannelSubcommand::Unpin(name) => ("/channel/unpin", "unpinned", name),
+            };
+            let (topic, channel) = (&name.topic_args.topic, &name.channel);
+            change_name(&client, output, path, past_tense, topic, Some(channel)).await
+        }
+    }
+}
+
+fn print_response<T: DeserializeOwned>(
+    output: OutputFormat,
+    response: &Value,
+    text: impl FnOnce(T) -> String,
+) -> Result<(), CliError> {
+    print_result(output, response, &text(parse_response(response)?))
+}
+
+async fn fetch_explanation(
+    client: &ClusterClient,
+    topic: &str,
+    producer: &str,
+) -> Result<Value, CliError> {
+    let params = [("topic", topic), ("producer", producer)];
+    client.get_with_params("/explain", &params).await
+}
+
+/// nsqlookupd accepts any node, and reports no error if the tombstone hides nothing. Here the node is looked up first,
+/// so that either of its ports is accepted and a misspelt address is an error.
+async fn tombstone(
+    client: &ClusterClient,
+    output: OutputFormat,
+    topic: &str,
+    node: &str,
+) -> Result<(), CliError> {
+    let explained: Explained = parse_response(&fetch_explanation(client, topic, node).await?)?;
+    let registered = explained
+        .producers
+        .first()
+        .filter(|producer| producer.is_registered());
+    let found =
+        registered.and_then(|producer| Some((&producer.broadcast_address, producer.http_port?)));
+    let Some((address, port)) = found else {
+        return Err(CliError::new(FailureKind::NotFound, explained.summary));
+    };
+    let by_http_port = format!("{address}:{port}");
+    let params = [("topic", topic), ("node", &*by_http_port)];
+    client.post_idempotent("/topic/tombstone", &params).await?;
+    let response = fetch_explanation(client, topic, node)
+        .await
+        .map_err(|error| error.after_change("the tombstone was set"))?;
+    print_response(output, &response, |found: Explained| found.summary + "\n")
+}
+
+async fn change_name(
+    client: &ClusterClient,
+    output: OutputFormat,
+    path: &str,
+    past_tense: &str,
+    topic: &str,
+    channel: Option<&str>,
+) -> Result<(), CliError> {
+    let mut params = vec![("topic", topic)];
+    params.extend(channel.map(|channel| ("channel", channel)));
+    if path.ends_with("/pin") && (is_ephemeral(topic) || channel.is_some_and(is_ephemeral)) {
+        let reason =
+            "an #ephemeral name cannot be pinned, because it is removed with its last nsqd";
+        return Err(CliError::new(FailureKind::Refused, reason));
+    }
+    // A token may allow the change but not this read.
+    let pins: Option<PinnedNames> = if path.ends_with("/unpin") {
+        client
+            .get_with_params("/pinned", &[])
+            .await
+            .and_then(|pins| parse_response(&pins))
+            .ok()
+    } else {
+        None
+    };
+    // A second delete could remove what an nsqd has registered since, and a second unpin would find nothing to do.
+    if path.ends_with("/delete") || path.ends_with("/unpin") {
+        client.post(path, &params).await?;
+    } else {
+        client.post_idempotent(path, &params).await?;
+    }
+    let name = match channel {
+        None => format!("topic {topic}"),
+        Some(channel) => format!("channel {channel} of {topic}"),
+    };
+    let mut text = format!("{past_tense} {name}\n");
+    if let Some(pins) = pins {
+        if !pins.has_pin(topic, channel) {
+            print_note(&format!("{name} was not pinned, so nothing has changed"));
+            text.clear();
+        }
+        for line in pins.reasons_still_kept(topic, channel) {
+            print_note(&line);
+        }
+    }
+    print_result(
+        output,
+        &json!({ "topic": topic, "channel": channel }),
+        &text,
+    )
+}

@@ -1,0 +1,261 @@
+//! Formats the responses of the registry as text. PURE.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftlookupd_raft::health::human_duration;
+
+use crate::api::{
+    Explained, ExplainedConnection, ExplainedProducer, IdleNames, Lookup, Nodes, PinnedNames,
+    Producer,
+};
+use crate::cli::output::{format_table, format_utc};
+use crate::net::address::join_host_port;
+use crate::text::durations::format_duration;
+
+/// Formats names, one per line.
+pub(super) fn format_names(names: &[String]) -> String {
+    names.iter().map(|name| format!("{name}\n")).collect()
+}
+
+impl PinnedNames {
+    /// Whether an operator has pinned the name.
+    pub(super) fn has_pin(&self, topic: &str, channel: Option<&str>) -> bool {
+        self.pinned
+            .iter()
+            .any(|pin| pin.set.is_none() && pin.topic == topic && pin.channel.as_deref() == channel)
+    }
+
+    /// Says why unpinning a name does not let it expire, given the pins before the change.
+    pub(super) fn reasons_still_kept(
+        &self,
+        topic: &str,
+        channel: Option<&str>,
+    ) -> BTreeSet<String> {
+        let mut reasons = BTreeSet::new();
+        for pin in self.pinned.iter().filter(|pin| pin.topic == topic) {
+            let is_same_name = pin.channel.as_deref() == channel;
+            match (&pin.set, &pin.channel) {
+                (None, _) if is_same_name => {}
+                (Some(set), _) if is_same_name || channel.is_none() => {
+                    reasons.insert(format!(
+                        "it is still kept, because the set {set} declares it"
+                    ));
+                }
+                (None, None) => {
+                    reasons.insert("it is still kept, because its topic is pinned".into());
+                }
+                (None, Some(pinned)) if channel.is_none() => {
+                    reasons.insert(format!(
+                        "it is still kept, because its channel {pinned} is pinned"
+                    ));
+                }
+                _ => {}
+            }
+        }
+        reasons
+    }
+}
+
+impl Lookup {
+    pub(super) fn to_text(&self, topic: &str) -> String {
+        let channels = if self.channels.is_empty() {
+            "none".into()
+        } else {
+            self.channels.join(", ")
+        };
+        let producers = if self.producers.is_empty() {
+            format!("no producers; raftlookupd explain {topic} shows why\n")
+        } else {
+            let mut rows = vec![["PRODUCER", "HTTP", "HOSTNAME", "VERSION"].map(String::from)];
+            rows.extend(self.producers.iter().map(Producer::table_cells));
+            format_table(&rows)
+        };
+        format!("{producers}\nchannels: {channels}\n")
+    }
+}
+
+impl Nodes {
+    pub(super) fn to_text(&self) -> String {
+        let header = [
+            "PRODUCER",
+            "HTTP",
+            "HOSTNAME",
+            "VERSION",
+            "TOPICS",
+            "TOMBSTONED",
+        ];
+        let mut rows = vec![header.map(String::from)];
+        rows.extend(self.producers.iter().map(|node| {
+            let tombstoned: Vec<&str> = node
+                .topics
+                .iter()
+                .zip(&node.tombstones)
+                .filter(|(_, tombstoned)| **tombstoned)
+                .map(|(topic, _)| topic.as_str())
+                .collect();
+            let [producer, http, hostname, version] = node.producer.table_cells();
+            let topics = node.topics.len().to_string();
+            let tombstoned = if tombstoned.is_empty() {
+                "-".into()
+            } else {
+                tombstoned.join(",")
+            };
+            [producer, http, hostname, version, topics, tombstoned]
+        }));
+        format_table(&rows)
+    }
+}
+
+impl IdleNames {
+    pub(super) fn to_text(&self) -> String {
+        let dash = || "-".to_string();
+        let mut rows =
+            vec![["TOPIC", "CHANNEL", "WITHOUT NSQDS SINCE", "REMOVED"].map(String::from)];
+        rows.extend(self.idle.iter().map(|name| {
+            let remaining = name
+                .left_ms
+                .map(|remaining| Duration::from_secs(remaining / 1_000));
+            [
+                name.topic.clone(),
+                name.channel.clone().unwrap_or_else(dash),
+                format_utc(name.since_ms),
+                remaining.map_or_else(
+                    || "never".into(),
+                    |remaining| format!("in {}", human_duration(remaining)),
+                ),
+            ]
+        }));
+        rows.extend(self.pinned.iter().map(|name| {
+            let channel = name.channel.clone().unwrap_or_else(dash);
+            let kept = match &name.set {
+                None => "never: pinned".into(),
+                Some(set) => format!("never: declared by {set}"),
+            };
+            [name.topic.clone(), channel, dash(), kept]
+        }));
+        let more = if self.more {
+            "list truncated: only the oldest are shown\n"
+        } else {
+            ""
+        };
+        format_table(&rows) + more
+    }
+}
+
+impl Producer {
+    fn table_cells(&self) -> [String; 4] {
+        [
+            join_host_port(&self.broadcast_address, self.tcp_port),
+            self.http_port.to_string(),
+            self.hostname.clone(),
+            self.version.clone(),
+        ]
+    }
+}
+
+impl ExplainedProducer {
+    /// Whether a connection of this nsqd has registered the topic.
+    pub(super) fn is_registered(&self) -> bool {
+        let mut hidden = self.members.iter().map(|member| member.hidden.as_deref());
+        hidden.any(|hidden| hidden != Some("not_registered"))
+    }
+}
+
+impl Explained {
+    /// Formats the explanation of a topic, with a sentence about each of its producers.
+    pub(super) fn topic_text(&self) -> String {
+        let producers = self
+            .producers
+            .iter()
+            .map(|producer| format!("  {}\n", producer.summary));
+        let text = format!("{}\n{}", self.summary, producers.collect::<String>());
+        text + &self.former_producers_text() + &self.deleted_channels_text()
+    }
+
+    fn former_producers_text(&self) -> String {
+        self.topic
+            .former_producers
+            .iter()
+            .map(|entry| {
+                let how = match (entry.unregistered_ms, entry.disconnected_ms) {
+                    (Some(millis), _) => format!("unregistered it {}", format_ago(millis)),
+                    (None, millis) => {
+                        format!("disconnected {}", format_ago(millis.unwrap_or_default()))
+                    }
+                };
+                format!("  {} had it, and {how}\n", entry.producer)
+            })
+            .collect()
+    }
+
+    /// Formats the explanation of one producer, with the members that it is connected to. Each member knows only the
+    /// PINGs that it receives, so their times come from the responses of `all` endpoints.
+    pub(super) fn producer_text(&self, all: &[Explained]) -> String {
+        let last_ping_ms = |member: &ExplainedConnection| {
+            let known = all
+                .iter()
+                .flat_map(|response| &response.producers)
+                .flat_map(|entry| &entry.members)
+                .chain([member]);
+            known
+                .filter(|entry| entry.id == member.id)
+                .find_map(|entry| entry.heard_ms)
+        };
+        let members: Vec<&ExplainedConnection> = self
+            .producers
+            .iter()
+            .flat_map(|entry| &entry.members)
+            .collect();
+        if members.is_empty() {
+            return format!("{}\n{}", self.summary, self.deleted_channels_text());
+        }
+        let header = ["MEMBER", "CONNECTED", "FROM", "LAST PING", "HIDDEN"];
+        let mut rows = vec![header.map(String::from)];
+        rows.extend(members.iter().map(|member| {
+            let (connected, last_ping) = if member.inherited {
+                ("before its restart".into(), "-".into())
+            } else {
+                (
+                    format_ago(member.connected_ms),
+                    last_ping_ms(member).map_or_else(|| "?".into(), format_ago),
+                )
+            };
+            [
+                member.name.clone(),
+                connected,
+                member.remote_address.clone(),
+                last_ping,
+                member.hidden.clone().unwrap_or_else(|| "-".into()),
+            ]
+        }));
+        let is_ping_unknown =
+            |member: &&ExplainedConnection| last_ping_ms(member).is_none() && !member.inherited;
+        let footnote = if members.iter().any(is_ping_unknown) {
+            "?: unknown, because that member does not respond or is not in --endpoints\n"
+        } else {
+            ""
+        };
+        let (summary, deleted) = (&self.summary, self.deleted_channels_text());
+        format!("{summary}\n\n{}{footnote}{deleted}", format_table(&rows))
+    }
+
+    fn deleted_channels_text(&self) -> String {
+        let deleted = self.topic.deleted_channels.iter();
+        deleted
+            .map(|entry| {
+                let by = entry.deleted_by.as_ref().map(|by| format!(" by {by}"));
+                let (name, ago) = (&entry.name, format_ago(entry.deleted_ms));
+                format!(
+                    "channel {name} was deleted {ago}{}\n",
+                    by.unwrap_or_default()
+                )
+            })
+            .collect()
+    }
+}
+
+fn format_ago(millis: u64) -> String {
+    let seconds = Duration::from_secs(millis / 1_000);
+    format!("{} ago", format_duration(seconds))
+}

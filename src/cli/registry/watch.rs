@@ -1,0 +1,255 @@
+//! Runs `raftlookupd watch`: reads the events of /watch for a topic, and prints the differences between consecutive
+//! events.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::api::Lookup;
+use crate::cli::client::{ClusterClient, ResponseStream};
+use crate::cli::output::{OutputFormat, PipeState, format_utc, print_note, write_stdout};
+use crate::error::{CliError, FailureKind};
+use crate::net::address::join_host_port;
+use crate::text::durations::unix_millis;
+use crate::text::escape::escape;
+use crate::text::json;
+
+/// Delay before the endpoints are tried again.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+/// What was printed, and where to resume.
+#[derive(Default)]
+struct WatchState {
+    view: TopicView,
+    index: String,
+}
+
+/// Why a stream is no longer read.
+enum StreamEnd {
+    /// Standard output is closed, or cannot be written.
+    OutputClosed(Result<(), CliError>),
+    /// The connection ended or failed. Holds the reason.
+    Disconnected(String),
+}
+
+/// Prints changes until the command is interrupted or its output is closed. After a disconnection, it resumes at any
+/// endpoint that responds, without repeating changes.
+pub(super) async fn watch(
+    client: &ClusterClient,
+    output: OutputFormat,
+    topic: &str,
+) -> Result<(), CliError> {
+    let mut state = WatchState::default();
+    let mut stream = client.stream("/watch", &[("topic", topic)]).await?;
+    loop {
+        let reason = match state.print_stream(stream, output).await {
+            StreamEnd::Disconnected(reason) => reason,
+            StreamEnd::OutputClosed(result) => return result,
+        };
+        print_note(&format!("disconnected ({reason}); trying all endpoints"));
+        stream = loop {
+            let params = [("topic", topic), ("index", &*state.index)];
+            match client.stream("/watch", &params).await {
+                Ok(stream) => break stream,
+                Err(error)
+                    if matches!(
+                        error.kind,
+                        FailureKind::NotFound | FailureKind::AccessDenied
+                    ) =>
+                {
+                    return Err(error);
+                }
+                Err(_) => tokio::time::sleep(RECONNECT_DELAY).await,
+            }
+        };
+        print_note("connected again");
+    }
+}
+
+impl WatchState {
+    async fn print_stream(
+        &mut self,
+        mut stream: ResponseStream,
+        output: OutputFormat,
+    ) -> StreamEnd {
+        let mut parser = EventParser::default();
+        loop {
+            let chunk = match stream.next_chunk().await {
+                Ok(Some(chunk)) => chunk,
+                Ok(None) => {
+                    return StreamEnd::Disconnected("the member has closed the stream".into());
+                }
+                Err(reason) => return StreamEnd::Disconnected(reason.to_string()),
+            };
+            let received = match parser.push_chunk(&chunk) {
+                Ok(received) => received,
+                Err(reason) => return StreamEnd::Disconnected(reason),
+            };
+            for event in received {
+                let text = match output {
+                    OutputFormat::Json => json::escape_serialized(&format!("{}\n", event.lookup)),
+                    OutputFormat::Table => match self.view.update(&event.lookup) {
+                        Ok(lines) => with_timestamps(&lines),
+                        Err(error) => return StreamEnd::Disconnected(error.to_string()),
+                    },
+                };
+                self.index = event.index;
+                match write_stdout(|out| out.write_all(text.as_bytes())) {
+                    Ok(PipeState::Open) => {}
+                    written => return StreamEnd::OutputClosed(written.map(drop)),
+                }
+            }
+        }
+    }
+}
+
+fn with_timestamps(lines: &[String]) -> String {
+    let now = format_utc(unix_millis());
+    lines.iter().map(|line| format!("{now} {line}\n")).collect()
+}
+
+/// Size limit of one line of the stream: large enough for a lookup with very many producers.
+const MAX_LINE_BYTES: usize = 64 * 1024 * 1024;
+
+/// An event of /watch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct WatchEvent {
+    /// The cursor that resumes the stream after this event.
+    pub(super) index: String,
+    /// The response to the lookup.
+    pub(super) lookup: Value,
+}
+
+/// Parses a stream of server-sent events. A member sends `id` and `data`, each once and on one line; everything else is
+/// ignored.
+#[derive(Debug, Default)]
+pub(super) struct EventParser {
+    line: Vec<u8>,
+    index: String,
+}
+
+impl EventParser {
+    /// Returns the events that are complete with this chunk.
+    pub(super) fn push_chunk(&mut self, chunk: &[u8]) -> Result<Vec<WatchEvent>, String> {
+        let mut events = Vec::new();
+        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
+            if self.line.len() + part.len() > MAX_LINE_BYTES {
+                return Err(format!(
+                    "sent an event with more than {MAX_LINE_BYTES} bytes"
+                ));
+            }
+            self.line.extend_from_slice(part);
+            if let Some(line) = self.line.strip_suffix(b"\n") {
+                if let Some(index) = line.strip_prefix(b"id: ") {
+                    self.index = String::from_utf8_lossy(index).into_owned();
+                } else if let Some(data) = line.strip_prefix(b"data: ") {
+                    let response = serde_json::from_slice(data);
+                    events.push(WatchEvent {
+                        index: self.index.clone(),
+                        lookup: response.map_err(|error| format!("sent invalid JSON: {error}"))?,
+                    });
+                }
+                self.line.clear();
+            }
+        }
+        Ok(events)
+    }
+}
+
+/// The producers and channels of the last event.
+#[derive(Debug, Default)]
+pub(super) struct TopicView {
+    names: BTreeSet<String>,
+}
+
+impl TopicView {
+    /// Returns one line for each name that was added or removed.
+    pub(super) fn update(&mut self, response: &Value) -> serde_json::Result<Vec<String>> {
+        // An error says that there is no such topic.
+        let found = match response.get("message") {
+            Some(_) => Lookup::<String>::default(),
+            None => Lookup::deserialize(response)?,
+        };
+        let producers = found.producers.iter().map(|producer| {
+            format!(
+                "producer {}",
+                join_host_port(&producer.broadcast_address, producer.tcp_port)
+            )
+        });
+        let channels = found.channels.iter().map(|name| format!("channel {name}"));
+        let names: BTreeSet<String> = producers
+            .chain(channels)
+            .map(|name| escape(&name).into_owned())
+            .collect();
+        let removed = self
+            .names
+            .difference(&names)
+            .map(|name| format!("- {name}"));
+        let added = names
+            .difference(&self.names)
+            .map(|name| format!("+ {name}"));
+        let lines = removed.chain(added).collect();
+        self.names = names;
+        Ok(lines)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn events_are_parsed_from_chunks_of_any_size() {
+        let stream = b"retry: 1000\n\nid: 17\ndata: {\"a\":1}\n\n:\n\nid: 18\ndata: {}\n\n";
+        for size in 1..=stream.len() {
+            let mut parser = EventParser::default();
+            let found: Vec<WatchEvent> = stream
+                .chunks(size)
+                .flat_map(|chunk| parser.push_chunk(chunk).unwrap())
+                .collect();
+            let event = |index: &str, response| WatchEvent {
+                index: index.into(),
+                lookup: response,
+            };
+            let expected = [event("17", json!({ "a": 1 })), event("18", json!({}))];
+            assert_eq!(found, expected, "{size}");
+        }
+        assert!(
+            EventParser::default()
+                .push_chunk(b"data: <html>\n")
+                .is_err()
+        );
+    }
+
+    #[test]
+    fn added_and_removed_names_are_listed() {
+        let mut view = TopicView::default();
+        let lookup = |hosts: &[&str], channels: &[&str]| {
+            let producers: Vec<Value> = hosts
+                .iter()
+                .map(|host| json!({ "broadcast_address": host, "tcp_port": 4150, "http_port": 4151 }))
+                .collect();
+            json!({ "channels": channels, "producers": producers })
+        };
+        for (response, lines) in [
+            (
+                lookup(&["h1"], &["billing"]),
+                vec!["+ channel billing", "+ producer h1:4150"],
+            ),
+            (
+                lookup(&["h2"], &["billing"]),
+                vec!["- producer h1:4150", "+ producer h2:4150"],
+            ),
+            (
+                json!({ "message": "TOPIC_NOT_FOUND" }),
+                vec!["- channel billing", "- producer h2:4150"],
+            ),
+        ] {
+            assert_eq!(view.update(&response).unwrap(), lines);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Runs `raftlookupd token`: makes a token for `--auth-file`.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use super::output::{PipeState, format_utc, print_note, write_stdout};
+use crate::auth::{Scope, check_name, hash_token};
+use crate::error::CliError;
+use crate::text::durations::{parse_duration_with_days, to_millis, unix_millis};
+
+/// Makes tokens recognizable, for people and for tools that search for leaked secrets.
+const TOKEN_PREFIX: &str = "rlk_";
+
+/// Makes a token for HTTP clients
+///
+/// Prints the token to standard error, and the lines for the members' --auth-file, which have only
+/// its hash, to standard output. The token is stored nowhere else.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  raftlookupd token prometheus --scope=read >> /etc/raftlookupd-auth.toml
+  raftlookupd token deploy --scope=read,write --expires=8760h")]
+pub(super) struct TokenCommand {
+    /// Name of the token, shown in the log and the event history
+    #[arg(value_parser = parse_token_name)]
+    name: String,
+    /// What the token is allowed to do
+    #[arg(
+        long,
+        value_name = "SCOPE,...",
+        required = true,
+        value_delimiter = ',',
+        value_enum
+    )]
+    scope: Vec<Scope>,
+    /// Duration after which the token expires [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_with_days)]
+    expires: Option<Duration>,
+}
+
+/// Makes a token, and prints it.
+pub(super) fn run(command: &TokenCommand) -> std::result::Result<(), CliError> {
+    let secret = new_secret();
+    let entry = command.auth_file_entry(&secret, unix_millis());
+    if write_stdout(|out| out.write_all(entry.as_bytes()))? == PipeState::Closed {
+        // Without its hash in the file, the token is useless.
+        return Err(CliError::other(
+            "standard output was closed before the lines for --auth-file were written",
+        ));
+    }
+    print_note(&secret);
+    Ok(())
+}
+
+/// Creates a token with all scopes. Returns the token and its entry for the auth file.
+pub(super) fn with_all_scopes(name: &str) -> (String, String) {
+    let token = TokenCommand {
+        name: name.into(),
+        scope: vec![Scope::Read, Scope::Write, Scope::Cluster, Scope::Debug],
+        expires: None,
+    };
+    let secret = new_secret();
+    let entry = token.auth_file_entry(&secret, unix_millis());
+    (secret, entry)
+}
+
+fn new_secret() -> String {
+    rand::random::<[u8; 32]>()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .fold(String::from(TOKEN_PREFIX), |text, digits| text + &digits)
+}
+
+impl TokenCommand {
+    /// The entry for the auth file.
+    fn auth_file_entry(&self, secret: &str, now: u64) -> String {
+        let scopes = self
+            .scope
+            .iter()
+            .map(|scope| format!("\"{}\"", scope.name()))
+            .collect::<Vec<_>>()
+            .join(", ");
+        let expires = self
+            .expires
+            .map(|after| format_utc(now.saturating_add(to_millis(after))))
+            .map(|time| format!("expires = {time}\n"));
+        format!(
+            "[tokens.{}]\nhash = \"{}\"\nscopes = [{scopes}]\n{}",
+            self.name,
+            hash_token(secret),
+            expires.unwrap_or_default()
+        )
+    }
+}
+
+fn parse_token_name(text: &str) -> std::result::Result<String, String> {
+    check_name(text).map(|()| text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::{Command, parse_line};
+    use crate::error::Result;
+
+    fn parse_token(line: &str) -> Result<TokenCommand> {
+        match parse_line(&format!("token {line}"))? {
+            Command::Token(token) => Ok(token),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_entry_is_a_valid_auth_file() {
+        let token = parse_token("ci --scope=read,write --expires=24h").unwrap();
+        let entry = token.auth_file_entry("rlk_1", 1_800_000_000_000);
+        assert!(
+            entry.starts_with("[tokens.ci]\nhash = \"sha256:"),
+            "{entry}"
+        );
+        assert!(
+            entry.ends_with("scopes = [\"read\", \"write\"]\nexpires = 2027-01-16T08:00:00Z\n"),
+            "{entry}"
+        );
+        crate::auth::AccessRules::parse(&entry).unwrap();
+    }
+
+    #[test]
+    fn invalid_command_lines_are_rejected() {
+        for line in [
+            "",
+            "ci",
+            "a.b --scope=read",
+            "ci --scope=all",
+            "anonymous --scope=read",
+        ] {
+            assert_eq!(parse_token(line).unwrap_err().exit_code(), 2, "{line}");
+        }
+    }
+}

@@ -1,0 +1,825 @@
+//! Writes the responses that list the registry, page by page.
+//!
+//! A small response is written under one lock. Each page of a large response is a separate read, which delays other
+//! readers and writers by at most a millisecond. A change between two pages is visible only in the later page, so a
+//! producer that reconnects, or moves to another member, may be missing or listed twice.
+//!
+//! Pending registrations are merged in. They are collected before the registry is read, so the registry may already
+//! contain some of them.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::storage::registry::db::{
+    NodePage, OwnedProducer, ProducerView, QueryContext, RegistrationDb, Revision,
+};
+use raftlookupd_raft::storage::registry::rows::Pin;
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
+
+use crate::api::{
+    DebugProducer, ExplainedProducer, ExplainedTopic, ListedNsqd, PinnedName, Producer,
+    RegisteredNsqd, ScrapeLabels, ScrapeTarget,
+};
+use crate::http::error::HttpError;
+use crate::http::explanation::{ExplainContext, topic_summary};
+use crate::http::response_pool::{BodyWriter, BuildError};
+use crate::net::address::join_host_port;
+use crate::nsqd::owner::{PendingNsqd, PendingRegistrations, PendingScope};
+
+/// Number of names or claims per page.
+const NAMES_PER_PAGE: usize = 500;
+
+/// Number of producers, or of nodes and their topics, per page.
+const PRODUCERS_PER_PAGE: usize = 200;
+
+/// Limit of names and claims in a small response about producers.
+const MAX_SMALL_RESPONSE_ITEMS: usize = 500;
+
+/// Limit of names in a small list of topics or channels.
+const MAX_SMALL_LIST_NAMES: usize = 1000;
+
+/// One of nsqlookupd's read requests.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Listing {
+    /// GET /lookup of this topic.
+    Lookup(String),
+    /// GET /channels of this topic.
+    Channels(String),
+    /// GET /topics.
+    Topics,
+    /// GET /nodes.
+    Nodes,
+    /// GET /debug.
+    Debug,
+}
+
+impl Listing {
+    /// The topic that is queried; `None` if the listing covers the whole registry.
+    pub(super) fn topic(&self) -> Option<&str> {
+        match self {
+            Listing::Lookup(topic) | Listing::Channels(topic) => Some(topic),
+            Listing::Topics | Listing::Nodes | Listing::Debug => None,
+        }
+    }
+
+    /// Selects the pending registrations to include; `None` if the listing shows committed state only.
+    pub(super) fn pending_scope(&self) -> Option<PendingScope> {
+        match self {
+            Listing::Lookup(topic) => Some(PendingScope::Lookup(topic.as_str().into())),
+            Listing::Channels(topic) => Some(PendingScope::Channels(topic.as_str().into())),
+            Listing::Topics => Some(PendingScope::Topics),
+            Listing::Nodes => Some(PendingScope::Nodes),
+            Listing::Debug => None,
+        }
+    }
+
+    /// A revision since which no event has changed the response.
+    pub(super) fn revision(&self, db: &RegistrationDb) -> Revision {
+        self.topic()
+            .map_or(db.revision(), |topic| db.topic_revision(topic))
+    }
+
+    /// Whether the response is small enough to be written under one lock, on a thread that also serves sockets.
+    pub(super) fn is_small(&self, db: &RegistrationDb, pending: &PendingRegistrations) -> bool {
+        match self {
+            Listing::Lookup(topic) => {
+                db.topic_size(topic) + pending.nsqds.len() <= MAX_SMALL_RESPONSE_ITEMS
+            }
+            Listing::Channels(topic) => db
+                .channels(topic)
+                .is_none_or(|all| all.len() <= MAX_SMALL_LIST_NAMES),
+            Listing::Topics => db.topics().len() <= MAX_SMALL_LIST_NAMES,
+            Listing::Nodes | Listing::Debug => {
+                let totals = db.totals();
+                totals.topics + totals.channels + totals.producers + totals.claims
+                    <= MAX_SMALL_RESPONSE_ITEMS
+            }
+        }
+    }
+
+    /// Returns the whole body, and the conditions for reusing it. Returns `None` if the topic is not listed.
+    pub fn to_bytes(
+        &self,
+        db: &RegistrationDb,
+        pending: &PendingRegistrations,
+        query_context: QueryContext,
+    ) -> Option<(Vec<u8>, Option<Validity>)> {
+        let mut body = Vec::new();
+        let validity = self
+            .write(db, pending, PageSizes::default(), query_context, &mut body)
+            .ok()?;
+        Some((body, validity))
+    }
+
+    /// Writes the body. Returns the conditions for reusing it, or `None` if it must not be cached.
+    pub(super) fn write(
+        &self,
+        source: &impl RegistrySource,
+        pending: &PendingRegistrations,
+        sizes: PageSizes,
+        query_context: QueryContext,
+        writer: &mut impl BodyWriter,
+    ) -> Result<Option<Validity>, HttpError> {
+        // Determined before the first page, because later changes may appear in some pages only.
+        let validity = source.read(|db| self.validity(db, query_context));
+        match self {
+            Listing::Lookup(topic) => {
+                write_lookup(source, pending, sizes, topic, query_context, writer)?
+            }
+            Listing::Channels(topic) => write_channels(source, pending, sizes, topic, writer)?,
+            Listing::Topics => write_topics(source, pending, sizes, writer)?,
+            Listing::Nodes => {
+                let has_tombstones = write_nodes(source, pending, sizes, query_context, writer)?;
+                return Ok(validity.filter(|_| !has_tombstones));
+            }
+            Listing::Debug => write_debug(source, sizes, writer)?,
+        }
+        Ok(validity)
+    }
+
+    fn validity(&self, db: &RegistrationDb, query_context: QueryContext) -> Option<Validity> {
+        let expiry = match self {
+            Listing::Lookup(topic) => db.next_expiry(topic, query_context),
+            Listing::Channels(_) | Listing::Topics => None,
+            Listing::Nodes if db.no_member_is_away() => None,
+            // /debug is the largest response, and is rarely repeated.
+            Listing::Nodes | Listing::Debug => return None,
+        };
+        Some(Validity {
+            revision: db.revision(),
+            time_range: query_context.now..expiry.unwrap_or(UnixMillis::MAX),
+        })
+    }
+}
+
+/// The conditions under which a cached response is still correct.
+#[derive(Debug, Clone)]
+pub struct Validity {
+    /// The response includes all changes up to this revision.
+    pub(super) revision: Revision,
+    /// Within this range, no tombstone expires and no member that is away becomes hidden.
+    pub(super) time_range: Range<UnixMillis>,
+}
+
+/// The registry from which pages are read.
+pub(super) trait RegistrySource {
+    /// Runs a short query.
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T;
+}
+
+impl RegistrySource for NodeHandle {
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
+        NodeHandle::read(self, query)
+    }
+}
+
+impl RegistrySource for RegistrationDb {
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
+        query(self)
+    }
+}
+
+/// The number of items per page.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PageSizes {
+    names: usize,
+    producers: usize,
+}
+
+impl Default for PageSizes {
+    fn default() -> Self {
+        PageSizes {
+            names: NAMES_PER_PAGE,
+            producers: PRODUCERS_PER_PAGE,
+        }
+    }
+}
+
+/// Writes the items of all pages. `read_page` returns the page after a cursor, and the next cursor if there are more
+/// pages.
+fn write_all_pages<T, P, W: BodyWriter>(
+    source: &impl RegistrySource,
+    read_page: impl Fn(&RegistrationDb, Option<P>) -> (Vec<T>, Option<P>),
+    writer: &mut W,
+    mut write: impl FnMut(T, &mut W) -> Result<(), BuildError>,
+) -> Result<(), BuildError> {
+    let mut cursor = None;
+    loop {
+        let (items, next) = source.read(|db| read_page(db, cursor));
+        for item in items {
+            write(item, writer)?;
+        }
+        writer.end_page()?;
+        if next.is_none() {
+            return Ok(());
+        }
+        cursor = next;
+    }
+}
+
+/// Collects the items of all pages, sorted and without duplicates; `None` if the topic is not listed. `read_page` is as
+/// for [`write_all_pages`].
+fn collect_all_pages<T: Ord, P>(
+    source: &impl RegistrySource,
+    read_page: impl Fn(&RegistrationDb, Option<P>) -> Option<(Vec<T>, Option<P>)>,
+    writer: &mut impl BodyWriter,
+) -> Result<Option<Vec<T>>, BuildError> {
+    let mut items = Vec::new();
+    let mut cursor = None;
+    loop {
+        let Some((page_items, next)) = source.read(|db| read_page(db, cursor)) else {
+            return Ok(None);
+        };
+        items.extend(page_items);
+        writer.end_page()?;
+        if next.is_none() {
+            // Each page is already sorted or nearly sorted, which makes the stable sort fast.
+            items.sort();
+            items.dedup();
+            return Ok(Some(items));
+        }
+        cursor = next;
+    }
+}
+
+/// GET /topics.
+fn write_topics(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"{\"topics\":");
+    let read_page = |last: Option<&str>| Some(source.read(|db| db.topics_after(last, sizes.names)));
+    write_names(read_page, &pending.topics, writer)?;
+    writer.write_raw(b"}");
+    Ok(())
+}
+
+/// GET /channels.
+fn write_channels(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
+    topic: &str,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"{\"channels\":");
+    write_names(
+        channel_page_reader(source, sizes, topic),
+        &pending.channels,
+        writer,
+    )?;
+    writer.write_raw(b"}");
+    Ok(())
+}
+
+/// GET /lookup.
+fn write_lookup(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
+    topic: &str,
+    query_context: QueryContext,
+    writer: &mut impl BodyWriter,
+) -> Result<(), HttpError> {
+    let listed = |db: &RegistrationDb, cursor| {
+        db.listed_producers_after(topic, cursor, query_context, sizes.names)
+    };
+    let numbers = collect_all_pages(source, listed, writer)?;
+    if numbers.is_none() && pending.is_empty() {
+        return Err(HttpError::TopicNotFound);
+    }
+    writer.write_raw(b"{\"channels\":");
+    write_names(
+        channel_page_reader(source, sizes, topic),
+        &pending.channels,
+        writer,
+    )?;
+    writer.write_raw(b",\"producers\":[");
+    let mut is_first = true;
+    let mut unlisted = unlisted_nsqds(pending);
+    // The writer may wait for memory, which it must not do while the registry is locked.
+    let mut written = Vec::new();
+    for items in numbers.unwrap_or_default().chunks(sizes.producers) {
+        written.clear();
+        source.read(|db| {
+            for view in db.listed_producers_among(topic, items, query_context) {
+                unlisted.remove(view.id);
+                write_separator(&mut is_first, &mut written);
+                write_producer(view, &mut written);
+            }
+        });
+        writer.write_raw(&written);
+        writer.end_page()?;
+    }
+    for nsqd in unlisted.values() {
+        write_separator(&mut is_first, writer);
+        write_producer(nsqd.producer.view(), writer);
+    }
+    writer.write_raw(b"]}");
+    Ok(())
+}
+
+/// Writes the JSON of a [`Producer`] by hand. The serializer would take most of the time of a large lookup, because it
+/// also scans the field names for characters to escape.
+fn write_producer(view: ProducerView<'_>, writer: &mut impl BodyWriter) {
+    let Producer {
+        remote_address,
+        hostname,
+        broadcast_address,
+        tcp_port,
+        http_port,
+        version,
+        topology_zone,
+        topology_region,
+    } = Producer::from(view);
+    writer.write_raw(b"{\"remote_address\":");
+    write_string(remote_address, writer);
+    writer.write_raw(b",\"hostname\":");
+    write_string(hostname, writer);
+    writer.write_raw(b",\"broadcast_address\":");
+    write_string(broadcast_address, writer);
+    writer.write_raw(b",\"tcp_port\":");
+    writer.write_json(&tcp_port);
+    writer.write_raw(b",\"http_port\":");
+    writer.write_json(&http_port);
+    writer.write_raw(b",\"version\":");
+    write_string(version, writer);
+    writer.write_raw(b",\"topology_zone\":");
+    write_string(topology_zone, writer);
+    writer.write_raw(b",\"topology_region\":");
+    write_string(topology_region, writer);
+    writer.write_raw(b"}");
+}
+
+fn write_string(text: &str, writer: &mut impl BodyWriter) {
+    let is_plain = |byte| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
+    if text.bytes().all(is_plain) {
+        writer.write_raw(b"\"");
+        writer.write_raw(text.as_bytes());
+        writer.write_raw(b"\"");
+    } else {
+        writer.write_json(text);
+    }
+}
+
+/// The pending nsqds. The caller removes those that it finds in the registry, and appends the rest.
+fn unlisted_nsqds(pending: &PendingRegistrations) -> BTreeMap<&ProducerId, &PendingNsqd> {
+    pending.nsqds.iter().collect()
+}
+
+/// GET /nodes. Returns whether the response shows a tombstone, because tombstones expire without an event.
+fn write_nodes(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
+    query_context: QueryContext,
+    writer: &mut impl BodyWriter,
+) -> Result<bool, BuildError> {
+    writer.write_raw(b"{\"producers\":[");
+    let mut is_first = true;
+    let mut has_tombstones = false;
+    let mut unlisted = unlisted_nsqds(pending);
+    let read_page =
+        |db: &RegistrationDb, cursor| db.nodes_after(cursor, query_context, sizes.producers);
+    write_all_pages(source, read_page, writer, |mut node, writer| {
+        read_remaining_topics(source, sizes, query_context, &mut node, writer)?;
+        has_tombstones |= node.topics.iter().any(|(_, tombstoned)| *tombstoned);
+        if let Some(nsqd) = unlisted.remove(&node.producer.id) {
+            let mut topics = nsqd.topics.clone();
+            topics.extend(node.topics);
+            node.topics = topics.into_iter().collect();
+        }
+        write_separator(&mut is_first, writer);
+        write_node(&node.producer, &node.topics, writer);
+        writer.end_page()
+    })?;
+    for nsqd in unlisted.values() {
+        write_separator(&mut is_first, writer);
+        write_node(&nsqd.producer, &Vec::from_iter(nsqd.topics.clone()), writer);
+    }
+    writer.write_raw(b"]}");
+    Ok(has_tombstones)
+}
+
+/// GET /nsqds.
+pub(super) fn write_nsqds(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
+    query_context: QueryContext,
+    explain_context: &ExplainContext,
+    connections: impl Fn(&ProducerId) -> Vec<String>,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"{\"nsqds\":[");
+    let mut is_first = true;
+    let mut write = |nsqd: &OwnedProducer, members: &BTreeSet<MemberId>, writer: &mut _| {
+        write_separator(&mut is_first, writer);
+        let names = members
+            .iter()
+            .filter_map(|id| explain_context.names.get(id));
+        BodyWriter::write_json(
+            writer,
+            &RegisteredNsqd {
+                producer: Producer::from(nsqd.view()),
+                members: names.map(String::as_str).collect(),
+                connections: connections(&nsqd.id),
+            },
+        );
+    };
+    let mut unlisted = unlisted_nsqds(pending);
+    let read_page = |db: &RegistrationDb, cursor| {
+        let (nsqds, next) = db.producers_after(cursor, Some(query_context), sizes.producers);
+        let with_members = |nsqd: OwnedProducer| (db.members_of(&nsqd.id), nsqd);
+        (nsqds.into_iter().map(with_members).collect(), next)
+    };
+    write_all_pages(source, read_page, writer, |(members, nsqd), writer| {
+        let local_member = unlisted
+            .remove(&nsqd.id)
+            .map(|_| explain_context.local_member);
+        write(
+            &nsqd,
+            &members.into_iter().chain(local_member).collect(),
+            writer,
+        );
+        Ok(())
+    })?;
+    for nsqd in unlisted.values() {
+        write(
+            &nsqd.producer,
+            &[explain_context.local_member].into(),
+            writer,
+        );
+    }
+    writer.write_raw(b"]}");
+    Ok(())
+}
+
+/// GET /prometheus/targets. `port` is the port of an exporter; without it, each nsqd's HTTP port is used.
+pub(super) fn write_scrape_targets(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    query_context: QueryContext,
+    port: Option<u16>,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"[");
+    let mut is_first = true;
+    let read_page = |db: &RegistrationDb, cursor| {
+        db.producers_after(cursor, Some(query_context), sizes.producers)
+    };
+    write_all_pages(source, read_page, writer, |nsqd, writer| {
+        if let Some(target) = ScrapeTarget::new(&nsqd, port) {
+            write_separator(&mut is_first, writer);
+            writer.write_json(&target);
+        }
+        Ok(())
+    })?;
+    writer.write_raw(b"]");
+    Ok(())
+}
+
+/// GET /pinned. With a `set`, lists only the names that the set declares.
+pub(super) fn write_pinned(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    set: Option<&str>,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"{\"pinned\":[");
+    let (mut is_first, mut cursor) = (true, None);
+    loop {
+        let pins = source.read(|db| db.pins_after(cursor.as_ref(), sizes.names));
+        let is_last = pins.len() < sizes.names;
+        cursor = pins.last().map(|(pin, _)| pin.clone());
+        let belongs = |pin: &Pin| set.is_none() || pin.set.as_deref() == set;
+        for pin in pins.into_iter().filter(|(pin, _)| belongs(pin)) {
+            write_separator(&mut is_first, writer);
+            writer.write_json(&PinnedName::from(pin));
+        }
+        writer.end_page()?;
+        if is_last {
+            break;
+        }
+    }
+    writer.write_raw(b"]}");
+    Ok(())
+}
+
+impl From<(Pin, bool)> for PinnedName {
+    fn from((pin, listed): (Pin, bool)) -> Self {
+        PinnedName {
+            topic: pin.topic,
+            channel: pin.channel,
+            set: pin.set,
+            listed,
+        }
+    }
+}
+
+/// GET /debug. Keys are sorted as strings: channels, clients, topics.
+fn write_debug(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    let mut topics: Vec<Arc<str>> = Vec::new();
+    loop {
+        let last = topics.last().map(|name| &**name);
+        let items = source.read(|db| db.topics_after(last, sizes.names));
+        writer.end_page()?;
+        if items.is_empty() {
+            break;
+        }
+        topics.extend(items);
+    }
+    topics.sort_unstable_by(|a, b| cmp_with_trailing_colon(a, b));
+    let mut is_first = true;
+    writer.write_raw(b"{");
+    for topic in &topics {
+        let mut last: Option<Arc<str>> = None;
+        loop {
+            let read_page =
+                |db: &RegistrationDb| db.channels_after(topic, last.as_deref(), sizes.names);
+            let Some(channels) = source.read(read_page).filter(|items| !items.is_empty()) else {
+                break;
+            };
+            for channel in &channels {
+                write_debug_entry(source, sizes, topic, Some(channel), &mut is_first, writer)?;
+            }
+            last = channels.last().cloned();
+        }
+    }
+    write_debug_clients(source, sizes, &mut is_first, writer)?;
+    for topic in &topics {
+        write_debug_entry(source, sizes, topic, None, &mut is_first, writer)?;
+    }
+    writer.write_raw(b"}");
+    Ok(())
+}
+
+fn write_debug_clients(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    is_first: &mut bool,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    let mut is_empty = true;
+    let read_page = |db: &RegistrationDb, cursor| db.producers_after(cursor, None, sizes.producers);
+    write_all_pages(source, read_page, writer, |copy, writer| {
+        if is_empty {
+            write_separator(is_first, writer);
+            writer.write_raw(b"\"client::\":[");
+        }
+        write_separator(&mut is_empty, writer);
+        writer.write_json(&DebugProducer::from((copy.view(), None)));
+        Ok(())
+    })?;
+    if !is_empty {
+        writer.write_raw(b"]");
+    }
+    Ok(())
+}
+
+fn write_debug_entry(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    topic: &str,
+    channel: Option<&Arc<str>>,
+    is_first: &mut bool,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    let channel = channel.map(|channel| &**channel);
+    let claims =
+        |db: &RegistrationDb, cursor| db.claimants_after(topic, channel, cursor, sizes.names);
+    let numbers = collect_all_pages(source, claims, writer)?.unwrap_or_default();
+    let mut is_empty = true;
+    for items in numbers.chunks(sizes.producers) {
+        let copies = |db: &RegistrationDb| db.claimants_with_tombstones(topic, channel, items);
+        for (copy, tombstoned_at) in source.read(copies) {
+            if is_empty {
+                let category = if channel.is_some() {
+                    "channel"
+                } else {
+                    "topic"
+                };
+                let subkey = channel.unwrap_or_default();
+                write_separator(is_first, writer);
+                writer.write_json(&format!("{category}:{topic}:{subkey}"));
+                writer.write_raw(b":[");
+            }
+            write_separator(&mut is_empty, writer);
+            writer.write_json(&DebugProducer::from((copy.view(), tombstoned_at)));
+        }
+        writer.end_page()?;
+    }
+    if !is_empty {
+        writer.write_raw(b"]");
+    }
+    writer.end_page()
+}
+
+/// Adds the topics that did not fit into the node's page. All topics are needed before the node is written, because its
+/// tombstones come before its topics.
+fn read_remaining_topics(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    query_context: QueryContext,
+    node: &mut NodePage,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    while node.has_more {
+        let last = node.topics.last().map(|(name, _)| name.clone());
+        let (number, limit) = (node.number, sizes.producers);
+        let next =
+            source.read(|db| db.node_topics_after(number, last.as_deref(), query_context, limit));
+        // The number may have been reassigned to another producer.
+        let next = next.filter(|next| next.producer.id == node.producer.id);
+        node.has_more = next.as_ref().is_some_and(|next| next.has_more);
+        node.topics
+            .extend(next.into_iter().flat_map(|next| next.topics));
+        writer.end_page()?;
+    }
+    Ok(())
+}
+
+fn write_node(producer: &OwnedProducer, topics: &[(Arc<str>, bool)], writer: &mut impl BodyWriter) {
+    writer.write_json(&ListedNsqd {
+        producer: Producer::from(producer.view()),
+        tombstones: topics.iter().map(|(_, tombstoned)| *tombstoned).collect(),
+        topics: topics.iter().map(|(name, _)| &**name).collect(),
+    });
+}
+
+fn channel_page_reader<'a, S: RegistrySource>(
+    source: &'a S,
+    sizes: PageSizes,
+    topic: &'a str,
+) -> impl Fn(Option<&str>) -> Option<Vec<Arc<str>>> + use<'a, S> {
+    move |last: Option<&str>| source.read(|db| db.channels_after(topic, last, sizes.names))
+}
+
+/// Writes a sorted list of names, reading pages until one is empty, and merges the pending names into it.
+fn write_names(
+    read_page: impl Fn(Option<&str>) -> Option<Vec<Arc<str>>>,
+    pending: &BTreeSet<Arc<str>>,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"[");
+    let mut is_first = true;
+    let mut last: Option<Arc<str>> = None;
+    let mut pending = pending.iter().peekable();
+    while let Some(items) = read_page(last.as_deref()).filter(|items| !items.is_empty()) {
+        for name in &items {
+            while let Some(earlier) = pending.next_if(|pending| *pending < name) {
+                write_separator(&mut is_first, writer);
+                writer.write_json(&**earlier);
+            }
+            pending.next_if_eq(&name);
+            write_separator(&mut is_first, writer);
+            writer.write_json(&**name);
+        }
+        last = items.last().cloned();
+        writer.end_page()?;
+    }
+    for name in pending {
+        write_separator(&mut is_first, writer);
+        writer.write_json(&**name);
+    }
+    writer.write_raw(b"]");
+    Ok(())
+}
+
+fn write_separator(is_first: &mut bool, writer: &mut impl BodyWriter) {
+    if !std::mem::take(is_first) {
+        writer.write_raw(b",");
+    }
+}
+
+/// Compares names as if followed by a colon: `a-b:` comes before `a:`.
+fn cmp_with_trailing_colon(a: &str, b: &str) -> Ordering {
+    let colon = std::iter::once(b':');
+    a.bytes().chain(colon.clone()).cmp(b.bytes().chain(colon))
+}
+
+impl<'a> ScrapeTarget<&'a str> {
+    /// `None` if the nsqd has announced a port that nothing can listen on.
+    fn new(nsqd: &'a OwnedProducer, port: Option<u16>) -> Option<Self> {
+        let OwnedProducer { id, info, .. } = nsqd;
+        let port = port
+            .or(info.http_port.try_into().ok())
+            .filter(|port| *port > 0)?;
+        Some(ScrapeTarget {
+            targets: [join_host_port(&id.broadcast_address, port)],
+            labels: ScrapeLabels {
+                broadcast_address: &id.broadcast_address,
+                hostname: &info.hostname,
+                tcp_port: id.tcp_port.to_string(),
+                http_port: info.http_port.to_string(),
+                version: &info.version,
+                topology_zone: &info.topology_zone,
+                topology_region: &info.topology_region,
+            },
+        })
+    }
+}
+
+impl<'a> From<ProducerView<'a>> for Producer<&'a str> {
+    fn from(view: ProducerView<'a>) -> Self {
+        Producer {
+            remote_address: view.remote_address,
+            hostname: &view.info.hostname,
+            broadcast_address: &view.id.broadcast_address,
+            tcp_port: view.id.tcp_port,
+            http_port: view.info.http_port,
+            version: &view.info.version,
+            topology_zone: &view.info.topology_zone,
+            topology_region: &view.info.topology_region,
+        }
+    }
+}
+
+/// Go's zero time in nanoseconds since the epoch, after overflow.
+const GO_ZERO_TIME_NANOS: i64 = -6_795_364_578_871_345_152;
+
+impl<'a> From<(ProducerView<'a>, Option<u64>)> for DebugProducer<&'a str> {
+    fn from((view, tombstoned_at): (ProducerView<'a>, Option<u64>)) -> Self {
+        let nanos = |millis: u64| i64::try_from(millis).unwrap_or(0).saturating_mul(1_000_000);
+        DebugProducer {
+            broadcast_address: &view.id.broadcast_address,
+            hostname: &view.info.hostname,
+            http_port: view.info.http_port,
+            id: view.remote_address,
+            // PINGs are not replicated, so this is the start of the session.
+            last_update: nanos(view.attached_at),
+            tcp_port: view.id.tcp_port,
+            tombstoned: tombstoned_at.is_some(),
+            tombstoned_at: tombstoned_at.map_or(GO_ZERO_TIME_NANOS, nanos),
+            topology_region: &view.info.topology_region,
+            topology_zone: &view.info.topology_zone,
+            version: &view.info.version,
+        }
+    }
+}
+
+/// GET /explain for all producers of a topic. Returns `None` if the topic is not listed. `since_last_ping` returns the
+/// time since a producer last sent a PING to this member.
+pub(in crate::http) fn write_explanation(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    topic: &str,
+    query_context: QueryContext,
+    since_last_ping: impl Fn(&ProducerId) -> Option<Duration>,
+    explain_context: &ExplainContext,
+    writer: &mut impl BodyWriter,
+) -> Result<Option<()>, BuildError> {
+    let sizes = PageSizes::default();
+    let claims = |db: &RegistrationDb, cursor| db.claimants_after(topic, None, cursor, sizes.names);
+    let numbers = collect_all_pages(source, claims, writer)?;
+    if numbers.is_none() && pending.is_empty() {
+        return Ok(None);
+    }
+    let explanation = source.read(|db| db.explain_topic(topic));
+    let retention = explanation.retention;
+    writer.write_raw(b"{\"topic\":");
+    writer.write_json(&ExplainedTopic::new(topic, explanation, explain_context));
+    writer.write_raw(b",\"producers\":[");
+    let (mut listed, mut registered, mut is_first) = (0, 0, true);
+    let mut write = |explained: ExplainedProducer, writer: &mut _| {
+        listed += usize::from(explained.listed);
+        registered += 1;
+        write_separator(&mut is_first, writer);
+        BodyWriter::write_json(writer, &explained);
+    };
+    for items in numbers.unwrap_or_default().chunks(sizes.producers) {
+        for explanation in source.read(|db| db.explain_claimants(topic, items, query_context)) {
+            if !pending.nsqds.contains_key(&explanation.producer) {
+                let since_last_ping = since_last_ping(&explanation.producer);
+                write(
+                    ExplainedProducer::new(topic, explanation, since_last_ping, explain_context),
+                    writer,
+                );
+            }
+        }
+        writer.end_page()?;
+    }
+    for (id, nsqd) in &pending.nsqds {
+        write(
+            ExplainedProducer::pending(topic, &nsqd.producer, since_last_ping(id), explain_context),
+            writer,
+        );
+    }
+    writer.write_raw(b"],\"summary\":");
+    writer.write_json(&topic_summary(topic, listed, registered, retention));
+    writer.write_raw(b"}");
+    Ok(Some(()))
+}
+
+#[cfg(test)]
+mod tests;

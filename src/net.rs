@@ -1,0 +1,11 @@
+//! Provides the sockets and addresses that the servers and the commands share.
+//!
+//! - `listen`: binds listeners by Go's rules for addresses.
+//! - `accept`: accepts connections, up to a limit.
+//! - `fair_share`: shares that limit among the clients of a port.
+//! - `address`: parses and formats `host:port`.
+
+pub(crate) mod accept;
+pub(crate) mod address;
+pub(crate) mod fair_share;
+pub(crate) mod listen;

@@ -1,0 +1,481 @@
+//! Accepts connections for the V1 and HTTP interfaces, up to a limit that clients share fairly.
+//!
+//! `fair_share` (PURE) counts each client's connections, and decides which one to evict when the limit is reached.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+pub(crate) use crate::net::fair_share::client_key;
+use crate::net::fair_share::{AdmitDecision, ClientUsage, FairShare};
+use parking_lot::Mutex;
+use raftlookupd_raft::{LogRateLimiter, Networks};
+use rustix::io::Errno;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
+
+/// Delay after an accept has failed because file descriptors or memory ran out.
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(200);
+
+/// Detects the machine of a silent client as dead within a minute.
+const TCP_KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(30))
+    .with_interval(Duration::from_secs(10))
+    .with_retries(3);
+
+/// Detects a dead machine while sent data is unacknowledged. Linux sends no keep-alives then, and would give up only
+/// after a quarter of an hour.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Of consecutive accept errors, only one in this many is logged.
+const ERRORS_PER_LOG_LINE: u64 = 50;
+
+/// Holds a connection's slot, and keeps the accept loop from returning. Must be kept until the connection has ended.
+#[derive(Debug)]
+pub(crate) struct ConnectionPermit {
+    slot: Option<Slot>,
+    _open: mpsc::Sender<()>,
+}
+
+impl ConnectionPermit {
+    /// Resolves when another client needs the slot. The connection must then end soon.
+    pub(crate) async fn evicted(&self) {
+        match &self.slot {
+            Some(slot) => slot.evicted().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Records that the client has sent a request. Connections without a request are evicted first.
+    pub(crate) fn mark_used(&self) {
+        if let Some(slot) = &self.slot {
+            slot.mark_used();
+        }
+    }
+
+    /// Whether the client has sent a request.
+    pub(crate) fn is_used(&self) -> bool {
+        self.slot.as_ref().is_some_and(Slot::is_used)
+    }
+
+    /// Frees the slot, because the socket is closed.
+    pub(crate) fn release(&mut self) {
+        self.slot = None;
+    }
+}
+
+/// Passes each connection to `serve`, which must keep the permit until the connection ends. Returns once `stop` is
+/// cancelled and all connections have ended.
+pub(crate) async fn accept_loop(
+    interface: &'static str,
+    listener: TcpListener,
+    limiter: &ConnectionLimiter,
+    stop: CancellationToken,
+    mut serve: impl FnMut(TcpStream, SocketAddr, ConnectionPermit),
+) {
+    // Carries no messages; it closes when the last sender is dropped.
+    let (open, mut all_ended) = mpsc::channel::<()>(1);
+    let mut errors: u64 = 0;
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = stop.cancelled() => break,
+            accepted = accept_with_slot(&listener, limiter) => accepted,
+        };
+        match accepted {
+            Ok(accepted) => {
+                errors = 0;
+                let Some((stream, remote, slot)) = accepted else {
+                    continue;
+                };
+                if let Err(error) = set_options(&stream) {
+                    tracing::debug!(%remote, %error, "cannot set the options of a connection");
+                }
+                let permit = ConnectionPermit {
+                    slot: Some(slot),
+                    _open: open.clone(),
+                };
+                serve(stream, remote, permit);
+            }
+            Err(error) if is_connection_error(&error) => {
+                tracing::debug!(%error, "{interface}: a client left before it was accepted");
+            }
+            Err(error) => {
+                if errors.is_multiple_of(ERRORS_PER_LOG_LINE) {
+                    tracing::error!(%error, "{interface}: cannot accept connections");
+                }
+                errors += 1;
+                tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
+            }
+        }
+    }
+    drop(listener);
+    drop(open);
+    // Always `None`, because no message is sent.
+    let _ = all_ended.recv().await;
+}
+
+fn set_options(stream: &TcpStream) -> io::Result<()> {
+    let socket = SockRef::from(stream);
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_keepalive(&TCP_KEEPALIVE)?;
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))
+}
+
+/// Whether an accept error concerns only the new connection, so that the next one can be accepted at once.
+fn is_connection_error(error: &io::Error) -> bool {
+    // accept(2) lists them.
+    matches!(
+        Errno::from_io_error(error),
+        Some(
+            Errno::CONNABORTED
+                | Errno::PROTO
+                | Errno::NOPROTOOPT
+                | Errno::OPNOTSUPP
+                | Errno::PERM
+                | Errno::NETDOWN
+                | Errno::NETUNREACH
+                | Errno::NONET
+                | Errno::HOSTDOWN
+                | Errno::HOSTUNREACH
+        )
+    )
+}
+
+/// Waits for a connection, then for its slot. Returns `None` if the connection was refused, which closes it.
+async fn accept_with_slot(
+    listener: &TcpListener,
+    limiter: &ConnectionLimiter,
+) -> io::Result<Option<(TcpStream, SocketAddr, Slot)>> {
+    let (stream, remote) = listener.accept().await?;
+    // A dual-stack listener reports IPv4 addresses as ::ffff:10.0.0.1.
+    let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+    let slot = limiter.acquire(remote.ip()).await;
+    Ok(slot.map(|slot| (stream, remote, slot)))
+}
+
+/// How often to yield to other tasks before a connection is refused. They may notice that the client has closed some of
+/// its other connections.
+const MAX_YIELDS: usize = 3;
+
+/// Limits the concurrent connections of an interface. Clones share the limit.
+#[derive(Debug, Clone)]
+pub(crate) struct ConnectionLimiter(Arc<LimiterState>);
+
+/// Which connections an interface accepts.
+#[derive(Debug)]
+pub(crate) struct LimiterConfig {
+    /// The name of the interface in the log. In lower case, it is the prefix of the interface's flags.
+    pub(crate) interface: &'static str,
+    /// The limit for all clients together.
+    pub(crate) max_connections: usize,
+    /// `None` if one client may use all slots while no other client needs one.
+    pub(crate) max_per_client: Option<usize>,
+    /// The networks that may connect; `None` for all.
+    pub(crate) allowlist: Option<Networks>,
+}
+
+#[derive(Debug)]
+struct LimiterState {
+    limits: LimiterConfig,
+    fair_share: Mutex<FairShare<Arc<Notify>>>,
+    /// Wakes the next waiting connection.
+    freed: Notify,
+    evicted: AtomicU64,
+    refused: AtomicU64,
+    not_allowed: AtomicU64,
+    log_limiter: LogRateLimiter,
+}
+
+/// A connection's slot, which becomes free when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    limiter: Arc<LimiterState>,
+    client: IpAddr,
+    connection_id: u64,
+    evicted: Arc<Notify>,
+    /// Whether the client has sent a request.
+    is_used: AtomicBool,
+}
+
+impl ConnectionLimiter {
+    /// Creates a limiter without a per-client limit or an allowlist.
+    pub(crate) fn new(interface: &'static str, max_connections: usize) -> ConnectionLimiter {
+        ConnectionLimiter::with_config(LimiterConfig {
+            interface,
+            max_connections,
+            max_per_client: None,
+            allowlist: None,
+        })
+    }
+
+    pub(crate) fn with_config(limits: LimiterConfig) -> ConnectionLimiter {
+        let max_per_client = limits.max_per_client.unwrap_or(usize::MAX);
+        let fair_share = FairShare::new(limits.max_connections, max_per_client);
+        ConnectionLimiter(Arc::new(LimiterState {
+            limits,
+            fair_share: Mutex::new(fair_share),
+            freed: Notify::new(),
+            evicted: AtomicU64::default(),
+            refused: AtomicU64::default(),
+            not_allowed: AtomicU64::default(),
+            log_limiter: LogRateLimiter::default(),
+        }))
+    }
+
+    pub(crate) fn limit(&self) -> usize {
+        self.0.limits.max_connections
+    }
+
+    pub(crate) fn open_count(&self) -> usize {
+        self.0.fair_share.lock().open_count()
+    }
+
+    /// The numbers of evicted, refused and disallowed connections, with their metric labels.
+    pub(crate) fn denied_counts(&self) -> [(&'static str, u64); 3] {
+        [
+            ("displaced", self.0.evicted.load(Ordering::Relaxed)),
+            ("refused", self.0.refused.load(Ordering::Relaxed)),
+            ("not_allowed", self.0.not_allowed.load(Ordering::Relaxed)),
+        ]
+    }
+
+    /// Acquires a slot. At the limit, evicts an unused connection, or a connection of the client that has the most.
+    /// Returns `None` if this client has the most itself, or is not on the allowlist. Waits while every other client
+    /// has only one connection, which is in use.
+    pub(crate) async fn acquire(&self, address: IpAddr) -> Option<Slot> {
+        if !self.0.check_allowlist(address) {
+            return None;
+        }
+        let (client, evicted) = (client_key(address), Arc::new(Notify::new()));
+        let mut yields_left = MAX_YIELDS;
+        let connection_id = loop {
+            match self.0.admit(client, &evicted, false) {
+                AdmitDecision::Admitted(connection_id) => break Some(connection_id),
+                AdmitDecision::Refused(_) if yields_left > 0 => {
+                    yields_left -= 1;
+                    tokio::task::yield_now().await;
+                }
+                AdmitDecision::Refused(heaviest) => {
+                    self.0.record_refused(heaviest);
+                    break None;
+                }
+                // `Notify` stores a permit, so a slot that was freed in the meantime is not missed.
+                AdmitDecision::Evict(..) | AdmitDecision::WaitForEviction | AdmitDecision::Full => {
+                    self.0.freed.notified().await;
+                }
+            }
+        };
+        // HTTP and HTTPS share the slots: the other listener may be waiting for the same eviction.
+        self.0.freed.notify_one();
+        connection_id.map(|connection_id| self.new_slot(client, connection_id, evicted))
+    }
+
+    /// Like [`Self::acquire`], but does not wait or check the allowlist. The limit may be exceeded until the evicted
+    /// connection has ended.
+    pub(crate) fn try_acquire(&self, address: IpAddr) -> Option<Slot> {
+        let (client, evicted) = (client_key(address), Arc::new(Notify::new()));
+        let connection_id = match self.0.admit(client, &evicted, true) {
+            AdmitDecision::Admitted(connection_id) => connection_id,
+            AdmitDecision::Evict(..) => {
+                self.0
+                    .fair_share
+                    .lock()
+                    .add(client, evicted.clone(), Instant::now())
+            }
+            AdmitDecision::Refused(heaviest) => {
+                self.0.record_refused(heaviest);
+                return None;
+            }
+            AdmitDecision::WaitForEviction | AdmitDecision::Full => return None,
+        };
+        Some(self.new_slot(client, connection_id, evicted))
+    }
+
+    fn new_slot(&self, client: IpAddr, connection_id: u64, evicted: Arc<Notify>) -> Slot {
+        Slot {
+            limiter: self.0.clone(),
+            client,
+            connection_id,
+            evicted,
+            is_used: AtomicBool::default(),
+        }
+    }
+}
+
+impl LimiterState {
+    fn check_allowlist(&self, address: IpAddr) -> bool {
+        let allowlist = self.limits.allowlist.as_ref();
+        if allowlist.is_none_or(|allowlist| allowlist.contains(address)) {
+            return true;
+        }
+        self.not_allowed.fetch_add(1, Ordering::Relaxed);
+        if self
+            .log_limiter
+            .allows(&address.to_string(), Instant::now())
+        {
+            let interface = self.limits.interface;
+            let flag = interface.to_lowercase();
+            tracing::warn!(client = %address, "{interface}: refused a client whose address is not in --{flag}-allow");
+        }
+        false
+    }
+
+    /// Decides whether to admit a new connection. Signals, counts and logs an eviction.
+    fn admit(
+        &self,
+        client: IpAddr,
+        evict_signal: &Arc<Notify>,
+        no_wait: bool,
+    ) -> AdmitDecision<Arc<Notify>> {
+        let mut fair_share = self.fair_share.lock();
+        let now = Instant::now();
+        let mut decision = fair_share.admit(client, evict_signal.clone(), now);
+        if no_wait && matches!(decision, AdmitDecision::WaitForEviction) {
+            decision = fair_share.evict_for(client, now);
+        }
+        drop(fair_share);
+        match &decision {
+            AdmitDecision::Evict(evicted, heaviest) => {
+                evicted.notify_one();
+                self.evicted.fetch_add(1, Ordering::Relaxed);
+                self.log_heaviest(*heaviest);
+            }
+            AdmitDecision::Full if !no_wait && self.log_limiter.allows("full", Instant::now()) => {
+                tracing::warn!(
+                    most = self.limits.max_connections,
+                    "{}: connection limit reached, new connections wait; to allow more, raise the limit of open \
+                     files",
+                    self.limits.interface
+                )
+            }
+            AdmitDecision::Admitted(_)
+            | AdmitDecision::Refused(_)
+            | AdmitDecision::WaitForEviction
+            | AdmitDecision::Full => {}
+        }
+        decision
+    }
+
+    /// Counts and logs a refused connection.
+    fn record_refused(&self, heaviest: ClientUsage) {
+        self.refused.fetch_add(1, Ordering::Relaxed);
+        match self.limits.max_per_client {
+            Some(max_connections) if heaviest.connections >= max_connections => {
+                let reason = "refusing connections beyond --max-connections-per-client";
+                self.log_denied(heaviest, None, reason);
+            }
+            _ => self.log_heaviest(heaviest),
+        }
+    }
+
+    /// Logs a client whose connections are denied. `limit` is the total limit, or `None` if the per-client limit was
+    /// reached.
+    fn log_denied(&self, denied: ClientUsage, limit: Option<usize>, reason: &str) {
+        let ClientUsage {
+            client,
+            connections,
+        } = denied;
+        if self.log_limiter.allows(&client.to_string(), Instant::now()) {
+            tracing::warn!(%client, connections, most = limit, "{}: {reason}", self.limits.interface);
+        }
+    }
+
+    fn log_heaviest(&self, heaviest: ClientUsage) {
+        let reason = "connection limit reached, closing unused connections, then connections of the client that has \
+                      the most";
+        self.log_denied(heaviest, Some(self.limits.max_connections), reason);
+    }
+}
+
+impl Slot {
+    /// Resolves when another client needs the slot.
+    pub(crate) async fn evicted(&self) {
+        self.evicted.notified().await;
+    }
+
+    /// Records that the client has sent a request. Until then, the slot is among the first to be evicted.
+    pub(crate) fn mark_used(&self) {
+        if !self.is_used.swap(true, Ordering::Relaxed) {
+            self.limiter
+                .fair_share
+                .lock()
+                .mark_used(self.client, self.connection_id);
+        }
+    }
+
+    fn is_used(&self) -> bool {
+        self.is_used.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.limiter
+            .fair_share
+            .lock()
+            .remove(self.client, self.connection_id);
+        self.limiter.freed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[test]
+    fn only_errors_of_this_process_cause_a_backoff() {
+        for (error, expected) in [
+            (Errno::CONNABORTED, true),
+            (Errno::PROTO, true),
+            (Errno::MFILE, false),
+            (Errno::NOBUFS, false),
+        ] {
+            assert_eq!(is_connection_error(&error.into()), expected, "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn accepted_sockets_have_keepalive_and_user_timeout() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let limiter = ConnectionLimiter::new("TCP", 1);
+        let stop = CancellationToken::new();
+        let serve = |stream: TcpStream, _, _| {
+            let socket = SockRef::from(&stream);
+            assert_eq!(socket.tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
+            assert!(socket.keepalive().unwrap() && socket.tcp_nodelay().unwrap());
+            stop.cancel();
+        };
+        let accepted = accept_loop("TCP", listener, &limiter, stop.clone(), serve);
+        let (client, ()) = tokio::join!(TcpStream::connect(address), accepted);
+        client.unwrap();
+    }
+
+    const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    #[tokio::test]
+    async fn a_client_that_has_just_closed_its_connections_gets_another() {
+        let limiter = ConnectionLimiter::new("TCP", 2);
+        let mut clients = Vec::new();
+        for _ in 0..2 {
+            let slot = limiter.acquire(CLIENT).await.unwrap();
+            let (client, closed) = oneshot::channel::<()>();
+            clients.push(client);
+            tokio::spawn(async move {
+                let _ = closed.await;
+                drop(slot);
+            });
+        }
+        assert!(limiter.acquire(CLIENT).await.is_none());
+        drop(clients);
+        assert!(limiter.acquire(CLIENT).await.is_some());
+        assert_eq!(limiter.denied_counts()[1], ("refused", 1));
+    }
+}

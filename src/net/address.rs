@@ -1,0 +1,128 @@
+//! Splits, joins and validates addresses of the form `host:port`. PURE.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+/// Splits at the last colon, and removes the brackets around an IPv6 host.
+pub(crate) fn split_host_port(address: &str) -> Result<(&str, &str), &'static str> {
+    let (host, port) = address.rsplit_once(':').ok_or("missing port in address")?;
+    match host.strip_prefix('[') {
+        Some(inner) => match inner.strip_suffix(']') {
+            Some(inner) => Ok((inner, port)),
+            None => Err("missing ']' in address"),
+        },
+        None if host.contains(':') => Err("too many colons in address"),
+        None => Ok((host, port)),
+    }
+}
+
+/// Checks that an address can be dialled.
+pub(crate) fn check_host_port(address: &str) -> Result<(), String> {
+    let expected_form = "an address must be host:port, an IPv6 host in brackets";
+    let (host, port) = split_host_port(address).map_err(|_| expected_form)?;
+    let is_invalid = |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=' | '/');
+    if host.is_empty() || host.contains(is_invalid) {
+        return Err(expected_form.into());
+    }
+    if host.contains(':') && host.parse::<Ipv6Addr>().is_err() {
+        return Err(expected_form.into());
+    }
+    match port.parse::<u16>() {
+        Ok(1..) => Ok(()),
+        _ => Err(format!("the port must be 1 to 65535, not {port:?}")),
+    }
+}
+
+/// Returns a warning about a value that is neither a host name nor a usable IP address. It is not an error, because
+/// nsqlookupd accepts any value.
+pub(crate) fn unusable_host_warning(flag: &str, host: &str) -> Option<String> {
+    let is_host = match host.parse::<IpAddr>() {
+        Ok(address) => !address.is_unspecified(),
+        Err(_) => !host.contains([':', '/', '[', '$', ' ']),
+    };
+    (!is_host).then(|| {
+        format!(
+            "{flag} {host:?} is not a host name or address that other machines can use: nsqds request the \
+             channels of new topics from this address, and would miss them"
+        )
+    })
+}
+
+/// The reverse of [`split_host_port`]: puts brackets around an IPv6 host. The port can have any type, because an nsqd
+/// can announce any number.
+pub(crate) fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_split_and_joined() {
+        for (address, parts) in [
+            ("0.0.0.0:4160", Ok(("0.0.0.0", "4160"))),
+            (":4160", Ok(("", "4160"))),
+            ("[::1]:4160", Ok(("::1", "4160"))),
+            ("host:", Ok(("host", ""))),
+            ("nonsense", Err("missing port in address")),
+            ("[::1:4160", Err("missing ']' in address")),
+            ("::1:4160", Err("too many colons in address")),
+        ] {
+            assert_eq!(split_host_port(address), parts, "{address}");
+        }
+        assert_eq!(join_host_port("h", 1), "h:1");
+        assert_eq!(join_host_port("::1", 1), "[::1]:1");
+    }
+
+    #[test]
+    fn unusable_hosts_cause_a_warning() {
+        for host in ["", "my_host", "h1.example", "10.0.0.1", "fe80::1"] {
+            assert_eq!(unusable_host_warning("x", host), None, "{host}");
+        }
+        for host in [
+            "http://h1",
+            "h1:4161",
+            "[::1]",
+            "0.0.0.0",
+            "::",
+            "$(HOSTNAME).x",
+        ] {
+            let warning = unusable_host_warning("x", host).unwrap_or_default();
+            assert!(
+                warning.starts_with(&format!("x {host:?} is not a host name")),
+                "{host}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_dialable_addresses_are_valid() {
+        for address in [
+            "h:1",
+            "10.0.0.1:65535",
+            "[fe80::1]:4162",
+            "a.b-c.example:4162",
+        ] {
+            assert_eq!(check_host_port(address), Ok(()), "{address}");
+        }
+        for address in [
+            "",
+            "h",
+            "h:",
+            ":1",
+            "h:0",
+            "h:x",
+            "h:65536",
+            "::1:1",
+            "[h:1]:1",
+            "http://h:1",
+            "a=h:1",
+        ] {
+            assert!(check_host_port(address).is_err(), "{address}");
+        }
+    }
+}

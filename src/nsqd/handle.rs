@@ -1,0 +1,628 @@
+//! Shares the owner of this member's sessions between all connections and the Raft node, delivers verdicts to waiting
+//! commands, and runs their barriers.
+//!
+//! Lock order: the owner, then the registry. The state machine uses the same order.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, SessionOwner, SharedOwner};
+use raftlookupd_raft::storage::event::{Event, Refusal};
+use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
+use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
+use tokio::sync::{Notify, oneshot, watch};
+
+use crate::metrics::{Metrics, SessionCounts, SessionEvent};
+use crate::nsqd::owner::{
+    CloseReason, CommandReply, Effect, Now, Owner, OwnerSettings, PendingRegistrations,
+    PendingScan, SessionId, Ticket, Verdict,
+};
+use crate::text::durations::{to_millis, unix_millis};
+
+/// The owner checks all producers within eight ticks, so a timeout is detected at most a tenth
+/// late.
+const TICKS_PER_TIMEOUT: u32 = 80;
+
+/// Bounds of the tick interval.
+const MAX_TICK_INTERVAL: Duration = Duration::from_millis(125);
+const MIN_TICK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The owner lets grace periods run only while its registry is at most this stale: three missed keep-alives.
+const MAX_STALENESS: Duration = Duration::from_secs(3);
+
+/// A handle to the owner of this member's sessions. Clones share the owner.
+#[derive(Clone)]
+pub(crate) struct OwnerHandle {
+    state: Arc<Mutex<OwnerState>>,
+    batcher_waker: Arc<Notify>,
+    pending: Arc<PendingSignals>,
+    registry: watch::Receiver<Option<NodeHandle>>,
+}
+
+/// What readers can learn about pending registrations without locking the owner.
+#[derive(Default)]
+struct PendingSignals {
+    /// Whether any registration may be pending.
+    may_exist: AtomicBool,
+    /// Notified at most once a tick, because a change wakes every watcher.
+    changed: watch::Sender<()>,
+}
+
+impl std::fmt::Debug for OwnerHandle {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Keeper")
+    }
+}
+
+/// An open session, as its connection holds it.
+pub(crate) struct OpenSession {
+    pub(crate) session: SessionId,
+    /// Resolves when this member ends the session.
+    pub(crate) closed: oneshot::Receiver<CloseReason>,
+}
+
+impl OwnerHandle {
+    /// Creates an owner without sessions. The registry loads later.
+    pub(crate) fn new(
+        settings: OwnerSettings,
+        registry: watch::Receiver<Option<NodeHandle>>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let state = OwnerState::new(settings, metrics);
+        OwnerHandle {
+            pending: state.pending.clone(),
+            state: Arc::new(Mutex::new(state)),
+            batcher_waker: Arc::default(),
+            registry,
+        }
+    }
+
+    /// Returns the handle through which the Raft node calls the owner.
+    pub(crate) fn shared_owner(&self) -> SharedOwner {
+        SharedOwner::new(self.state.clone(), self.batcher_waker.clone())
+    }
+
+    /// Ticks the owner while the member runs.
+    pub(crate) async fn run(self, timeout: Duration) {
+        let tick = (timeout / TICKS_PER_TIMEOUT).clamp(MIN_TICK_INTERVAL, MAX_TICK_INTERVAL);
+        let mut ticks = tokio::time::interval(tick);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // After a panic, the owner may be half updated. The end of this task stops the member.
+        while !self.state.is_poisoned() {
+            ticks.tick().await;
+            let registry = self.registry();
+            let discarded = {
+                let mut state = self.lock();
+                state.begin_tick();
+                state.sync_clock(registry.as_ref());
+                let now = state.now();
+                match &registry {
+                    Some(registry) => {
+                        let has_quorum = registry.staleness() < MAX_STALENESS;
+                        registry.read(|db| state.owner.tick(now, Some(db), has_quorum));
+                    }
+                    None => state.owner.tick(now, None, false),
+                }
+                let discarded = state.owner.take_discarded();
+                let pending_changed = state.owner.take_pending_changed();
+                self.apply_effects(state);
+                if pending_changed {
+                    self.pending.changed.send_replace(());
+                }
+                discarded
+            };
+            drop(discarded);
+        }
+    }
+
+    /// Handles IDENTIFY. Waits briefly for the attachment.
+    pub(crate) async fn identify(
+        &self,
+        producer: ProducerId,
+        info: PeerInfo,
+        remote_address: String,
+    ) -> OpenSession {
+        let (close, closed) = oneshot::channel();
+        let (session, reply) = {
+            let registry = self.registry();
+            let mut state = self.lock();
+            state.sync_clock(registry.as_ref());
+            let now = state.now();
+            let can_commit = can_commit(registry.as_ref(), ChangeKind::Addition);
+            let (session, reply) =
+                state
+                    .owner
+                    .identify(now, producer, info, remote_address, can_commit);
+            state.connections.insert(session, close);
+            (session, self.prepare_wait(state, reply, None))
+        };
+        self.wait(reply).await;
+        OpenSession { session, closed }
+    }
+
+    /// Handles REGISTER. The future resolves with its verdict.
+    pub(crate) fn register(
+        &self,
+        session: SessionId,
+        topic: &str,
+        channel: Option<&str>,
+    ) -> impl Future<Output = Verdict> + Send + use<> {
+        self.verdict_future(
+            self.run_command(ChangeKind::Addition, |owner, now, db, can_commit| {
+                owner.register(now, session, topic, channel, db, can_commit)
+            }),
+        )
+    }
+
+    /// Handles UNREGISTER. The future resolves with its verdict. All earlier commands must have their responses.
+    pub(crate) fn unregister(
+        &self,
+        session: SessionId,
+        topic: &str,
+        channel: Option<&str>,
+    ) -> impl Future<Output = Verdict> + Send + use<> {
+        self.verdict_future(
+            self.run_command(ChangeKind::Removal, |owner, now, db, can_commit| {
+                owner.unregister(now, session, topic, channel, db, can_commit)
+            }),
+        )
+    }
+
+    /// Handles PING.
+    pub(crate) fn ping(&self, session: SessionId) -> impl Future<Output = Verdict> + Send + use<> {
+        self.verdict_future(
+            self.run_command(ChangeKind::Addition, |owner, now, _, can_commit| {
+                owner.ping(now, session, can_commit)
+            }),
+        )
+    }
+
+    /// Ends the session. Waits briefly until its registrations are removed.
+    pub(crate) async fn close(&self, session: SessionId) {
+        self.lock().connections.remove(&session);
+        let closed = self.run_command(ChangeKind::Removal, |owner, now, _, can_commit| {
+            owner.close(now, session, can_commit)
+        });
+        self.wait(closed).await;
+    }
+
+    /// The time since a producer's last PING, or IDENTIFY, at this member; `None` without a session.
+    pub(crate) fn since_last_ping(&self, producer: &ProducerId) -> Option<Duration> {
+        let state = self.lock();
+        let last_ping = state.owner.last_ping(producer)?;
+        Some(state.now().monotonic.saturating_sub(last_ping))
+    }
+
+    /// The remote addresses of a producer's connections to this member.
+    pub(crate) fn remote_addresses(&self, producer: &ProducerId) -> Vec<String> {
+        self.lock().owner.remote_addresses(producer)
+    }
+
+    /// Whether any registration may be pending. Takes no lock.
+    pub(crate) fn may_have_pending(&self) -> bool {
+        self.pending.may_exist.load(Ordering::Acquire)
+    }
+
+    /// Does one step of a scan for pending registrations. Returns them after the last step.
+    pub(crate) fn scan_pending(
+        &self,
+        scan: &mut PendingScan,
+        registry: &NodeHandle,
+    ) -> Option<PendingRegistrations> {
+        let state = self.lock();
+        registry.read(|db| scan.step(&state.owner, db))
+    }
+
+    /// Returns a receiver that is notified when the pending registrations may have changed.
+    pub(crate) fn watch_pending(&self) -> watch::Receiver<()> {
+        self.pending.changed.subscribe()
+    }
+
+    /// Counts sessions, for metrics.
+    pub(crate) fn counts(&self) -> SessionCounts {
+        let registry = self.registry();
+        let state = self.lock();
+        let counts = match &registry {
+            Some(registry) => registry.read(|db| state.owner.counts(Some(db))),
+            None => state.owner.counts(None),
+        };
+        SessionCounts {
+            open: counts.sessions,
+            surplus: counts.surplus_sessions,
+            undecided_bytes: counts.undecided_bytes,
+            inherited: counts.inherited,
+            repairs: counts.repairs,
+            pending: counts.pending,
+        }
+    }
+
+    fn run_command(
+        &self,
+        change: ChangeKind,
+        command: impl FnOnce(&mut Owner, Now, Option<&RegistrationDb>, bool) -> CommandReply,
+    ) -> PendingReply {
+        let registry = self.registry();
+        let mut state = self.lock();
+        let now = state.now();
+        let can_commit = can_commit(registry.as_ref(), change);
+        let reply = match &registry {
+            Some(registry) => {
+                registry.read(|db| command(&mut state.owner, now, Some(db), can_commit))
+            }
+            None => command(&mut state.owner, now, None, can_commit),
+        };
+        self.prepare_wait(state, reply, None)
+    }
+
+    fn verdict_future(
+        &self,
+        awaited: PendingReply,
+    ) -> impl Future<Output = Verdict> + Send + use<> {
+        let handle = self.clone();
+        async move { handle.wait(awaited).await }
+    }
+
+    /// Registers the waiter for a reply before it unlocks the owner, so the reply cannot be missed. Without a given
+    /// deadline, the reply's own timeout applies.
+    fn prepare_wait(
+        &self,
+        mut state: MutexGuard<'_, OwnerState>,
+        reply: CommandReply,
+        fixed_deadline: Option<Instant>,
+    ) -> PendingReply {
+        let deadline = |timeout| fixed_deadline.unwrap_or_else(|| Instant::now() + timeout);
+        let awaited = match reply {
+            CommandReply::Now(verdict) => PendingReply::Ready(verdict),
+            CommandReply::WaitForBarrier(ticket, timeout) => PendingReply::Barrier {
+                ticket: self.guard(ticket),
+                deadline: deadline(timeout),
+            },
+            CommandReply::Wait(ticket, timeout) => {
+                let (sender, awaited) = oneshot::channel();
+                state.tickets.insert(ticket, sender);
+                PendingReply::Verdict {
+                    ticket: self.guard(ticket),
+                    receiver: awaited,
+                    deadline: deadline(timeout),
+                }
+            }
+        };
+        self.apply_effects(state);
+        awaited
+    }
+
+    async fn wait(&self, mut awaited: PendingReply) -> Verdict {
+        loop {
+            let (ticket, deadline) = match awaited {
+                PendingReply::Ready(verdict) => return verdict,
+                PendingReply::Barrier { ticket, deadline } => (ticket, deadline),
+                PendingReply::Verdict {
+                    mut ticket,
+                    receiver: awaited,
+                    deadline,
+                } => match tokio::time::timeout_at(deadline.into(), awaited).await {
+                    Ok(Ok(Verdict::NeedsBarrier)) => (ticket, deadline),
+                    Ok(Ok(verdict)) => {
+                        ticket.is_armed = false;
+                        return verdict;
+                    }
+                    // The deadline has passed, or the session was closed.
+                    Ok(Err(_)) | Err(_) => return ticket.expire(),
+                },
+            };
+            awaited = match self.confirm(ticket, deadline).await {
+                Ok(next) => next,
+                Err(verdict) => return verdict,
+            };
+        }
+    }
+
+    /// Waits for a barrier, then has the owner confirm the command.
+    async fn confirm(
+        &self,
+        mut ticket: TicketGuard,
+        deadline: Instant,
+    ) -> Result<PendingReply, Verdict> {
+        let Some(registry) = self.registry() else {
+            return Err(ticket.expire());
+        };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if registry.barrier(remaining).await.is_err() {
+            return Err(ticket.expire());
+        }
+        ticket.is_armed = false;
+        let mut state = self.lock();
+        let now = state.now();
+        let reply = registry.read(|db| state.owner.confirm(now, ticket.ticket, db));
+        // The deadline covers the whole command, because nsqd waits for only one second.
+        Ok(self.prepare_wait(state, reply, Some(deadline)))
+    }
+
+    fn expire(&self, ticket: Ticket) -> Verdict {
+        let mut state = self.lock();
+        state.tickets.remove(&ticket);
+        let now = state.now();
+        let verdict = state.owner.expire(now, ticket);
+        self.apply_effects(state);
+        verdict
+    }
+
+    fn guard(&self, ticket: Ticket) -> TicketGuard {
+        TicketGuard {
+            handle: self.clone(),
+            ticket,
+            is_armed: true,
+        }
+    }
+
+    fn apply_effects(&self, mut state: MutexGuard<'_, OwnerState>) {
+        state.apply_effects();
+        let has_work = state.owner.has_work();
+        // The batcher locks the owner as soon as it wakes.
+        drop(state);
+        if has_work {
+            self.batcher_waker.notify_one();
+        }
+    }
+
+    fn registry(&self) -> Option<NodeHandle> {
+        self.registry.borrow().clone()
+    }
+
+    /// Ignores poisoning. The tick task detects it, and stops the member.
+    fn lock(&self) -> MutexGuard<'_, OwnerState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What a command waits for.
+enum PendingReply {
+    Ready(Verdict),
+    Barrier {
+        ticket: TicketGuard,
+        deadline: Instant,
+    },
+    Verdict {
+        ticket: TicketGuard,
+        receiver: oneshot::Receiver<Verdict>,
+        deadline: Instant,
+    },
+}
+
+/// Expires its ticket if the waiting task is dropped.
+struct TicketGuard {
+    handle: OwnerHandle,
+    ticket: Ticket,
+    is_armed: bool,
+}
+
+impl TicketGuard {
+    fn expire(mut self) -> Verdict {
+        self.is_armed = false;
+        self.handle.expire(self.ticket)
+    }
+}
+
+impl Drop for TicketGuard {
+    fn drop(&mut self) {
+        if self.is_armed {
+            self.handle.expire(self.ticket);
+        }
+    }
+}
+
+/// The direction in which a command changes the registry.
+#[derive(Clone, Copy)]
+enum ChangeKind {
+    Addition,
+    Removal,
+}
+
+/// Whether a command may be committed in time. A member that is loading may be about to finish.
+fn can_commit(registry: Option<&NodeHandle>, change: ChangeKind) -> bool {
+    registry.is_none_or(|registry| {
+        let has_space = match change {
+            ChangeKind::Addition => !registry.is_read_only(),
+            ChangeKind::Removal => registry.accepts_removals(),
+        };
+        has_space && registry.has_leader()
+    })
+}
+
+/// Limits the warnings about nsqds with two connections, so that a mass reconnect does not flood the log.
+const MAX_DUPLICATE_WARNINGS_PER_TICK: usize = 5;
+
+/// The owner, together with the channels to waiting tasks and the clocks that it cannot hold itself.
+struct OwnerState {
+    owner: Owner,
+    /// Commands that wait for a verdict.
+    tickets: HashMap<Ticket, oneshot::Sender<Verdict>>,
+    /// Connections that this member may have to close.
+    connections: HashMap<SessionId, oneshot::Sender<CloseReason>>,
+    pending: Arc<PendingSignals>,
+    metrics: Arc<Metrics>,
+    started_at: Instant,
+    /// The cluster's time as last known here, and when that was.
+    clock: (UnixMillis, Instant),
+    duplicate_warnings: usize,
+}
+
+impl OwnerState {
+    fn new(settings: OwnerSettings, metrics: Arc<Metrics>) -> OwnerState {
+        OwnerState {
+            owner: Owner::new(settings),
+            tickets: HashMap::new(),
+            connections: HashMap::new(),
+            pending: Arc::default(),
+            metrics,
+            started_at: Instant::now(),
+            clock: (unix_millis(), Instant::now()),
+            duplicate_warnings: 0,
+        }
+    }
+
+    fn now(&self) -> Now {
+        let (clock, at) = self.clock;
+        Now {
+            monotonic: self.started_at.elapsed(),
+            cluster: clock.saturating_add(to_millis(at.elapsed())),
+        }
+    }
+
+    fn set_clock(&mut self, clock: UnixMillis) {
+        self.clock = (clock, Instant::now());
+    }
+
+    /// Reads the cluster's clock, if the registry has loaded.
+    fn sync_clock(&mut self, registry: Option<&NodeHandle>) {
+        if let Some(registry) = registry {
+            self.set_clock(registry.now());
+        }
+    }
+
+    /// Resets the limit of warnings per tick.
+    fn begin_tick(&mut self) {
+        self.duplicate_warnings = 0;
+    }
+
+    /// Applies the owner's effects: delivers verdicts, closes connections, logs, and updates metrics.
+    fn apply_effects(&mut self) {
+        // Set before any verdict is sent, so that a lookup that follows the response finds the name.
+        self.pending
+            .may_exist
+            .store(self.owner.has_overdue(), Ordering::Release);
+        for effect in self.owner.take_effects() {
+            match effect {
+                Effect::Reply(ticket, verdict) => {
+                    if let Some(sender) = self.tickets.remove(&ticket) {
+                        // The client may just have disconnected.
+                        let _ = sender.send(verdict);
+                    }
+                }
+                Effect::Close(session, reason) => self.close(session, reason),
+                Effect::DuplicateSessions {
+                    producer,
+                    remote_addresses,
+                } => self.log_duplicate(&producer, remote_addresses),
+                Effect::ActivityChanged(producer, active) => self.report_active(&producer, active),
+                Effect::Abandoned(nsqds) => self.report_abandoned(nsqds),
+            }
+        }
+    }
+
+    fn close(&mut self, session: SessionId, reason: CloseReason) {
+        let Some(connection) = self.connections.remove(&session) else {
+            return;
+        };
+        if reason == CloseReason::PresumedDead {
+            self.metrics
+                .record_session_event(SessionEvent::PresumedDead);
+        }
+        // The connection may just have ended.
+        let _ = connection.send(reason);
+    }
+
+    fn log_duplicate(&mut self, producer: &ProducerId, [newer, older]: [String; 2]) {
+        self.duplicate_warnings += 1;
+        if self.duplicate_warnings <= MAX_DUPLICATE_WARNINGS_PER_TICK {
+            tracing::warn!(
+                producer = %producer_address(producer),
+                newer,
+                older,
+                "two connections identify as the same nsqd; their registrations are combined"
+            );
+        }
+    }
+
+    fn report_active(&self, producer: &ProducerId, active: bool) {
+        let producer = producer_address(producer);
+        if active {
+            tracing::info!(producer, "nsqd sends PINGs again, listing it");
+            self.metrics.record_session_event(SessionEvent::ActiveAgain);
+        } else {
+            tracing::warn!(
+                producer,
+                "no PING within --inactive-producer-timeout, hiding the nsqd"
+            );
+            self.metrics.record_session_event(SessionEvent::Inactive);
+        }
+    }
+
+    fn report_abandoned(&self, nsqds: usize) {
+        tracing::warn!(
+            nsqds,
+            "nsqds registered before the restart did not reconnect, unlisting them"
+        );
+        for _ in 0..nsqds {
+            self.metrics.record_session_event(SessionEvent::Abandoned);
+        }
+    }
+}
+
+/// Formats a producer for the log, as the address that consumers dial.
+fn producer_address(producer: &ProducerId) -> String {
+    format!("{}:{}", producer.broadcast_address, producer.tcp_port)
+}
+
+impl SessionOwner for OwnerState {
+    fn restore_disconnects(&mut self, disconnects: DisconnectTimes) {
+        self.owner.restore_disconnects(disconnects);
+    }
+
+    fn pending_disconnects(&self) -> DisconnectTimes {
+        self.owner.pending_disconnects()
+    }
+
+    fn on_loaded(&mut self, member: MemberId, incarnation: u64, _: &RegistrationDb) {
+        let now = self.now();
+        self.owner
+            .begin_incarnation(now, member, incarnation, false);
+        self.apply_effects();
+    }
+
+    fn on_replaced(&mut self, member: MemberId, incarnation: u64, _: &RegistrationDb) {
+        let now = self.now();
+        self.owner.begin_incarnation(now, member, incarnation, true);
+        self.apply_effects();
+    }
+
+    fn propose(
+        &mut self,
+        incarnation: u64,
+        sequence: u64,
+        clock: UnixMillis,
+        budget: BatchBudget,
+        db: &RegistrationDb,
+    ) -> Vec<Event> {
+        self.set_clock(clock);
+        if !self.owner.is_incarnation(incarnation) {
+            // A snapshot has just ended that incarnation, but the batcher does not know yet.
+            return Vec::new();
+        }
+        let now = self.now();
+        let events = self.owner.propose(now, sequence, budget, db);
+        self.apply_effects();
+        events
+    }
+
+    fn has_more(&self) -> bool {
+        self.owner.has_work()
+    }
+
+    fn on_committed(&mut self, incarnation: u64, sequence: u64, rejected: &[(u32, Refusal)]) {
+        if self.owner.is_incarnation(incarnation) {
+            self.owner.committed(self.now(), sequence, rejected);
+            self.apply_effects();
+        }
+    }
+
+    fn on_applied(&mut self, notifications: Vec<Notification>, db: &RegistrationDb) -> bool {
+        let now = self.now();
+        self.owner.applied(now, notifications, db);
+        self.apply_effects();
+        self.owner.has_work()
+    }
+}

@@ -1,0 +1,328 @@
+//! Checks all producers in turn for silent and abandoned sessions, and for disconnects that are not recorded yet.
+//! Audits one producer per tick.
+
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use raftlookupd_raft::owner::DisconnectTimes;
+use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
+
+use crate::nsqd::owner::producer::{FullScan, ProducerState};
+use crate::nsqd::owner::session::Session;
+use crate::nsqd::owner::{CloseReason, Effect, MonotonicTime, Now, SessionId};
+use crate::nsqd::owner::{LocalMember, Owner};
+use crate::text::durations::to_millis;
+
+/// Minimum number of producers checked per tick.
+const MIN_CHECKS_PER_TICK: usize = 64;
+
+/// Number of inherited attachments checked per tick: less than half a millisecond of work.
+const MAX_INHERITED_CHECKS_PER_TICK: usize = 512;
+
+/// Limit of names audited per tick, about half a millisecond of work. A million registrations of one nsqd
+/// take a quarter of an hour.
+const MAX_AUDITS_PER_TICK: usize = 256;
+
+impl Owner {
+    /// Checks some of the producers. Eight calls cover all of them.
+    pub fn tick(&mut self, now: Now, db: Option<&RegistrationDb>, has_quorum: bool) {
+        self.now = now;
+        let grace = self.grace.check(now.monotonic, has_quorum);
+        self.grace_cutoff = grace
+            .and_then(|grace| now.cluster.checked_sub(to_millis(grace)))
+            .unwrap_or(0);
+        let limit = MIN_CHECKS_PER_TICK.max(self.producers.len() / 8 + 1);
+        let from = self.check_cursor.clone().map_or(Unbounded, Excluded);
+        let ids: Vec<Arc<ProducerId>> = self
+            .producers
+            .range::<Arc<ProducerId>, _>((from, Unbounded))
+            .take(limit)
+            .map(|(id, _)| id.clone())
+            .collect();
+        self.check_cursor = ids.last().cloned();
+        for id in ids {
+            self.drop_if_unrecorded(&id, db);
+            self.check_producer(&id);
+            if let Some(db) = db {
+                self.check_overdue(&id, db);
+            }
+        }
+        self.mark_unapplied();
+        self.producer_queue
+            .retain(|id| self.producers.contains_key(id));
+        if let Some((local, db)) = self.local.zip(db) {
+            self.release_abandoned(local, db);
+            self.audit();
+        }
+    }
+
+    /// When any session of a producer last sent a PING, or else its IDENTIFY.
+    pub fn last_ping(&self, producer: &ProducerId) -> Option<MonotonicTime> {
+        self.sessions_of(producer)
+            .map(|session| session.last_ping)
+            .max()
+    }
+
+    /// The remote addresses of a producer's sessions.
+    pub fn remote_addresses(&self, producer: &ProducerId) -> Vec<String> {
+        self.sessions_of(producer)
+            .map(|session| session.remote_address.clone())
+            .collect()
+    }
+
+    pub(super) fn sessions_of(&self, producer: &ProducerId) -> impl Iterator<Item = &Session> {
+        self.producers
+            .get(producer)
+            .into_iter()
+            .flat_map(|known| &known.sessions)
+            .filter_map(|session| self.sessions.get(session))
+    }
+
+    fn check_producer(&mut self, id: &Arc<ProducerId>) {
+        self.close_presumed_dead(id);
+        let now = self.now.monotonic;
+        let is_live = self.has_live_session(id);
+        let Some(producer) = self.producers.get_mut(id) else {
+            return;
+        };
+        let mut should_enqueue = producer.retry_at.take_if(|at| *at <= now).is_some();
+        let has_sessions = !producer.sessions.is_empty();
+        if !has_sessions || producer.is_reconnecting {
+            let is_gone =
+                !has_sessions && (1..=self.grace_cutoff).contains(&producer.disconnected_at);
+            let inherits = producer
+                .keep_claims_until
+                .take_if(|until| *until <= now || is_gone);
+            should_enqueue |= inherits.is_some();
+            if inherits.is_some() && std::mem::take(&mut producer.is_reconnecting) {
+                producer.start_full_scan();
+            }
+        }
+        if has_sessions && producer.is_active != is_live && !producer.undecided.activity {
+            if std::mem::replace(&mut producer.logged_inactive, !is_live) == is_live {
+                let active = Effect::ActivityChanged((**id).clone(), is_live);
+                self.effects.push(active);
+            }
+            should_enqueue = true;
+        }
+        if should_enqueue {
+            self.enqueue(id);
+        } else {
+            self.drop_if_idle(id);
+        }
+    }
+
+    /// Forgets the names of a producer that has neither sessions nor recorded claims. They would
+    /// accumulate without a quorum.
+    fn drop_if_unrecorded(&mut self, id: &Arc<ProducerId>, db: Option<&RegistrationDb>) {
+        let Some(producer) = self.producers.get_mut(id) else {
+            return;
+        };
+        let recorded = |(local, db): (LocalMember, &RegistrationDb)| {
+            db.recorded_attachment(local.member, id).is_some()
+        };
+        let is_recorded = self.local.zip(db).is_some_and(recorded);
+        if !producer.sessions.is_empty() || !producer.undecided.is_empty() || is_recorded {
+            return;
+        }
+        self.discarded.extend(producer.clear_queued_names());
+        producer.keep_claims_until = None;
+        producer.retry_at = None;
+        producer.is_queued = false;
+    }
+
+    /// Closes silent sessions if another one is not silent, since the nsqd has reconnected.
+    fn close_presumed_dead(&mut self, id: &Arc<ProducerId>) {
+        let Some(producer) = self
+            .producers
+            .get(id)
+            .filter(|known| known.sessions.len() > 1)
+        else {
+            return;
+        };
+        let is_silent = |session: &Session| self.is_silent(session);
+        let sessions: Vec<(SessionId, &Session)> = producer
+            .sessions
+            .iter()
+            .filter_map(|session| Some((*session, self.sessions.get(session)?)))
+            .collect();
+        let alive = sessions
+            .iter()
+            .any(|(_, session)| session.has_pinged && !is_silent(session));
+        if !alive {
+            return;
+        }
+        let silent: Vec<SessionId> = sessions
+            .iter()
+            .filter(|(_, session)| is_silent(session))
+            .map(|(id, _)| *id)
+            .collect();
+        for session in silent {
+            self.force_close(session, CloseReason::PresumedDead);
+        }
+    }
+
+    fn release_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {
+        // Before the first batch of this incarnation is applied, the clock may not be the cluster's.
+        let fenced = db.member(local.member);
+        if fenced.is_none_or(|row| row.incarnation != local.incarnation) {
+            return;
+        }
+        let timeout = to_millis(self.settings.inactive_producer_timeout);
+        let until = self.now.cluster.saturating_sub(timeout);
+        let mut found =
+            db.abandoned_producers(local.member, local.incarnation, until, MIN_CHECKS_PER_TICK);
+        found.extend(self.find_not_reconnected(local, db));
+        let mut abandoned = 0;
+        for id in found {
+            let id = self.intern_id(id);
+            abandoned += usize::from(self.release_producer(&id, self.now.cluster));
+        }
+        if abandoned > 0 {
+            self.effects.push(Effect::Abandoned(abandoned));
+        }
+        for (id, ended) in self.unrecorded_disconnects(local, db) {
+            self.release_producer(&id, ended);
+        }
+    }
+
+    /// Queues the release of what is recorded for an nsqd without a session. Returns whether the nsqd was not queued
+    /// before.
+    fn release_producer(&mut self, id: &Arc<ProducerId>, disconnected_at: UnixMillis) -> bool {
+        let producer = self
+            .producers
+            .get_or_insert_with(id.clone(), || ProducerState {
+                is_active: true,
+                ..ProducerState::default()
+            });
+        if !producer.sessions.is_empty() || producer.undecided.attachment {
+            return false;
+        }
+        producer.keep_claims_until = None;
+        producer.disconnected_at = disconnected_at;
+        let is_new = !producer.is_queued;
+        self.enqueue(id);
+        is_new
+    }
+
+    /// Finds inherited attachments whose nsqds have not reconnected to any member within their grace period.
+    fn find_not_reconnected(&mut self, local: LocalMember, db: &RegistrationDb) -> Vec<ProducerId> {
+        let age = to_millis(self.now.monotonic.saturating_sub(local.started_at));
+        if self.now.cluster.saturating_sub(age) > self.grace_cutoff {
+            return Vec::new();
+        }
+        let (until, cursor) = (self.grace_cutoff, self.inherited_cursor);
+        let (mut found, next) = db.producers_without_session(
+            local.member,
+            local.incarnation,
+            until,
+            cursor,
+            MAX_INHERITED_CHECKS_PER_TICK,
+        );
+        self.inherited_cursor = next;
+        // The nsqd may have reconnected here without that being recorded.
+        found.retain(|id| {
+            let known = self.producers.get(id);
+            known.is_none_or(|known| known.disconnected_at <= self.grace_cutoff)
+        });
+        found
+    }
+
+    /// Continues the audit of the current producer, or starts that of the next. An audit is a full scan that should
+    /// find no difference.
+    fn audit(&mut self) {
+        self.audit_budget = MAX_AUDITS_PER_TICK;
+        if let Some(id) = self.audit_cursor.clone()
+            && let Some(producer) = self.producers.get(&id)
+            && let Some(FullScan { is_audit: true, .. }) = producer.full_scan
+        {
+            return self.enqueue(&id);
+        }
+        let from = self.audit_cursor.clone().map_or(Unbounded, Excluded);
+        let next = self
+            .producers
+            .range::<Arc<ProducerId>, _>((from, Unbounded))
+            .next();
+        self.audit_cursor = next.map(|(id, _)| id.clone());
+        if let Some(id) = self.audit_cursor.clone()
+            && let Some(producer) = self.producers.get_mut(&id)
+            && producer.full_scan.is_none()
+            && !producer.sessions.is_empty()
+        {
+            producer.full_scan = Some(FullScan {
+                is_audit: true,
+                ..FullScan::default()
+            });
+            self.enqueue(&id);
+        }
+    }
+
+    pub(super) fn is_silent(&self, session: &Session) -> bool {
+        let silence = self.now.monotonic.saturating_sub(session.last_ping);
+        silence > self.settings.inactive_producer_timeout
+    }
+
+    fn has_live_session(&self, id: &Arc<ProducerId>) -> bool {
+        self.sessions_of(id).any(|session| !self.is_silent(session))
+    }
+}
+
+/// Limit of disconnects of earlier incarnations that are checked per tick.
+const MAX_DISCONNECT_CHECKS_PER_TICK: usize = 512;
+
+impl Owner {
+    /// The nsqds whose last session has ended, but whose disconnect is not recorded. Some of them may never have been
+    /// recorded at all.
+    pub fn pending_disconnects(&self) -> DisconnectTimes {
+        let mut departed = self.pending_disconnects.clone();
+        // Whatever is unrecorded waits for a batch.
+        if !self.producer_queue.is_empty() || !self.in_flight.is_empty() {
+            let ended = self
+                .producers
+                .iter()
+                .filter(|(_, known)| has_disconnected(known));
+            departed.extend(ended.map(|(id, known)| (id.clone(), known.disconnected_at)));
+        }
+        departed
+    }
+
+    /// Restores the pending disconnects of an earlier process, except those of nsqds that have already reconnected.
+    pub fn restore_disconnects(&mut self, departed: DisconnectTimes) {
+        let earlier = departed
+            .into_iter()
+            .filter(|(id, _)| !self.producers.contains_key(id));
+        self.pending_disconnects.extend(earlier);
+    }
+
+    /// Returns the disconnects of earlier incarnations that must still be recorded, and forgets the other ones.
+    fn unrecorded_disconnects(
+        &mut self,
+        local: LocalMember,
+        db: &RegistrationDb,
+    ) -> Vec<(Arc<ProducerId>, UnixMillis)> {
+        let mut disconnects: Vec<_> = self
+            .pending_disconnects
+            .iter()
+            .take(MAX_DISCONNECT_CHECKS_PER_TICK)
+            .map(|(id, ended)| (id.clone(), *ended))
+            .collect();
+        disconnects.retain(|(id, ended)| {
+            let recorded = db.recorded_attachment(local.member, id);
+            // Otherwise, the nsqd has reconnected since, or its disconnect is recorded.
+            let is_missing = recorded.is_some_and(|recorded| recorded.at <= *ended);
+            if !is_missing {
+                self.pending_disconnects.remove(id);
+            }
+            is_missing && !self.producers.contains_key(id)
+        });
+        disconnects
+    }
+}
+
+/// Whether the last session has ended, and its names are not kept for a reconnect.
+fn has_disconnected(producer: &ProducerState) -> bool {
+    producer.sessions.is_empty()
+        && producer.keep_claims_until.is_none()
+        && producer.disconnected_at > 0
+}

@@ -1,0 +1,279 @@
+//! Holds a value that is parsed from files, and reloads it when they change.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::UnusableFiles;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::error::{Error, Result};
+use crate::metrics::Metrics;
+use crate::text::user_file;
+
+/// Polling is cheap, because the files are short and few.
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A file, and the flag that names it.
+pub(super) type FlaggedFile = (&'static str, PathBuf);
+
+/// A value, and what is known about its files.
+pub(super) struct Loaded<T> {
+    pub(super) value: T,
+    /// The index of each file with a certificate, and its expiry in seconds since the Unix epoch.
+    pub(super) expiries: Vec<(usize, u64)>,
+    /// A warning about a possibly unintended setting, for the log.
+    pub(super) warning: Option<&'static str>,
+}
+
+impl<T> Loaded<T> {
+    /// A value without certificates.
+    pub(super) fn new(value: T) -> Self {
+        Loaded {
+            value,
+            expiries: Vec::new(),
+            warning: None,
+        }
+    }
+}
+
+/// Parses a value from the contents of its files.
+type ParseFn<T> = fn(&[Vec<u8>]) -> std::result::Result<Loaded<T>, String>;
+
+/// A value read from files.
+pub(super) struct Reloadable<T> {
+    files: Vec<FlaggedFile>,
+    parse: ParseFn<T>,
+    metrics: Arc<Metrics>,
+    unusable_files: UnusableFiles,
+    current: watch::Sender<T>,
+    /// The contents that were last parsed, whether they were valid or not.
+    parsed_fingerprint: u128,
+    /// Different contents that the last poll found, and that the next poll must confirm.
+    candidate_fingerprint: Option<u128>,
+}
+
+pub(super) trait Reload: Send {
+    /// Reads the files again, and replaces the value if they have changed. A half-written file may still be valid, and
+    /// a certificate and its key are replaced one after the other. So unless the operator forces the reload, a change
+    /// takes effect only after two consecutive polls have found the same contents.
+    fn reload_if_changed(&mut self, is_forced: bool);
+}
+
+impl<T: Send + Sync> Reloadable<T> {
+    /// Reads the value for the first time.
+    pub(super) fn load(
+        files: Vec<FlaggedFile>,
+        metrics: &Arc<Metrics>,
+        unusable_files: &UnusableFiles,
+        parse: ParseFn<T>,
+    ) -> Result<Self> {
+        let file_error = |index: usize, reason: String| {
+            let (flag, file) = files.get(index).cloned().unwrap_or_default();
+            Error::SettingFile {
+                flag,
+                file: file.display().to_string(),
+                reason,
+            }
+        };
+        let contents = read_files(&files).map_err(|(index, reason)| file_error(index, reason))?;
+        let loaded = parse(&contents).map_err(|reason| file_error(0, reason))?;
+        let (expiries, warning) = (loaded.expiries, loaded.warning);
+        let reloadable = Reloadable {
+            files,
+            parse,
+            metrics: metrics.clone(),
+            unusable_files: unusable_files.clone(),
+            current: watch::Sender::new(loaded.value),
+            parsed_fingerprint: fingerprint(&contents),
+            candidate_fingerprint: None,
+        };
+        reloadable.report(&expiries, warning);
+        Ok(reloadable)
+    }
+
+    /// Subscribes to the current value.
+    pub(super) fn subscribe(&self) -> watch::Receiver<T> {
+        self.current.subscribe()
+    }
+
+    fn report(&self, expiries: &[(usize, u64)], warning: Option<&str>) {
+        for (index, seconds) in expiries {
+            if let Some((flag, _)) = self.files.get(*index) {
+                self.metrics.set_certificate_expiry(flag, *seconds);
+            }
+        }
+        if let Some(warning) = warning {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    /// Whether these contents are new, and either confirmed by a second poll or forced.
+    fn is_stable_change(&mut self, found: u128, is_forced: bool) -> bool {
+        if found == self.parsed_fingerprint {
+            self.candidate_fingerprint = None;
+            return false;
+        }
+        if !is_forced && self.candidate_fingerprint != Some(found) {
+            self.candidate_fingerprint = Some(found);
+            return false;
+        }
+        (self.parsed_fingerprint, self.candidate_fingerprint) = (found, None);
+        true
+    }
+}
+
+impl<T: Send + Sync> Reload for Reloadable<T> {
+    fn reload_if_changed(&mut self, is_forced: bool) {
+        let contents = read_files(&self.files);
+        let found = contents
+            .as_ref()
+            .map_or(0, |contents| fingerprint(contents));
+        if !self.is_stable_change(found, is_forced) {
+            return;
+        }
+        let loaded = contents
+            .map_err(|(_, reason)| reason)
+            .and_then(|contents| (self.parse)(&contents));
+        let (flag, file) = self.files.first().cloned().unwrap_or_default();
+        let file = file.display();
+        self.unusable_files
+            .set(flag, loaded.as_ref().err().cloned());
+        match loaded {
+            Ok(loaded) => {
+                tracing::info!(flag, %file, "using the changed files");
+                self.report(&loaded.expiries, loaded.warning);
+                self.current.send_replace(loaded.value);
+            }
+            Err(reason) => tracing::error!(
+                flag,
+                %file,
+                reason,
+                "cannot use the changed files, keeping the previous ones: correct them"
+            ),
+        }
+    }
+}
+
+/// Polls all files for changes. SIGHUP forces a reload.
+pub(super) async fn reload_loop(mut reloadables: Vec<Box<dyn Reload>>) {
+    let mut hangup = signal(SignalKind::hangup()).ok();
+    loop {
+        let sighup = async {
+            match &mut hangup {
+                Some(hangup) => drop(hangup.recv().await),
+                None => std::future::pending().await,
+            }
+        };
+        let is_forced = tokio::select! {
+            () = sighup => true,
+            () = tokio::time::sleep(RELOAD_POLL_INTERVAL) => false,
+        };
+        // A network file system may block.
+        let checked = tokio::task::spawn_blocking(move || {
+            reloadables
+                .iter_mut()
+                .for_each(|reloadables| reloadables.reload_if_changed(is_forced));
+            reloadables
+        });
+        match checked.await {
+            Ok(again) => reloadables = again,
+            // The runtime is shutting down.
+            Err(_) => return,
+        }
+    }
+}
+
+fn read_files(files: &[FlaggedFile]) -> std::result::Result<Vec<Vec<u8>>, (usize, String)> {
+    let contents = files.iter().enumerate().map(|(index, (_, file))| {
+        let read = user_file::read(file);
+        read.map_err(|error| (index, format!("cannot read {}: {error}", file.display())))
+    });
+    contents.collect()
+}
+
+/// Identifies the contents of files.
+fn fingerprint(contents: &[Vec<u8>]) -> u128 {
+    let hashes = contents
+        .iter()
+        .map(|content| xxh3_128(content).to_be_bytes());
+    xxh3_128(&hashes.collect::<Vec<_>>().concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse_number(contents: &[Vec<u8>]) -> std::result::Result<Loaded<i32>, String> {
+        let text = String::from_utf8_lossy(&contents[0]);
+        let value = text.trim().parse().map_err(|_| "no number".to_string())?;
+        Ok(Loaded {
+            expiries: vec![(0, 7)],
+            ..Loaded::new(value)
+        })
+    }
+
+    #[test]
+    fn changed_files_are_used_when_they_are_complete_and_valid() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("number");
+        let write = |text: &str| std::fs::write(&file, text).unwrap();
+        write("1");
+        let files = vec![("tls-cert", file.clone())];
+        let mut reloadable = Reloadable::load(
+            files,
+            &Arc::new(Metrics::new()),
+            &UnusableFiles::default(),
+            parse_number,
+        )
+        .unwrap();
+        let value = reloadable.subscribe();
+        let (polled, sighup) = (false, true);
+        // (content, forced, expected value)
+        for (content, is_forced, expected) in [
+            (Some("1"), polled, 1),
+            (Some("2"), polled, 1),
+            (Some("23"), polled, 1),
+            (Some("23"), polled, 23),
+            (Some("4"), sighup, 4),
+            (Some("x"), sighup, 4),
+            (Some("x"), polled, 4),
+            (None, polled, 4),
+            (None, polled, 4),
+            (Some("5"), polled, 4),
+            (None, polled, 4),
+            (Some("5"), polled, 4),
+            (Some("5"), polled, 5),
+        ] {
+            match content {
+                Some(text) => write(text),
+                None => std::fs::remove_file(&file).unwrap_or_default(),
+            }
+            reloadable.reload_if_changed(is_forced);
+            assert_eq!(*value.borrow(), expected, "{content:?}");
+        }
+    }
+
+    #[test]
+    fn initial_load_fails_on_invalid_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("number");
+        let load = || {
+            let files = vec![("tls-cert", file.clone())];
+            let loaded = Reloadable::load(
+                files,
+                &Arc::new(Metrics::new()),
+                &UnusableFiles::default(),
+                parse_number,
+            );
+            loaded.err().unwrap().to_string()
+        };
+        assert!(load().contains("--tls-cert: cannot read "), "{}", load());
+        std::fs::write(&file, "x").unwrap();
+        assert!(load().ends_with("--tls-cert: no number"), "{}", load());
+        std::fs::write(&file, vec![b'1'; 2 << 20]).unwrap();
+        assert!(load().ends_with("the limit of 1 MiB"), "{}", load());
+    }
+}

@@ -1,0 +1,56 @@
+//! Reports this member's security settings to the other members, and logs when theirs differ.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::health::CommonSetting;
+
+use crate::auth::AuthFile;
+use crate::config::Config;
+use crate::config::security::{compare, from_access_rules, from_config};
+
+/// Interval between comparisons. The auth file may change while the member runs.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The security settings of this member.
+#[derive(Clone)]
+pub(crate) struct LocalSecuritySettings {
+    flags: Vec<CommonSetting>,
+    auth: Option<Arc<AuthFile>>,
+}
+
+impl LocalSecuritySettings {
+    pub(crate) fn new(config: &Config, auth: Option<Arc<AuthFile>>) -> LocalSecuritySettings {
+        LocalSecuritySettings {
+            flags: from_config(config),
+            auth,
+        }
+    }
+
+    /// Passes the current settings to the Raft node, from which the other members collect them.
+    pub(crate) fn publish(&self, registry: &NodeHandle) {
+        let rules = self
+            .auth
+            .iter()
+            .flat_map(|auth| auth.inspect(from_access_rules));
+        registry.report_security_settings(self.flags.iter().cloned().chain(rules).collect());
+    }
+
+    /// Runs for as long as the member does.
+    pub(crate) async fn run(self, registry: NodeHandle) {
+        let mut logged = Vec::new();
+        loop {
+            tokio::time::sleep(COMPARE_INTERVAL).await;
+            self.publish(&registry);
+            let warnings = compare(&registry.settings_by_member()).warnings;
+            for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
+                tracing::warn!("{warning}");
+            }
+            if warnings.is_empty() && !logged.is_empty() {
+                tracing::info!("security settings no longer differ");
+            }
+            logged = warnings;
+        }
+    }
+}

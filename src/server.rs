@@ -1,0 +1,597 @@
+//! Runs one member: binds its listeners before it changes anything on disk, then loads the registry, serves, and stops.
+
+mod data_path;
+mod panics;
+mod scheduled_backups;
+pub mod signals;
+pub mod system_limits;
+pub(crate) mod systemd;
+
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftlookupd_raft::health::CommonSetting;
+use raftlookupd_raft::storage::data_dir::is_in_use;
+use raftlookupd_raft::{
+    BootstrapMode, MemberConfig, Networks, NodeHandle, StartupStatus, Tasks, UnusableFiles,
+    registration_timeout,
+};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::config::Config;
+use crate::error::{Error, Result};
+use crate::http::HttpSockets;
+use crate::http::cache::ResponseCache;
+use crate::http::limits::RequestLimiter;
+use crate::http::response_pool::ResponsePools;
+use crate::http::{AppState, MAX_CONCURRENT_BACKUPS, watch_limiter, write_timeout};
+use crate::logging::Log;
+use crate::metrics::Metrics;
+use crate::net::accept::{ConnectionLimiter, LimiterConfig};
+use crate::net::address::join_host_port;
+use crate::net::listen;
+use crate::nsqd::handle::OwnerHandle;
+use crate::nsqd::owner::OwnerSettings;
+use crate::nsqd::{IdentifyResponse, TcpState, connection};
+use crate::security::InterfaceSecurity;
+use crate::security::settings_exchange::LocalSecuritySettings;
+use crate::server::system_limits::raise_open_file_limit;
+use crate::server::systemd::SystemdNotifier;
+use crate::text::durations::{format_duration, unix_millis};
+use crate::{http, version};
+use data_path::{DataPathCandidates, ServiceLock, explain_permission_error, is_locked_error};
+use panics::PanicMonitor;
+use scheduled_backups::ScheduledBackups;
+
+/// How long the Raft node may take to shut down. All acknowledged data is on disk already.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Runs a member until `stop` is cancelled. HTTP requests may change the level of `log`.
+///
+/// # Errors
+/// Why the member could not start, or cannot continue.
+pub async fn run(config: Config, log: Log, stop: CancellationToken) -> Result<()> {
+    run_with(config, log, stop, Tasks::default()).await
+}
+
+/// Runs a member, which supervises these tasks together with its own.
+async fn run_with(
+    config: Config,
+    log: Log,
+    stop: CancellationToken,
+    mut tasks: Tasks,
+) -> Result<()> {
+    let panics = PanicMonitor::install();
+    tracing::info!("{}", version::nsqlookupd_line());
+    tracing::info!("{}", version::raftlookupd_line());
+    let metrics = Arc::new(Metrics::new());
+    let mut security = InterfaceSecurity::load(&config, &metrics)?;
+    let Listeners {
+        tcp,
+        http,
+        peers,
+        data_path,
+    } = Listeners::bind(&config)?;
+    let (loaded, registry) = watch::channel(None);
+    let connection_limits = raise_open_file_limit();
+    let timeout = config.inactive_producer_timeout;
+    let (_, election_timeout) = config.raft_timing();
+    let owner_settings = OwnerSettings {
+        commit_timeout: registration_timeout(election_timeout.start),
+        ..OwnerSettings::with_timeout(timeout)
+    };
+    let owner = OwnerHandle::new(owner_settings, registry.clone(), metrics.clone());
+    tasks.spawn(owner.clone().run(timeout));
+    let startup = StartupStatus::default();
+    let deps = ServerDeps {
+        metrics: metrics.clone(),
+        owner: owner.clone(),
+        tcp_limiter: connection_limiter("TCP", connection_limits.tcp, &config, &config.tcp_allow),
+        http_limiter: connection_limiter(
+            "HTTP",
+            connection_limits.http,
+            &config,
+            &config.http_allow,
+        ),
+        startup: startup.clone(),
+    };
+    let tcp_state = TcpState {
+        limiter: deps.tcp_limiter.clone(),
+        announce_allow: config.announce_allow.clone(),
+        metrics: metrics.clone(),
+        owner: owner.clone(),
+        identify_response: identify_response(&config, &tcp, &http)?,
+        tls: security.client_tls.clone(),
+    };
+    let app_state = deps.into_app_state(
+        &config,
+        &tcp_state.identify_response,
+        log,
+        &security,
+        registry,
+    );
+    let schedule = config.backup_schedule();
+    let peers = PeerInterface {
+        listener: peers,
+        max_connections: connection_limits.peers,
+        security: security.peers.clone(),
+        unusable_files: security.unusable_files.clone(),
+        startup,
+        tcp_address: join_host_port(config.broadcast_address(), local_address(&tcp)?.port()),
+    };
+    let peer_port = peers.log_and_get_port()?;
+    let servers = Servers::start(tcp, tcp_state, http, app_state)?;
+    if let Some(reload_task) = security.take_reload_task() {
+        tasks.spawn(reload_task);
+    }
+    let notifier = spawn_systemd_notifier(&mut tasks, owner.clone(), loaded.subscribe());
+    let security_settings = LocalSecuritySettings::new(&config, security.auth.clone());
+    let (mut started, mut service_lock) = (None, None);
+    let start = async {
+        let config = |data_path| node_config(&config, &peers, peer_port, data_path);
+        let (registry, lock) = start_node(data_path, config, &owner).await?;
+        service_lock = lock;
+        security_settings.publish(&registry);
+        started = Some(registry.clone());
+        tokio::select! {
+            () = registry.wait_until_caught_up() => {}
+            error = registry.wait_for_fatal_error() => return Err(Error::Fatal(error)),
+        }
+        loaded.send_replace(Some(registry.clone()));
+        Ok(registry)
+    };
+    let mut supervisor = Supervisor {
+        servers,
+        tasks,
+        panics,
+    };
+    let live = async {
+        let registry = supervisor.supervise(start).await?;
+        supervisor
+            .tasks
+            .spawn(security_settings.clone().run(registry.clone()));
+        if let Some(schedule) = schedule {
+            let backups = ScheduledBackups {
+                schedule,
+                registry: registry.clone(),
+                metrics,
+            };
+            supervisor.tasks.spawn(backups.run());
+        }
+        supervisor
+            .supervise(async { Err(Error::Fatal(registry.wait_for_fatal_error().await)) })
+            .await
+    };
+    let ended = tokio::select! {
+        failed = live => failed,
+        () = stop.cancelled() => Ok(()),
+    };
+    drop(service_lock);
+    if let Some(registry) = &started {
+        registry.announce_shutdown();
+    }
+    drop(supervisor.tasks);
+    notifier.notify_stopping().await;
+    supervisor.servers.stop().await;
+    if let Some(registry) = started {
+        shut_down_node(registry).await;
+    }
+    if ended.is_ok() {
+        tracing::info!("stopped");
+    }
+    ended
+}
+
+/// The dependencies that the V1 and HTTP servers share.
+struct ServerDeps {
+    metrics: Arc<Metrics>,
+    owner: OwnerHandle,
+    tcp_limiter: ConnectionLimiter,
+    http_limiter: ConnectionLimiter,
+    startup: StartupStatus,
+}
+
+impl ServerDeps {
+    fn into_app_state(
+        self,
+        config: &Config,
+        identity: &IdentifyResponse,
+        log: Log,
+        security: &InterfaceSecurity,
+        registry: watch::Receiver<Option<NodeHandle>>,
+    ) -> AppState {
+        let (_, election_timeout) = config.raft_timing();
+        AppState {
+            announced_address: join_host_port(&identity.broadcast_address, identity.http_port),
+            inactive_producer_timeout: config.inactive_producer_timeout,
+            tombstone_lifetime: config.tombstone_lifetime,
+            write_timeout: write_timeout(election_timeout.start),
+            request_limiter: config
+                .max_request_rate_per_client
+                .map(|limit| RequestLimiter::new(limit.try_into().unwrap_or(u32::MAX))),
+            auth: security.auth.clone(),
+            log,
+            metrics: self.metrics,
+            response_pools: ResponsePools::default(),
+            cache: ResponseCache::default(),
+            backup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
+            owner: self.owner,
+            watch_limiter: watch_limiter(self.http_limiter.limit()),
+            tcp_limiter: self.tcp_limiter,
+            http_limiter: self.http_limiter,
+            registry,
+            startup: self.startup,
+        }
+    }
+}
+
+fn connection_limiter(
+    name: &'static str,
+    limit: usize,
+    config: &Config,
+    allowed: &Option<Networks>,
+) -> ConnectionLimiter {
+    ConnectionLimiter::with_config(LimiterConfig {
+        interface: name,
+        max_connections: limit,
+        max_per_client: config
+            .max_connections_per_client
+            .map(|limit| limit.try_into().unwrap_or(usize::MAX)),
+        allowlist: allowed.clone(),
+    })
+}
+
+/// Starts a task that notifies systemd. Counting the sessions needs the locks of the owner and of the registry, so a
+/// member that hangs sends no watchdog keep-alives.
+fn spawn_systemd_notifier(
+    tasks: &mut Tasks,
+    owner: OwnerHandle,
+    mut registry: watch::Receiver<Option<NodeHandle>>,
+) -> Arc<SystemdNotifier> {
+    let notifier = Arc::new(SystemdNotifier::from_environment());
+    let reporting = notifier.clone();
+    // The task ends after the start unless the watchdog is enabled.
+    tasks.spawn_finite(async move {
+        let loaded = async {
+            // The sender lives until this task is aborted.
+            let _ = registry.wait_for(Option::is_some).await;
+        };
+        let check = || {
+            owner.counts();
+        };
+        reporting.run(loaded, check).await;
+    });
+    notifier
+}
+
+/// What the member tells nsqd in its response to IDENTIFY.
+fn identify_response(
+    config: &Config,
+    tcp: &TcpListener,
+    http: &HttpListeners,
+) -> Result<IdentifyResponse> {
+    Ok(IdentifyResponse {
+        broadcast_address: config.broadcast_address().into(),
+        hostname: config.hostname.clone(),
+        tcp_port: local_address(tcp)?.port(),
+        http_port: http.port()?,
+    })
+}
+
+/// The parts of a member that run in the background. The member stops if one of them ends.
+struct Supervisor {
+    servers: Servers,
+    tasks: Tasks,
+    panics: PanicMonitor,
+}
+
+impl Supervisor {
+    /// Waits for `work`, or fails as soon as a part does.
+    async fn supervise<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let reason = tokio::select! {
+            // A panic explains more than the failures that follow from it.
+            biased;
+            panic = self.panics.wait_for_fatal() => panic,
+            done = work => return done,
+            failure = self.tasks.wait_for_failure() => failure,
+            server = self.servers.wait_for_exit() => format!("{server} ended"),
+        };
+        Err(Error::Bug(reason))
+    }
+}
+
+async fn shut_down_node(registry: NodeHandle) {
+    let closed = tokio::time::timeout(SHUTDOWN_TIMEOUT, registry.shutdown()).await;
+    if closed.is_err() {
+        tracing::warn!("the registry did not close in time; no acknowledged data is lost");
+    }
+}
+
+/// Where and how other members connect.
+struct PeerInterface {
+    /// `None` for a cluster of one.
+    listener: Option<TcpListener>,
+    max_connections: usize,
+    security: raftlookupd_raft::Security,
+    unusable_files: UnusableFiles,
+    startup: StartupStatus,
+    /// Where nsqds reach this member. It is shared with the other members.
+    tcp_address: String,
+}
+
+impl PeerInterface {
+    /// Logs where other members connect, and returns the port.
+    fn log_and_get_port(&self) -> Result<u16> {
+        let Some(listener) = &self.listener else {
+            return Ok(0);
+        };
+        let peer_address = local_address(listener)?;
+        tracing::info!("PEERS: listening on {peer_address}");
+        Ok(peer_address.port())
+    }
+}
+
+/// How long a data path may stay locked after its member has closed its ports: longer than a shutdown takes.
+const DATA_PATH_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const DATA_PATH_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Starts the Raft node on the preferred data path, or on the fallback if another process holds that path. Waits for a
+/// former process of this member to release its path.
+async fn start_node(
+    data_path: DataPathCandidates,
+    config: impl Fn(PathBuf) -> Result<MemberConfig>,
+    owner: &OwnerHandle,
+) -> Result<(NodeHandle, Option<ServiceLock>)> {
+    let start = async |dir: &Path| {
+        let started = NodeHandle::start(config(dir.into())?, owner.shared_owner());
+        started.await.map_err(Error::Start)
+    };
+    let mut dir = &data_path.preferred;
+    let mut started = start(dir).await;
+    if is_locked_error(&started) {
+        tracing::info!(
+            "DATA: waiting up to {} for another process to release {}",
+            format_duration(DATA_PATH_RELEASE_TIMEOUT),
+            dir.display()
+        );
+        let end = Instant::now() + DATA_PATH_RELEASE_TIMEOUT;
+        while is_locked_error(&started) && Instant::now() < end {
+            tokio::time::sleep(DATA_PATH_POLL_INTERVAL).await;
+            if !is_in_use(dir) {
+                started = start(dir).await;
+            } else if data_path.fallback.is_some() && ServiceLock::is_held(dir) {
+                break;
+            }
+        }
+    }
+    if let Some(other) = &data_path.fallback
+        && is_locked_error(&started)
+    {
+        dir = other;
+        started = start(dir).await;
+    }
+    let registry = started.map_err(|error| explain_permission_error(error, dir))?;
+    tracing::info!("DATA: stored in {}", dir.display());
+    // Never lock a directory that the operator has chosen: an nsqd may share it, and takes the same kind of lock.
+    let lock = data_path
+        .fallback
+        .as_ref()
+        .and_then(|_| ServiceLock::acquire(dir));
+    Ok((registry, lock))
+}
+
+/// Settings that all members should share. If they differ, the response to a lookup depends on the member, or the
+/// expiry of names depends on the leader.
+fn common_settings(config: &Config) -> Vec<CommonSetting> {
+    let settings = [
+        (
+            "--inactive-producer-timeout",
+            config.inactive_producer_timeout,
+        ),
+        ("--tombstone-lifetime", config.tombstone_lifetime),
+        ("--registration-retention", config.registration_retention),
+    ];
+    settings
+        .map(|(flag, value)| CommonSetting {
+            flag: flag.into(),
+            value: format_duration(value),
+        })
+        .into()
+}
+
+fn node_config(
+    config: &Config,
+    peers: &PeerInterface,
+    peer_port: u16,
+    data_path: PathBuf,
+) -> Result<MemberConfig> {
+    let listener = peers
+        .listener
+        .as_ref()
+        .map(TcpListener::try_clone)
+        .transpose()
+        .map_err(|source| Error::System {
+            action: "duplicate the peer listener",
+            source,
+        })?;
+    let (heartbeat_interval, election_timeout) = config.raft_timing();
+    Ok(MemberConfig {
+        max_peer_connections: peers.max_connections,
+        security: peers.security.clone(),
+        peer_broadcast_address: config.peer_broadcast_address(peer_port),
+        peer_listener: listener,
+        peer_allow: config.peer_allow.clone(),
+        name: config.name().into(),
+        data_path,
+        bootstrap_mode: match &config.initial_cluster {
+            Some(members) => BootstrapMode::InitialCluster(members.clone()),
+            None => BootstrapMode::SingleMember,
+        },
+        heartbeat_interval,
+        election_timeout,
+        read_lease: config.read_lease,
+        member_timeout: config.inactive_producer_timeout,
+        wall_clock: unix_millis,
+        snapshot_count: config.snapshot_count,
+        min_free_bytes: config.min_free_bytes,
+        max_memory_bytes: config.max_memory_bytes,
+        scrub_interval: config.scrub_interval,
+        registration_retention: config.registration_retention,
+        startup: peers.startup.clone(),
+        unusable_files: peers.unusable_files.clone(),
+        common_settings: common_settings(config),
+        tcp_address: peers.tcp_address.clone(),
+    })
+}
+
+/// How long to wait for connections to close. Only clients that do not read need this long.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// The tasks that serve V1 and HTTP, and the guard that stops them when it is dropped.
+struct Servers {
+    addresses: Vec<(&'static str, SocketAddr)>,
+    stop_guard: DropGuard,
+    tcp: JoinHandle<()>,
+    http: JoinHandle<()>,
+}
+
+impl Servers {
+    fn start(
+        tcp: TcpListener,
+        tcp_state: TcpState,
+        http: HttpListeners,
+        app_state: AppState,
+    ) -> Result<Servers> {
+        let stop = CancellationToken::new();
+        let listeners = [
+            ("TCP", Some(&tcp)),
+            ("HTTP", http.plain.as_ref()),
+            ("HTTPS", http.tls.as_ref()),
+        ];
+        let mut addresses = Vec::new();
+        for (name, listener) in listeners {
+            if let Some(listener) = listener {
+                addresses.push((name, local_address(listener)?));
+            }
+        }
+        for (name, address) in &addresses {
+            tracing::info!("{name}: listening on {address}");
+        }
+        let (tcp_state, app_state) = (Arc::new(tcp_state), Arc::new(app_state));
+        let tcp = listen::into_tokio(tcp)?;
+        let http = HttpSockets {
+            plain: http.plain.map(listen::into_tokio).transpose()?,
+            tls: match (http.tls, &tcp_state.tls) {
+                (Some(listener), Some(tls)) => Some((listen::into_tokio(listener)?, tls.clone())),
+                _ => None,
+            },
+        };
+        let tcp = connection::accept_nsqds(tcp, tcp_state, stop.clone());
+        let http = http::serve(http, app_state, stop.clone());
+        Ok(Servers {
+            addresses,
+            stop_guard: stop.drop_guard(),
+            tcp: tokio::spawn(tcp),
+            http: tokio::spawn(http),
+        })
+    }
+
+    /// Resolves when one of the servers ends by itself, which is a bug.
+    async fn wait_for_exit(&mut self) -> &'static str {
+        tokio::select! {
+            _ = &mut self.tcp => "the V1 server",
+            _ = &mut self.http => "the HTTP server",
+        }
+    }
+
+    /// Stops both servers, and closes their connections.
+    async fn stop(self) {
+        for (name, address) in self.addresses {
+            tracing::info!("{name}: closing {address}");
+        }
+        drop(self.stop_guard);
+        let both = async {
+            for task in [self.tcp, self.http] {
+                // A task that `ended` has polled to completion must not be polled again.
+                if !task.is_finished() {
+                    let _ = task.await;
+                }
+            }
+        };
+        if tokio::time::timeout(DRAIN_TIMEOUT, both).await.is_err() {
+            tracing::debug!("some connections did not close in time");
+        }
+    }
+}
+
+/// The listeners of a member.
+struct Listeners {
+    tcp: TcpListener,
+    /// Plain HTTP, HTTPS or both.
+    http: HttpListeners,
+    /// `None` for a cluster of one without `--peer-address`. Several nsqlookupds can share a host,
+    /// so their replacements must not all use the same additional port.
+    peers: Option<TcpListener>,
+    data_path: DataPathCandidates,
+}
+
+/// The listeners of the HTTP interface, of which there is at least one.
+struct HttpListeners {
+    plain: Option<TcpListener>,
+    tls: Option<TcpListener>,
+}
+
+impl HttpListeners {
+    /// The port that the response to IDENTIFY reports.
+    fn port(&self) -> Result<u16> {
+        let listener = self.plain.as_ref().or(self.tls.as_ref());
+        listener.map_or(Ok(0), |listener| Ok(local_address(listener)?.port()))
+    }
+}
+
+const DEFAULT_PEER_ADDRESS: &str = "0.0.0.0:4162";
+
+impl Listeners {
+    fn bind(config: &Config) -> Result<Listeners> {
+        let bind = |address: Option<&str>| address.map(listen::bind).transpose();
+        let tcp = listen::bind(&config.tcp_address)?;
+        let http = HttpListeners {
+            plain: bind(config.http_address())?,
+            tls: bind(config.https_address())?,
+        };
+        let data_path = DataPathCandidates::choose(config, local_address(&tcp)?.port());
+        let is_alone = || {
+            let alone = raftlookupd_raft::is_single_member(&data_path.preferred);
+            alone.map_err(|error| {
+                explain_permission_error(Error::Start(error), &data_path.preferred)
+            })
+        };
+        let peers = match (&config.peer_address, &config.initial_cluster) {
+            (Some(address), _) => Some(listen::bind(address)?),
+            (None, None) if is_alone()? => None,
+            (None, _) => Some(listen::bind(DEFAULT_PEER_ADDRESS)?),
+        };
+        Ok(Listeners {
+            tcp,
+            http,
+            peers,
+            data_path,
+        })
+    }
+}
+
+/// Returns the actual address of a listener, whose port may have been chosen by the system.
+fn local_address(listener: &TcpListener) -> Result<SocketAddr> {
+    listener.local_addr().map_err(|source| Error::System {
+        action: "get the address of a listener",
+        source,
+    })
+}
+
+#[cfg(test)]
+mod tests;

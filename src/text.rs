@@ -1,0 +1,13 @@
+//! Parses and formats text.
+//!
+//! - `durations` and `json` follow Go's rules, as nsqlookupd does.
+//! - `user_file` reads the files that users write, and `toml_file` explains the errors in them.
+//! - `suggestion` finds the word that a misspelled one resembles.
+//! - `escape` makes untrusted text safe to display.
+
+pub(crate) mod durations;
+pub(crate) mod escape;
+pub(crate) mod json;
+pub(crate) mod suggestion;
+pub(crate) mod toml_file;
+pub(crate) mod user_file;
