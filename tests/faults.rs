@@ -15,12 +15,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
+use support::fault_run::FaultRun;
 use support::faults::{Fault, FaultyCluster};
-use support::lives::run_short_lived_nsqds;
-use support::load::{FinalRegistrations, NsqdWriter, lists_host, run_consumer, run_operator};
-use support::paths::run_two_session_nsqd;
-use support::run::FaultRun;
+use support::multi_session_nsqd::run_two_session_nsqd;
+use support::short_lived_nsqds::run_short_lived_nsqds;
 use support::wait_until;
+use support::workload::{FinalRegistrations, NsqdWriter, lists_host, run_consumer, run_operator};
 
 /// Number of nsqds that connect to one member each.
 const NSQD_COUNT: usize = 6;

@@ -9,7 +9,7 @@ use crate::support::{
     start_all, start_three, three_specs, topics, wait_until, wait_until_settled, write,
 };
 use raftlookupd_raft::Error;
-use raftlookupd_raft::storage::event::{Event, Refusal};
+use raftlookupd_storage::event::{Event, Refusal};
 
 #[test]
 fn a_write_at_any_member_is_read_at_any_other() {

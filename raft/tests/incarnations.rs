@@ -5,10 +5,10 @@ use crate::support::{
     three_specs, topics, wait_until, wait_until_settled, write,
 };
 use raftlookupd_raft::NodeHandle;
-use raftlookupd_raft::storage::event::Event;
-use raftlookupd_raft::storage::registry::db::QueryContext;
-use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
-use raftlookupd_raft::storage::rows::MemberRow;
+use raftlookupd_storage::event::Event;
+use raftlookupd_storage::registry::db::QueryContext;
+use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
+use raftlookupd_storage::rows::MemberRow;
 
 fn nsqd() -> ProducerId {
     ProducerId {

@@ -4,8 +4,8 @@ use openraft::storage::RaftLogStorage;
 use openraft::testing::{StoreBuilder, Suite};
 use raftlookupd_raft::log::log_store::LogStore;
 use raftlookupd_raft::log::state_machine::StateMachine;
-use raftlookupd_raft::storage::data_dir::Store;
 use raftlookupd_raft::types::{StorageError, TypeConfig, Vote};
+use raftlookupd_storage::data_dir::Store;
 use tempfile::TempDir;
 
 struct RealStore;

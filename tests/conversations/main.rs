@@ -61,7 +61,7 @@ mod support;
 
 mod connection;
 mod json;
-mod player;
+mod runner;
 mod script;
 mod servers;
 mod text;
@@ -70,7 +70,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use player::ConversationRunner;
+use runner::ConversationRunner;
 use script::Script;
 use servers::{ServerKind, Servers};
 
@@ -86,7 +86,7 @@ fn conversations_pass_with_three_members() {
 
 #[test]
 fn conversations_pass_with_nsqlookupd() {
-    if let Some(program) = support::real::find_program("nsqlookupd") {
+    if let Some(program) = support::nsq_programs::find_program("nsqlookupd") {
         run_all_scripts(&ServerKind::Nsqlookupd(program));
     }
 }

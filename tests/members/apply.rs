@@ -3,10 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::run_cli;
-use crate::support::real::{NsqProcess, find_program, publish};
+use crate::support::nsq_programs::{NsqProcess, find_program, publish};
 use crate::support::{http, wait_until};
 
 /// Writes a file that declares these topics.

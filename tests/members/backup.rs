@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
+use crate::support::cli::CommandOutput;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::CommandOutput;
 use crate::support::wait_until;
 
 /// Runs `raftlookupd` with these arguments and this standard input.

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use crate::support::cluster::Cluster;
 use crate::support::consumer::{Consumer, run_discovery_scenario};
-use crate::support::real::find_program;
+use crate::support::nsq_programs::find_program;
 use crate::support::skip::skip;
 use crate::support::wait_until;
 

@@ -2,9 +2,9 @@
 
 use std::thread;
 
+use crate::support::cli::run_cluster_command;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::run_cluster_command;
 use crate::support::{free_port, wait_until};
 use serde_json::Value;
 

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::support::cli::{CommandOutput, run_cli, spawn_cli, wait_for_output};
 use crate::support::cluster::Cluster;
-use crate::support::operator::{CommandOutput, run_cli, spawn_cli, wait_for_output};
-use crate::support::{free_port, http, scripted, wait_until};
+use crate::support::{free_port, http, mock_http, wait_until};
 
 /// A command with `RAFTLOOKUPD_ENDPOINTS` set to this port.
 fn command_with_endpoint(port: u16, args: &[&str]) -> Command {
@@ -30,7 +30,7 @@ fn run(command: &mut Command) -> CommandOutput {
 /// Returns its port, and counts those requests.
 fn start_lossy_proxy(member: u16, changes: &Arc<AtomicUsize>) -> u16 {
     let changes = Arc::clone(changes);
-    scripted::serve(move |method, target| {
+    mock_http::serve(move |method, target| {
         let response = http::request(member, method, target).unwrap();
         if method == "POST" {
             changes.fetch_add(1, Ordering::SeqCst);

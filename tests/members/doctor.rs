@@ -4,11 +4,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{Shutdown, TcpListener};
 use std::thread;
 
+use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
-use crate::support::operator::{CommandOutput, run_cli};
-use crate::support::real::{NsqProcess, find_program};
 use crate::support::{free_port, wait_until};
 
 /// Announces an nsqd at 127.0.0.1 to these members.

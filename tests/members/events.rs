@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::run_cli;
 use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
 
 /// Returns a member's events, with a linearizable read.

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
+use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::run_cli;
 use crate::support::{wait_for, wait_until};
 
 fn explain(member: &Member, target: &str) -> Value {

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::support::cli::run_cluster_command;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::run_cluster_command;
 use crate::support::skip::skip;
 use crate::support::{wait_for, wait_until};
 use tempfile::TempDir;

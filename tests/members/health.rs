@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::http::Response;
 use crate::support::member::Member;
-use crate::support::operator::{CommandOutput, run_cli};
 use crate::support::wait_for;
 use serde_json::{Value, json};
 

@@ -1,8 +1,8 @@
-//! Tests each runbook of docs/operations.md under load.
+//! Tests each runbook of docs/membership.md and docs/backup.md under load.
 
+use crate::support::cli::{self, run_cluster_command};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::{self, run_cluster_command};
 use crate::support::traffic::Traffic;
 use crate::support::{free_port, wait_until};
 
@@ -31,9 +31,9 @@ fn position(cluster: &Cluster, name: &str) -> usize {
 fn add_member(cluster: &mut Cluster, traffic: &mut Traffic, name: &str) {
     let mut member = cluster.prepare_new_member(name);
     let args = ["add", name, &peer_address(&member), "--wait"];
-    let adding = operator::spawn_cluster_command(&http_ports(cluster), &args);
+    let adding = cli::spawn_cluster_command(&http_ports(cluster), &args);
     member.start();
-    let output = operator::wait_for_output(adding).expect_code(0);
+    let output = cli::wait_for_output(adding).expect_code(0);
     assert!(output.stderr.contains("may join"), "{output:?}");
     member.wait_ready();
     traffic.add_member(&member);
@@ -129,9 +129,9 @@ fn all_machines_are_replaced_one_after_the_other() {
         let args = ["replace", old_name, new_name, &peer_address(&member)];
         let mut leaving = cluster.members.remove(position(&cluster, old_name));
         traffic.withdraw_member(&leaving);
-        let replacing = operator::spawn_cluster_command(&http_ports(&cluster), &args);
+        let replacing = cli::spawn_cluster_command(&http_ports(&cluster), &args);
         member.start();
-        let output = operator::wait_for_output(replacing).expect_code(0);
+        let output = cli::wait_for_output(replacing).expect_code(0);
         assert!(
             output.stdout.contains("is a voter and replaces"),
             "{output:?}"
@@ -276,9 +276,9 @@ fn a_dead_machine_is_replaced_under_its_name() {
         run_cluster_command(&http_ports(&cluster), &["status"]).code == Some(1)
     });
     let args = ["replace", &dead.name, &dead.name, &peer_address(&again)];
-    let replacing = operator::spawn_cluster_command(&http_ports(&cluster), &args);
+    let replacing = cli::spawn_cluster_command(&http_ports(&cluster), &args);
     again.start();
-    operator::wait_for_output(replacing).expect_code(0);
+    cli::wait_for_output(replacing).expect_code(0);
     again.wait_ready();
     traffic.add_member(&again);
     cluster.members.push(again);
@@ -315,7 +315,7 @@ fn an_interrupted_removal_leaves_no_joint_configuration() {
     cluster.members[paused].pause();
     let gone = cluster.members[removed].name.clone();
     let args = ["remove", &gone, "--force"];
-    let mut removing = operator::spawn_cluster_command(&[cluster.members[leader].http_port], &args);
+    let mut removing = cli::spawn_cluster_command(&[cluster.members[leader].http_port], &args);
     let change = |member: &Member| {
         let health = member.get("/cluster/health")?.json();
         Some(health["voter_change"].clone())

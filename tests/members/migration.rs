@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::real::{NsqProcess, find_program};
-use crate::support::{free_port, http, scripted, wait_until};
+use crate::support::nsq_programs::{NsqProcess, find_program};
+use crate::support::{free_port, http, mock_http, wait_until};
 
 /// The result of a command.
 struct SortedOutput {
@@ -265,7 +265,7 @@ fn an_invalid_response_from_a_source_changes_nothing() {
         (301, String::new(), "responded with 301"),
         (500, r#"{"message":"IN\nPIECES"}"#.into(), "PIECES"),
     ] {
-        let source = scripted::serve(move |_, target| match target {
+        let source = mock_http::serve(move |_, target| match target {
             channels if channels.starts_with("/channels?") => (status, body.clone()),
             target => mock_lookupd_response(target, "[]"),
         });
@@ -290,7 +290,7 @@ fn an_invalid_response_from_a_source_changes_nothing() {
 fn invalid_names_are_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let new = start_single_member("new", dir.path());
-    let source = scripted::serve(|_, target| match target {
+    let source = mock_http::serve(|_, target| match target {
         topics if topics.starts_with("/topics") => (200, r#"{"topics":["*","t","a b"]}"#.into()),
         target => mock_lookupd_response(target, r#"["x","\u001b[31m","x&y=1"]"#),
     });
@@ -305,9 +305,9 @@ fn invalid_names_are_skipped() {
 
 #[test]
 fn an_unavailable_cluster_is_retried() {
-    let source = scripted::serve(|_, target| mock_lookupd_response(target, r#"["x"]"#));
+    let source = mock_http::serve(|_, target| mock_lookupd_response(target, r#"["x"]"#));
     let attempts = AtomicUsize::new(0);
-    let target = scripted::serve(move |method, target| match (method, target) {
+    let target = mock_http::serve(move |method, target| match (method, target) {
         ("POST", _) => match attempts.fetch_add(1, Ordering::SeqCst) {
             0 => (503, r#"{"message":"NO_QUORUM"}"#.into()),
             1 => (504, r#"{"message":"OUTCOME_UNKNOWN"}"#.into()),
@@ -329,8 +329,8 @@ fn an_unavailable_cluster_is_retried() {
 
 #[test]
 fn a_failed_import_reports_what_was_created() {
-    let source = scripted::serve(|_, target| mock_lookupd_response(target, r#"["x"]"#));
-    let target = scripted::serve(|_, target| match target {
+    let source = mock_http::serve(|_, target| mock_lookupd_response(target, r#"["x"]"#));
+    let target = mock_http::serve(|_, target| match target {
         create if create.starts_with("/channel/create") => (400, r#"{"message":"NO"}"#.into()),
         topics if topics.starts_with("/topics") => (200, r#"{"topics":[]}"#.into()),
         target => mock_lookupd_response(target, "[]"),

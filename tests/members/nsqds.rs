@@ -1,9 +1,9 @@
 //! Tests `raftlookupd nsqds update`, which configures running nsqds with new members. Needs a real nsqd.
 
+use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::run_cli;
-use crate::support::real::{NsqProcess, find_program};
+use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::{free_port, http, wait_until};
 
 fn configured_lookupds(nsqd: &NsqProcess) -> Vec<String> {

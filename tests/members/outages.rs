@@ -10,7 +10,7 @@ use std::process::Command;
 use crate::support::cluster::Cluster;
 use crate::support::consumer::Consumer;
 use crate::support::member::Member;
-use crate::support::real::{NsqProcess, find_program, lookupd_flags, publish};
+use crate::support::nsq_programs::{NsqProcess, find_program, lookupd_flags, publish};
 use crate::support::wait_until;
 
 const CHANNELS: [&str; 2] = ["archive", "billing"];

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use crate::support::faults::FaultyCluster;
-use crate::support::load::lists_host;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::proxy::LinkState;
+use crate::support::workload::lists_host;
 use crate::support::{wait_for, wait_until};
 
 /// nsqd gives a lookupd one second for each command.

@@ -3,10 +3,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::http::Response;
 use crate::support::member::Member;
-use crate::support::operator::run_cli;
 use crate::support::watcher::Watcher;
 use crate::support::{wait_for, wait_until};
 

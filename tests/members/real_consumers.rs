@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::consumer::{Consumer, run_discovery_scenario};
-use crate::support::real::{NsqProcess, find_program, lookupd_flags, publish};
+use crate::support::nsq_programs::{NsqProcess, find_program, lookupd_flags, publish};
 use crate::support::wait_until;
 
 #[test]

@@ -2,7 +2,7 @@
 //! nsqlookupd.
 
 use crate::support::cluster::Cluster;
-use crate::support::real::{NsqProcess, find_program};
+use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::{http, wait_until};
 use serde_json::{Value, json};
 

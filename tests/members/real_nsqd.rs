@@ -2,7 +2,7 @@
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::real::{NsqProcess, find_program, publish};
+use crate::support::nsq_programs::{NsqProcess, find_program, publish};
 use crate::support::{http, wait_until};
 
 fn lists_the_nsqd(member: &Member, topic: &str) -> bool {

@@ -1,8 +1,8 @@
 //! Tests the subcommands that show and change the registry of a cluster.
 
+use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::faults::FaultyCluster;
-use crate::support::operator::run_cli;
 use crate::support::proxy::LinkState;
 use crate::support::wait_until;
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::run_cli;
 use crate::support::{wait_for, wait_until};
 
 const RETENTION_PERIOD: Duration = Duration::from_secs(3);

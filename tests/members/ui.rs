@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::access::new_token;
+use crate::access_control::new_token;
 use crate::support::browser::Browser;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;

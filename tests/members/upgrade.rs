@@ -12,7 +12,7 @@ use crate::support::cluster::Cluster;
 use crate::support::member::{Member, copy_dir};
 use crate::support::skip::skip;
 use crate::support::traffic::Traffic;
-use crate::support::{operator, wait_for, wait_until};
+use crate::support::{cli, wait_for, wait_until};
 use raftlookupd_storage::data_dir::{FORMAT_FILE, FORMAT_VERSION};
 use raftlookupd_storage::feature_level::CURRENT_LEVEL;
 use raftlookupd_storage::record_file::RecordFile;
@@ -195,7 +195,7 @@ fn data_of_format_3_is_converted_and_kept() {
     let kept = files_by_relative_path(&member.data_path.join("set-aside-1"));
     assert!(kept == files_by_relative_path(&fixtures_dir().join("format-3/data")));
     // Names without nsqds are never removed, as in that version.
-    let idle = operator::run_cli(&[member.http_port], &["idle"]).expect_code(0);
+    let idle = cli::run_cli(&[member.http_port], &["idle"]).expect_code(0);
     assert!(idle.stdout.contains("only-1"), "{idle:?}");
     let before = registry_contents(&member);
     member.kill();

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use socket2::SockRef;
 
+use crate::support::cli::spawn_cli;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
-use crate::support::operator::spawn_cli;
 use crate::support::wait_until;
 use crate::support::watcher::Watcher;
 

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 #![allow(unreachable_pub)] // the modules are private to this test binary
 
+mod display;
 mod leader;
 mod limits;
 mod log;
@@ -10,4 +11,3 @@ mod member;
 mod script;
 mod simulation;
 mod slow_commits;
-mod text;

@@ -43,10 +43,10 @@ use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb, SharedRegistrationKey};
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
 
+use crate::display;
 use crate::leader::{FailureDetector, expiry_events};
 use crate::log::{Log, reloaded};
 use crate::member::{BatcherStage, Member};
-use crate::text;
 
 const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -425,7 +425,7 @@ impl Scenario {
         };
         let batch = member.propose(now, budget);
         let events: Vec<String> = batch
-            .map(|batch| batch.events.iter().map(text::format_event).collect())
+            .map(|batch| batch.events.iter().map(display::format_event).collect())
             .unwrap_or_default();
         self.apply_effects(id);
         if events.is_empty() {
@@ -580,7 +580,7 @@ impl Scenario {
             db.recorded_claims_after(member, &producer(host), None, 1_000);
         let names = names
             .iter()
-            .map(|(topic, channel)| text::format_name(topic, channel.as_deref()));
+            .map(|(topic, channel)| display::format_name(topic, channel.as_deref()));
         join_or_nothing(&names.collect::<Vec<_>>())
     }
 

@@ -23,17 +23,17 @@
 //! and reduces it to the actions that cause the failure; `SIM_TRACE` prints its events.
 
 mod actions;
-mod agreement;
 mod checks;
+mod connection;
 mod names;
 mod node;
 mod nsqd;
+mod oracle;
 mod pending;
 mod random;
+mod replication;
+mod rogue_client;
 mod shrink;
-mod stranger;
-mod wire;
-mod words;
 mod world;
 
 use std::cell::Cell;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use super::cluster::Cluster;
-use super::real::{NsqProcess, publish};
+use super::nsq_programs::{NsqProcess, publish};
 use super::{http, wait_until};
 
 /// A consumer process, which is killed when dropped.

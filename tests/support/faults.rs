@@ -6,12 +6,12 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::cluster::Cluster;
+use super::fault_run::{FaultRun, MemberPorts};
 use super::http::Response;
-use super::load::lists_host;
 use super::member::Member;
 use super::membership_faults::MembershipFault;
 use super::proxy::{LinkState, ProxyNetwork};
-use super::run::{FaultRun, MemberPorts};
+use super::workload::lists_host;
 use super::{free_port, wait_until};
 
 /// All faults except `RestartAll` leave a majority unaffected.

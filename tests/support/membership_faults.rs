@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use rand::rngs::StdRng;
 
+use super::cli;
+use super::fault_run::FaultRun;
 use super::faults::FaultyCluster;
 use super::member::Member;
-use super::operator;
-use super::run::FaultRun;
 use super::{free_port, wait_until};
 
 /// A change of the membership, or a misused data path.
@@ -104,8 +104,7 @@ impl FaultyCluster {
 
     /// Returns the name, address and role of each member, as reported by any member.
     fn current_members(&self) -> Option<Vec<String>> {
-        let output =
-            operator::run_cluster_command(&self.endpoints(), &["members", "--output=json"]);
+        let output = cli::run_cluster_command(&self.endpoints(), &["members", "--output=json"]);
         if output.code != Some(0) {
             return None;
         }
@@ -128,7 +127,7 @@ impl FaultyCluster {
     fn retry_command(&self, args: &[&str]) {
         let mut attempts = 0;
         wait_until(&args.join(" "), || {
-            let output = operator::run_cluster_command(&self.endpoints(), args);
+            let output = cli::run_cluster_command(&self.endpoints(), args);
             attempts += 1;
             // An earlier attempt that got no response may have removed the member.
             let is_gone =
@@ -160,9 +159,9 @@ impl FaultyCluster {
         std::thread::sleep(duration);
         self.cluster.members[victim].wipe();
         let args = ["add", &name, &address, "--wait"];
-        let adding = operator::spawn_cluster_command(&self.endpoints(), &args);
+        let adding = cli::spawn_cluster_command(&self.endpoints(), &args);
         self.start_member(victim);
-        operator::wait_for_output(adding).expect_code(0);
+        cli::wait_for_output(adding).expect_code(0);
         self.cluster.members[victim].wait_ready();
         self.unblock_nsqds(victim, run);
     }
@@ -187,12 +186,12 @@ impl FaultyCluster {
             self.address(victim),
         );
         wait_until("it is missed", || {
-            operator::run_cluster_command(&self.endpoints(), &["status"]).code == Some(1)
+            cli::run_cluster_command(&self.endpoints(), &["status"]).code == Some(1)
         });
         let args = ["replace", &name, &name, &address];
-        let replacing = operator::spawn_cluster_command(&self.endpoints(), &args);
+        let replacing = cli::spawn_cluster_command(&self.endpoints(), &args);
         self.start_member(victim);
-        operator::wait_for_output(replacing).expect_code(0);
+        cli::wait_for_output(replacing).expect_code(0);
         self.cluster.members[victim].wait_ready();
         self.unblock_nsqds(victim, run);
     }
@@ -252,9 +251,9 @@ impl FaultyCluster {
             self.address(victim),
         );
         let args = ["replace", before, &name, &address];
-        let replacing = operator::spawn_cluster_command(&self.endpoints(), &args);
+        let replacing = cli::spawn_cluster_command(&self.endpoints(), &args);
         self.start_member(victim);
-        let output = operator::wait_for_output(replacing);
+        let output = cli::wait_for_output(replacing);
         if output.code != Some(0) {
             // The new member is a voter, but the last step was refused because a member responded too late.
             println!("         {args:?}: {output:?}");

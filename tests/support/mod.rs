@@ -6,28 +6,28 @@
 
 pub mod browser;
 pub mod certificates;
+pub mod cli;
 pub mod cluster;
 pub mod consumer;
+pub mod fault_run;
 pub mod faults;
 pub mod history;
 pub mod http;
 pub mod listing;
-pub mod lives;
-pub mod load;
-pub mod majority;
+pub mod majority_liveness;
 pub mod member;
 pub mod membership_faults;
+pub mod mock_http;
+pub mod multi_session_nsqd;
+pub mod nsq_programs;
 pub mod nsqd;
-pub mod operator;
-pub mod paths;
 pub mod proxy;
-pub mod real;
-pub mod run;
-pub mod scripted;
+pub mod short_lived_nsqds;
 pub mod skip;
-pub mod stopped;
 pub mod traffic;
+pub mod unlist_deadline;
 pub mod watcher;
+pub mod workload;
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;

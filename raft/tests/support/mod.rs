@@ -10,13 +10,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use raftlookupd_raft::owner::{BatchBudget, SessionOwner, SharedOwner};
-use raftlookupd_raft::storage::event::{Event, Refusal};
-use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
-use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
 use raftlookupd_raft::{
     AffectedMember, BootstrapMode, Error, MemberConfig, MembershipChange, NodeHandle, Security,
     StartupStatus, UnusableFiles,
 };
+use raftlookupd_storage::event::{Event, Refusal};
+use raftlookupd_storage::registry::db::{Notification, RegistrationDb};
+use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 

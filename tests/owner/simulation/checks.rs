@@ -7,9 +7,9 @@ use raftlookupd_storage::registry::db::QueryContext;
 use raftlookupd_storage::registry::values::{MemberId, ProducerId};
 
 use super::actions::{MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT};
+use super::connection::Connection;
 use super::names::{NAME_COUNT, Name};
-use super::wire::Connection;
-use super::words::Wanted;
+use super::oracle::Wanted;
 use super::world::{ConnectionId, START_CLOCK_MS, TOMBSTONE_LIFETIME, Time, World};
 use crate::leader::GRACE_PERIOD_MS;
 use crate::member::BatcherStage;

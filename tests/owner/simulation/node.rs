@@ -351,7 +351,7 @@ impl World {
                 self,
                 "m{} proposes {incarnation}.{sequence}: {}",
                 node_index + 1,
-                crate::text::format_events(
+                crate::display::format_events(
                     &self.nodes[node_index]
                         .member
                         .in_flight

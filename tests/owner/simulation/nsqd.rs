@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::actions::Conditions;
+use super::connection::{Client, Command};
 use super::names::Name;
 use super::random::Random;
-use super::wire::{Client, Command};
 use super::world::{ConnectionId, SimEvent, Time, World, trace};
 
 const PING_INTERVAL: Time = 15_000;

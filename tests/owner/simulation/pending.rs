@@ -7,9 +7,9 @@ use raftlookupd_storage::registry::db::QueryContext;
 use raftlookupd_storage::registry::values::ProducerId;
 
 use super::actions::MEMBER_COUNT;
+use super::connection::Connection;
 use super::names::{NAME_COUNT, Name};
-use super::wire::Connection;
-use super::words::Wanted;
+use super::oracle::Wanted;
 use super::world::{TOMBSTONE_LIFETIME, Time, World};
 
 /// Time within which a member notices, without a refused command, that it cannot commit. The owner has to check the

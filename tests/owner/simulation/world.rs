@@ -13,11 +13,11 @@ use raftlookupd_storage::registry::values::{MemberId, ProducerId};
 
 use super::actions::{Action, Conditions, MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT, TimedAction};
 use super::checks::CheckerState;
+use super::connection::{Connection, Message};
 use super::node::Node;
 use super::nsqd::Nsqd;
 use super::random::Random;
-use super::stranger::RogueClient;
-use super::wire::{Connection, Message};
+use super::rogue_client::RogueClient;
 use crate::leader::FailureDetector;
 use crate::log::Log;
 

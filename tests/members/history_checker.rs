@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::history::{History, ItemHistory, Read, RunTime, Write};
 use crate::support::listing::Listing;
-use crate::support::stopped::UnlistDelays;
+use crate::support::unlist_deadline::UnlistDelays;
 
 fn ms(at: u64) -> RunTime {
     Duration::from_millis(at)

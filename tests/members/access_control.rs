@@ -6,11 +6,11 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
+use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
-use crate::support::operator::{CommandOutput, run_cli};
 use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
 
 /// Runs `raftlookupd token`, appends its lines to the file, and returns the token.

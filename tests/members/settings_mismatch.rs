@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use crate::access::new_token;
+use crate::access_control::new_token;
+use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::run_cli;
 use crate::support::wait_until;
 
 /// Returns the problems that a member reports for the cluster.

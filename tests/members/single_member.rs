@@ -1,7 +1,7 @@
 //! Tests clusters with a single member.
 
+use crate::support::cli::{self, run_cluster_command};
 use crate::support::member::Member;
-use crate::support::operator::{self, run_cluster_command};
 use crate::support::{free_port, wait_until};
 
 /// Prepares a member without `--peer-address`.
@@ -128,8 +128,7 @@ fn a_single_member_cluster_can_grow() {
     first.peer_port = free_port();
     first.start();
     first.wait_ready();
-    let adding =
-        operator::spawn_cluster_command(&[first.http_port], &["add", "b", &address, "--wait"]);
+    let adding = cli::spawn_cluster_command(&[first.http_port], &["add", "b", &address, "--wait"]);
     let list = format!(
         "--initial-cluster={},{}",
         first.initial_cluster_entry(),
@@ -137,7 +136,7 @@ fn a_single_member_cluster_can_grow() {
     );
     second.args.push(list);
     second.start();
-    operator::wait_for_output(adding).expect_code(0);
+    cli::wait_for_output(adding).expect_code(0);
     wait_until("the new member has it, too", || {
         let topics = second.get("/topics").unwrap().json();
         topics["topics"] == serde_json::json!(["kept"])

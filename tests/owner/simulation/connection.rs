@@ -8,7 +8,7 @@ use raftlookupd_storage::registry::values::PeerInfo;
 
 use super::names::Name;
 use super::node::WaitingCommand;
-use super::words::{SessionOracle, Wanted};
+use super::oracle::{SessionOracle, Wanted};
 use super::world::{ConnectionId, ProcessId, SimEvent, Time, World, trace};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

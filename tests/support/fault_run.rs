@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::history::{History, Read, RunTime, Write};
-use super::stopped::UnlistDelays;
+use super::unlist_deadline::UnlistDelays;
 use super::wait_until;
 
 /// How long consumers keep checking for an nsqd after it must be unlisted.

@@ -8,11 +8,11 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::WAIT_TIMEOUT;
+use super::fault_run::{FaultRun, MemberPorts, SessionGuard};
 use super::history::Write;
 use super::listing::Listing;
-use super::load::{FinalRegistrations, NSQD_COMMAND_TIMEOUT, OPERATION_INTERVAL, item_name};
 use super::nsqd::{FakeNsqd, identify_bytes};
-use super::run::{FaultRun, MemberPorts, SessionGuard};
+use super::workload::{FinalRegistrations, NSQD_COMMAND_TIMEOUT, OPERATION_INTERVAL, item_name};
 
 /// One connection to a member, and the topics registered there.
 struct SessionSlot<'a> {

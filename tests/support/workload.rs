@@ -9,10 +9,10 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
+use super::fault_run::{FaultRun, GapTimer, MemberPorts, SessionGuard};
 use super::history::{Read, Write};
 use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
-use super::run::{FaultRun, GapTimer, MemberPorts, SessionGuard};
 
 /// The number of topics of each nsqd.
 pub const TOPICS_PER_NSQD: usize = 8;

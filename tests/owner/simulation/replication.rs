@@ -259,7 +259,7 @@ impl World {
             self,
             "entry {}: {}",
             self.log.len(),
-            crate::text::format_proposal(entry)
+            crate::display::format_proposal(entry)
         );
         self.after_commit(entry);
         for node_index in 0..self.nodes.len() {

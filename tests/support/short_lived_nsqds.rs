@@ -1,5 +1,5 @@
 //! Runs short-lived nsqds, which connect to all members and stop after some seconds. They must be unlisted [in
-//! time](super::stopped), even by members that were down or isolated when they stopped.
+//! time](super::unlist_deadline), even by members that were down or isolated when they stopped.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +7,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::WAIT_TIMEOUT;
+use super::fault_run::{FaultRun, MemberPorts};
 use super::history::{RunTime, Write};
-use super::load::{FinalRegistrations, OPERATION_INTERVAL, item_name};
-use super::paths::MultiSessionNsqd;
-use super::run::{FaultRun, MemberPorts};
+use super::multi_session_nsqd::MultiSessionNsqd;
+use super::workload::{FinalRegistrations, OPERATION_INTERVAL, item_name};
 
 const TOPICS: [&str; 3] = ["lives-0", "lives-1", "lives-2"];
 

@@ -2,9 +2,9 @@
 //! and reconnect before their old connection has ended.
 
 use super::actions::{Conditions, NSQD_COUNT, RogueCommand};
+use super::connection::{Client, Command};
 use super::names::Name;
 use super::random::Random;
-use super::wire::{Client, Command};
 use super::world::{ConnectionId, SimEvent, Time, World};
 
 const PING_INTERVAL: Time = 10_000;
