@@ -60,7 +60,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: docker build --build-arg COMMIT="${GITHUB_SHA:0:9}" --tag "${IMAGE,,}" .
+      - run: docker build --build-arg PROFILE=dist --build-arg COMMIT="${GITHUB_SHA:0:9}" --tag "${IMAGE,,}" .
       - run: docker run --rm "${IMAGE,,}" nsqlookupd --version
       - run: echo "$TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
         env:
