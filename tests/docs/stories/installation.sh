@@ -11,3 +11,5 @@ shows 'raftlookupd status' 'healthy'
 
 skip 'systemd-sysusers' 'changes the machine'
 skip 'docker build' 'needs Docker'
+skip 'docker compose up' 'needs Docker; see tests/compose'
+skip 'docker compose kill' 'needs Docker; see tests/compose'
