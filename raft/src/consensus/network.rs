@@ -283,9 +283,11 @@ pub(crate) fn must_withhold(index: u64, is_voter: bool, committed: u64, latest: 
     !is_voter && index > committed && index >= latest
 }
 
-/// Converts a peer's higher vote into one that openraft may adopt. A leader that was restored from an older copy can
-/// learn of a later term of its own, which it has lost. openraft would resume that term without an election, and write
-/// different entries under the same log ids. A vote for the peer in that term makes the leader step down instead.
+/// Converts a peer's higher vote into one that openraft may adopt. A member that was restored from an older copy can
+/// learn of a later term of its own, which it has lost. As the leader, openraft would resume that term without an
+/// election, and write different entries under the same log ids. As a candidate, it would go on to win the earlier term,
+/// which breaks one of its assertions and leaves the cluster without a leader. A vote for the peer in that term makes
+/// the member step down instead.
 fn adoptable_vote(higher: Vote, me: MemberId, peer: MemberId) -> Vote {
     if higher.leader_id.node_id == me {
         Vote::new(higher.leader_id.term, peer)
@@ -426,10 +428,12 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
                 std::io::Error::other("this member lacks entries that it may have acknowledged");
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
-        let response = self.call(rpc, &option).await?;
+        let mut response = self.call(rpc, &option).await?;
         if response.vote_granted {
             let watermark = AckWatermark::new(candidate, 0);
             self.verifier.raise_watermark(self.target, watermark);
+        } else if response.vote.leader_id > candidate {
+            response.vote = adoptable_vote(response.vote, candidate.node_id, self.target);
         }
         Ok(response)
     }
@@ -560,6 +564,23 @@ mod tests {
                     panic!("{response:?}");
                 };
                 assert_eq!(vote, expected);
+            }
+        });
+    }
+
+    #[test]
+    fn a_candidate_steps_down_if_it_learns_of_a_later_term_of_its_own() {
+        run(async {
+            for (term, expected) in [(5, Vote::new(5, 2)), (2, Vote::new_committed(2, 1))] {
+                let (mut network, _) = network(&DurableIndex::new(9), Duration::ZERO);
+                network.peers = fake_peers(move |_, _| async move {
+                    let vote = Vote::new_committed(term, 1);
+                    Response::Vote(Ok(VoteResponse::new(vote, None, false)))
+                });
+                let mut connection = network.new_client(2, &node(2)).await;
+                let request = VoteRequest::new(Vote::new(3, 1), None);
+                let response = connection.vote(request, option()).await.unwrap();
+                assert_eq!(response.vote, expected);
             }
         });
     }
