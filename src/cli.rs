@@ -160,9 +160,9 @@ fn parse_command(args: Vec<OsString>) -> Result<CliAction> {
             for arg in &args {
                 command = command.find_subcommand(arg).unwrap_or(command);
             }
-            let verbs = subcommand_names(command).collect::<Vec<_>>().join(", ");
+            let subcommands = subcommand_names(command).collect::<Vec<_>>().join(", ");
             Err(Error::Usage(format!(
-                "a subcommand is missing; use one of {verbs}"
+                "a subcommand is missing; use one of {subcommands}"
             )))
         }
         _ => Err(Error::Usage(one_line_message(&error))),
@@ -231,7 +231,7 @@ fn full_command() -> clap::Command {
 }
 
 /// Flags that only commands have, not members. Users who know etcdctl write them before the command.
-const LEADING_FLAGS: [&str; 6] = [
+const COMMAND_ONLY_FLAGS: [&str; 6] = [
     "--endpoints",
     "--token-file",
     "--ca-file",
@@ -245,7 +245,7 @@ fn move_command_first(mut args: Vec<OsString>) -> Result<Vec<OsString>> {
     let mut flag_args = 0;
     while let Some(arg) = args.get(flag_args).map(|arg| arg.to_string_lossy()) {
         let name = arg.split('=').next().unwrap_or_default();
-        if !LEADING_FLAGS.contains(&name) {
+        if !COMMAND_ONLY_FLAGS.contains(&name) {
             break;
         }
         flag_args += if arg.contains('=') { 1 } else { 2 };

@@ -517,7 +517,7 @@ impl Servers {
         drop(self.stop_guard);
         let both = async {
             for task in [self.tcp, self.http] {
-                // A task that `ended` has polled to completion must not be polled again.
+                // A task that `wait_for_exit` has polled to completion must not be polled again.
                 if !task.is_finished() {
                     let _ = task.await;
                 }

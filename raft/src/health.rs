@@ -543,8 +543,8 @@ mod tests {
         let silent = member(2, Role::Voter, Some(60), 0);
         let mut health = health(vec![silent]);
         health.has_progress = false;
-        let unsaid = ["the leader did not report the members' progress in time"];
-        assert_eq!(health.problems(), unsaid);
+        let no_progress_problems = ["the leader did not report the members' progress in time"];
+        assert_eq!(health.problems(), no_progress_problems);
         health.leader = None;
         health.staleness = Duration::from_secs(40);
         assert_eq!(

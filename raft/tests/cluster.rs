@@ -71,8 +71,8 @@ fn without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost() {
     run(async {
         let mut members = start_three().await;
         write(&members[0].1, create_topic("before")).await.unwrap();
-        let (_place_c, c) = members.remove(2);
-        let (place_b, b) = members.remove(1);
+        let (_spec_c, c) = members.remove(2);
+        let (spec_b, b) = members.remove(1);
         b.shutdown().await;
         c.shutdown().await;
         drop((b, c));
@@ -84,7 +84,7 @@ fn without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost() {
             Err(Error::NoQuorum)
         ));
         let submitted = a.submit(create_topic("submitted"), None).unwrap();
-        let b = place_b.start().await;
+        let b = spec_b.start().await;
         tokio::time::timeout(WAIT_TIMEOUT, submitted)
             .await
             .unwrap()

@@ -207,7 +207,7 @@ fn a_leader_transfers_leadership_before_it_stops() {
         let spec = members
             .iter()
             .position(|(_, member)| member.member_id() == leader.member_id());
-        let (_place, _) = members.remove(spec.unwrap());
+        let (_spec, _) = members.remove(spec.unwrap());
         leader.shutdown().await;
         for (_, member) in &members {
             // The transferee's first message may reach the third member a little later.

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
     use crate::cli::{Command, parse_line};
 
-    fn parse_words(args: &[&str]) -> Result<Command, Error> {
+    fn parse_migrate(args: &[&str]) -> Result<Command, Error> {
         parse_line(&args.join(" "))
     }
 
@@ -183,7 +183,7 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join(" ")
         };
-        match parse_words(args).unwrap() {
+        match parse_migrate(args).unwrap() {
             Command::Migrate(MigrateCommand::Import(ImportArgs {
                 registries: RegistryArgs { from, to, .. },
                 dry_run,
@@ -219,7 +219,7 @@ mod tests {
             assert_eq!(parse_import(args), expected, "{args:?}");
         }
         assert!(matches!(
-            parse_words(&["diff", "-from=a:1"]).unwrap(),
+            parse_migrate(&["diff", "-from=a:1"]).unwrap(),
             Command::Migrate(MigrateCommand::Diff(_))
         ));
     }
@@ -260,7 +260,7 @@ mod tests {
                 "--from and --to both name http://b:1",
             ),
         ] {
-            let error = parse_words(args).unwrap_err();
+            let error = parse_migrate(args).unwrap_err();
             assert_eq!(error.to_string(), text, "{args:?}");
             assert_eq!(error.exit_code(), 2);
         }

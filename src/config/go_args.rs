@@ -114,13 +114,17 @@ const HELP_COLUMN_WIDTH: usize = 60;
 /// Returns the text of `--help`.
 pub fn usage() -> String {
     let flags = declared_flags();
-    let under = |heading| {
+    let flags_under = |heading| {
         flags
             .iter()
             .filter(move |flag| flag.get_help_heading() == Some(heading))
     };
-    let upstream: String = under(NSQLOOKUPD_HEADING).map(format_go_style).collect();
-    let own: String = under(RAFTLOOKUPD_HEADING).map(format_in_columns).collect();
+    let upstream: String = flags_under(NSQLOOKUPD_HEADING)
+        .map(format_go_style)
+        .collect();
+    let own: String = flags_under(RAFTLOOKUPD_HEADING)
+        .map(format_in_columns)
+        .collect();
     format!(
         "Usage of raftlookupd:\n\n\
          Run a member:\n\
@@ -186,8 +190,8 @@ fn format_in_columns(flag: &Arg) -> String {
         }
     }
     let flag_and_type = format!("--{} {}", flag_name(flag), type_name(flag));
-    let firsts = std::iter::once(flag_and_type.as_str()).chain(std::iter::repeat(""));
-    firsts
+    let first_column = std::iter::once(flag_and_type.as_str()).chain(std::iter::repeat(""));
+    first_column
         .zip(rows)
         .map(|(first, row)| format!("  {first:<FLAG_COLUMN_WIDTH$} {row}\n"))
         .collect()

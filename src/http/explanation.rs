@@ -151,7 +151,7 @@ impl ExplainedProducer {
             address_of(&nsqd.id),
             context.member_name(context.local_member),
         );
-        let obstacle = if context.is_read_only {
+        let waiting_for = if context.is_read_only {
             "disk space or memory"
         } else {
             "a quorum to commit it"
@@ -164,7 +164,7 @@ impl ExplainedProducer {
             pending: true,
             summary: format!(
                 "{address} is listed for {topic}: it is connected to {member}, but its registration waits for \
-                 {obstacle}, so other members may not list it"
+                 {waiting_for}, so other members may not list it"
             ),
             tombstone_left_ms: None,
             disconnected_ms: None,
@@ -283,10 +283,10 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
         }
     }
     let members_hidden_by = |hidden| {
-        let those = attachments
+        let hidden_attachments = attachments
             .iter()
             .filter(move |one| one.hidden == Some(hidden));
-        join_member_names(those, context)
+        join_member_names(hidden_attachments, context)
     };
     clauses.extend(
         members_hidden_by(HiddenReason::NotRegistered).map(|members| {

@@ -389,14 +389,17 @@ fn write_nodes(
         |db: &RegistrationDb, cursor| db.nodes_after(cursor, query_context, sizes.producers);
     write_all_pages(source, read_page, writer, |mut node, writer| {
         read_remaining_topics(source, sizes, query_context, &mut node, writer)?;
-        has_tombstones |= node.topics.iter().any(|(_, tombstoned)| *tombstoned);
+        has_tombstones |= node
+            .topics_with_tombstones
+            .iter()
+            .any(|(_, tombstoned)| *tombstoned);
         if let Some(nsqd) = unlisted.remove(&node.producer.id) {
             let mut topics = nsqd.topics.clone();
-            topics.extend(node.topics);
-            node.topics = topics.into_iter().collect();
+            topics.extend(node.topics_with_tombstones);
+            node.topics_with_tombstones = topics.into_iter().collect();
         }
         write_separator(&mut is_first, writer);
-        write_node(&node.producer, &node.topics, writer);
+        write_node(&node.producer, &node.topics_with_tombstones, writer);
         writer.end_page()
     })?;
     for nsqd in unlisted.values() {
@@ -498,8 +501,8 @@ pub(super) fn write_pinned(
         let pins = source.read(|db| db.pins_after(cursor.as_ref(), sizes.names));
         let is_last = pins.len() < sizes.names;
         cursor = pins.last().map(|(pin, _)| pin.clone());
-        let belongs = |pin: &Pin| set.is_none() || pin.set.as_deref() == set;
-        for pin in pins.into_iter().filter(|(pin, _)| belongs(pin)) {
+        let is_in_set = |pin: &Pin| set.is_none() || pin.set.as_deref() == set;
+        for pin in pins.into_iter().filter(|(pin, _)| is_in_set(pin)) {
             write_separator(&mut is_first, writer);
             writer.write_json(&PinnedName::from(pin));
         }
@@ -635,15 +638,20 @@ fn read_remaining_topics(
     writer: &mut impl BodyWriter,
 ) -> Result<(), BuildError> {
     while node.has_more {
-        let last = node.topics.last().map(|(name, _)| name.clone());
+        let last = node
+            .topics_with_tombstones
+            .last()
+            .map(|(name, _)| name.clone());
         let (number, limit) = (node.number, sizes.producers);
         let next =
             source.read(|db| db.node_topics_after(number, last.as_deref(), query_context, limit));
         // The number may have been reassigned to another producer.
         let next = next.filter(|next| next.producer.id == node.producer.id);
         node.has_more = next.as_ref().is_some_and(|next| next.has_more);
-        node.topics
-            .extend(next.into_iter().flat_map(|next| next.topics));
+        node.topics_with_tombstones.extend(
+            next.into_iter()
+                .flat_map(|next| next.topics_with_tombstones),
+        );
         writer.end_page()?;
     }
     Ok(())

@@ -206,7 +206,7 @@ mod tests {
         }
         let mut encoder = Encoder::new(MetricsFormat::Text);
         let mut family = encoder.histogram("sync_seconds", "Syncs");
-        family.duration_histogram(&[("disk", "a")], &histogram.counts());
+        family.duration_histogram(&[("disk", "a")], &histogram.snapshot());
         let text = encoder.finish();
         let samples: Vec<&str> = text.lines().skip(2).collect();
         assert_eq!(

@@ -164,7 +164,7 @@ impl HttpMetrics {
             "Time from a request to the headers of its response, by endpoint",
         );
         for (path, endpoint) in endpoints() {
-            let counts = endpoint.durations.counts();
+            let counts = endpoint.durations.snapshot();
             if counts.total() > 0 {
                 durations.duration_histogram(&[("path", path)], &counts);
             }

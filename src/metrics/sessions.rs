@@ -46,7 +46,7 @@ pub(crate) struct SessionCounts {
     /// Open sessions.
     pub(crate) open: usize,
     /// Sessions beyond the first of their nsqd.
-    pub(crate) surplus: usize,
+    pub(crate) surplus_sessions: usize,
     /// Bytes of registrations waiting to be committed.
     pub(crate) undecided_bytes: usize,
     /// Attachments of earlier incarnations.
@@ -94,7 +94,7 @@ impl SessionMetrics {
                 "nsqlookup_nsqd_sessions_surplus",
                 "Sessions of nsqds that have another session at this member",
             )
-            .value(counts.surplus);
+            .value(counts.surplus_sessions);
         encoder
             .gauge(
                 "nsqlookup_nsqd_undecided_bytes",
@@ -181,7 +181,7 @@ impl CommandMetrics {
             "Time from an nsqd command to its response; nsqd times out after one second",
         );
         for (command, stats) in commands() {
-            durations.duration_histogram(&[("command", command)], &stats.durations.counts());
+            durations.duration_histogram(&[("command", command)], &stats.durations.snapshot());
         }
     }
 }

@@ -357,11 +357,11 @@ mod tests {
     fn heavier_client_evicts_unused_connections_only_after_the_grace_period() {
         let now = Instant::now();
         let mut fair_share = full_fair_share(&[(1, true), (1, true), (2, false)], now);
-        let mut place = |now| fair_share.admit(ip(1), (1, 99), now);
+        let mut admit = |now| fair_share.admit(ip(1), (1, 99), now);
         let almost = now + FIRST_REQUEST_GRACE_PERIOD - Duration::from_millis(1);
-        assert_eq!(place(almost), AdmitDecision::Refused(usage_of(1, 2)));
+        assert_eq!(admit(almost), AdmitDecision::Refused(usage_of(1, 2)));
         let displaces = AdmitDecision::Evict((2, 2), usage_of(2, 1));
-        assert_eq!(place(now + FIRST_REQUEST_GRACE_PERIOD), displaces);
+        assert_eq!(admit(now + FIRST_REQUEST_GRACE_PERIOD), displaces);
     }
 
     #[test]

@@ -372,8 +372,11 @@ impl Connection {
     }
 
     fn log_protocol_error(&self, error: &ProtocolError) {
-        const METHODS: [&[u8]; 6] = [b"GET ", b"POST", b"HEAD", b"PUT ", b"DELE", b"OPTI"];
-        if *error == ProtocolError::BadMagic && METHODS.contains(&self.decoder.first_bytes()) {
+        const HTTP_METHOD_PREFIXES: [&[u8]; 6] =
+            [b"GET ", b"POST", b"HEAD", b"PUT ", b"DELE", b"OPTI"];
+        if *error == ProtocolError::BadMagic
+            && HTTP_METHOD_PREFIXES.contains(&self.decoder.first_bytes())
+        {
             tracing::warn!(
                 remote = %self.remote,
                 "HTTP request on the TCP port; point the client at the HTTP port"
@@ -442,11 +445,11 @@ async fn wait_for_close(closed: &mut oneshot::Receiver<CloseReason>) -> CloseRea
 
 fn log_close(remote: SocketAddr, reason: CloseReason) {
     match reason {
-        CloseReason::TooMuchUndecided => tracing::warn!(
+        CloseReason::SessionUndecidedLimit => tracing::warn!(
             %remote,
             "too many registrations from this client are waiting for a quorum, closing connection"
         ),
-        CloseReason::MostUndecided => tracing::warn!(
+        CloseReason::TotalUndecidedLimit => tracing::warn!(
             %remote,
             "too many registrations are waiting for a quorum, most of them from this client, closing connection"
         ),

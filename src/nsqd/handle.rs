@@ -231,7 +231,7 @@ impl OwnerHandle {
         };
         SessionCounts {
             open: counts.sessions,
-            surplus: counts.surplus_sessions,
+            surplus_sessions: counts.surplus_sessions,
             undecided_bytes: counts.undecided_bytes,
             inherited: counts.inherited,
             repairs: counts.repairs,

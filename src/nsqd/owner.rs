@@ -115,7 +115,7 @@ pub struct Owner {
     in_flight: VecDeque<InFlightBatch>,
     /// Whether the last batch was limited to removals.
     was_removals_only: bool,
-    tickets: BTreeMap<Ticket, WaitingCommand>,
+    waiting_commands: BTreeMap<Ticket, WaitingCommand>,
     overdue: OverdueProducers,
     last_session: u64,
     last_ticket: u64,
@@ -195,7 +195,7 @@ impl Owner {
             producer_queue: VecDeque::new(),
             in_flight: VecDeque::new(),
             was_removals_only: false,
-            tickets: BTreeMap::new(),
+            waiting_commands: BTreeMap::new(),
             overdue: OverdueProducers::default(),
             last_session: 0,
             last_ticket: 0,
@@ -287,7 +287,7 @@ impl Owner {
             );
             self.producers = SortedHashMap::default();
             self.producer_queue.clear();
-            self.tickets.clear();
+            self.waiting_commands.clear();
             self.overdue.clear();
             self.undecided_bytes = 0;
             return;
@@ -395,9 +395,9 @@ pub enum Effect {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloseReason {
     /// The session has too many undecided changes.
-    TooMuchUndecided,
+    SessionUndecidedLimit,
     /// All sessions together have too many undecided changes, and this session has the most.
-    MostUndecided,
+    TotalUndecidedLimit,
     /// The session is silent, but another session of its producer is not.
     PresumedDead,
     /// The producer has too many sessions, and this one has been silent longest.

@@ -178,7 +178,7 @@ impl Error {
         match self {
             Error::Corrupt { .. } | Error::Encoding { .. } => ErrorClass::Damage,
             Error::Io { source, .. } if is_shortage(source) => ErrorClass::ResourceShortage,
-            Error::Io { action, source, .. } if is_read(action) && is_unreadable(source) => {
+            Error::Io { action, source, .. } if is_read_action(action) && is_unreadable(source) => {
                 ErrorClass::Damage
             }
             _ => ErrorClass::Fatal,
@@ -210,7 +210,7 @@ impl Error {
 }
 
 /// Whether the [action](Error::Io) leaves files unchanged.
-fn is_read(action: &str) -> bool {
+fn is_read_action(action: &str) -> bool {
     matches!(action, "open" | "read" | "measure")
 }
 
@@ -276,7 +276,7 @@ impl IoErrorCounts {
 pub(crate) fn count_io_error(action: &str) {
     let counter = match action {
         "sync" => &SYNC_ERRORS,
-        _ if is_read(action) => &READ_ERRORS,
+        _ if is_read_action(action) => &READ_ERRORS,
         _ => &WRITE_ERRORS,
     };
     counter.fetch_add(1, Ordering::Relaxed);

@@ -16,7 +16,7 @@ use crate::registry::db::RegistrationDb;
 use crate::registry::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
 use crate::registry::history::{Action, Cause, HistoryEntry, ActionKind};
 use crate::registry::rows::{
-    AttachmentRow, AwayState, ClockRow, DeletedChannelRow, IdleRow, MemberRow, Pin, ProducerRow, Row, IncarnationStart, TopicRow, row_hash,
+    AttachmentRow, AwayState, ClockRow, DeletedChannelRow, IdleMarkRow, MemberRow, Pin, ProducerRow, Row, IncarnationStart, TopicRow, row_hash,
 };
 use crate::registry::values::{PeerInfo, ProducerId, Requester};
 use crate::snapshot::format::SnapshotWriter;
@@ -131,7 +131,7 @@ fn history() {
 /// Members compare the sums of these hashes.
 #[test]
 fn topic_rows() {
-    let facts: [(TopicRow<'_>, &[u8], &[u8]); 8] = [
+    let cases: [(TopicRow<'_>, &[u8], &[u8]); 8] = [
         (TopicRow::Topic, b"tt\x00", b""),
         (TopicRow::Channel("c"), b"ct\x00c\x00", b""),
         (TopicRow::Claim(1, true), b"qt\x00\x00\x00\x00\x01", b"\x01"),
@@ -141,7 +141,7 @@ fn topic_rows() {
         (TopicRow::Released(1, None, 1000), b"ut\x00\x00\x00\x00\x01", b"\x00\x00\x00\x00\x00\x00\x03\xe8"),
         (TopicRow::Released(1, Some("c"), 1000), b"vt\x00c\x00\x00\x00\x00\x01", b"\x00\x00\x00\x00\x00\x00\x03\xe8"),
     ];
-    for (fact, key, value) in facts {
+    for (fact, key, value) in cases {
         assert_eq!(fact.hash("t", &mut Vec::new()), row_hash(key, value), "{fact:?}");
     }
 }
@@ -189,7 +189,7 @@ fn rows() {
         row(Row::DeletedChannel(t(), c(), DeletedChannelRow { at: 1000, members: vec![1, 2] }), b"dt\x00c\x00", b"\x02\xfb\xe8\x03\x02\x01\x02"),
         row(Row::History(1, entry), b"h\x00\x00\x00\x00\x00\x00\x00\x01", b"\x02\xfb\xe8\x03\x00\x01\x01t\x01\x01c\x01\x02h1\xfbl \x01\x02\x03\x01\x05add b"),
         row(Row::Clock(ClockRow { at: 1000, uptime_ms: 5, retention_ms: 7 }), b"w", b"\x02\xfb\xe8\x03\x05\x07"),
-        row(Row::Idle(t(), Some(c()), IdleRow { since: 1000, uptime_ms: 5 }), b"it\x00c\x00", b"\x02\xfb\xe8\x03\x05"),
+        row(Row::Idle(t(), Some(c()), IdleMarkRow { since: 1000, uptime_ms: 5 }), b"it\x00c\x00", b"\x02\xfb\xe8\x03\x05"),
         row(Row::Pinned(Pin { topic: t(), channel: None, set: None }), b"kt\x00\x00", b""),
         row(Row::Pinned(Pin { topic: t(), channel: Some(c()), set: Some("s".into()) }), b"kt\x00c\x00s\x00", b""),
     ].as_flattened());

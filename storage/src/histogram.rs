@@ -64,7 +64,7 @@ impl Histogram {
     }
 
     /// Returns the counts so far.
-    pub fn counts(&self) -> HistogramSnapshot {
+    pub fn snapshot(&self) -> HistogramSnapshot {
         let buckets = self.buckets.iter();
         HistogramSnapshot {
             bounds: self.bounds,
@@ -84,7 +84,7 @@ mod tests {
         for value in [0, 1, 2, 10, 11, 100, 101, 1_000] {
             histogram.observe(value);
         }
-        let counts = histogram.counts();
+        let counts = histogram.snapshot();
         assert_eq!(counts.buckets, [2, 2, 2, 2]);
         assert_eq!((counts.total(), counts.sum), (8, 1_225));
     }
@@ -94,7 +94,7 @@ mod tests {
         let histogram = Histogram::new(LATENCY_BUCKETS_MICROS);
         histogram.observe_micros(Duration::from_micros(250));
         histogram.observe_micros(Duration::from_secs(11));
-        let counts = histogram.counts();
+        let counts = histogram.snapshot();
         assert_eq!(counts.buckets.get(1), Some(&1));
         assert_eq!(counts.buckets.last(), Some(&1));
         assert_eq!(counts.sum, 11_000_250);

@@ -185,7 +185,7 @@ impl SnapshotFiles {
     pub fn counts(&self) -> SnapshotCounts {
         let counters = &self.0.counters;
         SnapshotCounts {
-            write_times: counters.write_times.counts(),
+            write_times: counters.write_times.snapshot(),
             failed: counters.failed.load(Ordering::Relaxed),
             installed: counters.installed.load(Ordering::Relaxed),
         }

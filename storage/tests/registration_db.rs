@@ -195,13 +195,16 @@ impl Fixture {
         nodes
             .iter()
             .map(|node| {
-                let topics = node.topics.iter().map(|(name, tombstoned)| {
-                    if *tombstoned {
-                        format!(" ({name})")
-                    } else {
-                        format!(" {name}")
-                    }
-                });
+                let topics = node
+                    .topics_with_tombstones
+                    .iter()
+                    .map(|(name, tombstoned)| {
+                        if *tombstoned {
+                            format!(" ({name})")
+                        } else {
+                            format!(" {name}")
+                        }
+                    });
                 format!(
                     "{}:{}",
                     node.producer.id.broadcast_address,

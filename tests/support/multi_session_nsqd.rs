@@ -20,7 +20,7 @@ struct SessionSlot<'a> {
     session: Option<FakeNsqd>,
     /// Held from the first session until the nsqd quits, because its registrations may be recorded all that time.
     session_guard: Option<SessionGuard<'a>>,
-    /// The [`Run::exit_count`] count at the start of the session.
+    /// The value of [`Run::exit_count`] at the start of the session.
     exit_count: u64,
     wanted: Vec<bool>,
 }

@@ -29,7 +29,7 @@ struct StoppedNsqd {
     stopped_at: RunTime,
     host: String,
     fault_counters: Vec<u64>,
-    /// The members at which it had open sessions, each with its [`Run::exit_count`] count.
+    /// The members at which it had open sessions, each with its [`Run::exit_count`].
     sessions: Vec<(usize, u64)>,
     /// For each topic that the nsqd has unregistered, the deadline for unlisting it.
     unregister_deadlines: Vec<Option<RunTime>>,

@@ -70,14 +70,14 @@ pub(crate) struct IdentityFile {
 
 /// The incarnation of this member. It changes at each start of the process, and when a snapshot
 /// replaces the registry. Stored before anything is proposed under it.
-pub(crate) struct Incarnation {
+pub(crate) struct IncarnationCounter {
     file: IdentityFile,
     identity: Identity,
     local_identity: Arc<LocalIdentity>,
     current: watch::Sender<u64>,
 }
 
-impl Incarnation {
+impl IncarnationCounter {
     /// The incarnation begun by this start.
     pub(crate) fn new(
         file: IdentityFile,
@@ -85,7 +85,7 @@ impl Incarnation {
         local_identity: Arc<LocalIdentity>,
     ) -> Self {
         let current = watch::Sender::new(identity.incarnation);
-        Incarnation {
+        IncarnationCounter {
             file,
             identity,
             local_identity,

@@ -348,10 +348,10 @@ mod tests {
             .record_ack(3, std::time::Instant::now());
         assert!(unfollowed.leads_with_quorum(Duration::from_secs(60)));
         // Between two heartbeats.
-        let rarely = FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view();
+        let between_heartbeats = FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view();
         let last = Instant::now().checked_sub(Duration::from_millis(500));
-        rarely.contacts().record_ack(3, last.unwrap());
-        assert!(rarely.leads_with_quorum(Duration::from_millis(100)));
+        between_heartbeats.contacts().record_ack(3, last.unwrap());
+        assert!(between_heartbeats.leads_with_quorum(Duration::from_millis(100)));
         assert_eq!(view(&[&[1, 2, 3]], None).remote_leader(), None);
     }
 

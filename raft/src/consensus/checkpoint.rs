@@ -24,20 +24,20 @@ pub(super) struct CheckpointWriter {
     state: Arc<RegistryState>,
     /// The write that is in progress while further entries are applied.
     pending_write: Option<JoinHandle<Result<()>>>,
-    report: Arc<ScrubReport>,
+    scrub_report: Arc<ScrubReport>,
 }
 
 impl CheckpointWriter {
     pub(super) fn new(
         store: CheckpointStore,
         state: Arc<RegistryState>,
-        report: Arc<ScrubReport>,
+        scrub_report: Arc<ScrubReport>,
     ) -> CheckpointWriter {
         CheckpointWriter {
             store,
             state,
             pending_write: None,
-            report,
+            scrub_report,
         }
     }
 
@@ -72,7 +72,7 @@ impl CheckpointWriter {
         writing
             .await
             .map_err(lost)?
-            .or_else(|error| record_table_damage(&self.report, error))
+            .or_else(|error| record_table_damage(&self.scrub_report, error))
     }
 
     /// Freezes the tables for a snapshot; `None` if they are frozen already. Call
@@ -88,7 +88,7 @@ impl CheckpointWriter {
             tokio::time::sleep(FREEZE_POLL_INTERVAL).await;
         }
         block_in_place(|| {
-            if self.report.take_tables_damaged() {
+            if self.scrub_report.take_tables_damaged() {
                 self.rewrite_damaged(db, applied_state)
             } else {
                 self.store.install(db, applied_state)
@@ -104,11 +104,11 @@ impl CheckpointWriter {
         call: impl Fn(&RegistrationDb) -> Result<T>,
     ) -> Result<T> {
         self.state.read(|db| {
-            if !self.store.is_frozen() && self.report.take_tables_damaged() {
+            if !self.store.is_frozen() && self.scrub_report.take_tables_damaged() {
                 self.rewrite_damaged(db, applied_state)?;
             }
             call(db).or_else(|error| {
-                record_table_damage(&self.report, error)?;
+                record_table_damage(&self.scrub_report, error)?;
                 self.rewrite_damaged(db, applied_state)?;
                 call(db)
             })
@@ -117,14 +117,14 @@ impl CheckpointWriter {
 
     fn rewrite_damaged(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         self.store.replace_damaged(db, applied_state)?;
-        self.report.record_tables_rewritten();
+        self.scrub_report.record_tables_rewritten();
         tracing::info!("rewrote the registry's tables");
         Ok(())
     }
 }
 
 /// Schedules damaged tables to be rewritten before they are next used.
-pub(super) fn record_table_damage(report: &ScrubReport, error: Error) -> Result<()> {
+pub(super) fn record_table_damage(scrub_report: &ScrubReport, error: Error) -> Result<()> {
     if !error.is_damage() {
         return Err(error);
     }
@@ -133,7 +133,7 @@ pub(super) fn record_table_damage(report: &ScrubReport, error: Error) -> Result<
         "the registry's tables are damaged, but the registry in memory is not: rewriting them; check \
          the disk of this member"
     );
-    report.record_table_damage();
+    scrub_report.record_table_damage();
     Ok(())
 }
 
@@ -162,7 +162,7 @@ mod tests {
             let store = Store::open(dir.path()).unwrap();
             let tables = tables_in(&store);
             let frozen = tables.freeze(b"1").unwrap().unwrap();
-            tables.report.record_table_damage();
+            tables.scrub_report.record_table_damage();
             assert!(tables.freeze(b"1").unwrap().is_none());
             let damaged_dir = dir.path().join("sled.damaged");
             assert!(!damaged_dir.exists(), "replaced by a freeze");
@@ -184,7 +184,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         let mut tables = tables_in(&store);
-        let (state, report) = (tables.state.clone(), tables.report.clone());
+        let (state, scrub_report) = (tables.state.clone(), tables.scrub_report.clone());
         let apply = |sequence: u64| {
             // Enough to be written.
             let topics = (0..5000).map(|number| create_topic(&format!("t{sequence}-{number}")));
@@ -209,11 +209,11 @@ mod tests {
         };
         tables.pending_write = Some(tokio::spawn(async { Err(damage) }));
         tables.record_changes(apply(2), b"2").await.unwrap();
-        assert_eq!(report.counts().table_damage, 1);
+        assert_eq!(scrub_report.counts().table_damage, 1);
         assert!(dir.path().join("sled.damaged").exists());
         tables.record_changes(apply(3), b"3").await.unwrap();
         tables.wait_for_write().await.unwrap();
-        assert_eq!(report.counts().table_damage, 1);
+        assert_eq!(scrub_report.counts().table_damage, 1);
         let loaded = store.checkpoint().load().unwrap().unwrap();
         assert_eq!(loaded.applied_state, b"3");
         assert_eq!(

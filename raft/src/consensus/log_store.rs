@@ -525,7 +525,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stall_is_forgotten_however_many_appends_have_waited_for_it() {
-        const STALL: Duration = Duration::from_millis(300);
+        const STALL_DURATION: Duration = Duration::from_millis(300);
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path()).unwrap();
         let log = LogStore::new(store.log()).unwrap();
@@ -538,11 +538,11 @@ mod tests {
             log.append_encoded(vec![entry], vec![(index, vec![1])])
                 .unwrap();
         }
-        tokio::time::sleep(STALL).await;
-        assert!(log.durable_index().sync_time() >= STALL);
+        tokio::time::sleep(STALL_DURATION).await;
+        assert!(log.durable_index().sync_time() >= STALL_DURATION);
         hold.release();
         log.durable_index().wait_until_durable(2).await.unwrap();
-        assert!(log.durable_index().sync_time() < STALL);
+        assert!(log.durable_index().sync_time() < STALL_DURATION);
     }
 
     #[tokio::test]

@@ -490,14 +490,14 @@ mod tests {
         let (recorded, started_at) = (announced.clone(), tokio::time::Instant::now());
         let network = Network {
             peers: fake_peers(move |_, request| {
-                let (reply, takes) = match request {
+                let (reply, latency) = match request {
                     Request::AppendEntries(append) => {
                         let committed = append.leader_commit.map(|last| last.index);
                         recorded.lock().push(committed);
                         let writes = !append.entries.is_empty();
-                        let takes = if writes { sync } else { Duration::ZERO };
+                        let latency = if writes { sync } else { Duration::ZERO };
                         let reply = Response::AppendEntries(Ok(AppendEntriesResponse::Success));
-                        (reply, takes)
+                        (reply, latency)
                     }
                     Request::InstallSnapshot(chunk) => {
                         let response = InstallSnapshotResponse { vote: chunk.vote };
@@ -516,7 +516,7 @@ mod tests {
                     other => panic!("{other:?}"),
                 };
                 async move {
-                    tokio::time::sleep(takes).await;
+                    tokio::time::sleep(latency).await;
                     reply
                 }
             }),

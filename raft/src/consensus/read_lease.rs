@@ -377,13 +377,13 @@ mod tests {
                 member.next_vote = Some((term + 1, id));
                 return;
             }
-            let asks = self.random.random_bool(0.06);
+            let requests_lease = self.random.random_bool(0.06);
             if leader == id && member.votes.len() > all / 2 {
                 self.lead(id);
-                if asks {
+                if requests_lease {
                     self.begin_round(id, None);
                 }
-            } else if asks {
+            } else if requests_lease {
                 member.leases.hold_vote(requested_at);
                 self.send(id, [leader], Message::LeaseRequest { requested_at });
             }
@@ -444,8 +444,8 @@ mod tests {
             CountsFromTheResponse,
             ClockStops,
         ] {
-            let is_found = (0..SEEDS).any(|seed| World::new(seed, Some(flaw)).run().1 > 0);
-            assert!(is_found, "{flaw:?}");
+            let is_detected = (0..SEEDS).any(|seed| World::new(seed, Some(flaw)).run().1 > 0);
+            assert!(is_detected, "{flaw:?}");
         }
     }
 

@@ -23,7 +23,7 @@ use raftlookupd_storage::{Error, ErrorClass, Result};
 use tokio::fs::File;
 use tokio::sync::watch;
 
-use crate::cluster_state::identity::Incarnation;
+use crate::cluster_state::identity::IncarnationCounter;
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::blocking::block_in_place;
 use crate::consensus::checkpoint::{CheckpointWriter, FREEZE_POLL_INTERVAL, record_table_damage};
@@ -48,7 +48,7 @@ pub struct StateMachine {
     applied: watch::Sender<AppliedPoint>,
     /// The sessions that must be notified of applied events.
     sessions: Option<LocalSessions>,
-    tables: CheckpointWriter,
+    checkpoint_writer: CheckpointWriter,
     snapshots: SnapshotFiles,
     durable_index: DurableIndex,
     read_state: Arc<ReadState>,
@@ -61,7 +61,7 @@ pub struct StateMachine {
 struct LocalSessions {
     member: MemberId,
     owner: SharedOwner,
-    incarnation: Incarnation,
+    incarnation: IncarnationCounter,
 }
 
 impl StateMachine {
@@ -96,7 +96,11 @@ impl StateMachine {
             scrub_report.record_log_damage();
         }
         Ok(StateMachine {
-            tables: CheckpointWriter::new(store.checkpoint(), state.clone(), scrub_report.clone()),
+            checkpoint_writer: CheckpointWriter::new(
+                store.checkpoint(),
+                state.clone(),
+                scrub_report.clone(),
+            ),
             state,
             applied,
             sessions: None,
@@ -133,7 +137,7 @@ impl StateMachine {
         &mut self,
         member: MemberId,
         owner: SharedOwner,
-        incarnation: Incarnation,
+        incarnation: IncarnationCounter,
     ) {
         let now = *incarnation.subscribe().borrow();
         let mut locked = owner.lock();
@@ -177,7 +181,7 @@ impl StateMachine {
             self.state
                 .apply_durations()
                 .observe_micros(started_at.elapsed());
-            self.tables
+            self.checkpoint_writer
                 .record_changes(changes, &self.applied_state.encode()?)
                 .await?;
         }
@@ -232,7 +236,7 @@ impl StateMachine {
         meta: &SnapshotMeta,
         mut file: std::fs::File,
     ) -> Result<()> {
-        self.tables.wait_for_write().await?;
+        self.checkpoint_writer.wait_for_write().await?;
         let decoded = block_in_place(|| self.snapshots.read_received(&mut file))?;
         let applied_state = AppliedState::decode(&decoded.applied_state)?;
         let (Some(last), true) = (
@@ -252,7 +256,7 @@ impl StateMachine {
             shortage.wait(error).await?;
         }
         while let Err(error) = self
-            .tables
+            .checkpoint_writer
             .install(&decoded.db, &decoded.applied_state)
             .await
         {
@@ -367,7 +371,10 @@ impl StateMachine {
     /// Freezes the tables, waiting while another snapshot holds them frozen.
     fn freeze_blocking(&self) -> Result<FrozenCheckpoint> {
         loop {
-            if let Some(frozen) = self.tables.freeze(&self.applied_state.encode()?)? {
+            if let Some(frozen) = self
+                .checkpoint_writer
+                .freeze(&self.applied_state.encode()?)?
+            {
                 return Ok(frozen);
             }
             std::thread::sleep(FREEZE_POLL_INTERVAL);
@@ -375,9 +382,9 @@ impl StateMachine {
     }
 
     async fn freeze(&mut self) -> Result<Option<FrozenCheckpoint>> {
-        self.tables.wait_for_write().await?;
+        self.checkpoint_writer.wait_for_write().await?;
         let applied_state = self.applied_state.encode()?;
-        block_in_place(|| self.tables.freeze(&applied_state))
+        block_in_place(|| self.checkpoint_writer.freeze(&applied_state))
     }
 }
 
@@ -456,7 +463,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         &mut self,
     ) -> std::result::Result<Option<Snapshot>, StorageError> {
         let failed = |error| storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Read, &error);
-        self.tables.wait_for_write().await.map_err(failed)?;
+        self.checkpoint_writer
+            .wait_for_write()
+            .await
+            .map_err(failed)?;
         ShortageRetry::retry(|| block_in_place(|| self.open_current_snapshot()))
             .await
             .map_err(failed)
@@ -674,7 +684,7 @@ mod tests {
         }));
         let owner = SharedOwner::new(recorder.clone(), Arc::default());
         let me = Arc::new(LocalIdentity::new("a", 1).unwrap());
-        state_machine.attach_owner(1, owner, Incarnation::new(file, identity, me));
+        state_machine.attach_owner(1, owner, IncarnationCounter::new(file, identity, me));
         let batch = MemberBatch {
             member: 1,
             incarnation,
@@ -722,7 +732,7 @@ mod tests {
                 committed: Vec::new(),
             }));
             let me = Arc::new(LocalIdentity::new("a", 1).unwrap());
-            let incarnation = Incarnation::new(file, identity, me);
+            let incarnation = IncarnationCounter::new(file, identity, me);
             let current = incarnation.subscribe();
             let owner = SharedOwner::new(recorder, Arc::default());
             state_machine.attach_owner(1, owner, incarnation);

@@ -65,21 +65,21 @@ pub(crate) trait ElectionCore: Send + Sync + 'static {
 
 /// openraft, and the log that its votes and entries are written to.
 pub(crate) struct RaftCore {
-    pub(crate) me: MemberId,
+    pub(crate) own_id: MemberId,
     pub(crate) raft: Raft,
     pub(crate) durable_index: DurableIndex,
 }
 
 impl ElectionCore for RaftCore {
     async fn election_state(&self) -> Option<ElectionState> {
-        let me = self.me;
+        let me = self.own_id;
         let election_state = self
             .raft
             .with_raft_state(move |state| {
                 let last_leader_contact = state.vote_last_modified();
                 let voters = state.membership_state.effective().get_joint_config();
                 ElectionState {
-                    me,
+                    own_id: me,
                     is_leader: state.server_state == ServerState::Leader,
                     vote: *state.vote_ref(),
                     since_leader_contact: last_leader_contact
@@ -171,7 +171,7 @@ enum VoterResponse {
 
 impl<C: ElectionCore> ElectionDriver<C> {
     /// Runs until Raft stops.
-    pub(crate) async fn run(self: Arc<Self>, space: Arc<ResourceLimits>) {
+    pub(crate) async fn run(self: Arc<Self>, resource_limits: Arc<ResourceLimits>) {
         let started = now();
         let mut departed: Option<DepartedLeader> = None;
         while let Some(election_state) = self.core.election_state().await {
@@ -188,7 +188,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 is_transferee: departed.is_some_and(|departed| departed.is_transferee),
                 is_stepping_down: self.step_down.is_stepping_down(),
                 was_slow: self.step_down.has_low_priority(),
-                accepts_writes: space.disk_state().accepts_writes(),
+                accepts_writes: resource_limits.disk_state().accepts_writes(),
                 is_reachable_by_quorum: self.policy.is_reachable_by_quorum(
                     &election_state,
                     &self.view.contacts().snapshot(),
@@ -242,7 +242,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
         if !has_leader || step_down.leader != leader.node_id {
             return None;
         }
-        let is_transferee = step_down.transferee == Some(election_state.me);
+        let is_transferee = step_down.transferee == Some(election_state.own_id);
         if is_transferee && election_state.is_quorum_with(step_down.leader) {
             // The leader votes for its transferee at once.
             tracing::info!("taking over leadership");
@@ -539,7 +539,7 @@ impl LeaderMonitor {
     fn state(&self) -> LeaderState {
         let view = &self.probe.view;
         LeaderState {
-            me: view.own_id(),
+            own_id: view.own_id(),
             voters: view.voter_sets(),
             contacts: view.contacts().snapshot(),
             slowest_write: self.proposer.slowest_write_time(),
@@ -603,7 +603,7 @@ mod tests {
     impl ElectionCore for Arc<FakeCore> {
         async fn election_state(&self) -> Option<ElectionState> {
             Some(ElectionState {
-                me: 1,
+                own_id: 1,
                 is_leader: *self.is_leader.lock(),
                 vote: vote(1, 2, true),
                 since_leader_contact: self.last_leader_contact.lock().elapsed(),
@@ -692,7 +692,8 @@ mod tests {
                     response
                 }
             });
-            let space = Arc::new(ResourceLimits::new(std::env::temp_dir(), Some(0), Some(0)));
+            let resource_limits =
+                Arc::new(ResourceLimits::new(std::env::temp_dir(), Some(0), Some(0)));
             let elections = Arc::new(ElectionDriver {
                 core: core.clone(),
                 policy: POLICY,
@@ -706,13 +707,13 @@ mod tests {
                 comparisons: Arc::default(),
                 early_vote_round: EarlyVoteRound::default(),
             });
-            tokio::spawn(elections.clone().run(space.clone()));
+            tokio::spawn(elections.clone().run(resource_limits.clone()));
             settle().await;
             Follower {
                 core,
                 dial_count,
                 elections,
-                space,
+                space: resource_limits,
             }
         }
 
@@ -879,7 +880,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_voter_finds_out_whether_its_leader_is_gone() {
+    fn only_a_voter_probes_its_leader() {
         run(async {
             for (voters, should_probe) in [(vec![1, 2, 3], true), (vec![2, 3], false)] {
                 let follower = Follower::with_voters(voters, HEALTHY).await;

@@ -72,7 +72,7 @@ pub(crate) const LOW_PRIORITY_PERIOD: Duration = Duration::from_secs(60);
 /// member would miss that its leader is alive.
 #[derive(Debug, Clone)]
 pub(crate) struct ElectionState {
-    pub(crate) me: MemberId,
+    pub(crate) own_id: MemberId,
     /// Whether this member leads.
     pub(crate) is_leader: bool,
     /// The leader or candidate that it last voted for.
@@ -93,7 +93,7 @@ impl ElectionState {
 
     /// Whether this member and the leader are a quorum by themselves.
     pub(crate) fn is_quorum_with(&self, leader: MemberId) -> bool {
-        is_quorum(&self.voters, |id| id == self.me || id == leader)
+        is_quorum(&self.voters, |id| id == self.own_id || id == leader)
     }
 }
 
@@ -132,7 +132,7 @@ pub(crate) struct ElectionPolicy {
 impl ElectionPolicy {
     /// How long a member must be without a leader before it grants pre-votes.
     fn leaderless_threshold(&self, state: &ElectionState) -> Duration {
-        let is_alone = state.voters.iter().flatten().all(|id| *id == state.me);
+        let is_alone = state.voters.iter().flatten().all(|id| *id == state.own_id);
         if state.vote.leader_id.term == 0 || is_alone {
             Duration::ZERO
         } else {
@@ -149,7 +149,7 @@ impl ElectionPolicy {
         is_leader_gone: bool,
         priority: Priority,
     ) -> Option<Duration> {
-        let me = state.me;
+        let me = state.own_id;
         if state.is_leader || !state.is_voter(me) || priority == Priority::Never {
             return None;
         }
@@ -186,7 +186,7 @@ impl ElectionPolicy {
     ) -> bool {
         contacts.is_within(started, self.request_timeout())
             || is_quorum(&state.voters, |id| {
-                id == state.me || self.has_recent_request(contacts, id)
+                id == state.own_id || self.has_recent_request(contacts, id)
             })
     }
 
@@ -329,11 +329,11 @@ pub(crate) struct Campaign {
 impl Campaign {
     /// Begins with the member's own vote.
     pub(crate) fn new(state: &ElectionState) -> Campaign {
-        let me = BTreeSet::from([state.me]);
+        let me = BTreeSet::from([state.own_id]);
         let term = state.vote.leader_id.term + 1;
         Campaign {
             vote: Vote {
-                leader_id: LeaderId::new(term, state.me),
+                leader_id: LeaderId::new(term, state.own_id),
                 committed: false,
             },
             voters: state.voters.clone(),
@@ -410,7 +410,7 @@ impl Campaign {
 /// What a leader knows at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct LeaderState {
-    pub(crate) me: MemberId,
+    pub(crate) own_id: MemberId,
     /// The voters; two sets during a membership change.
     pub(crate) voters: Vec<BTreeSet<MemberId>>,
     pub(crate) contacts: ContactSnapshot,
@@ -486,7 +486,7 @@ impl LeaderCheck {
                     || contacts.is_within(self.since, policy.request_timeout()))
         };
         followers.iter().any(is_responding)
-            && !is_quorum(&state.voters, |id| id == state.me || is_in_contact(id))
+            && !is_quorum(&state.voters, |id| id == state.own_id || is_in_contact(id))
     }
 }
 
@@ -542,7 +542,7 @@ mod tests {
     /// Member `me` of five, which follows member 2.
     fn follower(me: MemberId) -> ElectionState {
         ElectionState {
-            me,
+            own_id: me,
             is_leader: false,
             vote: Vote {
                 leader_id: LeaderId::new(3, 2),
@@ -583,11 +583,14 @@ mod tests {
             ..follower(1)
         };
         assert_eq!(election_timeout(&slow, true, Priority::ById), Some(1230));
-        let founder = ElectionState {
+        let bootstrapper = ElectionState {
             vote: Vote::default(),
             ..follower(1)
         };
-        assert_eq!(election_timeout(&founder, false, Priority::ById), Some(0));
+        assert_eq!(
+            election_timeout(&bootstrapper, false, Priority::ById),
+            Some(0)
+        );
         let leader = ElectionState {
             is_leader: true,
             ..follower(2)
@@ -618,7 +621,7 @@ mod tests {
         let voter = follower(3);
         let grants = |voter: &ElectionState| POLICY.grants_pre_vote(voter, false, None);
         assert!(grants(&voter));
-        let is_led = ElectionState {
+        let with_leader = ElectionState {
             since_leader_contact: Duration::from_millis(399),
             ..voter.clone()
         };
@@ -626,7 +629,7 @@ mod tests {
             last_log_id: Some(LogId::default()),
             ..voter.clone()
         };
-        assert!(!grants(&is_led) && !grants(&knows_more));
+        assert!(!grants(&with_leader) && !grants(&knows_more));
         let leader = ElectionState {
             is_leader: true,
             ..voter
@@ -655,7 +658,7 @@ mod tests {
                 (id, contact)
             };
             let state = LeaderState {
-                me: 1,
+                own_id: 1,
                 voters: vec![(1..=3).collect()],
                 contacts: ContactSnapshot {
                     now: at(*now),

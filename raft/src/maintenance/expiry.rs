@@ -2,8 +2,8 @@
 //! members of producers whose sessions at the other members have ended.
 //!
 //! The leader also records its time in the registry, and marks topics and channels without producers as idle. The
-//! registry removes idle names when their retention has passed. The first `Time` event starts the history, as soon as
-//! all members can read it.
+//! registry removes idle names when their retention has passed. The first `ClockTick` event starts the history, as
+//! soon as all members can read it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ const SCAN_PAGE_ROWS: usize = 1000;
 
 const MAX_EVENTS_PER_ENTRY: usize = 256;
 
-/// The longest interval between two `Time` events, and between two scans for names without producers.
+/// The longest interval between two `ClockTick` events, and between two scans for names without producers.
 const MAX_TICK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The shortest such interval, for short retentions and while many names expire.
@@ -45,12 +45,12 @@ const MIN_TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval between attempts to start the history. A script that starts a member and creates topics expects to find
 /// them in the history.
-const HISTORY_START_INTERVAL: Duration = Duration::from_millis(5);
+const FIRST_TICK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Interval between comparisons of the leader's time with its wall clock.
 const CLOCK_SLEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Applying an `Idle` event searches all claims of a topic for each of its names.
+/// Applying an `UpdateIdle` event searches all claims of a topic for each of its names.
 const MAX_NAMES_PER_IDLE_EVENT: usize = 64;
 
 /// Sweeps until the member stops.
@@ -234,7 +234,7 @@ impl RetentionTask {
             .any(RaisedAlarm::is_read_only)
     }
 
-    /// The time until the next `Time` event, chosen so that names are removed on time.
+    /// The time until the next `ClockTick` event, chosen so that names are removed on time.
     fn next_tick_delay(&self, interval: Duration, is_paused: bool) -> Duration {
         let next = |db: &RegistrationDb| {
             (
@@ -243,7 +243,7 @@ impl RetentionTask {
             )
         };
         match self.state.read(next) {
-            (false, _) => HISTORY_START_INTERVAL,
+            (false, _) => FIRST_TICK_RETRY_INTERVAL,
             (true, None) => interval,
             (true, Some(remaining)) => {
                 Duration::from_millis(remaining).clamp(MIN_TICK_INTERVAL, interval)
@@ -251,7 +251,7 @@ impl RetentionTask {
         }
     }
 
-    /// Records the time. At most `max_elapsed` of the time since the last `Time` event counts towards the retention.
+    /// Records the time. At most `max_elapsed` of the time since the last `ClockTick` counts towards the retention.
     async fn propose_tick(&self, max_elapsed: Duration) {
         let time = Event::ClockTick {
             at: self.clock.now(),
@@ -273,7 +273,7 @@ impl RetentionTask {
         }
     }
 
-    /// Proposes `Idle` events for all names that a scan finds. Returns `false` if the scan was interrupted.
+    /// Proposes `UpdateIdle` events for all names that a scan finds. Returns `false` if the scan was interrupted.
     async fn scan<C>(
         &self,
         find: impl Fn(&RegistrationDb, Option<&C>, usize) -> (Vec<RegistrationKey>, Option<C>),
@@ -307,7 +307,7 @@ impl RetentionTask {
     }
 }
 
-/// The interval between `Time` events, short enough that a retention is accurate to a tenth.
+/// The interval between `ClockTick` events, short enough that a retention is accurate to a tenth.
 fn tick_interval(retention: Duration) -> Duration {
     match retention {
         Duration::ZERO => MAX_TICK_INTERVAL,

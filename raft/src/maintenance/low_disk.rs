@@ -45,13 +45,15 @@ impl LowDiskMonitor {
                     .peers
                     .call(leader, &node, DiskStateRequest, RPC_TIMEOUT)
                     .await
-                    && self.resource_limits.set_leader_low(!disk.has_space)
+                    && self
+                        .resource_limits
+                        .set_leader_low_on_space(!disk.has_space)
                 {
                     self.batcher.wake();
                 }
                 continue;
             }
-            self.resource_limits.set_leader_low(false);
+            self.resource_limits.set_leader_low_on_space(false);
             if let Some(reason) = self.reason_to_step_down()
                 && view.is_leader()
                 && Instant::now() >= not_before

@@ -68,14 +68,14 @@ pub(crate) struct Reports {
 impl Reports {
     pub(crate) fn new(
         name: String,
-        space: Arc<ResourceLimits>,
+        resource_limits: Arc<ResourceLimits>,
         settings: SettingsComparison,
         slow_writes: SlowWritesCheck,
         unusable_files: UnusableFiles,
     ) -> Reports {
         Reports {
             name,
-            resource_limits: space,
+            resource_limits,
             slow_writes,
             backup_error: Mutex::default(),
             unusable_files,
@@ -99,7 +99,10 @@ impl Reports {
     pub(crate) fn own_alarms(&self) -> Vec<Alarm> {
         let raised = [
             (self.resource_limits.is_memory_full(), Alarm::NoMemory),
-            (self.resource_limits.is_leader_low(), Alarm::LeaderNoSpace),
+            (
+                self.resource_limits.is_leader_low_on_space(),
+                Alarm::LeaderNoSpace,
+            ),
             (
                 self.resource_limits.disk_state().is_hanging,
                 Alarm::DiskHangs,
@@ -573,12 +576,12 @@ mod tests {
     #[test]
     fn a_difference_of_settings_is_shown_once() {
         let dir = tempfile::tempdir().unwrap();
-        let space = Arc::new(ResourceLimits::new(dir.path().into(), Some(0), Some(0)));
+        let resource_limits = Arc::new(ResourceLimits::new(dir.path().into(), Some(0), Some(0)));
         let settings = SettingsComparison::new(Vec::new());
         let unusable_files = UnusableFiles::default();
         let reports = Reports::new(
             "m1".into(),
-            space,
+            resource_limits,
             settings,
             Box::new(|| None),
             unusable_files,
@@ -630,12 +633,13 @@ mod tests {
                 ..current_levels()
             };
             let dir = tempfile::tempdir().unwrap();
-            let space = Arc::new(ResourceLimits::new(dir.path().into(), Some(0), Some(0)));
+            let resource_limits =
+                Arc::new(ResourceLimits::new(dir.path().into(), Some(0), Some(0)));
             let settings = SettingsComparison::new(Vec::new());
             let unusable_files = UnusableFiles::default();
             let reports = Reports::new(
                 "m1".into(),
-                space.clone(),
+                resource_limits.clone(),
                 settings,
                 Box::new(|| None),
                 unusable_files,
@@ -656,13 +660,13 @@ mod tests {
             assert_eq!(reports.progress(), Some(PROGRESS.into()));
             tokio::time::sleep(PEER_SILENCE_TIMEOUT).await;
             assert_eq!(reports.progress(), None, "the leader no longer reports it");
-            space.set_leader_low(true);
+            resource_limits.set_leader_low_on_space(true);
             assert_eq!(reports.all_alarms().len(), 1);
             assert!(
                 reports.alarms_for_peers().is_empty(),
                 "the leader reports it"
             );
-            space.set_sync_hanging(true);
+            resource_limits.set_sync_hanging(true);
             let summaries = reports
                 .alarms_for_peers()
                 .into_iter()

@@ -169,7 +169,7 @@ async fn recover_from_rollback(opened: OpenedMember, reported_by: &str) -> Resul
     let own = opened
         .local_identity
         .cluster_node_id()
-        .map_or(0, |place| place.id);
+        .map_or(0, |node_id| node_id.id);
     let Some(mut evidence) = evidence else {
         let set_aside_dir = opened.set_aside().await?;
         tracing::warn!(
@@ -355,8 +355,9 @@ async fn collect_evidence_at(
         let own = opened.local_identity.cluster_node_id();
         requests.spawn(async move {
             let peer = verifier.identify(&address, None).await.ok()?;
-            let place = peer.identity.cluster_node_id?;
-            let other = own.is_some_and(|own| own.cluster == place.cluster && own.id != place.id);
+            let node_id = peer.identity.cluster_node_id?;
+            let other =
+                own.is_some_and(|own| own.cluster == node_id.cluster && own.id != node_id.id);
             if !other {
                 return None;
             }
@@ -365,7 +366,7 @@ async fn collect_evidence_at(
                 .await
                 .ok()?;
             let known = peer.record;
-            Some((place.id, PeerEvidence { record: known, log }))
+            Some((node_id.id, PeerEvidence { record: known, log }))
         });
     }
     requests.join_all().await.into_iter().flatten().collect()

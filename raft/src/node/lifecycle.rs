@@ -78,7 +78,11 @@ impl Node {
     /// Waits until this member has the data of its cluster.
     pub(crate) async fn wait_until_caught_up(&self) {
         // Cannot fail: `self` has the sender.
-        let _ = self.is_caught_up.subscribe().wait_for(|has| *has).await;
+        let _ = self
+            .is_caught_up
+            .subscribe()
+            .wait_for(|is_caught_up| *is_caught_up)
+            .await;
     }
 
     /// Stops the member and closes the store. A leader transfers its leadership first.
@@ -233,13 +237,13 @@ impl Node {
             raft: self.raft.clone(),
             log: log.clone(),
             snapshots,
-            snapshot_entries: self.config.snapshot_count,
-            snapshot_log_bytes: MAX_LOG_GROWTH_BYTES,
+            entries_per_snapshot: self.config.snapshot_count,
+            log_bytes_per_snapshot: MAX_LOG_GROWTH_BYTES,
             scrub_report: self.scrub_report.clone(),
         };
         tasks.spawn(compaction.run());
-        let space = self.resource_limits.clone();
-        let set_hanging = move |is_hanging| space.set_sync_hanging(is_hanging);
+        let resource_limits = self.resource_limits.clone();
+        let set_hanging = move |is_hanging| resource_limits.set_sync_hanging(is_hanging);
         tasks.spawn(monitor_store(log, self.fatal_sender.clone(), set_hanging));
         let low_disk = LowDiskMonitor {
             resource_limits: self.resource_limits.clone(),
@@ -248,8 +252,8 @@ impl Node {
             batcher: self.batcher.clone(),
         };
         tasks.spawn(low_disk.run());
-        let (space, batcher) = (self.resource_limits.clone(), self.batcher.clone());
-        tasks.spawn(async move { space.monitor(|| batcher.wake()).await });
+        let (resource_limits, batcher) = (self.resource_limits.clone(), self.batcher.clone());
+        tasks.spawn(async move { resource_limits.monitor(|| batcher.wake()).await });
     }
 
     fn spawn_cluster_tasks(&self, tasks: &mut Tasks) {

@@ -118,7 +118,7 @@ impl RpcHandler {
             cluster_id: self
                 .local_identity
                 .cluster_node_id()
-                .map(|place| place.cluster),
+                .map(|node_id| node_id.cluster),
             is_loaded: self.node.get().is_some(),
             cluster: formed,
         }
@@ -315,12 +315,12 @@ impl RpcHandler {
         let id = promote.id;
         let unknown = || RemoteError::Rejected(format!("member {id} is not a member here"));
         let member = node.view.node(id).ok_or_else(unknown)?;
-        let place = ClusterNodeId {
+        let node_id = ClusterNodeId {
             cluster: node.own_membership.cluster,
             id,
         };
         self.verifier
-            .verify_move(place, &member, &promote.address)
+            .verify_move(node_id, &member, &promote.address)
             .await
             .map_err(RemoteError::Rejected)
     }
@@ -362,11 +362,11 @@ impl RpcService for RpcHandler {
         handshake_request: &HandshakeRequest,
     ) -> Result<RemoteCaller, ConnectionRefusal> {
         let from = &handshake_request.from;
-        if let Some(place) = from
+        if let Some(node_id) = from
             .cluster_node_id
             .filter(|_| self.local_identity.is_duplicate(from))
         {
-            return Err(self.duplicate_node_refusal(place.id));
+            return Err(self.duplicate_node_refusal(node_id.id));
         }
         let known = |id| self.peer_node(id).map(|member| member.instance);
         let is_superseded = || {

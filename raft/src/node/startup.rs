@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster_state::feature_levels::FeatureLevels;
 use crate::cluster_state::identity;
 use crate::cluster_state::identity::{
-    Identity, IdentityFile, Incarnation, OwnMembership, record_boot,
+    Identity, IdentityFile, IncarnationCounter, OwnMembership, record_boot,
 };
 use crate::cluster_state::leader_contact::{LeaderContact, StepDownState};
 use crate::cluster_state::view::ClusterView;
@@ -112,7 +112,7 @@ impl OpenedMember {
         if !config.data_path.join(identity::FILE_NAME).exists() {
             check_unused(&store)?;
         }
-        let space = ResourceLimits::new(
+        let resource_limits = ResourceLimits::new(
             config.data_path.clone(),
             config.min_free_bytes,
             config.max_memory_bytes,
@@ -168,7 +168,7 @@ impl OpenedMember {
             identity_file,
             identity,
             store,
-            resource_limits: Arc::new(space),
+            resource_limits: Arc::new(resource_limits),
             hello,
             peers: PeerClient::new(me.clone(), connector, verifier.clone()),
             local_identity: me,
@@ -226,7 +226,7 @@ impl OpenedMember {
         let scrub_report = state_machine.scrub_report();
         bootstrap_log(&log, &own).await?;
         let log = log.with_purge_guard(state.clone(), store.snapshots());
-        let incarnation = Incarnation::new(
+        let incarnation = IncarnationCounter::new(
             self.identity_file,
             self.identity,
             self.local_identity.clone(),
@@ -324,7 +324,7 @@ impl OpenedMember {
         reports.record_tcp_address(own.id, config.tcp_address.clone());
         let elections = ElectionDriver {
             core: RaftCore {
-                me: own.id,
+                own_id: own.id,
                 raft: raft.clone(),
                 durable_index: log.durable_index(),
             },

@@ -147,14 +147,14 @@ impl NodeMetrics {
                 name: node.name,
                 lag: lag(id),
                 failed_calls: contact.as_ref().map_or(0, |contact| contact.total_failures),
-                round_trips: contact.map(|contact| contact.round_trips.counts()),
+                round_trips: contact.map(|contact| contact.round_trips.snapshot()),
             }
         });
         NodeMetrics {
             leader_changes: node.view.leader_changes(),
             leased_reads: node.barrier.leased_reads(),
             proposals: node.proposer.counts(),
-            apply_durations: node.state.apply_durations().counts(),
+            apply_durations: node.state.apply_durations().snapshot(),
             snapshots: node.snapshots.counts(),
             disk_usage: node.resource_limits.disk_usage(),
             failure_tolerance,

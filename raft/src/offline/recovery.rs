@@ -210,18 +210,20 @@ impl OfflineStore {
         let store = data_path::open(data_path)?;
         let (file, identity) = IdentityFile::read(data_path)?;
         let log = LogStore::new(store.log())?;
-        let machine = load(&store, &log)?;
+        let state_machine = load(&store, &log)?;
         let mut stored_member = StoredMember {
             identity,
-            membership: machine.membership(),
-            last_log_id: machine.state().applied_log_id(),
+            membership: state_machine.membership(),
+            last_log_id: state_machine.state().applied_log_id(),
             vote_term: store.log().vote()?.map_or(0, |vote| vote.term),
             replacement_id: None,
             totals: Totals::default(),
             last_change: None,
         };
-        replay(&store, &machine, &mut stored_member)?;
-        machine.state().read(|db| stored_member.record_registry(db));
+        replay(&store, &state_machine, &mut stored_member)?;
+        state_machine
+            .state()
+            .read(|db| stored_member.record_registry(db));
         Ok(OfflineStore {
             store,
             file,
@@ -231,7 +233,11 @@ impl OfflineStore {
 }
 
 /// Applies the rest of the log to the registry in memory, since the tables lag behind it.
-fn replay(store: &Store, machine: &StateMachine, stored_member: &mut StoredMember) -> Result<()> {
+fn replay(
+    store: &Store,
+    state_machine: &StateMachine,
+    stored_member: &mut StoredMember,
+) -> Result<()> {
     const MAX_READ_BYTES: usize = 8 << 20;
     let log = store.log();
     let purged: Option<LogId> = match log.purge_point()? {
@@ -258,7 +264,7 @@ fn replay(store: &Store, machine: &StateMachine, stored_member: &mut StoredMembe
                     let times = proposal.batches.iter().map(|batch| batch.at);
                     stored_member.last_change = stored_member.last_change.max(times.max());
                     if Some(entry.log_id) > applied {
-                        machine.state().write(|db| db.apply(&proposal))?;
+                        state_machine.state().write(|db| db.apply(&proposal))?;
                     }
                 }
                 EntryPayload::Blank => {}

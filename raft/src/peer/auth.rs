@@ -121,7 +121,9 @@ impl ClusterSecret {
 /// Whether a line begins like the comments that configuration management puts into its files. Such a line is public, so
 /// it must not become the secret. Skipping it instead would silently change the secret of clusters that already use it.
 fn is_comment(line: &str) -> bool {
-    ["#", "; ", "// "].iter().any(|mark| line.starts_with(mark))
+    ["#", "; ", "// "]
+        .iter()
+        .any(|prefix| line.starts_with(prefix))
 }
 
 /// One end of a connection.

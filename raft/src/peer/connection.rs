@@ -361,16 +361,16 @@ fn fence_if_rejected(
     as_member: bool,
 ) -> Result<(), DialError> {
     let peer_name = || handshake_response.from.name.clone();
-    let ours = me.cluster_node_id().map(|place| place.cluster);
+    let ours = me.cluster_node_id().map(|node_id| node_id.cluster);
     let theirs = handshake_response
         .from
         .cluster_node_id
-        .map(|place| place.cluster);
+        .map(|node_id| node_id.cluster);
     let is_rolled_back = ours.is_some()
         && ours == theirs
         && handshake_response
             .peer_record
-            .is_some_and(|record| !me.covers(&record));
+            .is_some_and(|record| !me.covers_peer_record(&record));
     match &handshake_response.refusal {
         Some(ConnectionRefusal::Forked) => me.fence(FenceReason::Forked { from: peer_name() }),
         Some(ConnectionRefusal::DuplicateNode { address, .. }) => {

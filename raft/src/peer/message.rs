@@ -55,7 +55,7 @@ pub(crate) trait Rpc: Send {
     fn from_response(response: Response) -> Option<Self::Response>;
 }
 
-macro_rules! calls {
+macro_rules! rpcs {
     ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $class:ident $(since $since:literal)?;)*) => {
         /// A request from one member to another. Every request may be repeated safely.
         #[derive(Debug, Serialize, Deserialize)]
@@ -90,7 +90,7 @@ macro_rules! calls {
     };
 }
 
-calls! {
+rpcs! {
     /// Raft's AppendEntries.
     AppendEntries(AppendEntriesRequest<TypeConfig>) -> RaftResponse<AppendEntriesResponse<MemberId>>, Bulk;
     /// No supported version sends this.

@@ -295,19 +295,20 @@ impl PeerVerifier {
     /// not respond at its old address.
     pub(crate) async fn verify_move(
         self: &Arc<Self>,
-        place: ClusterNodeId,
+        node_id: ClusterNodeId,
         node: &PeerNode,
         address: &str,
     ) -> Result<(), String> {
         let is_member = |peer: &HandshakeOutcome| {
-            peer.identity.cluster_node_id == Some(place) && peer.identity.instance == node.instance
+            peer.identity.cluster_node_id == Some(node_id)
+                && peer.identity.instance == node.instance
         };
         let at_old_address = self.identify(&node.address, None).await;
         if at_old_address.as_ref().is_ok_and(is_member) && node.address != address {
             return Err(format!("{} responds at {}", node.name, node.address));
         }
         let peer = self
-            .identify(address, self.peer_record(place.id))
+            .identify(address, self.peer_record(node_id.id))
             .await
             .map_err(|error| format!("no response at {address}: {error}"))?;
         if let Some(refusal) = &peer.refusal {
@@ -320,7 +321,7 @@ impl PeerVerifier {
             .initial_addresses
             .get(&node.name)
             .is_none_or(|listed| listed != address)
-            && self.move_pending_for(place.id, peer.identity.boot_id) < MOVE_ACCEPTANCE_DELAY
+            && self.move_pending_for(node_id.id, peer.identity.boot_id) < MOVE_ACCEPTANCE_DELAY
         {
             let at_old_address = &node.address;
             return Err(format!(
@@ -328,7 +329,7 @@ impl PeerVerifier {
                 node.name
             ));
         }
-        self.record_verified(place.id, &peer.identity, address)
+        self.record_verified(node_id.id, &peer.identity, address)
             .await
             .map_err(|error| error.to_string())
     }

@@ -18,7 +18,7 @@ const SLEW_DIVISOR: u64 = 50;
 
 /// A recorded time that is further ahead of the wall clock than this came from a wrong clock. Slewing back from there
 /// would take more than two days.
-const MAX_START_AHEAD: Duration = Duration::from_secs(60 * 60);
+const MAX_RECORDED_TIME_AHEAD: Duration = Duration::from_secs(60 * 60);
 
 /// The cluster's time as known to this member. It lags by the network delay from the leader.
 #[derive(Debug)]
@@ -86,12 +86,12 @@ impl ClusterClock {
 }
 
 /// The time at which a member's clock starts. It is not before the last time that its registry has recorded, so that
-/// the cluster's time does not go back when all members restart, unless that is more than [`MAX_START_AHEAD`] ahead.
+/// the cluster's time does not go back when all members restart, unless that is more than [`MAX_RECORDED_TIME_AHEAD`] ahead.
 pub(crate) fn start_time(wall_clock: UnixMillis, db: &RegistrationDb) -> UnixMillis {
     // The leader records its time only once a minute.
     let (last_change, _) = db.history(&HistoryFilter::default(), 1);
     let changed = last_change.last().map(|(_, entry)| entry.at);
-    let plausible = wall_clock..=wall_clock.saturating_add(millis(MAX_START_AHEAD));
+    let plausible = wall_clock..=wall_clock.saturating_add(millis(MAX_RECORDED_TIME_AHEAD));
     db.last_tick_time()
         .max(changed)
         .filter(|recorded| plausible.contains(recorded))

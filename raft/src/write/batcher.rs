@@ -459,7 +459,7 @@ impl BatchSink for LeaderClient {
 mod tests;
 
 #[cfg(test)]
-mod link_tests {
+mod leader_client_tests {
     //! Tests batches sent to this member as the leader, to another leader, and without a leader.
 
     use raftlookupd_storage::event::Proposal;
@@ -523,9 +523,9 @@ mod link_tests {
             }
         });
         let view = FakeMetrics::new(&[&[1, 2, 3]], leader).view();
-        let link = LeaderClient::new(view, proposer, peers);
+        let leader_client = LeaderClient::new(view, proposer, peers);
         let started_at = Instant::now();
-        let result = link.submit(&batch()).await;
+        let result = leader_client.submit(&batch()).await;
         (
             result == Some(BatchResult::Superseded),
             started_at.elapsed(),
@@ -548,8 +548,8 @@ mod link_tests {
                 (None, true, RemoteLeader::Commits, (false, at_once)),
             ] {
                 let (decided, took) = submit(leader, commits, other).await;
-                let about = Duration::from_millis(took.as_millis() as u64);
-                assert_eq!((decided, about), expected, "{leader:?} leads");
+                let took_rounded = Duration::from_millis(took.as_millis() as u64);
+                assert_eq!((decided, took_rounded), expected, "{leader:?} leads");
             }
         });
     }

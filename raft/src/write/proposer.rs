@@ -79,7 +79,7 @@ pub(crate) struct Proposer {
     /// Locked while an entry is in flight.
     in_flight_lock: tokio::sync::Mutex<()>,
     stats: ProposalStats,
-    /// The retention that `Time` events carry, in milliseconds.
+    /// The retention that `ClockTick` events carry, in milliseconds.
     retention_ms: OnceLock<u64>,
 }
 
@@ -124,12 +124,12 @@ impl Proposer {
     /// Proposes the leader's own events, and waits until they are committed. After [`RemoteError::NotLeader`], they
     /// will most likely never be committed.
     pub(crate) async fn submit_leader_events(&self, mut events: Vec<Event>) -> RpcResult<()> {
-        let is_dated =
+        let needs_timestamp =
             |event: &Event| matches!(event, Event::RemoveMember { .. } | Event::Expire { .. });
         if let Some(&retention_ms) = self.retention_ms.get()
-            && events.iter().any(is_dated)
+            && events.iter().any(needs_timestamp)
         {
-            // Only the periodic `Time` events know whether the elapsed time may count towards the retention.
+            // Only the periodic `ClockTick` events know whether the elapsed time may count towards the retention.
             events.insert(
                 0,
                 Event::ClockTick {
@@ -146,8 +146,8 @@ impl Proposer {
         response.await.unwrap_or(Err(RemoteError::NotLeader))
     }
 
-    /// From now on, puts a `Time` event before those of the leader's events that appear in the history. The history
-    /// dates them by the last `Time` event, which may otherwise be a minute old.
+    /// From now on, puts a `ClockTick` event before those of the leader's events that appear in the history. The
+    /// history dates them by the last `ClockTick` event, which may otherwise be a minute old.
     pub(crate) fn enable_event_timestamps(&self, retention_ms: u64) {
         self.retention_ms.get_or_init(|| retention_ms);
     }
@@ -330,7 +330,7 @@ pub(crate) struct SlowestWrite {
     /// Whether an entry is in progress.
     is_in_flight: bool,
     /// When writes were last rejected or timed out. Their members retry them immediately.
-    last_undecided: Option<Instant>,
+    last_uncommitted_at: Option<Instant>,
     /// How long the slowest write took, and when it was committed.
     slowest: Option<(Duration, Instant)>,
 }
@@ -356,10 +356,10 @@ impl SlowestWrite {
     }
 
     /// Records that writes were refused for lack of a quorum, or that their outcome is unknown.
-    pub(crate) fn record_undecided(&mut self, now: Instant) {
+    pub(crate) fn record_uncommitted(&mut self, now: Instant) {
         self.waiting_since = Some(self.waiting_since(now).unwrap_or(now));
         self.is_in_flight = false;
-        self.last_undecided = Some(now);
+        self.last_uncommitted_at = Some(now);
     }
 
     /// How long the slowest write took, or has waited so far.
@@ -373,7 +373,7 @@ impl SlowestWrite {
     /// When the oldest write began to wait, unless its client has given up.
     fn waiting_since(&self, now: Instant) -> Option<Instant> {
         let is_repeated = self
-            .last_undecided
+            .last_uncommitted_at
             .is_some_and(|last| now.duration_since(last) <= SLOWEST_WRITE_TTL);
         self.waiting_since
             .filter(|_| self.is_in_flight || is_repeated)
@@ -426,7 +426,7 @@ impl ProposalStats {
             self.committed.fetch_add(1, Ordering::Relaxed);
             self.durations.observe_micros(elapsed);
         } else {
-            self.slowest.lock().record_undecided(Instant::now());
+            self.slowest.lock().record_uncommitted(Instant::now());
             self.unknown.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -434,7 +434,7 @@ impl ProposalStats {
     /// Counts rejected batches.
     fn record_rejected(&self, batches: usize) {
         if batches > 0 {
-            self.slowest.lock().record_undecided(Instant::now());
+            self.slowest.lock().record_uncommitted(Instant::now());
         }
         self.refused.fetch_add(batches as u64, Ordering::Relaxed);
     }
@@ -445,8 +445,8 @@ impl ProposalStats {
             committed: self.committed.load(Ordering::Relaxed),
             refused: self.refused.load(Ordering::Relaxed),
             unknown: self.unknown.load(Ordering::Relaxed),
-            durations: self.durations.counts(),
-            events_per_entry: self.events_per_entry.counts(),
+            durations: self.durations.snapshot(),
+            events_per_entry: self.events_per_entry.snapshot(),
         }
     }
 
@@ -839,11 +839,11 @@ mod tests {
         let (start, mut write) = (Instant::now(), SlowestWrite::default());
         let at = |millis| start + Duration::from_millis(millis);
         for again in 0..5 {
-            write.record_undecided(at(900 * again));
+            write.record_uncommitted(at(900 * again));
         }
         write.record_proposed(at(4_000), at(4_000));
         assert_eq!(write.get(at(4_100)).as_millis(), 4_100);
-        write.record_undecided(at(4_100));
+        write.record_uncommitted(at(4_100));
         assert_eq!(write.get(at(5_101)), Duration::ZERO, "its client gave up");
     }
 }

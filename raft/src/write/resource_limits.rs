@@ -44,11 +44,11 @@ pub(crate) struct ResourceLimits {
     min_free_bytes: AtomicU64,
     /// The memory that this process may use, in bytes; `None` for no limit.
     max_memory_bytes: Option<u64>,
-    memory_full: AtomicBool,
+    is_memory_full: AtomicBool,
     /// Whether the leader, if it is another member, has little space.
-    is_leader_low: AtomicBool,
+    is_leader_low_on_space: AtomicBool,
     /// Whether a disk sync hangs.
-    is_hanging: AtomicBool,
+    is_sync_hanging: AtomicBool,
 }
 
 impl ResourceLimits {
@@ -60,7 +60,7 @@ impl ResourceLimits {
         max_memory_bytes: Option<u64>,
     ) -> ResourceLimits {
         let default = || memory::total_bytes().map(|total| total / 4 * DEFAULT_MAX_MEMORY_QUARTERS);
-        let space = ResourceLimits {
+        let limits = ResourceLimits {
             data_path,
             configured_min_free: limit,
             level: AtomicU8::new(SpaceLevel::Enough as u8),
@@ -69,12 +69,12 @@ impl ResourceLimits {
             max_memory_bytes: max_memory_bytes
                 .or_else(default)
                 .filter(|max_bytes| *max_bytes > 0),
-            memory_full: AtomicBool::new(false),
-            is_leader_low: AtomicBool::new(false),
-            is_hanging: AtomicBool::new(false),
+            is_memory_full: AtomicBool::new(false),
+            is_leader_low_on_space: AtomicBool::new(false),
+            is_sync_hanging: AtomicBool::new(false),
         };
-        space.update();
-        space
+        limits.update();
+        limits
     }
 
     /// Measures periodically until the member stops. Calls `on_recovery` when more kinds of events are accepted again.
@@ -103,7 +103,7 @@ impl ResourceLimits {
 
     /// Whether this process uses more memory than it may.
     pub(crate) fn is_memory_full(&self) -> bool {
-        self.memory_full.load(Ordering::Acquire)
+        self.is_memory_full.load(Ordering::Acquire)
     }
 
     /// The level of the disk alone.
@@ -117,21 +117,21 @@ impl ResourceLimits {
 
     /// Records whether a disk sync hangs.
     pub(crate) fn set_sync_hanging(&self, is_hanging: bool) {
-        self.is_hanging.store(is_hanging, Ordering::Release);
+        self.is_sync_hanging.store(is_hanging, Ordering::Release);
     }
 
     /// The disk's state, as reported to other members.
     pub(crate) fn disk_state(&self) -> DiskState {
         DiskState {
             has_space: self.level() == SpaceLevel::Enough,
-            is_hanging: self.is_hanging.load(Ordering::Acquire),
+            is_hanging: self.is_sync_hanging.load(Ordering::Acquire),
         }
     }
 
     /// Records whether the leader's disk is almost full. Returns whether more events are accepted
     /// again.
-    pub(crate) fn set_leader_low(&self, low: bool) -> bool {
-        let before = self.is_leader_low.swap(low, Ordering::AcqRel);
+    pub(crate) fn set_leader_low_on_space(&self, low: bool) -> bool {
+        let before = self.is_leader_low_on_space.swap(low, Ordering::AcqRel);
         if low && !before {
             tracing::warn!(
                 "the leader's disk or memory is almost full: refusing writes other than deletes"
@@ -141,13 +141,13 @@ impl ResourceLimits {
     }
 
     /// Whether the leader, if it is another member, has little space.
-    pub(crate) fn is_leader_low(&self) -> bool {
-        self.is_leader_low.load(Ordering::Acquire)
+    pub(crate) fn is_leader_low_on_space(&self) -> bool {
+        self.is_leader_low_on_space.load(Ordering::Acquire)
     }
 
     /// Whether only removals are accepted, because of this disk or the leader's.
     pub(crate) fn is_read_only(&self) -> bool {
-        self.level() > SpaceLevel::Enough || self.is_leader_low()
+        self.level() > SpaceLevel::Enough || self.is_leader_low_on_space()
     }
 
     /// Whether these events may be proposed.
@@ -220,7 +220,7 @@ impl ResourceLimits {
         };
         let before = self.is_memory_full();
         let full = exceeds_memory_limit(used, max_bytes, before);
-        self.memory_full.store(full, Ordering::Release);
+        self.is_memory_full.store(full, Ordering::Release);
         match (before, full) {
             (false, true) => tracing::warn!(
                 used,
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn deletes_are_accepted_while_space_is_low() {
         let dir = tempfile::tempdir().unwrap();
-        let space = ResourceLimits::new(dir.path().to_path_buf(), Some(0), Some(0));
+        let limits = ResourceLimits::new(dir.path().to_path_buf(), Some(0), Some(0));
         let topic = || "orders".to_string();
         let create = Event::CreateTopic { topic: topic() };
         let delete = Event::DeleteTopic { topic: topic() };
@@ -250,22 +250,25 @@ mod tests {
             (SpaceLevel::Low, (false, true)),
             (SpaceLevel::Exhausted, (false, false)),
         ] {
-            space.level.store(level as u8, Ordering::Release);
-            assert_eq!((space.admits([&create]), space.admits([&delete])), expected);
+            limits.level.store(level as u8, Ordering::Release);
+            assert_eq!(
+                (limits.admits([&create]), limits.admits([&delete])),
+                expected
+            );
         }
-        space
+        limits
             .level
             .store(SpaceLevel::Enough as u8, Ordering::Release);
-        space.memory_full.store(true, Ordering::Release);
-        assert!(!space.admits([&create]) && space.admits([&delete]));
-        space.memory_full.store(false, Ordering::Release);
-        assert!(!space.set_leader_low(true));
-        assert!(space.is_read_only());
-        assert!(!space.admits([&create]) && space.admits([&delete]));
-        assert!(space.set_leader_low(false));
-        assert!(!space.is_read_only() && space.admits([&create]));
-        assert!(space.disk_state().accepts_writes());
-        space.set_sync_hanging(true);
-        assert!(!space.disk_state().accepts_writes() && space.admits([&create]));
+        limits.is_memory_full.store(true, Ordering::Release);
+        assert!(!limits.admits([&create]) && limits.admits([&delete]));
+        limits.is_memory_full.store(false, Ordering::Release);
+        assert!(!limits.set_leader_low_on_space(true));
+        assert!(limits.is_read_only());
+        assert!(!limits.admits([&create]) && limits.admits([&delete]));
+        assert!(limits.set_leader_low_on_space(false));
+        assert!(!limits.is_read_only() && limits.admits([&create]));
+        assert!(limits.disk_state().accepts_writes());
+        limits.set_sync_hanging(true);
+        assert!(!limits.disk_state().accepts_writes() && limits.admits([&create]));
     }
 }

@@ -64,19 +64,19 @@ pub(in crate::cli) async fn status(
         fields.insert("registry".into(), totals);
     }
     let tolerance = health.failure_tolerance;
-    let mut notes = String::new();
+    let mut details = String::new();
     for warning in &health.warnings {
-        notes += &format!("warning: {}\n", escape(warning));
+        details += &format!("warning: {}\n", escape(warning));
     }
     for (name, count) in &pending {
-        notes += &format!(
+        details += &format!(
             "pending at {name}: {}, listed there but not committed\n",
             pluralize(*count, "registration")
         );
     }
     let text = format!(
         "{}\nregistry: {}\nfailure tolerance: {}\n\
-         feature level: {}\n{notes}{}\n",
+         feature level: {}\n{details}{}\n",
         members.to_table(),
         format_registry_size(registry.topics, registry.channels, registry.producers),
         tolerance.map_or_else(|| "-".into(), |members| members.to_string()),

@@ -19,7 +19,7 @@ use crate::error::CliError;
 #[derive(Debug)]
 pub(super) struct DevCredentials {
     dir: PathBuf,
-    ca: PathBuf,
+    ca_file: PathBuf,
     certificate: PathBuf,
     key: PathBuf,
     token: PathBuf,
@@ -32,7 +32,7 @@ impl DevCredentials {
     pub(super) fn new(data_path: &Path) -> DevCredentials {
         let dir = data_path.join("credentials");
         DevCredentials {
-            ca: dir.join("ca.crt"),
+            ca_file: dir.join("ca.crt"),
             certificate: dir.join("members.crt"),
             key: dir.join("members.key"),
             token: dir.join("token"),
@@ -72,7 +72,7 @@ impl DevCredentials {
             .recursive(true)
             .mode(0o700)
             .create(&self.dir)?;
-        std::fs::write(&self.ca, ca.pem())?;
+        std::fs::write(&self.ca_file, ca.pem())?;
         std::fs::write(&self.certificate, certificate.pem())?;
         std::fs::write(&self.key, key.serialize_pem())?;
         std::fs::write(&self.token, token + "\n")?;
@@ -85,7 +85,7 @@ impl DevCredentials {
         let files = [
             ("peer-tls-cert", &self.certificate),
             ("peer-tls-key", &self.key),
-            ("peer-tls-root-ca-file", &self.ca),
+            ("peer-tls-root-ca-file", &self.ca_file),
             ("tls-cert", &self.certificate),
             ("tls-key", &self.key),
             ("auth-file", &self.auth_file),
@@ -104,8 +104,8 @@ impl DevCredentials {
 
     /// Commands to try, given the program and the members' HTTPS addresses.
     pub(super) fn example_commands(&self, program: &Path, addresses: &[String]) -> String {
-        let [program, ca, token] =
-            [program, &self.ca, &self.token].map(|path| shell_quote(&path.display().to_string()));
+        let [program, ca, token] = [program, &self.ca_file, &self.token]
+            .map(|path| shell_quote(&path.display().to_string()));
         let last = addresses.last().map_or("", String::as_str);
         let all = addresses.join(",");
         format!(

@@ -81,7 +81,7 @@ impl ClusterPlan {
                 "--base-port {base_port} is too high: the last port would be {last_port}"
             )));
         }
-        let places = (1..=number).map(|number| {
+        let specs = (1..=number).map(|number| {
             let tcp = base_port + (number - 1) * PORT_STRIDE;
             MemberSpec {
                 name: format!("n{number}"),
@@ -94,7 +94,7 @@ impl ClusterPlan {
         });
         Ok(ClusterPlan {
             program,
-            members: places.collect(),
+            members: specs.collect(),
             credentials: args.secure.then(|| DevCredentials::new(&data_path)),
             data_path,
             member_flags: args.member_flags,
@@ -259,15 +259,21 @@ pub(super) mod tests {
 
     #[test]
     fn an_existing_cluster_is_continued() {
-        let shape = |nodes, base_port, stored| {
+        let count_and_first_port = |nodes, base_port, stored| {
             let plan = build(nodes, base_port, stored, &[]);
             plan.map(|plan| (plan.members.len(), plan.members[0].tcp_port))
         };
-        assert_eq!(shape(None, None, None).unwrap(), (3, 4160));
-        assert_eq!(shape(Some(1), Some(9000), None).unwrap(), (1, 9000));
-        assert_eq!(shape(None, None, Some((5, 9000))).unwrap(), (5, 9000));
+        assert_eq!(count_and_first_port(None, None, None).unwrap(), (3, 4160));
         assert_eq!(
-            shape(Some(5), Some(9000), Some((3, 9000))).unwrap(),
+            count_and_first_port(Some(1), Some(9000), None).unwrap(),
+            (1, 9000)
+        );
+        assert_eq!(
+            count_and_first_port(None, None, Some((5, 9000))).unwrap(),
+            (5, 9000)
+        );
+        assert_eq!(
+            count_and_first_port(Some(5), Some(9000), Some((3, 9000))).unwrap(),
             (5, 9000)
         );
         for (nodes, base_port, text) in [
@@ -278,7 +284,7 @@ pub(super) mod tests {
                 "use --base-port 9000 or another --data-path",
             ),
         ] {
-            let message = shape(nodes, base_port, Some((3, 9000)))
+            let message = count_and_first_port(nodes, base_port, Some((3, 9000)))
                 .unwrap_err()
                 .to_string();
             assert!(message.contains(text), "{message}");

@@ -625,14 +625,14 @@ mod tests {
             survey.nsqds[0].probe = Some(ProbeResult::Unreachable(reason()));
         });
         assert_eq!(from_elsewhere, ["address-unusable"]);
-        let trial = finding_kinds(|survey| {
+        let single_machine = finding_kinds(|survey| {
             local(survey);
             survey.nsqds[0].remote_members.clear();
             for member in &mut survey.members {
                 member.report.as_mut().unwrap().http_address = "localhost:4161".into();
             }
         });
-        assert!(trial.is_empty(), "{trial:?}");
+        assert!(single_machine.is_empty(), "{single_machine:?}");
     }
 
     #[test]

@@ -284,11 +284,11 @@ pub(super) mod tests {
         ] {
             let differences = compare(&inventory(source), &inventory(target));
             let shown = differences.iter().map(|difference| {
-                let mark = match difference.side {
+                let sign = match difference.side {
                     Side::Source => '<',
                     Side::Target => '>',
                 };
-                format!("{mark} {}", difference.item)
+                format!("{sign} {}", difference.item)
             });
             assert_eq!(shown.collect::<Vec<_>>(), expected, "{source:?} {target:?}");
         }

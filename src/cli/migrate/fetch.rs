@@ -196,8 +196,8 @@ impl InvalidNames {
             .into_iter()
             .partition(|name| is_valid_name(name.as_bytes()));
         self.count += invalid.len();
-        let room = MAX_INVALID_EXAMPLES.saturating_sub(self.examples.len());
-        for name in invalid.iter().take(room) {
+        let free_slots = MAX_INVALID_EXAMPLES.saturating_sub(self.examples.len());
+        for name in invalid.iter().take(free_slots) {
             let start: String = name.chars().take(MAX_EXAMPLE_CHARS).collect();
             self.examples.push(format!("{start:?}"));
         }

@@ -19,7 +19,7 @@ pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
     let plan = ImportPlan::new(&inventories.source, &inventories.target);
     let mut created = Counts::default();
     let (title, outcome) = if import.dry_run {
-        let mut steps = plan.steps.iter();
+        let mut steps = plan.items_to_create.iter();
         (
             "to be imported",
             steps.try_for_each(|step| report_created(step, &mut created)),
@@ -39,7 +39,7 @@ async fn execute(
     cluster: &LookupdClient,
     created: &mut Counts,
 ) -> Result<(), CliError> {
-    let mut progress = Progress::new("importing".into(), plan.steps.len());
+    let mut progress = Progress::new("importing".into(), plan.items_to_create.len());
     let work = |step: Item| {
         let cluster = cluster.clone();
         async move {
@@ -49,7 +49,7 @@ async fn execute(
             }
         }
     };
-    for_each_concurrent(plan.steps.iter().cloned(), work, |step| {
+    for_each_concurrent(plan.items_to_create.iter().cloned(), work, |step| {
         progress.increment();
         report_created(&step, created)
     })
@@ -88,7 +88,7 @@ fn report_created(step: &Item, created: &mut Counts) -> Result<(), CliError> {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ImportPlan {
     /// Topics, channels and tombstones, in the order of their names.
-    pub(super) steps: Vec<Item>,
+    pub(super) items_to_create: Vec<Item>,
     existing: Counts,
     /// Ephemeral names are removed with their last claim, so they are not imported.
     ephemeral_names: usize,
@@ -123,7 +123,7 @@ impl ImportPlan {
                 }
                 step => {
                     missing.add(&step);
-                    plan.steps.push(step);
+                    plan.items_to_create.push(step);
                 }
             }
         }
@@ -155,9 +155,12 @@ impl ImportPlan {
                 self.skipped_tombstones
             ));
         }
-        let remaining = self.steps.len() - created.total();
+        let remaining = self.items_to_create.len() - created.total();
         if remaining > 0 {
-            lines.push(format!("not done: {remaining} of {}", self.steps.len()));
+            lines.push(format!(
+                "not done: {remaining} of {}",
+                self.items_to_create.len()
+            ));
         }
         lines
     }
@@ -201,7 +204,7 @@ mod tests {
     fn import_output(source: &[&str], target: &[&str]) -> String {
         let plan = ImportPlan::new(&inventory(source), &inventory(target));
         let mut created = Counts::default();
-        let steps = plan.steps.iter().map(|step| {
+        let steps = plan.items_to_create.iter().map(|step| {
             created.add(step);
             format!("+ {step}")
         });
@@ -246,7 +249,7 @@ mod tests {
     fn existing_items_are_not_planned_again() {
         let all = ["a: x", "b: -h:1"];
         let plan = ImportPlan::new(&inventory(&all), &inventory(&all));
-        assert_eq!(plan.steps, []);
+        assert_eq!(plan.items_to_create, []);
         assert_eq!(
             plan.summary("imported", Counts::default())[1],
             "already there: topics 2, channels 1, tombstones 1"
@@ -257,7 +260,7 @@ mod tests {
     fn the_summary_reports_a_partial_import() {
         let plan = ImportPlan::new(&inventory(&["a: x"]), &inventory(&[]));
         let mut created = Counts::default();
-        created.add(&plan.steps[0]);
+        created.add(&plan.items_to_create[0]);
         assert_eq!(
             plan.summary("imported", created),
             [

@@ -178,13 +178,13 @@ impl Explained {
             .former_producers
             .iter()
             .map(|entry| {
-                let how = match (entry.unregistered_ms, entry.disconnected_ms) {
+                let reason = match (entry.unregistered_ms, entry.disconnected_ms) {
                     (Some(millis), _) => format!("unregistered it {}", format_ago(millis)),
                     (None, millis) => {
                         format!("disconnected {}", format_ago(millis.unwrap_or_default()))
                     }
                 };
-                format!("  {} had it, and {how}\n", entry.producer)
+                format!("  {} had it, and {reason}\n", entry.producer)
             })
             .collect()
     }

@@ -28,7 +28,7 @@ pub(super) struct UnreadBodyLen(Arc<AtomicU64>);
 
 impl UnreadBodyLen {
     /// Records the length of a request's body as soon as hyper has parsed the head.
-    pub(super) fn track(&self, body: Incoming) -> TrackedBody {
+    pub(super) fn track(&self, body: Incoming) -> LengthTrackingBody {
         let length = if body.is_end_stream() {
             0
         } else {
@@ -36,7 +36,7 @@ impl UnreadBodyLen {
         };
         self.set(length);
         let unread = self.clone();
-        TrackedBody { body, unread }
+        LengthTrackingBody { body, unread }
     }
 
     /// Whether the body has been read to its end.
@@ -54,12 +54,12 @@ impl UnreadBodyLen {
 }
 
 /// A request's body, which reports its end.
-pub(super) struct TrackedBody {
+pub(super) struct LengthTrackingBody {
     body: Incoming,
     unread: UnreadBodyLen,
 }
 
-impl Body for TrackedBody {
+impl Body for LengthTrackingBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -325,7 +325,7 @@ mod tests {
         let served = http1::Builder::new()
             .half_close(true)
             .serve_connection(TokioIo::new(stream), service);
-        let talk = async {
+        let run_client = async {
             let (mut read, mut write) = tokio::io::split(&mut client);
             let write = async {
                 write.write_all(sent).await.unwrap();
@@ -336,7 +336,7 @@ mod tests {
             read.unwrap();
         };
         // Errors are ignored: a test notices a rejected request by its absence.
-        let _ = tokio::join!(served, talk);
+        let _ = tokio::join!(served, run_client);
         std::mem::take(&mut *received.lock().unwrap())
     }
 

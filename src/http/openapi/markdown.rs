@@ -288,9 +288,9 @@ fn write_field_rows(description: &Value, schema: &Value, path: &str, rows: &mut 
         let dot = if path.is_empty() { "" } else { "." };
         let path = format!("{path}{dot}{name}");
         let is_nullable = field["type"][1] == "null" || field["anyOf"][1]["type"] == "null";
-        let mark = if is_nullable { " (nullable)" } else { "" };
+        let suffix = if is_nullable { " (nullable)" } else { "" };
         let meaning = trim_full_stop(as_str(&field["description"]));
-        let _ = writeln!(rows, "| `{path}`{mark} | {meaning} |");
+        let _ = writeln!(rows, "| `{path}`{suffix} | {meaning} |");
         write_field_rows(description, field, &path, rows);
     }
 }

@@ -79,7 +79,7 @@ impl Argument {
 }
 
 const DURATION: ArgumentKind = Pattern(r"^(0|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h))+)$");
-const LONG_DURATION: ArgumentKind =
+const DURATION_WITH_DAYS: ArgumentKind =
     Pattern(r"^(0|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w))+)$");
 const ID_OR_DURATION: ArgumentKind =
     Pattern(r"^([0-9]+|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w))+)$");
@@ -164,7 +164,7 @@ arguments! {
     "Return only events newer than this duration, such as `24h`, or events after the one with this ID."
     LIMIT "limit" false (UpTo(1000)) "10" ["0"]
     "The maximum number of events, from 1 to 1000. The default is 100."
-    DRY_RUN "dry_run" false (LONG_DURATION) "168h" ["soon"]
+    DRY_RUN "dry_run" false (DURATION_WITH_DAYS) "168h" ["soon"]
     "Return only what would expire with this retention period, such as `168h`."
     VERBOSE "verbose" false (Boolean) "true" []
     "List the result of each check."

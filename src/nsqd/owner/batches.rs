@@ -94,7 +94,7 @@ impl Owner {
             self.reply(ticket, Verdict::Done);
         }
         for ticket in std::mem::take(&mut builder.need_barrier) {
-            if self.tickets.contains_key(&ticket) {
+            if self.waiting_commands.contains_key(&ticket) {
                 self.effects
                     .push(Effect::Reply(ticket, Verdict::NeedsBarrier));
             }

@@ -340,7 +340,7 @@ impl Owner {
     fn enforce_undecided_limits(&mut self, session: SessionId) -> bool {
         let bytes = self.sessions.get(&session).map(Session::undecided_bytes);
         if bytes.is_some_and(|bytes| bytes > self.settings.max_undecided_bytes_per_session) {
-            self.force_close(session, CloseReason::TooMuchUndecided);
+            self.force_close(session, CloseReason::SessionUndecidedLimit);
             return true;
         }
         if self.undecided_bytes <= self.settings.max_undecided_bytes_total {
@@ -353,7 +353,7 @@ impl Owner {
         else {
             return false;
         };
-        self.force_close(largest, CloseReason::MostUndecided);
+        self.force_close(largest, CloseReason::TotalUndecidedLimit);
         largest == session
     }
 

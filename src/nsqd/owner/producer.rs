@@ -44,7 +44,7 @@ pub(super) struct ProducerState {
     pub(super) blocked: BlockedNames,
     /// The comparison of all names, if one is in progress.
     pub(super) full_scan: Option<FullScan>,
-    pub(super) undecided: PendingChanges,
+    pub(super) undecided: UndecidedChanges,
     pub(super) waiters: BTreeMap<WaitCondition, Vec<Ticket>>,
     /// Whether the producer is queued for the next batch.
     pub(super) is_queued: bool,
@@ -115,7 +115,7 @@ pub(super) struct FullScan {
 
 /// Changes that were proposed but not applied here yet.
 #[derive(Debug, Default)]
-pub(super) struct PendingChanges {
+pub(super) struct UndecidedChanges {
     pub(super) attachment: bool,
     pub(super) activity: bool,
     /// Claims, and releases of channels.
@@ -124,7 +124,7 @@ pub(super) struct PendingChanges {
     pub(super) topics: BTreeSet<Arc<str>>,
 }
 
-impl PendingChanges {
+impl UndecidedChanges {
     pub(super) fn is_empty(&self) -> bool {
         !self.attachment && !self.activity && self.names.is_empty() && self.topics.is_empty()
     }

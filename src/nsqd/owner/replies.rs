@@ -66,7 +66,7 @@ impl Owner {
             started_at: self.now.monotonic,
             barrier,
         };
-        self.tickets.insert(ticket, waiting);
+        self.waiting_commands.insert(ticket, waiting);
         ticket
     }
 
@@ -111,7 +111,7 @@ impl Owner {
     /// Expires a command that was not decided in time. Returns its verdict.
     pub fn expire(&mut self, now: Now, ticket: Ticket) -> Verdict {
         self.now = now;
-        let Some(waiting) = self.tickets.remove(&ticket) else {
+        let Some(waiting) = self.waiting_commands.remove(&ticket) else {
             return Verdict::Unavailable;
         };
         if now.monotonic.saturating_sub(waiting.started_at) >= self.settings.commit_timeout {
@@ -145,7 +145,7 @@ impl Owner {
     }
 
     pub(super) fn reply(&mut self, ticket: Ticket, verdict: Verdict) {
-        let Some(waiting) = self.tickets.remove(&ticket) else {
+        let Some(waiting) = self.waiting_commands.remove(&ticket) else {
             return;
         };
         self.charge_wait(&waiting);
@@ -171,7 +171,7 @@ impl Owner {
         }
         let mut later = Vec::new();
         for ticket in tickets.into_iter().flatten() {
-            let waiting = self.tickets.get(&ticket);
+            let waiting = self.waiting_commands.get(&ticket);
             let is_claim = matches!(change, ProposedChange::Claimed(..));
             if waiting.is_some_and(|waiting| is_claim && waiting.last_register > last_register) {
                 later.push(ticket);
@@ -216,7 +216,7 @@ impl Owner {
     /// Continues a command after the barrier of its [`CommandReply::WaitForBarrier`].
     pub fn confirm(&mut self, now: Now, ticket: Ticket, db: &RegistrationDb) -> CommandReply {
         self.now = now;
-        let Some(waiting) = self.tickets.remove(&ticket) else {
+        let Some(waiting) = self.waiting_commands.remove(&ticket) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
         if let Some(started) = waiting.barrier {
@@ -316,7 +316,7 @@ impl Owner {
         if let Some(producer) = self.producers.get_mut(id) {
             producer.withdrawn.push_back(withdrawn);
             if producer.withdrawn.len() > MAX_QUEUED_NAMES {
-                self.force_close(session, CloseReason::TooMuchUndecided);
+                self.force_close(session, CloseReason::SessionUndecidedLimit);
                 return CommandReply::Now(Verdict::Unavailable);
             }
         }

@@ -199,17 +199,17 @@ mod tests {
 
     #[test]
     fn rejects_strings_over_the_limit() {
-        let with = |field: &str| {
+        let body_with = |field: &str| {
             let long = format!(",\"{field}\":\"{}\"}}", "x".repeat(MAX_TOTAL_STRING_BYTES));
             parse(VALID_BODY.replace('}', &long).as_bytes())
         };
-        assert_eq!(with("hostname"), Err(ProtocolError::BodySizeInvalid));
-        assert!(with("unknown").is_ok());
+        assert_eq!(body_with("hostname"), Err(ProtocolError::BodySizeInvalid));
+        assert!(body_with("unknown").is_ok());
     }
 
     #[test]
     fn rejects_invalid_bodies() {
-        let with = |field: &str| VALID_BODY.replace('}', &format!(",{field}}}"));
+        let body_with = |field: &str| VALID_BODY.replace('}', &format!(",{field}}}"));
         for body in [
             "",
             "{",
@@ -217,17 +217,17 @@ mod tests {
             "7",
             "\"x\"",
             &format!("{VALID_BODY}x"),
-            &with("\"hostname\":\"a\nb\""),
-            &with("\"hostname\":\"\\u12\""),
-            &with("\"hostname\":\"\\"),
-            &with("\"hostname\":\"\\u€€€€\""),
-            &with("\"hostname\":\"\\€€€€\""),
-            &with("\"tcp_port\":\"4150\""),
-            &with("\"tcp_port\":4150.0"),
-            &with("\"tcp_port\":9223372036854775808"),
-            &with("\"version\":1"),
-            &with("\"remote_address\":1"),
-            &with("\"topology_zone\":[]"),
+            &body_with("\"hostname\":\"a\nb\""),
+            &body_with("\"hostname\":\"\\u12\""),
+            &body_with("\"hostname\":\"\\"),
+            &body_with("\"hostname\":\"\\u€€€€\""),
+            &body_with("\"hostname\":\"\\€€€€\""),
+            &body_with("\"tcp_port\":\"4150\""),
+            &body_with("\"tcp_port\":4150.0"),
+            &body_with("\"tcp_port\":9223372036854775808"),
+            &body_with("\"version\":1"),
+            &body_with("\"remote_address\":1"),
+            &body_with("\"topology_zone\":[]"),
         ] {
             assert_eq!(
                 parse(body.as_bytes()),
@@ -238,8 +238,8 @@ mod tests {
         for body in [
             "{}",
             "null",
-            &with("\"tcp_port\":0"),
-            &with("\"version\":\"\""),
+            &body_with("\"tcp_port\":0"),
+            &body_with("\"version\":\"\""),
         ] {
             assert_eq!(
                 parse(body.as_bytes()),

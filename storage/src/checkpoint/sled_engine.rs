@@ -100,12 +100,12 @@ impl Engine {
     /// Performs a write. A failed one may have been written in part, and closes the gate.
     fn write(&self, write: impl FnOnce() -> sled::Result<()>) -> Result<()> {
         self.0.gate.check_open()?;
-        let written = self.guarded_call("write", write);
+        let written = self.call_catching_corruption("write", write);
         close_if_failed(&self.0.gate, written)
     }
 
     /// Performs a read or write, which may hit damaged pages.
-    fn guarded_call<T>(
+    fn call_catching_corruption<T>(
         &self,
         action: &'static str,
         call: impl FnOnce() -> sled::Result<T>,
@@ -356,7 +356,9 @@ impl Table {
 
     /// The value of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let value = self.engine.guarded_call("read", || self.tree.get(key))?;
+        let value = self
+            .engine
+            .call_catching_corruption("read", || self.tree.get(key))?;
         Ok(value.map(|value| value.to_vec()))
     }
 

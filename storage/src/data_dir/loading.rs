@@ -55,7 +55,7 @@ enum TablesAction {
     /// The tables hold the registry, in this many bytes.
     Keep(u64),
     /// The tables are empty, because they were missing or have been set aside.
-    Fill,
+    FillEmpty,
     /// The tables have an earlier format, and are replaced.
     Replace,
     /// The tables are damaged, and are set aside.
@@ -122,7 +122,7 @@ impl Store {
         index_of: &impl Fn(&[u8]) -> Result<Option<u64>>,
     ) -> Result<RecoveryPlan> {
         if let Some(reason) = &self.tables_lost_reason {
-            return self.plan_rebuild(reason.clone(), TablesAction::Fill);
+            return self.plan_rebuild(reason.clone(), TablesAction::FillEmpty);
         }
         if self.format < TOPIC_BLOCKS_FORMAT_VERSION {
             let mut plan = self.plan_rebuild(REASON_OLD_FORMAT.into(), TablesAction::Replace)?;
@@ -224,7 +224,7 @@ impl Store {
         let reason = registry.rebuild_reason.as_deref().unwrap_or_default();
         match &plan.tables {
             TablesAction::Keep(bytes) => return self.shrink_tables(registry, *bytes),
-            TablesAction::Fill => {}
+            TablesAction::FillEmpty => {}
             TablesAction::Replace => self.checkpoint.reset(discard)?,
             TablesAction::SetAside => {
                 let mut aside = None;

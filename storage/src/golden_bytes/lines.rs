@@ -14,8 +14,8 @@ pub(crate) fn line<T: Serialize + Debug>(value: T, released: &'static [u8]) -> G
     GoldenCase(format!("{value:?}"), encode("a value", &value).unwrap(), released)
 }
 
-pub(crate) fn check(lines: &[GoldenCase]) {
-    let changed = lines.iter().filter(|GoldenCase(_, now, released)| now != released);
+pub(crate) fn check(cases: &[GoldenCase]) {
+    let changed = cases.iter().filter(|GoldenCase(_, now, released)| now != released);
     let changed = changed.map(|GoldenCase(value, now, released)| {
         let (now, released) = (now.escape_ascii(), released.escape_ascii());
         format!("{value}\n  is now  b\"{now}\"\n  and was b\"{released}\"\n")

@@ -94,7 +94,7 @@ pub use queries::{
     HiddenReason, ProducerCounter, ProducerStates, ProducerView, QueryContext, Totals,
 };
 use retention::Retention;
-pub use retention::{IdleMark, IdleName, RetentionStatus};
+pub use retention::{IdleAgeKey, IdleName, RetentionStatus};
 pub use revisions::Revision;
 use revisions::Revisions;
 use topic::Topic;

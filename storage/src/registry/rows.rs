@@ -45,7 +45,7 @@ pub enum Row {
     /// `w`: the cluster's clock.
     Clock(ClockRow),
     /// `i topic channel`: the name has no producers. Without a channel, that part is empty.
-    Idle(String, Option<String>, IdleRow),
+    Idle(String, Option<String>, IdleMarkRow),
     /// `k topic channel`: the name is kept even without producers. If a set declares it, its name follows.
     Pinned(Pin),
 }
@@ -147,7 +147,7 @@ pub struct Pin {
 
 /// A topic or channel without producers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IdleRow {
+pub struct IdleMarkRow {
     /// When the leader noticed that the name is idle.
     pub since: UnixMillis,
     /// The cluster's [uptime](ClockRow::uptime_ms) at that time.

@@ -51,7 +51,7 @@ struct Inner {
     file: SlotFile,
     hard_state: HardState,
     /// A write has failed, so the file holds either the old or the new contents.
-    is_uncertain: bool,
+    last_write_failed: bool,
 }
 
 /// The open hard state file, with a cached copy of its contents.
@@ -100,7 +100,7 @@ impl HardStateFile {
             inner: Mutex::new(Inner {
                 file,
                 hard_state,
-                is_uncertain: false,
+                last_write_failed: false,
             }),
         }
     }
@@ -112,7 +112,7 @@ impl HardStateFile {
     }
 
     /// Whether the stored durable index is lower than `durable`.
-    pub(crate) fn is_behind(&self, durable: Option<u64>) -> bool {
+    pub(crate) fn is_durable_index_below(&self, durable: Option<u64>) -> bool {
         self.durable_index.get() < durable
     }
 
@@ -168,12 +168,12 @@ impl HardStateFile {
     fn update(&self, change: impl FnOnce(&mut HardState) -> bool) -> Result<()> {
         let mut inner = self.inner.lock();
         let mut hard_state = inner.hard_state;
-        if change(&mut hard_state) || inner.is_uncertain {
+        if change(&mut hard_state) || inner.last_write_failed {
             let bytes = encode("the durable mark", &hard_state)?;
-            inner.is_uncertain = true;
+            inner.last_write_failed = true;
             inner.file.save(&bytes)?;
             inner.hard_state = hard_state;
-            inner.is_uncertain = false;
+            inner.last_write_failed = false;
             self.durable_index.set(hard_state.durable_index);
         }
         Ok(())
@@ -233,9 +233,9 @@ mod tests {
         hard_state.raise_durable_index(Some(7)).unwrap();
         hard_state.raise_durable_index(None).unwrap();
         assert!(
-            hard_state.is_behind(Some(10))
-                && !hard_state.is_behind(Some(9))
-                && !hard_state.is_behind(None)
+            hard_state.is_durable_index_below(Some(10))
+                && !hard_state.is_durable_index_below(Some(9))
+                && !hard_state.is_durable_index_below(None)
         );
         let expect = |durable_index| {
             let expected = HardState {

@@ -148,7 +148,9 @@ impl SyncThread {
     /// Whether the hard state must be written: because it lags, or to probe a disk that was slow. Without the probe, an
     /// idle member would delay the next election although its disk has recovered.
     fn needs_hard_state_write(&self) -> bool {
-        self.shared.hard_state.is_behind(self.durable_index)
+        self.shared
+            .hard_state
+            .is_durable_index_below(self.durable_index)
             || self.shared.sync_timer.estimate.lock().needs_probe()
     }
 
@@ -177,7 +179,11 @@ impl SyncThread {
             result = result.and_then(|()| writer.sync(&self.shared));
             self.linger_deadline = Instant::now() + COMMIT_LINGER_PERIOD;
         }
-        if !self.shared.hard_state.is_behind(self.durable_index) {
+        if !self
+            .shared
+            .hard_state
+            .is_durable_index_below(self.durable_index)
+        {
             self.hard_state_due = Instant::now() + HARD_STATE_INTERVAL;
         }
         self.durable_index = writer.durable_index();
@@ -204,7 +210,7 @@ impl SyncThread {
             ..
         } = &*self.shared;
         let result = sync_timer.measure_hard_state_write(|| {
-            if hard_state.is_behind(self.durable_index) {
+            if hard_state.is_durable_index_below(self.durable_index) {
                 hard_state.raise_durable_index(self.durable_index)
             } else {
                 // Syncing a file without changes would not reach the disk.

@@ -61,7 +61,7 @@ impl SyncTimer {
 
     /// The distribution of sync durations, in microseconds.
     pub(super) fn histogram(&self) -> HistogramSnapshot {
-        self.durations.counts()
+        self.durations.snapshot()
     }
 
     fn record(&self, elapsed: Duration) {

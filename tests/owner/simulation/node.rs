@@ -505,7 +505,7 @@ impl World {
         );
         if matches!(
             reason,
-            CloseReason::TooMuchUndecided | CloseReason::MostUndecided
+            CloseReason::SessionUndecidedLimit | CloseReason::TotalUndecidedLimit
         ) {
             self.report_violation("closed", format!("{reason:?} with so little"));
         }

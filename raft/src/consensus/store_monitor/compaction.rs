@@ -31,9 +31,9 @@ pub(crate) struct Compaction {
     pub(crate) log: RaftLog,
     pub(crate) snapshots: SnapshotFiles,
     /// The number of entries between two snapshots.
-    pub(crate) snapshot_entries: u64,
+    pub(crate) entries_per_snapshot: u64,
     /// The number of log bytes between two snapshots.
-    pub(crate) snapshot_log_bytes: u64,
+    pub(crate) log_bytes_per_snapshot: u64,
     /// Damage that calls for a snapshot.
     pub(crate) scrub_report: Arc<ScrubReport>,
 }
@@ -80,7 +80,8 @@ impl Compaction {
             .unwrap_or(0);
         let worthwhile =
             size <= SMALL_SNAPSHOT_BYTES || new_log_bytes >= size / SNAPSHOT_TO_LOG_GROWTH_RATIO;
-        new_log_bytes > self.snapshot_log_bytes || (entries >= self.snapshot_entries && worthwhile)
+        new_log_bytes > self.log_bytes_per_snapshot
+            || (entries >= self.entries_per_snapshot && worthwhile)
     }
 
     /// Whether a snapshot is needed to replace something damaged. openraft takes none if nothing

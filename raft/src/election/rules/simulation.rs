@@ -96,7 +96,7 @@ struct Process {
     sync_waiters: Vec<Action>,
     sync_estimate: SyncEstimate,
     /// The durable end of the log, as of the last write of the hard state.
-    hard_state_end: usize,
+    stored_durable_end: usize,
     contacts: BTreeMap<MemberId, LastContact>,
     match_ends: Vec<usize>,
     in_flight: Vec<Option<Time>>,
@@ -130,7 +130,7 @@ struct Member {
 #[derive(Clone, Copy)]
 enum Disk {
     /// About this long.
-    Takes(Time),
+    Latency(Time),
     /// Usually a millisecond; this long with this probability.
     Stalls(f64, Time),
     /// No sync ends until the disk is replaced by another variant.
@@ -230,7 +230,7 @@ impl World {
                 log: vec![initial_members],
                 durable: 1,
                 low_priority_until: 0,
-                disk: Disk::Takes(millis(disk)),
+                disk: Disk::Latency(millis(disk)),
                 process,
             });
         }
@@ -253,7 +253,7 @@ impl World {
             sync_started_at: None,
             sync_waiters: Vec::new(),
             sync_estimate: SyncEstimate::default(),
-            hard_state_end: 0,
+            stored_durable_end: 0,
             contacts: BTreeMap::new(),
             match_ends: vec![0; count],
             in_flight: vec![None; count],
@@ -377,7 +377,7 @@ impl World {
     fn sync(&mut self, member: usize, started_at: Time, then: impl FnOnce(&mut World) + 'static) {
         let disk = self.members[member].disk;
         let takes = match disk {
-            Disk::Takes(usually) => (usually as f64 * self.random_between(0.8, 1.2)) as Time,
+            Disk::Latency(usually) => (usually as f64 * self.random_between(0.8, 1.2)) as Time,
             Disk::Stalls(chance, stall_time) if self.random.random_bool(chance) => stall_time,
             Disk::Stalls(..) => MS,
             Disk::Hangs => {
@@ -421,9 +421,9 @@ impl World {
             process, durable, ..
         } = &mut self.members[member];
         if process.sync_started_at.is_none()
-            && (process.hard_state_end != *durable || process.sync_estimate.needs_probe())
+            && (process.stored_durable_end != *durable || process.sync_estimate.needs_probe())
         {
-            process.hard_state_end = *durable;
+            process.stored_durable_end = *durable;
             self.sync_log(member, |_| {});
         }
     }

@@ -40,7 +40,7 @@ impl MembershipCoordinator {
         }
     }
 
-    /// Completes the last change, if it was interrupted. The caller holds `changing`.
+    /// Completes the last change, if it was interrupted. The caller holds `change_lock`.
     pub(super) async fn complete_interrupted_change(&self) -> RpcResult<()> {
         let mut to_remove = self.half_removed_members();
         if let Some(change) = self.view.joint_voters() {

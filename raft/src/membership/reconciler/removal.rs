@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_without_a_leader_asks_the_others() {
+    fn a_member_without_a_leader_queries_its_peers() {
         run(async {
             let fixture = Fixture::new([misses_us(), misses_us()]);
             assert!(!fixture.detects_removal_within(4).await);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_does_not_ask() {
+    fn a_leader_does_not_query_its_peers() {
         run(async {
             let fixture = Fixture::new([misses_us(), misses_us()]);
             fixture.metrics.set_leader(Some(1));

@@ -83,7 +83,7 @@ pub(super) async fn fence_if_forked_from_leader(hello: &Hello, peers: &PeerClien
         let leader = response.and_then(|response| response.cluster?.leader);
         if identity
             .cluster_node_id
-            .is_some_and(|place| Some(place.id) == leader)
+            .is_some_and(|node_id| Some(node_id.id) == leader)
         {
             peers.local_identity().fence(FenceReason::Forked {
                 from: identity.name,

@@ -8,8 +8,8 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 
-const OLD: &str = "an old secret with forty characters, yes";
-const NEW: &str = "a new secret that has forty-one characters";
+const OLD_SECRET: &str = "an old secret with forty characters, yes";
+const NEW_SECRET: &str = "a new secret that has forty-one characters";
 
 fn secret(lines: &[&str]) -> ClusterSecret {
     ClusterSecret::parse(&lines.join("\n")).unwrap()
@@ -50,7 +50,12 @@ enum Message {
 
 impl Endpoint {
     fn new(end: Side, random: &mut StdRng) -> Endpoint {
-        let secrets = [&[OLD][..], &[OLD, NEW], &[NEW, OLD], &[NEW]];
+        let secrets = [
+            &[OLD_SECRET][..],
+            &[OLD_SECRET, NEW_SECRET],
+            &[NEW_SECRET, OLD_SECRET],
+            &[NEW_SECRET],
+        ];
         Endpoint {
             side: end,
             secret: secret(secrets.choose(random).unwrap()),
@@ -209,19 +214,24 @@ fn reaches(client: &[&str], server: &[&str]) -> bool {
 
 #[test]
 fn a_secret_changes_in_steps_without_an_outage() {
-    let steps = [&[OLD][..], &[OLD, NEW], &[NEW, OLD], &[NEW]];
+    let steps = [
+        &[OLD_SECRET][..],
+        &[OLD_SECRET, NEW_SECRET],
+        &[NEW_SECRET, OLD_SECRET],
+        &[NEW_SECRET],
+    ];
     for pair in steps.windows(2) {
         for (one, other) in [(pair[0], pair[1]), (pair[1], pair[0])] {
             assert!(reaches(one, other), "{one:?} to {other:?}");
         }
     }
-    assert!(!reaches(&[OLD], &[NEW]) && !reaches(&[NEW], &[OLD]));
+    assert!(!reaches(&[OLD_SECRET], &[NEW_SECRET]) && !reaches(&[NEW_SECRET], &[OLD_SECRET]));
 }
 
 #[test]
 fn secret_files_are_parsed() {
     for text in [
-        OLD,
+        OLD_SECRET,
         "\r\n an old secret with forty characters, yes \r\n\r\n",
     ] {
         let read = ClusterSecret::parse(text).unwrap();
@@ -229,7 +239,7 @@ fn secret_files_are_parsed() {
         let (ours, theirs) = ([1; TOKEN_BYTES], [2; TOKEN_BYTES]);
         let proof = read.client_session(&ours, &theirs).proof(Side::Client);
         assert!(
-            secret(&[OLD])
+            secret(&[OLD_SECRET])
                 .server_session(&ours, &theirs, &proof)
                 .is_some()
         );
@@ -238,8 +248,8 @@ fn secret_files_are_parsed() {
         ("", "it is empty"),
         ("\n \n", "it is empty"),
         ("password", "secret 1 has fewer than 32 characters"),
-        (&format!("{OLD}\nhunter2"), "secret 2 has fewer"),
-        (&[OLD; 3].join("\n"), "it has 3 lines"),
+        (&format!("{OLD_SECRET}\nhunter2"), "secret 2 has fewer"),
+        (&[OLD_SECRET; 3].join("\n"), "it has 3 lines"),
     ] {
         let sent_messages = ClusterSecret::parse(text).unwrap_err();
         assert!(sent_messages.starts_with(reason), "{sent_messages}");
@@ -248,28 +258,31 @@ fn secret_files_are_parsed() {
             "{sent_messages}"
         );
     }
-    assert_eq!(format!("{:?}", secret(&[OLD])), "ClusterSecret");
+    assert_eq!(format!("{:?}", secret(&[OLD_SECRET])), "ClusterSecret");
 }
 
 #[test]
 fn a_file_with_a_comment_is_refused() {
-    let words = "This file is managed by a tool, do not edit it";
+    let comment = "This file is managed by a tool, do not edit it";
     for (text, line) in [
-        (format!("# {words}\n{OLD}"), 1),
-        (format!("{OLD}\n\n  #{words}"), 3),
-        (format!("# short\n{OLD}"), 1),
-        (format!("; {words}\n{OLD}"), 1),
-        (format!("// {words}"), 1),
+        (format!("# {comment}\n{OLD_SECRET}"), 1),
+        (format!("{OLD_SECRET}\n\n  #{comment}"), 3),
+        (format!("# short\n{OLD_SECRET}"), 1),
+        (format!("; {comment}\n{OLD_SECRET}"), 1),
+        (format!("// {comment}"), 1),
     ] {
         let error = ClusterSecret::parse(&text).unwrap_err();
         assert!(
             error.starts_with(&format!("line {line} looks like a comment")),
             "{error}"
         );
-        assert!(!error.contains(words) && !error.contains(OLD), "{error}");
+        assert!(
+            !error.contains(comment) && !error.contains(OLD_SECRET),
+            "{error}"
+        );
     }
     // Base64 may begin like this.
-    ClusterSecret::parse(&format!("//{OLD}")).unwrap();
+    ClusterSecret::parse(&format!("//{OLD_SECRET}")).unwrap();
 }
 
 mod proof {

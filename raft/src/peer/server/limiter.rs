@@ -222,9 +222,9 @@ mod tests {
         let limiter = ConnectionLimiter::new(3);
         let mut member = limiter.acquire(ip(1));
         member.move_to(SlotGroup::Member(2, ConnectionClass::Bulk));
-        let strangers: Vec<Slot> = (0..100).map(|_| limiter.acquire(ip(1))).collect();
+        let guests: Vec<Slot> = (0..100).map(|_| limiter.acquire(ip(1))).collect();
         assert!(!is_evicted(&member));
-        assert!(is_evicted(&strangers[0]));
+        assert!(is_evicted(&guests[0]));
         let mut elapsed = limiter.acquire(ip(1));
         elapsed.move_to(SlotGroup::Member(3, ConnectionClass::Small));
         assert!(!is_evicted(&elapsed) && !is_evicted(&member));

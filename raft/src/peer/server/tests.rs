@@ -213,9 +213,9 @@ async fn one_connection_of_each_class_serves_call_after_call() {
 #[tokio::test(start_paused = true)]
 async fn a_refused_connection_names_both_sides() {
     let fixture = Fixture::new();
-    let stranger = LocalIdentity::new("a", instance(1)).unwrap();
-    stranger.set_cluster_node_id(ClusterNodeId { cluster: 8, id: 1 });
-    let client = fixture.client(Arc::new(stranger));
+    let guest = LocalIdentity::new("a", instance(1)).unwrap();
+    guest.set_cluster_node_id(ClusterNodeId { cluster: 8, id: 1 });
+    let client = fixture.client(Arc::new(guest));
     let error = call(&client, CONFIRM_LEADER).await.unwrap_err();
     let refusal = ConnectionRefusal::ForeignCluster.to_string();
     assert_eq!(

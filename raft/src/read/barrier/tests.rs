@@ -64,7 +64,7 @@ impl Fixture {
         }
     }
 
-    async fn call(&self, deadline: Duration) -> Caller {
+    async fn start_read(&self, deadline: Duration) -> Caller {
         let barrier = self.barrier.clone();
         let caller = tokio::spawn(async move { barrier.wait(deadline).await });
         settle().await;
@@ -102,11 +102,11 @@ fn is_ok(caller: &Result<()>) -> bool {
 fn a_request_never_joins_a_round_in_progress() {
     run(async {
         let mut fixture = Fixture::new();
-        let first = fixture.call(READ_TIMEOUT).await;
+        let first = fixture.start_read(READ_TIMEOUT).await;
         let round = fixture.round().await;
         let should_hedge = [
-            fixture.call(READ_TIMEOUT).await,
-            fixture.call(READ_TIMEOUT).await,
+            fixture.start_read(READ_TIMEOUT).await,
+            fixture.start_read(READ_TIMEOUT).await,
         ];
         assert!(fixture.is_idle(), "one round at a time");
         round.send(Some(0)).unwrap();
@@ -141,7 +141,7 @@ fn a_lease_replaces_rounds_until_it_ends() {
             assert!(fixture.is_idle());
             read_state.leases().set_last_index(last);
             tokio::time::advance(after).await;
-            let caller = fixture.call(READ_TIMEOUT).await;
+            let caller = fixture.start_read(READ_TIMEOUT).await;
             fixture.round().await.send(Some(7)).unwrap();
             caller.await.unwrap().unwrap();
         }
@@ -154,7 +154,7 @@ fn a_member_whose_registry_has_diverged_confirms_no_read() {
     run(async {
         let mut fixture = Fixture::new();
         fixture.barrier.source.state.set_diverged(true);
-        let refused = fixture.call(READ_TIMEOUT).await.await.unwrap();
+        let refused = fixture.start_read(READ_TIMEOUT).await.await.unwrap();
         assert!(matches!(refused, Err(Error::NoQuorum)) && fixture.is_idle());
     });
 }
@@ -163,7 +163,7 @@ fn a_member_whose_registry_has_diverged_confirms_no_read() {
 fn a_read_waits_until_the_registry_is_verified() {
     run(async {
         let mut fixture = Fixture::unverified();
-        let caller = fixture.call(READ_TIMEOUT).await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
         tokio::time::sleep(READ_TIMEOUT / 2).await;
         assert!(fixture.is_idle() && !caller.is_finished());
         fixture.barrier.record_verified();
@@ -176,7 +176,7 @@ fn a_read_waits_until_the_registry_is_verified() {
 fn a_read_waits_until_its_index_is_applied() {
     run(async {
         let mut fixture = Fixture::new();
-        let caller = fixture.call(READ_TIMEOUT).await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
         fixture.round().await.send(Some(7)).unwrap();
         fixture.applied.send_replace(applied_point(6));
         settle().await;
@@ -190,7 +190,7 @@ fn a_read_waits_until_its_index_is_applied() {
 fn a_member_that_is_too_far_behind_makes_another_round() {
     run(async {
         let mut fixture = Fixture::new();
-        let caller = fixture.call(READ_TIMEOUT).await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
         fixture.round().await.send(Some(7)).unwrap();
         let again = fixture.round().await;
         assert!(!caller.is_finished());
@@ -204,7 +204,7 @@ fn a_failed_round_is_repeated_until_the_deadline() {
     run(async {
         let mut fixture = Fixture::new();
         let started_at = Instant::now();
-        let caller = fixture.call(READ_TIMEOUT).await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
         let rounds = fixture.fail_for(READ_TIMEOUT).await;
         assert!(rounds > 10, "{rounds}");
         assert!(matches!(caller.await.unwrap(), Err(Error::NoQuorum)));
@@ -217,7 +217,7 @@ fn a_failed_round_is_repeated_until_the_deadline() {
 fn the_first_failed_round_is_repeated_soon() {
     run(async {
         let mut fixture = Fixture::new();
-        let caller = fixture.call(READ_TIMEOUT).await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
         fixture.round().await.send(None).unwrap();
         let failed = Instant::now();
         fixture.round().await.send(Some(0)).unwrap();
@@ -230,7 +230,7 @@ fn the_first_failed_round_is_repeated_soon() {
 fn a_new_leader_is_tried_at_once() {
     run(async {
         let mut fixture = Fixture::new();
-        let caller = fixture.call(READ_TIMEOUT).await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
         fixture.round().await.send(None).unwrap();
         settle().await;
         let failed = Instant::now();
@@ -245,15 +245,15 @@ fn a_new_leader_is_tried_at_once() {
 fn requests_are_refused_at_once_after_seconds_without_a_quorum() {
     run(async {
         let mut fixture = Fixture::new();
-        let caller = fixture.call(READ_TIMEOUT).await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
         fixture
             .fail_for(FAIL_FAST_THRESHOLD - Duration::from_millis(50))
             .await;
         assert!(matches!(caller.await.unwrap(), Err(Error::NoQuorum)));
-        let waits = fixture.call(READ_TIMEOUT).await;
+        let waits = fixture.start_read(READ_TIMEOUT).await;
         assert!(!waits.is_finished());
         fixture.fail_for(READ_TIMEOUT).await;
-        let refused = fixture.call(READ_TIMEOUT).await;
+        let refused = fixture.start_read(READ_TIMEOUT).await;
         assert!(refused.is_finished());
         assert!(matches!(refused.await.unwrap(), Err(Error::NoQuorum)));
         drop(waits);
@@ -264,7 +264,7 @@ fn requests_are_refused_at_once_after_seconds_without_a_quorum() {
 fn probing_continues_until_a_round_succeeds() {
     run(async {
         let mut fixture = Fixture::new();
-        drop(fixture.call(Duration::from_millis(1)).await);
+        drop(fixture.start_read(Duration::from_millis(1)).await);
         fixture.round().await.send(None).unwrap();
         fixture.fail_for(2 * FAIL_FAST_THRESHOLD).await;
         let probes = fixture.fail_for(10 * PROBE_INTERVAL).await;
@@ -272,7 +272,7 @@ fn probing_continues_until_a_round_succeeds() {
         fixture.round().await.send(Some(0)).unwrap();
         tokio::time::sleep(2 * PROBE_INTERVAL).await;
         assert!(fixture.is_idle(), "probing must stop");
-        let caller = fixture.call(READ_TIMEOUT).await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
         assert!(!caller.is_finished(), "it must wait, not fail at once");
         fixture.round().await.send(Some(0)).unwrap();
         caller.await.unwrap().unwrap();
@@ -283,9 +283,9 @@ fn probing_continues_until_a_round_succeeds() {
 fn abandoned_calls_cause_no_round() {
     run(async {
         let mut fixture = Fixture::new();
-        let first = fixture.call(READ_TIMEOUT).await;
+        let first = fixture.start_read(READ_TIMEOUT).await;
         let round = fixture.round().await;
-        let should_hedge = fixture.call(Duration::from_millis(1)).await;
+        let should_hedge = fixture.start_read(Duration::from_millis(1)).await;
         assert!(should_hedge.await.unwrap().is_err());
         round.send(Some(0)).unwrap();
         first.await.unwrap().unwrap();
@@ -298,7 +298,7 @@ fn abandoned_calls_cause_no_round() {
 fn a_read_is_as_new_as_the_start_of_its_round() {
     run(async {
         let mut fixture = Fixture::new();
-        let caller = fixture.call(READ_TIMEOUT).await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
         let round = fixture.round().await;
         let started = Instant::now();
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -89,7 +89,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(space: SpaceLevel) -> Fixture {
+    fn new(space_level: SpaceLevel) -> Fixture {
         let (sender, submitted) = mpsc::unbounded_channel();
         let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
         let (state, _) = empty_registry();
@@ -116,7 +116,7 @@ impl Fixture {
             barrier,
             clock: Arc::new(ClusterClock::starting_at(0)),
             fatal_sender: fatal_sender.clone(),
-            resource_limits: Arc::new(disk(&dir, space)),
+            resource_limits: Arc::new(disk(&dir, space_level)),
         };
         Fixture {
             batcher: Batcher::start(deps, &mut tasks),
@@ -158,13 +158,13 @@ impl Fixture {
 fn disk(dir: &TempDir, level: SpaceLevel) -> ResourceLimits {
     let at = |limit| ResourceLimits::new(dir.path().to_path_buf(), Some(limit), Some(0));
     let free = at(0).free_bytes();
-    let space = match level {
+    let space_level = match level {
         SpaceLevel::Enough => at(0),
         SpaceLevel::Low => at(free.saturating_mul(2)),
         SpaceLevel::Exhausted => at(u64::MAX),
     };
-    assert_eq!(space.level(), level);
-    space
+    assert_eq!(space_level.level(), level);
+    space_level
 }
 
 fn applied(refused: &[u32]) -> BatchResult {

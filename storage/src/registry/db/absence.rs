@@ -35,7 +35,7 @@ impl RegistrationDb {
     /// Finds the producers for which [`Event::Expire`](crate::registry::event::Event::Expire) would remove an
     /// attachment, each with the end of its last session. That end must be no later than `until`, which is one grace
     /// period ago. Skips producers that may still reconnect to a member that has restarted. Examines up to `limit`
-    /// producers after `position`, and returns the next cursor if there are more.
+    /// producers after `cursor`, and returns the next cursor if there are more.
     pub fn expirable_producers(
         &self,
         until: UnixMillis,

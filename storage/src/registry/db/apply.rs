@@ -120,7 +120,7 @@ impl<'a> ProposalApplier<'a> {
             db.check_sampled()?;
         }
         let (changes, notifications, garbage) = self.change_set.take();
-        db.revise(&changes, &self.change_set.invalidations);
+        db.bump_revisions(&changes, &self.change_set.invalidations);
         Ok(StepResult {
             changes,
             invalidations: std::mem::take(&mut self.change_set.invalidations),

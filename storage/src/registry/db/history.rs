@@ -569,8 +569,8 @@ mod tests {
             assert_eq!(of_kind.len(), kind.max_entries(), "{kind:?}");
             // Each busy second ends with a hint.
             let omitted = Action::Omitted(kind);
-            let hints = of_kind.iter().filter(|entry| entry.action == omitted);
-            assert!(hints.count() >= kind.max_entries() / 16, "{kind:?}");
+            let omissions = of_kind.iter().filter(|entry| entry.action == omitted);
+            assert!(omissions.count() >= kind.max_entries() / 16, "{kind:?}");
         }
         let deleted = entries.iter().find(|entry| entry.action == Action::Deleted);
         assert_eq!(deleted.unwrap().topic.as_deref(), Some("orders"));

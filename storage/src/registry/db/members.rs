@@ -17,7 +17,7 @@ const UNNOTICED_RESTART_WINDOW_MS: UnixMillis = 4_000;
 
 /// The maximum number of starts stored for one member. A member that keeps crashing, and gets attachments in each
 /// incarnation, accumulates one per incarnation until those attachments time out.
-const MAX_STARTS: usize = 256;
+const MAX_INCARNATION_STARTS: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Member {
@@ -210,7 +210,7 @@ impl RegistrationDb {
                 None => obsolete.push(*incarnation),
             }
         }
-        if obsolete.is_empty() && member.starts.len() > MAX_STARTS {
+        if obsolete.is_empty() && member.starts.len() > MAX_INCARNATION_STARTS {
             // An attachment between two starts is dated by the later one, so merging the closest
             // pair loses the least precision.
             let pairs = member.starts.iter().zip(member.starts.values().skip(1));

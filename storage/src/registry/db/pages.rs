@@ -57,7 +57,7 @@ pub struct NodePage {
     /// The producer.
     pub producer: OwnedProducer,
     /// Its topics in order, each with whether the producer is tombstoned for it.
-    pub topics: Vec<(Arc<str>, bool)>,
+    pub topics_with_tombstones: Vec<(Arc<str>, bool)>,
     /// Whether there are more topics.
     pub has_more: bool,
 }
@@ -107,7 +107,7 @@ impl RegistrationDb {
         {
             remaining = remaining.saturating_sub(1);
             if let Some(page) = self.node_topics_after(number, None, context, limit) {
-                remaining = remaining.saturating_sub(page.topics.len());
+                remaining = remaining.saturating_sub(page.topics_with_tombstones.len());
                 pages.push(page);
             }
             let has_more = pages.last().is_some_and(|page| page.has_more);
@@ -146,7 +146,7 @@ impl RegistrationDb {
         });
         Some(NodePage {
             number,
-            topics: topics.collect(),
+            topics_with_tombstones: topics.collect(),
             producer: self.view(producer)?.into(),
             has_more,
         })
@@ -157,7 +157,7 @@ impl RegistrationDb {
     pub fn producers_after(
         &self,
         cursor: Option<ProducerNumber>,
-        active: Option<QueryContext>,
+        active_only: Option<QueryContext>,
         limit: usize,
     ) -> (Vec<OwnedProducer>, Option<ProducerNumber>) {
         let from = cursor.map_or(Unbounded, Excluded);
@@ -168,7 +168,8 @@ impl RegistrationDb {
             .collect();
         let next = page.last().filter(|_| page.len() == limit);
         let is_wanted = |producer: &Producer| {
-            active.is_none_or(|context| self.listed_attachments(producer, context).next().is_some())
+            active_only
+                .is_none_or(|context| self.listed_attachments(producer, context).next().is_some())
         };
         let wanted = page.iter().filter(|(_, producer)| is_wanted(producer));
         let copies =

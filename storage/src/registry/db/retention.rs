@@ -16,22 +16,22 @@ use crate::error::Result;
 use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::topics::topic_mut;
 use crate::registry::history::{Action, Cause, HistoryEntry};
-use crate::registry::rows::{ClockRow, IdleRow, Pin, Row};
+use crate::registry::rows::{ClockRow, IdleMarkRow, Pin, Row};
 use crate::registry::values::{RegistrationKey, UnixMillis};
 
 /// The maximum number of names that one event removes.
 const MAX_REMOVALS_PER_EVENT: usize = 64;
 
 /// The cluster's uptime when a name was marked, and the name.
-pub type IdleMark = (u64, RegistrationKey);
+pub type IdleAgeKey = (u64, RegistrationKey);
 
 /// The idle names, and the pinned names, which are kept even without producers.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// By topic, so that a claim finds out quickly that its topic has none.
-    idle: BTreeMap<String, BTreeMap<Option<String>, IdleRow>>,
+    idle: BTreeMap<String, BTreeMap<Option<String>, IdleMarkRow>>,
     /// The same marks, ordered by the uptime at which they were set.
-    by_age: BTreeSet<IdleMark>,
+    by_age: BTreeSet<IdleAgeKey>,
     /// By topic and channel: the sets that declare the name, and `None` if an operator has pinned it.
     pinned: BTreeMap<String, BTreeMap<Option<String>, BTreeSet<Option<String>>>>,
     /// The number of pins that belong to a set.
@@ -75,7 +75,7 @@ impl Retention {
         self.idle
             .iter()
             .flat_map(|(topic, marks)| {
-                let row = move |(channel, row): (&Option<String>, &IdleRow)| {
+                let row = move |(channel, row): (&Option<String>, &IdleMarkRow)| {
                     Row::Idle(topic.clone(), channel.clone(), *row)
                 };
                 marks.iter().map(row)
@@ -83,7 +83,7 @@ impl Retention {
             .chain(self.pins_from(None).map(Row::Pinned))
     }
 
-    pub(super) fn load_idle(&mut self, (topic, channel): RegistrationKey, row: IdleRow) {
+    pub(super) fn load_idle(&mut self, (topic, channel): RegistrationKey, row: IdleMarkRow) {
         let marks = self.idle.entry(topic.clone()).or_default();
         marks.insert(channel.clone(), row);
         self.by_age.insert((row.uptime_ms, (topic, channel)));
@@ -231,7 +231,7 @@ impl RegistrationDb {
             if !self.is_idle(topic, name) {
                 self.retention.unmark(topic, name, change_set)?;
             } else if !self.retention.is_marked(topic, name) {
-                let row = IdleRow {
+                let row = IdleMarkRow {
                     since: clock.at,
                     uptime_ms: clock.uptime_ms,
                 };
@@ -370,9 +370,9 @@ impl RegistrationDb {
     /// more.
     pub fn stale_idle_marks_after(
         &self,
-        cursor: Option<&IdleMark>,
+        cursor: Option<&IdleAgeKey>,
         limit: usize,
-    ) -> (Vec<RegistrationKey>, Option<IdleMark>) {
+    ) -> (Vec<RegistrationKey>, Option<IdleAgeKey>) {
         let from = cursor.map_or(Unbounded, Excluded);
         let (mut found, mut work) = (Vec::new(), 0);
         for idle_mark in self.retention.by_age.range((from, Unbounded)) {

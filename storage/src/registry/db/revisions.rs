@@ -19,7 +19,7 @@ const MAX_REVISED_TOPICS: usize = 1024;
 pub(super) struct Revisions {
     current: Revision,
     /// The last step that may have changed any topic.
-    all_topics: Revision,
+    last_global_change: Revision,
 }
 
 impl RegistrationDb {
@@ -31,7 +31,7 @@ impl RegistrationDb {
     /// A revision since which no event has changed the channels or the producers of a topic.
     pub fn topic_revision(&self, topic: &str) -> Revision {
         self.topics.get(topic).map_or(self.revision(), |topic| {
-            topic.revision.max(self.revisions.all_topics)
+            topic.revision.max(self.revisions.last_global_change)
         })
     }
 
@@ -41,13 +41,13 @@ impl RegistrationDb {
         let current = self.revision().max(new.revision()) + 1;
         new.revisions = Revisions {
             current,
-            all_topics: current,
+            last_global_change: current,
         };
         std::mem::replace(self, new)
     }
 
     /// Assigns the next revision to the topics that a step may have changed.
-    pub(super) fn revise(&mut self, changes: &[Change], invalidations: &Invalidations) {
+    pub(super) fn bump_revisions(&mut self, changes: &[Change], invalidations: &Invalidations) {
         self.revisions.current += 1;
         let current = self.revisions.current;
         let of_producers: Vec<Arc<str>> = self
@@ -57,7 +57,7 @@ impl RegistrationDb {
             .cloned()
             .collect();
         if invalidations.members_changed || of_producers.len() > MAX_REVISED_TOPICS {
-            self.revisions.all_topics = current;
+            self.revisions.last_global_change = current;
             return;
         }
         let named = changes.iter().filter_map(|change| match change {

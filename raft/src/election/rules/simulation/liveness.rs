@@ -11,7 +11,7 @@ pub(super) const RECOVERY_TIMEOUT: Time = 10 * SECOND;
 /// For how long it must then accept every write: longer than a leader takes to notice that it has no quorum.
 const STEADY_PERIOD: Time = 4 * SECOND;
 
-const HEALTHY_DISK: Disk = Disk::Takes(MS);
+const HEALTHY_DISK: Disk = Disk::Latency(MS);
 
 /// A part of a history.
 #[derive(Debug, Clone, Copy)]
@@ -128,7 +128,7 @@ impl World {
                 }
             }
             (Step::Stall, _) => self.with_disk_for(member, Disk::Hangs, time),
-            (Step::SlowDisk, _) => self.with_disk_for(member, Disk::Takes(time / 4), time),
+            (Step::SlowDisk, _) => self.with_disk_for(member, Disk::Latency(time / 4), time),
             (Step::Block, _) => {
                 self.block_at_random(member);
                 self.wait(time);
@@ -184,7 +184,7 @@ impl World {
             match self.random.random_range(0..8) {
                 0 => self.kill(member),
                 1 => self.members[member].paused_until = self.now + 3_600 * SECOND,
-                2 => self.members[member].disk = Disk::Takes(400 * MS),
+                2 => self.members[member].disk = Disk::Latency(400 * MS),
                 3 => self.members[member].disk = Disk::Hangs,
                 _ => self.block_at_random(member),
             }

@@ -8,7 +8,7 @@ impl World {
     pub(super) fn election_state(&self, member: usize) -> ElectionState {
         let process = &self.members[member].process;
         ElectionState {
-            me: id(member),
+            own_id: id(member),
             is_leader: process.is_leader,
             vote: process.vote,
             since_leader_contact: Duration::from_micros(self.now - process.last_leader_contact),
@@ -180,7 +180,7 @@ impl World {
             return;
         }
         let state = LeaderState {
-            me: id(leader),
+            own_id: id(leader),
             voters: self.membership(leader).voter_sets(),
             contacts: self.contacts(leader),
             slowest_write: self.process_mut(leader).slowest.get(now),
@@ -483,7 +483,7 @@ impl World {
         let process = self.process_mut(leader);
         let is_unknown = |proposal: &mut Proposal| now - proposal.started_at > 2 * SECOND;
         if process.proposal.take_if(is_unknown).is_some() {
-            process.slowest.record_undecided(at);
+            process.slowest.record_uncommitted(at);
         }
         if !process.is_leader
             || process.is_paused

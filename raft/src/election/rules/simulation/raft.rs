@@ -236,9 +236,13 @@ impl World {
         });
         let end = log.len();
         self.sync_log(member, move |world| {
-            let member_ = &mut world.members[member];
-            if member_.log.get(end - 1).is_some_and(|entry| entry.id == id) {
-                member_.durable = member_.durable.max(end);
+            let member_state = &mut world.members[member];
+            if member_state
+                .log
+                .get(end - 1)
+                .is_some_and(|entry| entry.id == id)
+            {
+                member_state.durable = member_state.durable.max(end);
             }
             world.advance_commit(member);
         });

@@ -74,7 +74,7 @@ impl World {
         match fault {
             SlowDisk => {
                 let takes = millis(self.random_between(50.0, 600.0));
-                self.members[member].disk = Disk::Takes(takes);
+                self.members[member].disk = Disk::Latency(takes);
             }
             Stalls => {
                 let (chance, stall_time) = (
@@ -189,7 +189,7 @@ fn a_good_majority_writes_again_in_seconds_and_keeps_its_leader() {
         world
             .members
             .iter_mut()
-            .for_each(|member| member.disk = Disk::Takes(millis(disk)));
+            .for_each(|member| member.disk = Disk::Latency(millis(disk)));
         world
             .links
             .iter_mut()
@@ -247,7 +247,7 @@ fn slow_members_elect_a_leader_that_stays() {
             if slow_disks {
                 let takes = world.random_between(50.0, 500.0);
                 let takes = world.choose(&[takes, 450.0]);
-                world.members[member].disk = Disk::Takes(millis(takes));
+                world.members[member].disk = Disk::Latency(millis(takes));
             }
             for other in (0..member).filter(|_| slow_links) {
                 let delay = millis(world.random_between(50.0, 125.0));
@@ -343,7 +343,7 @@ fn a_leader_that_cannot_commit_in_time_steps_down() {
             world.run(5 * SECOND + seed % 150 * MS);
             let leader = world.leader()?;
             match fault {
-                SlowDisk => world.members[leader].disk = Disk::Takes(millis(amount)),
+                SlowDisk => world.members[leader].disk = Disk::Latency(millis(amount)),
                 _ => {
                     for link in &mut world.links[leader] {
                         link.drops_large_packets = fault == DropsLargePackets;

@@ -104,7 +104,7 @@ fn a_transferee_whose_disk_turns_slow_steps_down() {
         world.transfer_leadership(leader, transferee);
         world.wait(SECOND);
         assert_eq!(world.leader(), Some(transferee));
-        world.members[transferee].disk = Disk::Takes(600 * MS);
+        world.members[transferee].disk = Disk::Latency(600 * MS);
         world.require_writes(&[leader, other], RECOVERY_TIMEOUT)
     });
 }
@@ -130,10 +130,10 @@ fn a_voter_grants_a_pre_vote_to_an_unknown_candidate() {
 #[test]
 fn a_disk_that_has_recovered_in_an_idle_cluster_does_not_delay_an_election() {
     play(|world, leader, [slow, other]| {
-        world.members[slow].disk = Disk::Takes(3 * SECOND);
+        world.members[slow].disk = Disk::Latency(3 * SECOND);
         world.wait(SECOND);
         world.is_idle = true;
-        world.with_disk_for(slow, Disk::Takes(3 * SECOND), 16 * SECOND);
+        world.with_disk_for(slow, Disk::Latency(3 * SECOND), 16 * SECOND);
         world.wait(5 * SECOND);
         world.kill(leader);
         world.require_writes(&[slow, other], ELECTION_RECOVERY_TIMEOUT)

@@ -120,10 +120,10 @@ impl LocalIdentity {
     }
 
     /// Whether the data path has everything that a peer has recorded of this member.
-    pub(crate) fn covers(&self, record: &PeerRecord) -> bool {
+    pub(crate) fn covers_peer_record(&self, record: &PeerRecord) -> bool {
         let is_other_member = self
             .cluster_node_id()
-            .is_none_or(|place| place.id != record.id);
+            .is_none_or(|node_id| node_id.id != record.id);
         is_other_member
             || (self.boot_history.covers(record)
                 && record.incarnation <= self.incarnation.load(Ordering::Acquire))
@@ -141,7 +141,7 @@ impl LocalIdentity {
     /// [`BootHistory::has_forked`].
     pub(crate) fn has_forked(&self, record: &PeerRecord) -> bool {
         let vote = self.vote_source.get().and_then(|vote| vote());
-        !self.covers(record) && self.boot_history.has_forked(record, vote)
+        !self.covers_peer_record(record) && self.boot_history.has_forked(record, vote)
     }
 
     /// Records a peer from whose history this member's has forked.
@@ -185,8 +185,8 @@ impl LocalIdentity {
     }
 
     /// Sets the cluster and node id that handshakes report. Only the first call has an effect.
-    pub(crate) fn set_cluster_node_id(&self, place: ClusterNodeId) {
-        let _ = self.cluster_node_id.set(place);
+    pub(crate) fn set_cluster_node_id(&self, node_id: ClusterNodeId) {
+        let _ = self.cluster_node_id.set(node_id);
     }
 
     /// Records the addresses at which peers look for this member. Only the first call has an effect.
@@ -217,10 +217,11 @@ impl LocalIdentity {
             self.cluster_node_id(),
             handshake_request.from.cluster_node_id,
         );
-        let theirs = theirs.filter(|place| ours.is_some_and(|ours| ours.cluster == place.cluster));
+        let theirs =
+            theirs.filter(|node_id| ours.is_some_and(|ours| ours.cluster == node_id.cluster));
         if theirs.is_some()
             && let Some(known) = &handshake_request.peer_record
-            && !self.covers(known)
+            && !self.covers_peer_record(known)
         {
             return Err(ConnectionRefusal::ReceiverRolledBack);
         }

@@ -77,8 +77,8 @@ fn connections_are_admitted_or_refused() {
     let fresh = LocalIdentity::new("b", 20).unwrap();
     let refused = fresh.admit(&handshake_request(&a, me), known);
     assert_eq!(refused, Err(ConnectionRefusal::NoCluster));
-    let asked = fresh.admit(&handshake_request(&a, None), known);
-    assert_eq!(asked, Ok(RemoteCaller::Guest));
+    let as_guest = fresh.admit(&handshake_request(&a, None), known);
+    assert_eq!(as_guest, Ok(RemoteCaller::Guest));
 }
 
 #[test]

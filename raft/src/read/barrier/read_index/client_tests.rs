@@ -24,11 +24,11 @@ struct Fixture {
 
 impl Fixture {
     fn new(voters: &[MemberId]) -> Fixture {
-        let (script, asked) = (
+        let (script, first_targets) = (
             Arc::<Mutex<Script>>::default(),
             Arc::<Mutex<Vec<_>>>::default(),
         );
-        let (responses, recorded) = (script.clone(), asked.clone());
+        let (responses, recorded) = (script.clone(), first_targets.clone());
         let peers = fake_peers(move |id, request| {
             assert!(matches!(
                 request,
@@ -57,7 +57,7 @@ impl Fixture {
         Fixture {
             client: ReadIndexClient::new(source, clock, peers),
             script,
-            requested: asked,
+            requested: first_targets,
         }
     }
 
@@ -80,35 +80,35 @@ fn one_follower_of_two_is_enough() {
     run(async {
         let fixture = Fixture::new(&[1, 2, 3]);
         fixture.set_response(2, 1, true);
-        let (index, asked, _) = fixture.run_round().await;
-        assert_eq!((index, asked), (Some(5), vec![2]));
+        let (index, first_targets, _) = fixture.run_round().await;
+        assert_eq!((index, first_targets), (Some(5), vec![2]));
     });
 }
 
 #[test]
-fn the_rest_are_asked_when_the_first_takes_long() {
+fn the_request_is_hedged_when_the_first_follower_is_slow() {
     run(async {
         let fixture = Fixture::new(&[1, 2, 3]);
         fixture.set_response(3, 1, true);
-        let (index, asked, took) = fixture.run_round().await;
-        assert_eq!((index, asked), (Some(5), vec![2, 3]));
+        let (index, first_targets, took) = fixture.run_round().await;
+        assert_eq!((index, first_targets), (Some(5), vec![2, 3]));
         let hedge_timer = HEDGE_DELAY.as_millis();
         assert!((hedge_timer..hedge_timer + 5).contains(&took), "{took} ms");
         // The next round begins with the member that responded.
-        let (index, asked, took) = fixture.run_round().await;
-        assert_eq!((index, asked), (Some(5), vec![3]));
+        let (index, first_targets, took) = fixture.run_round().await;
+        assert_eq!((index, first_targets), (Some(5), vec![3]));
         assert!(took < hedge_timer, "{took} ms");
     });
 }
 
 #[test]
-fn the_rest_are_asked_after_a_refusal() {
+fn the_request_is_hedged_after_a_refusal() {
     run(async {
         let fixture = Fixture::new(&[1, 2, 3]);
         fixture.set_response(2, 0, false);
         fixture.set_response(3, 0, true);
-        let (index, asked, took) = fixture.run_round().await;
-        assert_eq!((index, asked), (Some(5), vec![2, 3]));
+        let (index, first_targets, took) = fixture.run_round().await;
+        assert_eq!((index, first_targets), (Some(5), vec![2, 3]));
         assert!(took < HEDGE_DELAY.as_millis(), "{took} ms");
     });
 }
@@ -118,8 +118,8 @@ fn a_late_response_of_the_first_follower_counts() {
     run(async {
         let fixture = Fixture::new(&[1, 2, 3]);
         fixture.set_response(2, 50, true);
-        let (index, asked, took) = fixture.run_round().await;
-        assert_eq!((index, asked), (Some(5), vec![2, 3]));
+        let (index, first_targets, took) = fixture.run_round().await;
+        assert_eq!((index, first_targets), (Some(5), vec![2, 3]));
         assert!((50..60).contains(&took), "{took} ms");
     });
 }
@@ -131,8 +131,8 @@ fn without_a_majority_there_is_no_index() {
         fixture.set_response(2, 0, true);
         fixture.set_response(3, 0, false);
         fixture.set_response(4, 0, false);
-        let (index, asked, took) = fixture.run_round().await;
-        assert_eq!((index, asked), (None, vec![2, 3, 4, 5]));
+        let (index, first_targets, took) = fixture.run_round().await;
+        assert_eq!((index, first_targets), (None, vec![2, 3, 4, 5]));
         let deadline = fixture.client.source.view.rpc_timeout().as_millis();
         assert!((deadline..deadline + 5).contains(&took), "{took} ms");
         fixture.set_response(5, 0, false);
@@ -146,7 +146,7 @@ fn without_a_majority_there_is_no_index() {
 }
 
 #[test]
-fn the_only_voter_asks_no_one() {
+fn the_only_voter_sends_no_request() {
     run(async {
         let fixture = Fixture::new(&[1]);
         assert_eq!(fixture.run_round().await, (Some(5), vec![], 0));
@@ -169,9 +169,9 @@ fn a_minimal_quorum_of_the_last_responders_is_asked_first() {
         let (me, last_responders) = (BTreeSet::from([1]), BTreeSet::from_iter(last_responders));
         let is_majority = |members: &BTreeSet<MemberId>| members.len() as u64 > voters / 2;
         let first = order_by_responsiveness(&mut others, &last_responders, &me, is_majority);
-        let asked: Vec<MemberId> = others[..first].iter().map(|(id, ())| *id).collect();
+        let first_targets: Vec<MemberId> = others[..first].iter().map(|(id, ())| *id).collect();
         assert_eq!(
-            asked, expected,
+            first_targets, expected,
             "of {voters} voters, after {last_responders:?}"
         );
     }
@@ -218,8 +218,8 @@ fn a_member_that_has_started_asks_the_leader_it_voted_for() {
             node_id: 2,
         };
         let peers = fake_peers(move |id, request| {
-            let asked = matches!(request, Request::ReadIndex(ReadIndexRequest { leader }) if leader == candidate);
-            assert!(asked && id == 2, "{id} was asked {request:?}");
+            let first_targets = matches!(request, Request::ReadIndex(ReadIndexRequest { leader }) if leader == candidate);
+            assert!(first_targets && id == 2, "{id} was asked {request:?}");
             std::future::ready(Response::ReadIndex(Some(ReadIndexResponse {
                 index: 7,
                 time: 1,
