@@ -191,7 +191,7 @@ async fn probes_do_not_wait() {
         response.body,
         "[-]loaded failed: the member is reading its data\n\
          [-]leader failed: no leader with a quorum is known\n\
-         [-]sync failed: the member has not loaded\n\
+         [-]sync failed: the member has not loaded its data\n\
          [+]writes ok\n\
          readyz check failed\n"
     );

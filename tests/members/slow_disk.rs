@@ -162,7 +162,7 @@ fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
 #[test]
 fn a_leader_with_a_slow_disk_steps_down_even_right_after_a_transfer() {
     if !can_trace() {
-        eprintln!("SKIPPED: no strace on PATH that may trace");
+        skip("no strace on PATH that may trace");
         return;
     }
     let mut cluster = Cluster::start(3, &[]);
