@@ -319,6 +319,8 @@ impl StreamState {
             }
             let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
             match self.watcher.wait(&self.app_state, deadline).await.ok()? {
+                // The stream passed its barrier at the start, and the registry may have diverged since.
+                WakeReason::Changed if !self.watcher.is_current(Duration::MAX) => return None,
                 WakeReason::Changed => self.needs_read = true,
                 WakeReason::TimedOut if self.watcher.is_current(MAX_STALENESS) => {
                     return Some((vec![KEEP_ALIVE_COMMENT], self));

@@ -279,6 +279,7 @@ impl ReportCollector {
         // this member.
         let Ok(report) = self.peers.call(id, node, ReportRequest, RPC_TIMEOUT).await else {
             self.reports.peer_alarms.lock().remove(&id);
+            self.reports.comparisons.lock().record_no_response(id);
             return;
         };
         self.reports
@@ -356,6 +357,15 @@ impl StateComparisons {
             self.mismatches += 1;
             self.matching_members.remove(&id);
             self.differing_members.insert(id, name.into()).is_none()
+        }
+    }
+
+    /// Forgets an earlier match with a member that no longer responds. Otherwise two members that diverge later would
+    /// each count it towards a majority. A match is kept if a difference is known already, since it may have decided that
+    /// difference.
+    fn record_no_response(&mut self, id: MemberId) {
+        if self.differing_members.is_empty() {
+            self.matching_members.remove(&id);
         }
     }
 }
@@ -721,6 +731,23 @@ mod tests {
         assert!(is_fenced());
         report.lock().record(3, "m3", true);
         assert!(!is_fenced(), "a majority has this member's registry");
+    }
+
+    #[test]
+    fn a_match_with_a_member_that_is_down_does_not_outweigh_the_leader() {
+        let view = FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view();
+        let mut comparisons = StateComparisons::default();
+        comparisons.record(3, "m3", true);
+        comparisons.record_no_response(3);
+        comparisons.record(2, "m2", false);
+        assert!(is_diverged(&comparisons, &view));
+
+        comparisons.record(3, "m3", true);
+        comparisons.record_no_response(3);
+        assert!(
+            !is_diverged(&comparisons, &view),
+            "the difference was decided"
+        );
     }
 
     #[test]

@@ -164,6 +164,11 @@ impl NodeHandle {
         self.node.view.leader().is_some()
     }
 
+    /// Whether the registry was found to match the cluster's after the start, and has not diverged since.
+    pub fn is_verified(&self) -> bool {
+        self.node.barrier.is_verified() && !self.node.state.is_diverged()
+    }
+
     /// For how long this member may have missed changes.
     ///
     /// On a follower, this is the time since its registry last included everything that a leader with a quorum had

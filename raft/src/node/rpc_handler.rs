@@ -205,11 +205,18 @@ impl RpcHandler {
             Request::Lease(LeaseRequest { leader }) => {
                 Response::Lease(node.read_index_with_lease(from, leader).await)
             }
+            Request::ConfirmLeader(_) | Request::HoldVote(_)
+                if node.reports.comparisons.differs(from) && !node.state.is_diverged() =>
+            {
+                // The leader may not know that a majority differs from it. Both must not serve linearizable reads.
+                let reason = "its registry differs from the leader's";
+                return Err(RemoteError::Rejected(reason.into()));
+            }
             Request::HoldVote(HoldVoteRequest { leader }) => {
                 Response::HoldVote(node.read_index_source.read_state.hold_vote(leader))
             }
-            Request::ConfirmLeader(following) => {
-                Response::ConfirmLeader(node.read_index_source.has_voted_for(following.leader))
+            Request::ConfirmLeader(request) => {
+                Response::ConfirmLeader(node.read_index_source.has_voted_for(request.leader))
             }
             Request::KeepAlive(_) => Response::KeepAlive(node.keep_alive_response()?),
             Request::DiskState(_) | Request::StepDown(_)

@@ -94,12 +94,12 @@ async fn quorum_failure(registry: Option<&NodeHandle>) -> Option<String> {
 }
 
 fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
-    let staleness = registry.map(NodeHandle::staleness);
     let writes = registry.and_then(NodeHandle::write_times);
     let slow = writes
         .filter(|writes| writes.slow_for.is_some())
         .map(|writes| writes.slowest);
-    let in_sync = staleness.is_some_and(|staleness| staleness <= MAX_STALENESS);
+    let in_sync =
+        registry.is_some_and(|node| node.is_verified() && node.staleness() <= MAX_STALENESS);
     [
         ProbeCheck::new("sync", in_sync, || {
             registry.map_or(
@@ -117,6 +117,9 @@ fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
 fn describe_staleness(registry: &NodeHandle) -> String {
     let (time, name) = (human_duration(registry.staleness()), registry.status().name);
     let mut parts = vec![format!("changes of the last {time} may be missing")];
+    if !registry.is_verified() {
+        parts.push("the registry is not known to match the cluster's".into());
+    }
     parts.extend(
         registry
             .alarms()

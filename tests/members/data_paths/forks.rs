@@ -107,6 +107,10 @@ fn wait_until_fenced(member: &Member, min_messages: usize) {
         assert_eq!(linearizable_topics(member), None, "{}", member.log());
         message_count >= min_messages
     });
+    // Rolling restarts rely on this probe before they stop the next member.
+    let probe = member.get("/readyz?sync").unwrap();
+    assert_eq!(probe.status, 503, "{}", probe.body);
+    assert!(probe.body.contains("not known to match"), "{}", probe.body);
 }
 
 #[test]
