@@ -92,7 +92,7 @@ impl Grant {
             let remaining = self.auth.next_check_delay(authorization);
             if let Ok(Err(_)) = tokio::time::timeout(remaining, rules.changed()).await {
                 // The member is stopping.
-                std::future::pending().await
+                std::future::pending::<()>().await;
             }
         }
     }

@@ -131,7 +131,7 @@ fn report_error(fatal: impl FnOnce(&str), error: &Error) -> ExitCode {
             print_error(&text);
         }
         Error::Usage(_) | Error::InconsistentSetting { .. } => {
-            print_error(&format!("{error}\n(see --help)"))
+            print_error(&format!("{error}\n(see --help)"));
         }
         error => fatal(&error.to_string()),
     }

@@ -38,7 +38,7 @@ impl Tasks {
     {
         let spawned = self.running.spawn(async {
             task.await;
-            pending().await
+            pending::<()>().await;
         });
         self.names.insert(spawned.id(), type_name::<F>());
     }

@@ -251,7 +251,7 @@ impl fmt::Display for AuthError {
                 match invalid {
                     InvalidToken::Missing => {}
                     InvalidToken::Unknown => {
-                        f.write_str("the token is not known to this member; ")?
+                        f.write_str("the token is not known to this member; ")?;
                     }
                     InvalidToken::Expired(name) => write!(f, "the token {name} has expired; ")?,
                 }

@@ -184,7 +184,7 @@ async fn run_update(
     }
     match (changes.is_empty(), update.yes) {
         (true, _) if problems.is_empty() => {
-            print_note("every listed nsqd already has the required members")
+            print_note("every listed nsqd already has the required members");
         }
         (true, _) => {}
         (false, true) => print_note(

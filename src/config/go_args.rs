@@ -184,7 +184,7 @@ fn format_in_columns(flag: &Arg) -> String {
         match rows.last_mut() {
             Some(row) if row.is_empty() => row.push_str(word),
             Some(row) if row.len() + 1 + word.len() <= HELP_COLUMN_WIDTH => {
-                *row += &format!(" {word}")
+                *row += &format!(" {word}");
             }
             _ => rows.push(word.to_string()),
         }

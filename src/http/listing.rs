@@ -128,7 +128,7 @@ impl Listing {
         let validity = source.read(|db| self.validity(db, query_context));
         match self {
             Listing::Lookup(topic) => {
-                write_lookup(source, pending, sizes, topic, query_context, writer)?
+                write_lookup(source, pending, sizes, topic, query_context, writer)?;
             }
             Listing::Channels(topic) => write_channels(source, pending, sizes, topic, writer)?,
             Listing::Topics => write_topics(source, pending, sizes, writer)?,

@@ -204,10 +204,10 @@ fn error_response(errors: &[HttpError], schemas: &mut SchemaGenerator) -> Value 
             }
             HttpError::Auth(_) => headers.extend(["WWW-Authenticate"]),
             HttpError::TooManyWatchers | HttpError::TooManyRequests => {
-                headers.extend(["Retry-After"])
+                headers.extend(["Retry-After"]);
             }
             HttpError::Busy => {
-                headers.extend([&STALE_HEADERS[..], &[INDEX_HEADER, "Retry-After"]].concat())
+                headers.extend([&STALE_HEADERS[..], &[INDEX_HEADER, "Retry-After"]].concat());
             }
             // These follow a read, which may be stale.
             HttpError::TopicNotFound | HttpError::ResponseTooLarge => {

@@ -351,7 +351,7 @@ impl LimiterState {
                     "{}: connection limit reached, new connections wait; to allow more, raise the limit of open \
                      files",
                     self.limits.interface
-                )
+                );
             }
             AdmitDecision::Admitted(_)
             | AdmitDecision::Refused(_)

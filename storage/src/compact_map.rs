@@ -274,7 +274,7 @@ mod tests {
                 let key = rng.random_range(0..keys).to_string();
                 match rng.random_range(0..8) {
                     0..=4 => {
-                        assert_eq!(map.insert(key.clone(), change), model.insert(key, change))
+                        assert_eq!(map.insert(key.clone(), change), model.insert(key, change));
                     }
                     5..=6 => assert_eq!(map.remove(&*key), model.remove(&*key)),
                     _ => assert_eq!(map.pop_first(), model.pop_first()),

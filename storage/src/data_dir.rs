@@ -14,7 +14,7 @@
 //! | `set-aside-1/` | the member's data before it started over, or before a [`conversion`] |
 //! | `raftlookupd-conversion-1/` | an unfinished conversion |
 //!
-//! Other crates store their own records beside these: [`own_files`] lists everything.
+//! Other crates store their own records beside these: [`own_files`](crate::own_files) lists everything.
 
 pub mod conversion;
 mod layout;

@@ -246,7 +246,7 @@ fn missing_and_damaged_segments_are_refused() {
             &|path| {
                 modify_segment(path, 2, |data| {
                     *data.last_mut().unwrap() = 1;
-                })
+                });
             },
             "segment 2 of the log: the record at byte 4000185 fails its checksum",
         ),

@@ -84,11 +84,11 @@ fn damage_covered_by_a_snapshot_is_repaired() {
     let state_hash = write_intact_store(&good);
     let covered: [(&str, Damage<'_>); 10] = [
         ("an entry", &|path| {
-            overwrite_segment(path, 1, 500_000..500_001, 1)
+            overwrite_segment(path, 1, 500_000..500_001, 1);
         }),
         ("a head", &|path| overwrite_segment(path, 2, 0..10, 1)),
         ("a head and an entry", &|path| {
-            overwrite_segment(path, 2, 0..4096, 0)
+            overwrite_segment(path, 2, 0..4096, 0);
         }),
         ("most of a segment", &|path| {
             overwrite_segment(path, 2, 5000..4_000_000, 0xA5);
@@ -97,7 +97,7 @@ fn damage_covered_by_a_snapshot_is_repaired() {
             overwrite_segment(path, 2, 3_500_000..4_000_100, 0);
         }),
         ("a file", &|path| {
-            fs::remove_file(segment_path(path, 2)).unwrap()
+            fs::remove_file(segment_path(path, 2)).unwrap();
         }),
         ("the first file", &|path| {
             fs::remove_file(segment_path(path, 1)).unwrap();
@@ -132,7 +132,7 @@ fn damage_that_may_reach_beyond_the_snapshot_is_refused() {
             overwrite_segment(path, 3, 2_500_000..2_500_001, 1);
         }),
         ("a file", &|path| {
-            fs::remove_file(segment_path(path, 3)).unwrap()
+            fs::remove_file(segment_path(path, 3)).unwrap();
         }),
         ("the last file", &|path| {
             fs::remove_file(segment_path(path, 4)).unwrap();

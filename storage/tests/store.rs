@@ -133,10 +133,10 @@ fn a_path_that_is_refused_is_left_unchanged() {
         ("an older format", &|path| format(path, MIN_FORMAT_VERSION)),
         ("a newer format", &|path| format(path, FORMAT_VERSION + 1)),
         ("a lost entry", &|path| {
-            std::fs::write(path.join(segment), "").unwrap()
+            std::fs::write(path.join(segment), "").unwrap();
         }),
         ("a lost mark", &|path| {
-            std::fs::remove_file(path.join("mark")).unwrap()
+            std::fs::remove_file(path.join("mark")).unwrap();
         }),
     ];
     for (name, change) in cases {

@@ -144,7 +144,7 @@ fn slow_readers_do_not_delay_others() {
         let channels = get("/channels?topic=a_topic_with_some_name_8");
         assert_eq!(channels.body, r#"{"channels":["channel"]}"#);
         assert_in_time("REGISTER", || {
-            nsqd.register_with_retry(&format!("new{round}"), "")
+            nsqd.register_with_retry(&format!("new{round}"), "");
         });
     }
     assert_eq!(member.status().unwrap()["term"], term);

@@ -39,7 +39,7 @@ fn assert_all_messages_arrive_after(outage: impl FnOnce(&mut [Member])) {
     }
     match (find_program("nsqd"), find_program("nsq_tail")) {
         (Some(nsqd), Some(nsq_tail)) => {
-            consume_with_nsq(&cluster.members, &running, &nsqd, &nsq_tail)
+            consume_with_nsq(&cluster.members, &running, &nsqd, &nsq_tail);
         }
         _ => consume_without_nsq(&running),
     }

@@ -242,7 +242,7 @@ impl Scenario {
                 });
             }
             [client, "is", host, "at", member] => {
-                self.identify(client, host, parse_member_id(member))
+                self.identify(client, host, parse_member_id(member));
             }
             [client, "<", "waits"] => {
                 return match self.clients[*client].reply_state {
@@ -360,7 +360,7 @@ impl Scenario {
                         };
                     }
                     Effect::Close(id, reason) if client.id == id => {
-                        client.close_reason = Some(reason)
+                        client.close_reason = Some(reason);
                     }
                     _ => {}
                 }

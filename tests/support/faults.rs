@@ -294,7 +294,7 @@ impl FaultyCluster {
             }
             Fault::Wipe => self.wipe(victim, duration, run),
             Fault::Membership(change) => {
-                self.inject_membership_fault(change, victim, duration, run, rng)
+                self.inject_membership_fault(change, victim, duration, run, rng);
             }
             Fault::PauseLeader | Fault::PauseFollower => {
                 self.pause(victim);

@@ -71,7 +71,7 @@ impl FaultyCluster {
     ) {
         match fault {
             MembershipFault::RemoveAndAdd => {
-                self.remove_and_add(victim, duration, run, rng.random())
+                self.remove_and_add(victim, duration, run, rng.random());
             }
             MembershipFault::ReplaceSameName => {
                 self.replace_same_name(victim, duration, run, rng.random());

@@ -250,9 +250,9 @@ impl<'a> MultiSessionNsqd<'a> {
     fn handle_connection_error(&mut self, slot: usize, error: &io::Error) {
         let timed_out = [ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&error.kind());
         if timed_out || self.is_alive(slot) {
-            self.disconnect(slot)
+            self.disconnect(slot);
         } else {
-            self.slots[slot].session = None
+            self.slots[slot].session = None;
         }
     }
 

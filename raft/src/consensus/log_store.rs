@@ -393,7 +393,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             } else {
                 hold.fail(&format!(
                     "entry {index} cannot be purged: no snapshot includes it"
-                ))
+                ));
             }
         });
         Ok(())

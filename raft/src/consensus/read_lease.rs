@@ -266,7 +266,7 @@ mod tests {
                     member.leases.record_ack(from as u64, last + 1);
                 }
                 Message::LeaseRequest { requested_at } => {
-                    self.begin_round(id, Some((from, requested_at)))
+                    self.begin_round(id, Some((from, requested_at)));
                 }
                 Message::LeaseResponse {
                     index,
@@ -314,9 +314,9 @@ mod tests {
             (member.votes, member.matched) = ([id].into(), BTreeMap::new());
             let last = member.last;
             if vote.1 == id {
-                self.send(id, 0..all, Message::RequestVote { last })
+                self.send(id, 0..all, Message::RequestVote { last });
             } else {
-                self.send(id, [vote.1], Message::Vote)
+                self.send(id, [vote.1], Message::Vote);
             }
         }
 

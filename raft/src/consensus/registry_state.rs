@@ -244,7 +244,7 @@ impl TopicWatch {
     pub async fn changed(&mut self) {
         // The sender exists as long as this receiver.
         if self.changes.changed().await.is_err() {
-            std::future::pending().await
+            std::future::pending::<()>().await;
         }
     }
 }

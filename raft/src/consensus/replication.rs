@@ -301,7 +301,7 @@ impl Heartbeats {
             }
             if higher.changed().await.is_err() {
                 // Cannot happen while `self` exists.
-                std::future::pending().await
+                std::future::pending::<()>().await;
             }
         }
     }

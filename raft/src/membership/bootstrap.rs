@@ -70,7 +70,7 @@ pub(crate) async fn bootstrap_or_join(
             match join(formed, me, address, peers).await? {
                 JoinOutcome::Joined(own) => return Ok(own),
                 JoinOutcome::Rejected(reason) => {
-                    rejection = Some(reason + &single_member_hint(formed))
+                    rejection = Some(reason + &single_member_hint(formed));
                 }
                 JoinOutcome::NoLeader => {}
             }

@@ -122,7 +122,7 @@ impl VoterReconciler {
                     peers
                         .call_any_address(id, &node, request, ADDRESS_REPORT_TIMEOUT)
                         .await,
-                )
+                );
             });
         }
         reports.join_all().await;

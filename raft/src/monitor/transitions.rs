@@ -99,7 +99,7 @@ fn log_changes(
         }
         match now.leader {
             Some(leader) if leader == view.own_id() => {
-                tracing::info!(term, "this member is now the leader")
+                tracing::info!(term, "this member is now the leader");
             }
             Some(leader) => {
                 // A new member learns the names from the log, which begins to arrive now.

@@ -71,7 +71,7 @@ pub(super) async fn open_and_join(
                 return Err(Error::Membership(describe_fence_reason(&fence_reason)));
             }
             Some(FenceReason::RolledBack { reported_by }) => {
-                recover_from_rollback(opened, &reported_by).await?
+                recover_from_rollback(opened, &reported_by).await?;
             }
             Some(FenceReason::Forked { from }) => forks::rejoin(opened, &from).await?,
         }
@@ -266,7 +266,7 @@ pub(crate) async fn report_address_periodically(
                         peers
                             .call_any_address(id, &node, own, ADDRESS_REPORT_TIMEOUT)
                             .await,
-                    )
+                    );
                 });
             }
         }

@@ -357,9 +357,9 @@ mod tests {
                     assert!(
                         !old_cluster.used_ids.contains(id),
                         "seed {seed}: {name} is {id}"
-                    )
+                    );
                 } else {
-                    assert!(old.contains(id), "seed {seed}: {name} is {id}")
+                    assert!(old.contains(id), "seed {seed}: {name} is {id}");
                 }
             }
         }

@@ -377,7 +377,7 @@ fn fence_if_rejected(
             me.fence(FenceReason::DuplicateNode {
                 reported_by: peer_name(),
                 address: address.clone(),
-            })
+            });
         }
         // One peer cannot decide which of the two histories continues.
         _ if is_rolled_back

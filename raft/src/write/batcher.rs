@@ -211,7 +211,7 @@ impl Batcher {
             };
             match result {
                 BatchResult::Applied { refused } => {
-                    self.complete_batch(deps, pending_batch, &refused)
+                    self.complete_batch(deps, pending_batch, &refused);
                 }
                 BatchResult::Superseded => return !self.handle_superseded(deps).await,
             }
@@ -326,9 +326,9 @@ impl Batcher {
                 return Some(InFlightBatch { batch, waiters });
             }
             if has_more {
-                tokio::task::yield_now().await
+                tokio::task::yield_now().await;
             } else {
-                self.wakeup.notified().await
+                self.wakeup.notified().await;
             }
         }
     }
@@ -478,7 +478,7 @@ mod leader_client_tests {
     impl EntryWriter for FakeLog {
         async fn write(&self, entry: Proposal) -> Option<Vec<BatchResult>> {
             if !self.commits {
-                std::future::pending().await
+                std::future::pending::<()>().await;
             }
             Some(vec![BatchResult::Superseded; entry.batches.len()])
         }

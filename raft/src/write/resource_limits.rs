@@ -199,7 +199,7 @@ impl ResourceLimits {
         let free = space.free_bytes;
         match level {
             SpaceLevel::Enough => {
-                tracing::info!(free, "disk space regained: writes are accepted again")
+                tracing::info!(free, "disk space regained: writes are accepted again");
             }
             SpaceLevel::Low => tracing::warn!(
                 free,

@@ -130,7 +130,7 @@ impl Validator {
                 ("set", _) => self.add_error("set", "must be a name in quotes"),
                 ("topics", RawValue::Table(topics)) => names = Some(self.check_topics(topics)),
                 ("topics", _) => {
-                    self.add_error("topics", "must be a table, with the channels of each topic")
+                    self.add_error("topics", "must be a table, with the channels of each topic");
                 }
                 (key, _) => {
                     let advice = match closest_match(key, KEYS) {

@@ -226,7 +226,7 @@ fn check_member(member: &SurveyedMember, nsqds: &[SurveyedNsqd], findings: &mut 
     };
     let address = &report.http_address;
     let mut add = |kind, problem, advice| {
-        findings.push(Finding::new(kind, &member.endpoint, problem, advice))
+        findings.push(Finding::new(kind, &member.endpoint, problem, advice));
     };
     let broadcast_advice = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or \
                     channels can miss a topic's first messages.";
@@ -444,7 +444,7 @@ fn check_nsqd(
             add("http-unreachable", problem, advice);
         }
         Some(ProbeResult::OtherNsqd(what)) => {
-            add("another-nsqd", format!("there is {what}"), broadcast_advice)
+            add("another-nsqd", format!("there is {what}"), broadcast_advice);
         }
         Some(ProbeResult::Verified) | None => {}
     }
@@ -588,7 +588,7 @@ mod tests {
         let refused = change(|report| report.channels_error = Some(ChannelsError::Denied));
         assert_eq!(refused, ["channels-refused"]);
         let unreachable = change(|report| {
-            report.channels_error = Some(ChannelsError::Unreachable("refused".into()))
+            report.channels_error = Some(ChannelsError::Unreachable("refused".into()));
         });
         assert_eq!(unreachable, ["member-address"]);
         let loopback = change(|report| report.http_address = "[::1]:4161".into());

@@ -110,10 +110,10 @@ pub(super) fn compare(source: &Inventory, target: &Inventory) -> Vec<Difference>
         let is_durable = !is_ephemeral(name);
         match (source_topic, target_topic) {
             (Some(_), None) if is_durable => {
-                add_difference(Side::Source, Item::Topic(name.clone()))
+                add_difference(Side::Source, Item::Topic(name.clone()));
             }
             (None, Some(_)) if is_durable => {
-                add_difference(Side::Target, Item::Topic(name.clone()))
+                add_difference(Side::Target, Item::Topic(name.clone()));
             }
             _ => {}
         }

@@ -284,10 +284,10 @@ impl Owner {
                     holders,
                 } => self.on_deleted(&topic, channel.as_ref(), holders),
                 Notification::ChannelNotFound { topic, channel } => {
-                    self.remove_overdue_name(&topic, Some(&channel))
+                    self.remove_overdue_name(&topic, Some(&channel));
                 }
                 Notification::Revoked { producer, name } => {
-                    self.on_removed_remotely(producer, name)
+                    self.on_removed_remotely(producer, name);
                 }
             }
         }

@@ -192,7 +192,7 @@ impl Reconciler<'_> {
             withdrawn.is_whole_topic = false;
             match withdrawn.channels.last_key_value() {
                 Some((last, ())) => {
-                    self.move_release_waiters(&name, (topic.clone(), Some(last.clone())))
+                    self.move_release_waiters(&name, (topic.clone(), Some(last.clone())));
                 }
                 None => self.complete_release_waiters(&name),
             }

@@ -163,7 +163,7 @@ impl Owner {
         match change {
             ProposedChange::Attached(_) => take(&WaitCondition::Attached),
             ProposedChange::Detached(_) | ProposedChange::Vacated(_) => {
-                take(&WaitCondition::SessionEnded)
+                take(&WaitCondition::SessionEnded);
             }
             ProposedChange::Active(..) => take(&WaitCondition::Active),
             ProposedChange::Claimed(_, name) => take(&WaitCondition::Claim(name.clone())),

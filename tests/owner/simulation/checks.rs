@@ -186,7 +186,7 @@ impl World {
     fn before_event(&mut self, node_index: Option<usize>, event: &Event, entry: &Proposal) {
         match event {
             Event::Attach { producer, .. } => {
-                self.checker.detached_at[producer_index(producer)] = None
+                self.checker.detached_at[producer_index(producer)] = None;
             }
             Event::Claim {
                 producer,

@@ -461,7 +461,7 @@ impl World {
         for effect in effects {
             match effect {
                 Effect::Reply(ticket, Verdict::NeedsBarrier) => {
-                    self.begin_barrier(node_index, ticket)
+                    self.begin_barrier(node_index, ticket);
                 }
                 Effect::Reply(ticket, verdict) => {
                     if let Some(waiting_command) = self.nodes[node_index].tickets.remove(&ticket) {

@@ -102,7 +102,7 @@ impl World {
     pub fn handle_client_response(&mut self, connection: ConnectionId, number: u32, open: bool) {
         match self.connections[connection].client {
             Client::Nsqd(nsqd, lookupd_index) => {
-                self.handle_nsqd_response(nsqd, lookupd_index, connection, number, open)
+                self.handle_nsqd_response(nsqd, lookupd_index, connection, number, open);
             }
             Client::Rogue(rogue) => {
                 if !open && self.rogues[rogue].connection == Some(connection) {

@@ -315,28 +315,28 @@ impl World {
             SimEvent::Propose((node_index, _)) => self.propose(node_index),
             SimEvent::DeliverBatch((node_index, _)) => self.deliver_batch(node_index),
             SimEvent::BatchResult((node_index, _), batch, result) => {
-                self.handle_batch_result(node_index, batch, &result)
+                self.handle_batch_result(node_index, batch, &result);
             }
             SimEvent::Apply((node_index, _), until) => self.apply(node_index, until),
             SimEvent::Barrier((node_index, _), ticket) => {
-                self.obtain_read_index(node_index, ticket)
+                self.obtain_read_index(node_index, ticket);
             }
             SimEvent::Expire((node_index, _), ticket) => self.expire(node_index, ticket),
             SimEvent::Receive((node_index, _), connection) => {
-                self.process_inbox(node_index, connection)
+                self.process_inbox(node_index, connection);
             }
             SimEvent::Elect => self.elect(),
             SimEvent::LeaderCheck(epoch) => self.run_leader_checks(epoch),
             SimEvent::Commit(epoch) => self.commit(epoch),
             SimEvent::CommitLate(entry) => self.commit_late(entry),
             SimEvent::MessageArrival(connection, message) => {
-                self.deliver_message(connection, message)
+                self.deliver_message(connection, message);
             }
             SimEvent::Response(connection, number, open) => {
-                self.handle_client_response(connection, number, open)
+                self.handle_client_response(connection, number, open);
             }
             SimEvent::ClientTimeout(connection, number) => {
-                self.handle_client_timeout(connection, number)
+                self.handle_client_timeout(connection, number);
             }
             SimEvent::NsqdPingTimer(nsqd, start) => self.handle_ping_timer(nsqd, start),
             SimEvent::NsqdNextCommand(nsqd, start) => self.next_command(nsqd, start),
@@ -369,15 +369,15 @@ impl World {
             Action::Crash(node_index, time) => self.crash(node_index, Some(time)),
             Action::Terminate(node_index, time) => self.terminate(node_index, time),
             Action::DropBatches(node_index, time) => {
-                self.nodes[node_index].drops_batches_until = self.now + time
+                self.nodes[node_index].drops_batches_until = self.now + time;
             }
             Action::MakeReadOnly(node_index, time) => {
-                self.nodes[node_index].read_only_until = self.now + time
+                self.nodes[node_index].read_only_until = self.now + time;
             }
             Action::Isolate(node_index, time) => self.isolate(node_index, time),
             Action::Pause(node_index, time) => self.pause(node_index, time),
             Action::DelayApply(node_index, time) => {
-                self.nodes[node_index].lags_until = self.now + time
+                self.nodes[node_index].lags_until = self.now + time;
             }
             Action::Replace(node_index, time) => self.replace(node_index, time),
             Action::RollingRestart(apart) => {
@@ -389,19 +389,19 @@ impl World {
             }
             Action::ChangeLeader => self.lose_leader(),
             Action::BreakConnection(nsqd, lookupd_index) => {
-                self.break_connection(nsqd, lookupd_index)
+                self.break_connection(nsqd, lookupd_index);
             }
             Action::HalfOpen(nsqd, lookupd_index, notice_delay) => {
-                self.half_open(nsqd, lookupd_index, notice_delay)
+                self.half_open(nsqd, lookupd_index, notice_delay);
             }
             Action::BlockOtherLookupds(nsqd, lookupd_index, time) => {
-                self.block_other_lookupds(nsqd, lookupd_index, time)
+                self.block_other_lookupds(nsqd, lookupd_index, time);
             }
             Action::DelayNextCommand(nsqd, lookupd_index, time) => {
-                self.delay_next_command(nsqd, lookupd_index, time)
+                self.delay_next_command(nsqd, lookupd_index, time);
             }
             Action::BreakAfterNextCommand(nsqd, lookupd_index, time) => {
-                self.break_after_next_command(nsqd, lookupd_index, time)
+                self.break_after_next_command(nsqd, lookupd_index, time);
             }
             Action::RogueBurst(rogue, name, unregisters, ends) => {
                 self.send_rogue_burst(rogue, name, unregisters, ends);
@@ -409,15 +409,15 @@ impl World {
             Action::CreateName(nsqd, name) => self.create_name(nsqd, name),
             Action::DropName(nsqd, name) => self.drop_name(nsqd, name),
             Action::StopNsqd(nsqd, clean, restart_delay) => {
-                self.stop_nsqd(nsqd, clean, restart_delay)
+                self.stop_nsqd(nsqd, clean, restart_delay);
             }
             Action::Http(node_index, http, name) => {
-                self.handle_http_request(node_index, http, name)
+                self.handle_http_request(node_index, http, name);
             }
             Action::RogueConnect(rogue, node_index) => self.connect_rogue(rogue, node_index),
             Action::RogueSend(rogue, command) => self.send_rogue_command(rogue, command),
             Action::RogueDisconnect(rogue, notice_delay) => {
-                self.disconnect_rogue(rogue, notice_delay)
+                self.disconnect_rogue(rogue, notice_delay);
             }
         }
     }

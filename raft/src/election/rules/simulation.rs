@@ -339,7 +339,7 @@ impl World {
         self.schedule(tick, Some(member), move |world| world.tick(member));
         self.schedule(write, Some(member), move |world| world.write(member));
         self.schedule(0, Some(member), move |world| {
-            world.run_election_timer(member)
+            world.run_election_timer(member);
         });
         self.every(SECOND, member, World::keep_alive);
         self.every(2 * SECOND, member, World::request_reports);
@@ -351,7 +351,7 @@ impl World {
         let pause = interval + self.random.random_range(0..interval / 10);
         task(self, member);
         self.schedule(pause, Some(member), move |world| {
-            world.every(interval, member, task)
+            world.every(interval, member, task);
         });
     }
 
@@ -382,7 +382,7 @@ impl World {
             Disk::Stalls(..) => MS,
             Disk::Hangs => {
                 self.schedule(50 * MS, Some(member), move |world| {
-                    world.sync(member, started_at, then)
+                    world.sync(member, started_at, then);
                 });
                 return;
             }

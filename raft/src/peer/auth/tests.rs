@@ -130,7 +130,7 @@ fn forge(sent_messages: &[Vec<Message>], random: &mut StdRng) -> Message {
     if random.random_ratio(1, 4) {
         match &mut wire {
             Message::Nonce(bytes) | Message::Proof(bytes) => {
-                bytes[random.random_range(0..TOKEN_BYTES)] ^= 1
+                bytes[random.random_range(0..TOKEN_BYTES)] ^= 1;
             }
             Message::Record(record, _) => record.push(b'!'),
         }

@@ -103,7 +103,7 @@ impl Drop for PooledConnection<'_> {
         match self.connection.take() {
             Some(connection) if connection.is_reusable() => self.pool.check_in(self.to, connection),
             Some(connection) if connection.is_intact() => {
-                self.pool.record_timeout(self.to, connection.class)
+                self.pool.record_timeout(self.to, connection.class);
             }
             _ => {}
         }
@@ -256,7 +256,7 @@ impl Pool {
                 Ok(connection) => return Ok(connection),
                 // The error at the recorded address is the more helpful one.
                 Err(error) if last_error.is_none() || address == node.address => {
-                    last_error = Some(error)
+                    last_error = Some(error);
                 }
                 Err(_) => {}
             }

@@ -224,7 +224,7 @@ impl ConnectionRefusal {
                 truncate_text(reason, MAX_REASON_BYTES);
             }
             ConnectionRefusal::DuplicateNode { address, .. } => {
-                truncate_text(address, MAX_ADDRESS_BYTES)
+                truncate_text(address, MAX_ADDRESS_BYTES);
             }
             _ => {}
         }

@@ -194,7 +194,7 @@ impl ReadIndexClient {
                     || hedge_timer.as_mut().poll(context).is_ready();
                 match rest.take_if(|_| should_hedge) {
                     Some(rest) => {
-                        in_flight.extend(self.request_confirmations(rest, leader, wants_lease))
+                        in_flight.extend(self.request_confirmations(rest, leader, wants_lease));
                     }
                     None if in_flight.is_empty() => return Poll::Ready(false),
                     None => return Poll::Pending,

@@ -281,7 +281,7 @@ impl RegistrationDb {
             Event::CreateTopic { topic } => self.create_topic(topic, change_set)?,
             Event::DeleteTopic { topic } => self.delete_topic(source, topic, change_set)?,
             Event::CreateChannel { topic, channel } => {
-                self.create_channel(topic, channel, change_set)?
+                self.create_channel(topic, channel, change_set)?;
             }
             Event::DeleteChannel { topic, channel } => {
                 return self.delete_channel(source, topic, channel, change_set);
@@ -293,7 +293,7 @@ impl RegistrationDb {
                 at,
             } => self.record_away(*member, *last_heard, *at, change_set)?,
             Event::Expire { producer, ended } => {
-                self.expire(source, producer, *ended, change_set)?
+                self.expire(source, producer, *ended, change_set)?;
             }
             Event::ExpireName {
                 producer,
@@ -436,10 +436,10 @@ impl RegistrationDb {
                 change_set,
             )?,
             Event::Detach { producer, at } => {
-                self.detach(origin.member, producer, *at, change_set)?
+                self.detach(origin.member, producer, *at, change_set)?;
             }
             Event::Vacate { producer, at } => {
-                self.vacate(origin.member, producer, *at, change_set)?
+                self.vacate(origin.member, producer, *at, change_set)?;
             }
             Event::SetActive { producer, active } => {
                 return self.set_active(origin.member, producer, *active, change_set);

@@ -66,7 +66,7 @@ impl Loader {
             }
             Row::Vacant(number, since) => drop(db.vacant.insert(number, since)),
             Row::DeletedChannel(topic, channel, row) => {
-                db.deleted_channels.load(topic, channel, row)
+                db.deleted_channels.load(topic, channel, row);
             }
             Row::History(number, entry) => db.history.load(number, entry),
             Row::Clock(row) => db.clock = Some(row),

@@ -296,7 +296,7 @@ fn changes_after_a_write_hold_are_visible_but_not_written() {
     log.purge(7, b"seven").unwrap();
     let (sender, receiver) = mpsc::channel();
     log.append(vec![(8, vec![1])], move |result| {
-        sender.send(result).unwrap()
+        sender.send(result).unwrap();
     })
     .unwrap();
     assert_eq!(log.read(0, 9, usize::MAX).unwrap(), [(8, vec![1])]);
@@ -319,7 +319,7 @@ fn changes_after_a_write_hold_are_visible_but_not_written() {
     drop(log.hold_writes());
     let (sender, receiver) = mpsc::channel();
     log.append(vec![(9, vec![1])], move |result| {
-        sender.send(result).unwrap()
+        sender.send(result).unwrap();
     })
     .unwrap();
     let path = store.data_path().to_path_buf();

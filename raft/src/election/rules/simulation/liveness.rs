@@ -136,7 +136,7 @@ impl World {
             }
             (Step::Add, Some(spare)) => self.add(leader, spare),
             (Step::Remove, _) if member != leader && voters.len() > 3 => {
-                self.remove(leader, member)
+                self.remove(leader, member);
             }
             (Step::Idle, _) => self.is_idle = !self.is_idle,
             (Step::Transfer | Step::Add | Step::Remove, _) => {}

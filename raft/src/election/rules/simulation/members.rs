@@ -42,7 +42,7 @@ impl World {
     /// Makes a call whose contents do not matter here.
     fn ping(&mut self, member: usize, peer: usize) {
         self.request(member, peer, false, move |world| {
-            world.respond(peer, member, |_| {})
+            world.respond(peer, member, |_| {});
         });
     }
 
@@ -50,7 +50,7 @@ impl World {
         self.enqueue_message(member, move |world| {
             let after = world.campaign_if_due(member);
             world.schedule(after, Some(member), move |world| {
-                world.run_election_timer(member)
+                world.run_election_timer(member);
             });
         });
     }
@@ -163,7 +163,7 @@ impl World {
                         world.request_vote(voter, vote, last, move |world, granted, _| {
                             if granted {
                                 world.advance_campaign(member, started_at, &|campaign| {
-                                    campaign.record_vote(id(voter))
+                                    campaign.record_vote(id(voter));
                                 });
                             }
                         });
@@ -198,12 +198,12 @@ impl World {
         self.run_commit_probe(leader, leader);
         for voter in self.other_voters(leader) {
             self.request(leader, voter, false, move |world| {
-                world.run_commit_probe(voter, leader)
+                world.run_commit_probe(voter, leader);
             });
         }
         let deadline = micros(self.policy.commit_probe_duration()) + SECOND;
         self.schedule(deadline, Some(leader), move |world| {
-            world.finish_commit_probe(leader)
+            world.finish_commit_probe(leader);
         });
     }
 
@@ -241,9 +241,9 @@ impl World {
                 }
             };
             if member == leader {
-                report(world)
+                report(world);
             } else {
-                world.respond(member, leader, report)
+                world.respond(member, leader, report);
             }
         });
     }
@@ -297,7 +297,7 @@ impl World {
         let Member { process, log, .. } = &self.members[leader];
         if process.match_ends[transferee] < log.len() {
             self.schedule(2 * MS, Some(leader), move |world| {
-                world.transfer_leadership(leader, transferee)
+                world.transfer_leadership(leader, transferee);
             });
             return;
         }
@@ -390,7 +390,7 @@ impl World {
             let read_index = world.process_mut(leader).committed;
             world.confirm_leadership(leader, Some(member), move |world| {
                 world.respond(leader, member, move |world| {
-                    world.forward(leader, read_index, batch)
+                    world.forward(leader, read_index, batch);
                 });
             });
         });
@@ -431,7 +431,7 @@ impl World {
             });
         } else if waited < CLIENT_TIMEOUT {
             self.schedule(5 * MS, Some(member), move |world| {
-                world.forward(leader, read_index, batch)
+                world.forward(leader, read_index, batch);
             });
         }
     }
@@ -450,9 +450,9 @@ impl World {
         let (member, number) = (batch.from, batch.number);
         let response = move |world: &mut World| world.on_batch_response(member, number, committed);
         if member == leader {
-            self.schedule(0, Some(member), response)
+            self.schedule(0, Some(member), response);
         } else {
-            self.respond(leader, member, response)
+            self.respond(leader, member, response);
         }
     }
 
@@ -465,7 +465,7 @@ impl World {
         if !committed {
             process.queue.splice(0..0, writes);
             self.schedule(20 * MS, Some(member), move |world| {
-                world.flush(member, false)
+                world.flush(member, false);
             });
             return;
         }

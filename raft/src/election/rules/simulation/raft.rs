@@ -101,7 +101,7 @@ impl World {
                         // openraft drops responses that take longer.
                         if world.now - sent < LEADER_LEASE - MS {
                             let response = move |world: &mut World| {
-                                world.on_vote_response(member, voter, vote, granted, voter_vote)
+                                world.on_vote_response(member, voter, vote, granted, voter_vote);
                             };
                             world.enqueue_notification(member, response);
                         }
@@ -193,7 +193,7 @@ impl World {
 
     pub(super) fn tick(&mut self, member: usize) {
         self.schedule(HEARTBEAT_INTERVAL, Some(member), move |world| {
-            world.tick(member)
+            world.tick(member);
         });
         if !self.process_mut(member).is_leader {
             return;
@@ -205,7 +205,7 @@ impl World {
                 for follower in world.peers(member) {
                     world.request(member, follower, false, move |world| {
                         world.enqueue_message(follower, move |world| {
-                            world.on_append_entries(follower, vote, sent, None)
+                            world.on_append_entries(follower, vote, sent, None);
                         });
                     });
                 }
@@ -277,7 +277,7 @@ impl World {
             let (log, vote) = (log.to_vec(), process.vote);
             self.request(member, follower, is_large, move |world| {
                 world.enqueue_message(follower, move |world| {
-                    world.on_append_entries(follower, vote, now, Some(log))
+                    world.on_append_entries(follower, vote, now, Some(log));
                 });
             });
         }

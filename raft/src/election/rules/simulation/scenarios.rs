@@ -137,7 +137,7 @@ impl World {
                 _ => world.cut(&links, false),
             }
             world.schedule(off, None, move |world| {
-                world.start_recurring_fault(member, fault, links, [on, off])
+                world.start_recurring_fault(member, fault, links, [on, off]);
             });
         });
     }
@@ -297,7 +297,7 @@ fn longest_write_gap(seed: u64, dies: bool) -> Time {
     let leader = world.leader().unwrap();
     let others: Vec<usize> = world.others(leader).collect();
     if dies {
-        world.kill(leader)
+        world.kill(leader);
     } else {
         let transferee = world.choose(&others);
         world.transfer_leadership(leader, transferee);

@@ -525,7 +525,7 @@ impl Fixture {
                 });
             }
             Step::StaleIdleReport(name) => {
-                self.apply_leader_event(Event::UpdateIdle { names: vec![name] })
+                self.apply_leader_event(Event::UpdateIdle { names: vec![name] });
             }
             Step::Restart => self.restart(),
             Step::Advance(time) => self.advance(time),
