@@ -1,5 +1,5 @@
 //! Defines the program's two error types, with their exit statuses. An [`Error`] prevents the program from starting or
-//! stops a member. A command that has started fails with [`Failed`].
+//! stops a member. A command that has started fails with [`CliError`].
 
 use std::fmt::Display;
 use std::path::PathBuf;

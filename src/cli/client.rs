@@ -134,7 +134,7 @@ impl ClusterClient {
         self.get_as(path, params, MAX_RESPONSE_BYTES).await
     }
 
-    /// Like [`read`](Self::read), for a response that is not printed as JSON. A struct takes a fraction of the memory
+    /// Like [`get`](Self::get), for a response that is not printed as JSON. A struct takes a fraction of the memory
     /// of a [`Value`].
     pub(super) async fn get_as<T: DeserializeOwned>(
         &self,

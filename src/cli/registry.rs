@@ -37,7 +37,7 @@ pub(super) struct RegistryCommand {
     subcommand: RegistrySubcommand,
 }
 
-/// Each [`RegistrySubcommand`] is a top-level command with the flags of [`Target`]. clap's derive macros cannot add flags to all
+/// Each [`RegistrySubcommand`] is a top-level command with the flags of [`ClientArgs`]. clap's derive macros cannot add flags to all
 /// variants at once.
 impl Subcommand for RegistryCommand {
     fn augment_subcommands(program: Command) -> Command {

@@ -186,7 +186,7 @@ const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the client may take to close its side after we have closed ours.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The socket is shared with [`ClientSocket`](super::client::ClientSocket), which watches it.
+/// The socket is shared with [`ClientSocket`](client::ClientSocket), which watches it.
 #[derive(Debug)]
 struct ClientStream {
     socket: Arc<TcpStream>,

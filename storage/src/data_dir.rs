@@ -96,7 +96,7 @@ pub struct Store {
     format: u32,
     /// The reason why the existing tables could not be opened.
     tables_lost_reason: Option<String>,
-    /// The registry, if it was loaded to [convert](Self::convert) the data path.
+    /// The registry, if it was loaded to [convert](conversion) the data path.
     preloaded_registry: Mutex<Option<LoadedRegistry>>,
     /// `None` after the thread has ended.
     sync_thread: Option<JoinHandle<Result<()>>>,

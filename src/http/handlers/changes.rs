@@ -1,6 +1,6 @@
 //! Creates, deletes and pins topics and channels, and tombstones producers.
 //!
-//! For each route, a function turns the query into an event, which [`change`] submits.
+//! For each route, a function turns the query into an event, which [`submit_event`] submits.
 
 use std::time::Duration;
 

@@ -31,7 +31,7 @@ pub struct ProducerExplanation {
     pub ended: Option<UnixMillis>,
     /// How it lost the topic, if it is not registered for it and the history knows.
     pub loss: Option<TopicLoss>,
-    /// Its live attachments, by member. Each one without a [`Hidden`] reason makes the topic list
+    /// Its live attachments, by member. Each one without a [`HiddenReason`] makes the topic list
     /// it, unless a tombstone hides it.
     pub attachments: Vec<ExplainedAttachment>,
 }
