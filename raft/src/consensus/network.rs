@@ -25,7 +25,7 @@ use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::message::{RaftResponse, Rpc, StateHashRequest};
 use crate::peer::verifier::PeerVerifier;
-use crate::types::{Entry, LogId, PeerNode, Snapshot, TypeConfig, Vote};
+use crate::types::{Entry, LeaderId, LogId, PeerNode, Snapshot, TypeConfig, Vote};
 
 /// Pause in the replication to a peer that could not be reached.
 const REPLICATION_BACKOFF: Duration = Duration::from_millis(100);
@@ -283,16 +283,17 @@ pub(crate) fn must_withhold(index: u64, is_voter: bool, committed: u64, latest: 
     !is_voter && index > committed && index >= latest
 }
 
-/// Converts a peer's higher vote into one that openraft may adopt. A member that was restored from an older copy can
+/// Converts a peer's vote into one that openraft may adopt. A member that was restored from an older copy can
 /// learn of a later term of its own, which it has lost. As the leader, openraft would resume that term without an
 /// election, and write different entries under the same log ids. As a candidate, it would go on to win the earlier term,
 /// which breaks one of its assertions and leaves the cluster without a leader. A vote for the peer in that term makes
 /// the member step down instead.
-fn adoptable_vote(higher: Vote, me: MemberId, peer: MemberId) -> Vote {
-    if higher.leader_id.node_id == me {
-        Vote::new(higher.leader_id.term, peer)
+fn adoptable_vote(theirs: Vote, sender: LeaderId, peer: MemberId) -> Vote {
+    let LeaderId { term, node_id } = theirs.leader_id;
+    if node_id == sender.node_id && term > sender.term {
+        Vote::new(term, peer)
     } else {
-        higher
+        theirs
     }
 }
 
@@ -348,7 +349,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             // The remaining request is a heartbeat, and openraft retries as soon as it gets the response.
             tokio::time::sleep(self.heartbeat_interval / 4).await;
         }
-        let (last, me) = (last_log_id(&rpc), rpc.vote.leader_id.node_id);
+        let (last, leader) = (last_log_id(&rpc), rpc.vote.leader_id);
         self.cap_commit_index(&mut rpc).await?;
         let replication = self.replication.get_mut();
         Ok(match replication.append(rpc).await? {
@@ -356,7 +357,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
                 AppendEntriesResponse::PartialSuccess(last)
             }
             AppendEntriesResponse::HigherVote(vote) => {
-                AppendEntriesResponse::HigherVote(adoptable_vote(vote, me, self.target))
+                AppendEntriesResponse::HigherVote(adoptable_vote(vote, leader, self.target))
             }
             response => response,
         })
@@ -380,7 +381,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         if response.vote == vote {
             self.client.contacts().record_ack(self.target, sent);
         } else {
-            response.vote = adoptable_vote(response.vote, vote.leader_id.node_id, self.target);
+            response.vote = adoptable_vote(response.vote, vote.leader_id, self.target);
         }
         if let Some(snapshot_transfer) = &mut self.snapshot_transfer {
             snapshot_transfer.record_progress(sent_bytes, &self.node.name);
@@ -432,8 +433,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         if response.vote_granted {
             let watermark = AckWatermark::new(candidate, 0);
             self.verifier.raise_watermark(self.target, watermark);
-        } else if response.vote.leader_id > candidate {
-            response.vote = adoptable_vote(response.vote, candidate.node_id, self.target);
+        } else {
+            response.vote = adoptable_vote(response.vote, candidate, self.target);
         }
         Ok(response)
     }
@@ -463,7 +464,6 @@ mod tests {
     use super::*;
     use crate::peer::message::{RemoteError, Request, Response, StateHashResponse};
     use crate::testing::{empty_verifier, fake_peers, node, run};
-    use crate::types::LeaderId;
 
     /// The commit indexes that have reached member 2.
     type SentCommitIndexes = Arc<Mutex<Vec<Option<u64>>>>;
@@ -566,6 +566,13 @@ mod tests {
                 assert_eq!(vote, expected);
             }
         });
+    }
+
+    /// A follower that has restarted responds to the first chunk of a snapshot with such a vote.
+    #[test]
+    fn an_uncommitted_vote_for_the_leaders_own_term_does_not_depose_it() {
+        let restarted = Vote::new(5, 1);
+        assert_eq!(adoptable_vote(restarted, LeaderId::new(5, 1), 2), restarted);
     }
 
     #[test]
