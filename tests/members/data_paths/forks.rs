@@ -108,9 +108,11 @@ fn wait_until_fenced(member: &Member, min_messages: usize) {
         message_count >= min_messages
     });
     // Rolling restarts rely on this probe before they stop the next member.
-    let probe = member.get("/readyz?sync").unwrap();
-    assert_eq!(probe.status, 503, "{}", probe.body);
-    assert!(probe.body.contains("not known to match"), "{}", probe.body);
+    wait_until("the sync probe gives the reason", || {
+        let probe = member.get("/readyz?sync").unwrap();
+        assert_eq!(probe.status, 503, "{}", probe.body);
+        probe.body.contains("not known to match")
+    });
 }
 
 #[test]
