@@ -156,13 +156,13 @@ async fn recover_from_rollback(opened: OpenedMember, reported_by: &str) -> Resul
                 data_path = display_path,
                 remembered_by = reported_by,
                 "the data path was restored from an older copy: waiting for a leader, to rejoin as a new \
-                 member, or for all other members. If the other members are lost, run raftlookupd recover \
-                 --data-path {display_path}"
+                 member, or for all other members. If the quorum is lost for good, run raftlookupd recover on the \
+                 member with the newest data"
             );
-            opened.config.startup.set_waiting(&format!(
-                "the data path was restored from an older copy, so this member has to rejoin as a new one, but \
-                 there is no leader. If the other members are lost, run raftlookupd recover --data-path {display_path}"
-            ));
+            opened.config.startup.set_waiting(
+                "the data path was restored from an older copy, so this member waits for a leader or for all other \
+                 members. If the quorum is lost for good, run raftlookupd recover on the member with the newest data"
+            );
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
