@@ -203,19 +203,19 @@ fn encode_connections(
             "nsqlookup_watchers",
             "Clients waiting for changes through /watch or a long poll",
         )
-        .value(input.watchers.open_count());
+        .write_value(input.watchers.open_count());
     encoder
         .gauge(
             "nsqlookup_watchers_limit",
             "Maximum number of clients waiting for changes; additional clients get status 503",
         )
-        .value(input.watchers.limit());
+        .write_value(input.watchers.limit());
     encoder
         .counter(
             "nsqlookup_log_lines_lost_total",
             "Log lines dropped because standard error was not read fast enough",
         )
-        .value(input.dropped_log_lines);
+        .write_value(input.dropped_log_lines);
 }
 
 #[cfg(test)]

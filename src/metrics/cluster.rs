@@ -19,13 +19,13 @@ pub(super) fn encode_leader(encoder: &mut Encoder, status: Option<&Status>) {
             "nsqlookup_raft_is_leader",
             "1 if this member is the leader and has a quorum",
         )
-        .value(u8::from(is_leader));
+        .write_value(u8::from(is_leader));
     encoder
         .gauge(
             "nsqlookup_raft_has_leader",
             "1 if this member knows a leader that has a quorum",
         )
-        .value(u8::from(leader.is_some()));
+        .write_value(u8::from(leader.is_some()));
 }
 
 pub(super) fn encode_raft(encoder: &mut Encoder, status: &Status, node_metrics: &NodeMetrics) {
@@ -34,7 +34,7 @@ pub(super) fn encode_raft(encoder: &mut Encoder, status: &Status, node_metrics: 
             "nsqlookup_raft_term",
             "Current Raft term, as seen by this member",
         )
-        .value(status.term);
+        .write_value(status.term);
     encoder
         .gauge(
             "nsqlookup_raft_log_index",
@@ -54,13 +54,13 @@ pub(super) fn encode_raft(encoder: &mut Encoder, status: &Status, node_metrics: 
             "nsqlookup_raft_leader_changes_total",
             "Number of leader changes seen by this member",
         )
-        .value(node_metrics.leader_changes);
+        .write_value(node_metrics.leader_changes);
     encoder
         .counter(
             "nsqlookup_raft_leased_reads_total",
             "Reads that needed no round trip because of --read-lease",
         )
-        .value(node_metrics.leased_reads);
+        .write_value(node_metrics.leased_reads);
     encoder
         .histogram(
             "nsqlookup_raft_apply_duration_seconds",
@@ -147,7 +147,7 @@ pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &NodeMetrics) {
             "nsqlookup_failure_tolerance",
             "Number of additional voters that may fail before the quorum is lost; only reported by the leader",
         )
-        .value(tolerance);
+        .write_value(tolerance);
     }
     encoder
         .gauge(
@@ -211,13 +211,13 @@ pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &NodeHandle) {
         "nsqlookup_writes_slow",
         "1 while registrations at this member are not committed in time, although there is a leader",
     )
-    .value(u8::from(is_raised("writes_slow")));
+    .write_value(u8::from(is_raised("writes_slow")));
     if let Some(writes) = registry.write_times() {
         encoder.gauge(
             "nsqlookup_slowest_write_seconds",
             "Duration of the slowest of this member's recent disk writes, including a write still in progress",
         )
-        .value(writes.slowest.as_secs_f64());
+        .write_value(writes.slowest.as_secs_f64());
     }
 }
 
@@ -241,50 +241,50 @@ pub(super) fn encode_registry(encoder: &mut Encoder, registry: &NodeHandle, stat
             "nsqlookup_attachments",
             "Connections between nsqds and members, as recorded in the registry",
         )
-        .value(totals.attachments);
+        .write_value(totals.attachments);
     encoder
         .gauge(
             "nsqlookup_claims",
             "Registrations of topics and channels by nsqds",
         )
-        .value(totals.claims);
+        .write_value(totals.claims);
     let (idle, pinned) = registry.read(|db| db.idle_and_pinned_counts());
     encoder
         .gauge(
             "nsqlookup_registrations_idle",
             "Topics and channels without nsqds; the channels of such a topic are not counted",
         )
-        .value(idle);
+        .write_value(idle);
     encoder
         .gauge(
             "nsqlookup_registrations_pinned",
             "Topics and channels that are kept even without nsqds",
         )
-        .value(pinned);
+        .write_value(pinned);
     encoder
         .gauge(
             "nsqlookup_history_entries",
             "Events in the history that /events serves",
         )
-        .value(registry.read(|db| db.history_len()));
+        .write_value(registry.read(|db| db.history_len()));
     encoder
         .gauge(
             "nsqlookup_events_pending",
             "Events of this member waiting to be committed",
         )
-        .value(status.pending_events);
+        .write_value(status.pending_events);
     encoder
         .counter(
             "nsqlookup_events_committed_total",
             "Events of this member that were committed",
         )
-        .value(status.committed_events);
+        .write_value(status.committed_events);
     encoder
         .gauge(
             "nsqlookup_staleness_seconds",
             "Time since this member was last known to be up to date, in seconds",
         )
-        .value(registry.staleness().as_secs_f64());
+        .write_value(registry.staleness().as_secs_f64());
 }
 
 /// Writes how many nsqds consumers find, and why they do not find the others.

@@ -83,7 +83,7 @@ impl Encoder {
 
 impl MetricFamily<'_> {
     /// Writes the only sample, without labels.
-    pub(super) fn value(self, value: impl Display) {
+    pub(super) fn write_value(self, value: impl Display) {
         append(self.text, format_args!("{} {value}\n", self.name));
     }
 
@@ -174,7 +174,7 @@ mod tests {
 
     fn encode_example(format: MetricsFormat) -> String {
         let mut encoder = Encoder::new(format);
-        encoder.gauge("term", "Raft's term").value(7);
+        encoder.gauge("term", "Raft's term").write_value(7);
         let reads = encoder.counter("reads_total", "Reads");
         reads.by_label("kind", [("a\"b\\\n", 2), ("c", 0)]);
         encoder.finish()

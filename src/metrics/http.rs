@@ -124,25 +124,25 @@ impl HttpMetrics {
             "nsqlookup_http_clients_stalled_total",
             "HTTP clients, including watchers, disconnected because they read nothing for a minute",
         )
-        .value(self.stalled_clients.load(Ordering::Relaxed));
+        .write_value(self.stalled_clients.load(Ordering::Relaxed));
         encoder
             .gauge(
                 "nsqlookup_http_long_answers_building",
                 "Large HTTP responses being built",
             )
-            .value(builds_in_progress);
+            .write_value(builds_in_progress);
         encoder
             .gauge(
                 "nsqlookup_http_long_answer_bytes",
                 "Memory used by large HTTP responses being built, sent or cached, in bytes",
             )
-            .value(pool_bytes);
+            .write_value(pool_bytes);
         encoder
             .gauge(
                 "nsqlookup_http_cache_bytes",
                 "Memory used by cached HTTP responses, small and large, in bytes",
             )
-            .value(cache_bytes);
+            .write_value(cache_bytes);
     }
 
     fn encode_requests(&self, encoder: &mut Encoder) {

@@ -48,13 +48,13 @@ impl ProcessMetrics {
                 "process_start_time_seconds",
                 "Start time of the process since the Unix epoch, in seconds",
             )
-            .value(started.unwrap_or_default().as_secs_f64());
+            .write_value(started.unwrap_or_default().as_secs_f64());
         encoder
             .counter(
                 "process_cpu_seconds_total",
                 "User and system processor time spent, in seconds",
             )
-            .value(cpu_time().as_secs_f64());
+            .write_value(cpu_time().as_secs_f64());
         encode_open_files(encoder);
         encode_memory(encoder);
     }
@@ -71,12 +71,12 @@ fn encode_open_files(encoder: &mut Encoder) {
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
         encoder
             .gauge("process_open_fds", "Number of open file descriptors")
-            .value(open.count());
+            .write_value(open.count());
     }
     if let Some(limit) = getrlimit(Resource::Nofile).current {
         encoder
             .gauge("process_max_fds", "Maximum number of open file descriptors")
-            .value(limit);
+            .write_value(limit);
     }
 }
 
@@ -90,7 +90,7 @@ fn encode_memory(encoder: &mut Encoder) {
                 "process_resident_memory_bytes",
                 "Resident memory size, in bytes",
             )
-            .value(bytes);
+            .write_value(bytes);
     }
     if let Some(bytes) = parse_proc_size("VmSize:", &status) {
         encoder
@@ -98,7 +98,7 @@ fn encode_memory(encoder: &mut Encoder) {
                 "process_virtual_memory_bytes",
                 "Virtual memory size, in bytes",
             )
-            .value(bytes);
+            .write_value(bytes);
     }
 }
 
@@ -108,7 +108,7 @@ pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: 
             "nsqlookup_raft_log_bytes",
             "Size of the log without purged entries, in bytes",
         )
-        .value(status.log_bytes);
+        .write_value(status.log_bytes);
     encoder
         .histogram(
             "nsqlookup_raft_log_sync_duration_seconds",
@@ -135,19 +135,19 @@ pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: 
             "nsqlookup_disk_free_bytes",
             "Free disk space at the data path, in bytes",
         )
-        .value(status.disk_free_bytes);
+        .write_value(status.disk_free_bytes);
     encoder
         .gauge(
             "nsqlookup_read_only",
             "1 while this member only accepts deletes because its disk or memory is almost full",
         )
-        .value(u8::from(status.read_only));
+        .write_value(u8::from(status.read_only));
     encoder
         .gauge(
             "nsqlookup_registry_rebuilt",
             "1 if the registry's tables were damaged when this member started, and were rebuilt",
         )
-        .value(u8::from(status.registry_rebuilt));
+        .write_value(u8::from(status.registry_rebuilt));
     encode_snapshots(encoder, &node_metrics.snapshots);
     encode_scrub(encoder, status);
 }
@@ -198,13 +198,13 @@ fn encode_scrub(encoder: &mut Encoder, status: &Status) {
             "nsqlookup_scrub_finished_timestamp_seconds",
             "Unix time of the last complete check of log and snapshot files; 0 if none",
         )
-        .value(scrubbed.last_finished_at);
+        .write_value(scrubbed.last_finished_at);
     encoder
         .counter(
             "nsqlookup_scrub_read_bytes_total",
             "Bytes checked for damage",
         )
-        .value(scrubbed.bytes_read);
+        .write_value(scrubbed.bytes_read);
     encoder
         .counter(
             "nsqlookup_scrub_damage_total",
@@ -263,12 +263,12 @@ impl BackupMetrics {
             "Unix time of the newest scheduled backup in this member's backup directory, in seconds; 0 if there \
              is none",
         )
-        .value(self.last_success.load(Ordering::Relaxed));
+        .write_value(self.last_success.load(Ordering::Relaxed));
         encoder
             .counter(
                 "nsqlookup_backup_failures_total",
                 "Scheduled backups that failed at this member",
             )
-            .value(self.failures.load(Ordering::Relaxed));
+            .write_value(self.failures.load(Ordering::Relaxed));
     }
 }

@@ -88,36 +88,36 @@ impl SessionMetrics {
                 "nsqlookup_nsqd_sessions",
                 "nsqd sessions open at this member",
             )
-            .value(counts.open);
+            .write_value(counts.open);
         encoder
             .gauge(
                 "nsqlookup_nsqd_sessions_surplus",
                 "Sessions of nsqds that have another session at this member",
             )
-            .value(counts.surplus_sessions);
+            .write_value(counts.surplus_sessions);
         encoder
             .gauge(
                 "nsqlookup_nsqd_undecided_bytes",
                 "Memory used by registrations waiting to be committed, in bytes",
             )
-            .value(counts.undecided_bytes);
+            .write_value(counts.undecided_bytes);
         encoder.gauge(
             "nsqlookup_pending_registrations",
             "nsqds, topics and channels that this member serves although it could not commit them",
         )
-        .value(counts.pending);
+        .write_value(counts.pending);
         encoder
             .gauge(
                 "nsqlookup_inherited_attachments",
                 "nsqds registered before this member's restart that have not reconnected",
             )
-            .value(counts.inherited);
+            .write_value(counts.inherited);
         encoder
             .counter(
                 "nsqlookup_reconciler_repairs_total",
                 "Differences between sessions and registry that a periodic check repaired",
             )
-            .value(counts.repairs);
+            .write_value(counts.repairs);
     }
 }
 

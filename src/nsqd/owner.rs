@@ -135,7 +135,7 @@ pub struct Owner {
     audit_cursor: Option<Arc<ProducerId>>,
     /// How many more names may be audited before the next tick.
     audit_budget: usize,
-    repairs: u64,
+    audit_repairs: u64,
     effects: Vec<Effect>,
     discarded: Vec<Channels>,
 }
@@ -209,7 +209,7 @@ impl Owner {
             check_cursor: None,
             audit_cursor: None,
             audit_budget: 0,
-            repairs: 0,
+            audit_repairs: 0,
             effects: Vec::new(),
             discarded: Vec::new(),
         }
@@ -435,7 +435,7 @@ impl Owner {
             sessions: self.sessions.len(),
             surplus_sessions: self.sessions.len() - with_sessions.count(),
             undecided_bytes: self.undecided_bytes,
-            repairs: self.repairs,
+            repairs: self.audit_repairs,
             inherited: inherited.map_or(0, |(local, db)| {
                 db.inherited_count(local.member, local.incarnation)
             }),

@@ -185,17 +185,17 @@ pub(crate) fn relearn(
 
 /// Checks that a member of this name can use the data path, without changing anything. A cluster of one keeps its
 /// stored name whatever is configured, because the default name is the host name, which may change.
-pub(crate) fn check(data_path: &Path, name: &str, bootstrap_mode: &BootstrapMode) -> Result<()> {
-    load_or_create(data_path, name, bootstrap_mode)?;
+pub(crate) fn check_data_path(
+    data_path: &Path,
+    name: &str,
+    bootstrap_mode: &BootstrapMode,
+) -> Result<()> {
+    load_or_new(data_path, name, bootstrap_mode)?;
     load_boot_history(data_path)?;
     Ok(())
 }
 
-fn load_or_create(
-    data_path: &Path,
-    name: &str,
-    bootstrap_mode: &BootstrapMode,
-) -> Result<Identity> {
+fn load_or_new(data_path: &Path, name: &str, bootstrap_mode: &BootstrapMode) -> Result<Identity> {
     let identity = match RecordFile::new(data_path.join(FILE_NAME)).load()? {
         Some(bytes) => match decode("an identity", &bytes)? {
             // The first start waited for the others, perhaps because its name was wrong.
@@ -250,7 +250,7 @@ impl IdentityFile {
         name: &str,
         bootstrap_mode: &BootstrapMode,
     ) -> Result<(Self, Identity)> {
-        let mut identity = load_or_create(data_path, name, bootstrap_mode)?;
+        let mut identity = load_or_new(data_path, name, bootstrap_mode)?;
         identity.incarnation += 1;
         let opened = IdentityFile::new(data_path);
         opened.save(&identity)?;

@@ -100,7 +100,7 @@ impl ReadLeases {
 
     /// Whether this member's own lease was requested at or after `time`, so that a quorum has held its votes since
     /// then.
-    pub(crate) fn has_lease_since(&self, time: Instant) -> bool {
+    pub(crate) fn has_lease_requested_since(&self, time: Instant) -> bool {
         self.own_lease.is_some_and(|lease| lease.since >= time)
     }
 

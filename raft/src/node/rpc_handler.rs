@@ -575,7 +575,8 @@ impl Node {
         let point = self.read_index(from, leader).await?;
         let is_leased = self.config.read_lease
             && read_state.hold_vote(leader)
-            && (self.is_quorum_with(from) || read_state.leases().has_lease_since(received_at))
+            && (self.is_quorum_with(from)
+                || read_state.leases().has_lease_requested_since(received_at))
             && read_state.leases().grant(from, point.index, Instant::now());
         Some(LeaseResponse {
             read_index: point,

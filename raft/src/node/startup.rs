@@ -106,7 +106,7 @@ impl OpenedMember {
         run_blocking(move || convert_if_single_member(&old)).await?;
         check_complete(&data_path)?;
         // Before anything is written.
-        identity::check(&data_path, &config.name, &config.bootstrap_mode)?;
+        identity::check_data_path(&data_path, &config.name, &config.bootstrap_mode)?;
         verifier::check_readable(&data_path)?;
         let store = run_blocking(move || Ok(data_path::open_and_upgrade(&data_path)?)).await?;
         if !config.data_path.join(identity::FILE_NAME).exists() {

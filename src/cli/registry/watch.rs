@@ -127,7 +127,7 @@ pub(super) struct WatchEvent {
 #[derive(Debug, Default)]
 pub(super) struct EventParser {
     line: Vec<u8>,
-    index: String,
+    last_event_id: String,
 }
 
 impl EventParser {
@@ -143,11 +143,11 @@ impl EventParser {
             self.line.extend_from_slice(part);
             if let Some(line) = self.line.strip_suffix(b"\n") {
                 if let Some(index) = line.strip_prefix(b"id: ") {
-                    self.index = String::from_utf8_lossy(index).into_owned();
+                    self.last_event_id = String::from_utf8_lossy(index).into_owned();
                 } else if let Some(data) = line.strip_prefix(b"data: ") {
                     let response = serde_json::from_slice(data);
                     events.push(WatchEvent {
-                        index: self.index.clone(),
+                        index: self.last_event_id.clone(),
                         lookup: response.map_err(|error| format!("sent invalid JSON: {error}"))?,
                     });
                 }

@@ -43,7 +43,7 @@ struct BatchBuilder<'a> {
     /// Commands that need a barrier.
     need_barrier: Vec<Ticket>,
     /// Recorded names whose REGISTERs the batch confirms.
-    unconfirmed: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
+    names_to_confirm: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
 }
 
 impl BatchBuilder<'_> {
@@ -81,7 +81,7 @@ impl Owner {
             comparisons_left: MAX_COMPARISONS_PER_BATCH,
             already_recorded: Vec::new(),
             need_barrier: Vec::new(),
-            unconfirmed: Vec::new(),
+            names_to_confirm: Vec::new(),
         };
         while self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
             && builder.has_room()
@@ -108,7 +108,7 @@ impl Owner {
                 first_position: budget.first_position,
                 changes: builder.changes,
                 last_register: self.last_register,
-                unconfirmed: builder.unconfirmed,
+                unconfirmed: builder.names_to_confirm,
                 started: self.start_sample(db),
                 committed_at: None,
                 is_overdue: false,
@@ -140,9 +140,9 @@ impl Owner {
             comparisons_left: &mut builder.comparisons_left,
             already_recorded: &mut builder.already_recorded,
             need_barrier: &mut builder.need_barrier,
-            unconfirmed: &mut builder.unconfirmed,
+            unconfirmed: &mut builder.names_to_confirm,
             audit_budget: &mut self.audit_budget,
-            repairs: &mut self.repairs,
+            repairs: &mut self.audit_repairs,
         };
         let mut has_more = true;
         for _ in 0..MAX_CHANGES_PER_TURN {
@@ -173,7 +173,7 @@ impl Owner {
 
     /// Records one name again, so that there is a batch that can confirm its REGISTER.
     fn repeat_one_claim(&mut self, builder: &mut BatchBuilder<'_>) {
-        let Some((id, name)) = builder.unconfirmed.first() else {
+        let Some((id, name)) = builder.names_to_confirm.first() else {
             return;
         };
         let Some(producer) = self.producers.get_mut(id) else {

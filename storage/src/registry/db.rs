@@ -112,7 +112,7 @@ pub struct RegistrationDb {
     /// Attachments that have ended but still have claims to be removed.
     leaving: BTreeSet<AttachmentNumber>,
     /// Live attachments without a session, each with the time at which its last session ended.
-    vacant: BTreeMap<AttachmentNumber, UnixMillis>,
+    sessionless_since: BTreeMap<AttachmentNumber, UnixMillis>,
     /// Claims of topics that are being removed step by step, while their attachments are live.
     releasing: BTreeSet<(Arc<str>, AttachmentNumber)>,
     topics: SortedHashMap<Arc<str>, Topic>,

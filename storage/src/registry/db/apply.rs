@@ -322,7 +322,7 @@ impl RegistrationDb {
                     channel: channel.clone(),
                     set: None,
                 };
-                self.pin(pin, *pinned, change_set)?;
+                self.set_pinned(pin, *pinned, change_set)?;
             }
             Event::Declare {
                 set,
@@ -340,7 +340,7 @@ impl RegistrationDb {
                     channel: channel.clone(),
                     set: Some(set.clone()),
                 };
-                self.pin(pin, *declared, change_set)?;
+                self.set_pinned(pin, *declared, change_set)?;
             }
             // These only affect the history. `RequestedBy` is recorded with the event that follows it.
             Event::RequestedBy { .. } | Event::AdminAction { .. } => {}

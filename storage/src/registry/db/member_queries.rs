@@ -43,7 +43,7 @@ impl RegistrationDb {
             incarnation: row.incarnation,
             at: row.at,
             active: row.active,
-            vacant: self.vacant.contains_key(&number),
+            vacant: self.sessionless_since.contains_key(&number),
         })
     }
 

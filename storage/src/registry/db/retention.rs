@@ -259,7 +259,12 @@ impl RegistrationDb {
 
     /// Pins or unpins a name. A pinned channel keeps its topic. A topic keeps its channels only if an operator has
     /// pinned it, because a set declares each channel that it wants.
-    pub(super) fn pin(&mut self, pin: Pin, pinned: bool, change_set: &mut ChangeSet) -> Result<()> {
+    pub(super) fn set_pinned(
+        &mut self,
+        pin: Pin,
+        pinned: bool,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
         match (self.retention.has_pin(&pin), pinned) {
             (true, false) => {
                 self.retention.remove_pin(&pin);
