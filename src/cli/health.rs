@@ -122,8 +122,9 @@ fn endpoint_from_environment() -> Result<Option<Address>, CliError> {
 
 /// Extracts the failed checks from a probe's response: `leader: no leader with a quorum is known`.
 fn failed_checks(report: &str, status: u16) -> String {
-    let failures = report.lines().filter_map(|line| line.strip_prefix("[-]"));
-    let failures: Vec<String> = failures
+    let failures: Vec<String> = report
+        .lines()
+        .filter_map(|line| line.strip_prefix("[-]"))
         .map(|check| check.replacen(" failed: ", ": ", 1))
         .collect();
     if failures.is_empty() {

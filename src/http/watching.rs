@@ -158,8 +158,10 @@ impl Watcher {
     /// Counts this watcher towards the limit of watchers.
     fn acquire_slot(&mut self, state: &AppState) -> Result<(), HttpError> {
         if self.slot.is_none() {
-            let slot = state.watch_limiter.try_acquire(self.client.remote().ip());
-            let slot = slot.ok_or(HttpError::TooManyWatchers)?;
+            let slot = state
+                .watch_limiter
+                .try_acquire(self.client.remote().ip())
+                .ok_or(HttpError::TooManyWatchers)?;
             slot.mark_used();
             self.slot = Some(slot);
         }

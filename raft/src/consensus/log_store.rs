@@ -294,10 +294,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// again. If it was the leader itself, it must be re-elected, since it may have lost entries that its followers
     /// have.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote = self.wal.vote();
-        let vote =
-            vote.map_err(|error| StorageIOError::read_vote(openraft::AnyError::error(&error)))?;
-        let vote = vote.map(|vote| Vote {
+        let stored = self
+            .wal
+            .vote()
+            .map_err(|error| StorageIOError::read_vote(openraft::AnyError::error(&error)))?;
+        let vote = stored.map(|vote| Vote {
             leader_id: LeaderId::new(vote.term, vote.node_id),
             committed: false,
         });

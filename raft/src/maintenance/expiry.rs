@@ -145,11 +145,14 @@ impl ExpiryTask {
             let (found, next_cursor) = self
                 .state
                 .read(|db| db.expirable_names(cursor.as_ref(), SCAN_PAGE_ROWS));
-            let events = found.into_iter().map(|found| Event::ExpireName {
-                producer: found.producer,
-                topic: found.name.0.to_string(),
-                channel: found.name.1.as_deref().map(String::from),
-                released: found.released,
+            let events = found.into_iter().map(|found| {
+                let (topic, channel) = found.name;
+                Event::ExpireName {
+                    producer: found.producer,
+                    topic: topic.to_string(),
+                    channel: channel.as_deref().map(String::from),
+                    released: found.released,
+                }
             });
             if self.propose(events.collect()).await.is_none() || next_cursor.is_none() {
                 return;

@@ -167,9 +167,11 @@ impl RequestQueue {
         queue.bytes -= waiting.iter().map(|waiting| waiting.bytes).sum::<usize>();
         let mut taken = BatchRequests::default();
         for request in waiting {
-            let client = request.client.filter(|_| with_clients);
-            let client = client.map(|client| Event::RequestedBy { client });
-            taken.events.extend(client);
+            let requested_by = request
+                .client
+                .filter(|_| with_clients)
+                .map(|client| Event::RequestedBy { client });
+            taken.events.extend(requested_by);
             let position = taken.events.len();
             taken
                 .waiters
