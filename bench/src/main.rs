@@ -39,9 +39,9 @@ use workloads::{RegistrySize, Scenario, ScenarioContext};
 #[derive(Debug, Parser)]
 #[command(name = "raftlookupd-bench")]
 struct Args {
-    /// A target to start: raftlookupd=PATH, nsqlookupd=PATH or etcd=PATH, optionally followed by
-    /// ",members=N" (default 3; nsqlookupd has 1), ",name=NAME" (default: the kind), ",delay=MS"
-    /// (between members, in each direction) and ",--FLAG" for its members; or "floor", a server that does the least possible work
+    /// A target to start: raftlookupd=PATH, nsqlookupd=PATH or etcd=PATH, optionally followed by ",members=N" (default
+    /// 3; nsqlookupd has 1), ",name=NAME" (default: the kind), ",delay=MS" (between members, in each direction) and
+    /// ",--FLAG" for its members; or "floor", a server that does the least possible work
     #[arg(long, value_name = "KIND=PATH", required_unless_present_any = ["list", "serve_floor"])]
     start: Vec<TargetSpec>,
     /// Size of the registry

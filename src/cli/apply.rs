@@ -26,7 +26,8 @@ use crate::text::user_file::read_up_to;
 use file::Declaration;
 pub(super) use file::format_declaration;
 
-/// The size limit of a file. It has room for about a million names, and parsing takes up to thirty times as much memory.
+/// The size limit of a file. It has room for about a million names, and parsing takes up to thirty times as much
+/// memory.
 const MAX_FILE_MIB: u64 = 16;
 
 /// Declares the topics and channels of a file, so that they exist before their first message

@@ -37,8 +37,8 @@ pub(super) struct RegistryCommand {
     subcommand: RegistrySubcommand,
 }
 
-/// Each [`RegistrySubcommand`] is a top-level command with the flags of [`ClientArgs`]. clap's derive macros cannot add flags to all
-/// variants at once.
+/// Each [`RegistrySubcommand`] is a top-level command with the flags of [`ClientArgs`]. clap's derive macros cannot add
+/// flags to all variants at once.
 impl Subcommand for RegistryCommand {
     fn augment_subcommands(program: Command) -> Command {
         let client_args = ClientArgs::augment_args(Command::new("target"));

@@ -55,8 +55,8 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// Sends a request until `delay` accepts its outcome, or everything was refused for [`RETRY_TIMEOUT`]. A request that
-    /// was refused had no effect, so any request may be repeated.
+    /// Sends a request until `delay` accepts its outcome, or everything was refused for [`RETRY_TIMEOUT`]. A request
+    /// that was refused had no effect, so any request may be repeated.
     pub(super) async fn send<T>(
         &self,
         request: impl AsyncFn() -> T,

@@ -66,7 +66,8 @@ fn spawn_waiting_thread(receiver: Arc<Mutex<Receiver<()>>>) -> io::Result<JoinHa
 /// At this limit, the client with the most connections loses one.
 const MAX_CONNECTIONS_PER_INTERFACE: u64 = 16_384;
 
-/// An eighth of the file descriptors, within these bounds, is reserved for the store, listeners and outgoing connections.
+/// An eighth of the file descriptors, within these bounds, is reserved for the store, listeners and outgoing
+/// connections.
 const MIN_RESERVED_FILES: u64 = 32;
 const MAX_RESERVED_FILES: u64 = 512;
 

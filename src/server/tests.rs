@@ -4,8 +4,8 @@ use super::*;
 use crate::config::{self, Invocation};
 use crate::logging::{LogLevel, LogSettings};
 
-/// Runs a member with one more task, which calls `fault` once the member has opened its data path. Returns why the member
-/// stopped.
+/// Runs a member with one more task, which calls `fault` once the member has opened its data path. Returns why the
+/// member stopped.
 async fn run_with_fault(fault: fn()) -> Error {
     let directory = tempfile::tempdir().unwrap();
     let data_path = directory.path().join("data");

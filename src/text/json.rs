@@ -1,7 +1,7 @@
 //! Writes JSON that can be shown on a terminal.
 //!
-//! JSON allows most characters that [need an escape](needs_escape) in a string, but terminals obey some of them. Escaping
-//! them does not change the value.
+//! JSON allows most characters that [need an escape](needs_escape) in a string, but terminals obey some of them.
+//! Escaping them does not change the value.
 
 use std::io::{self, Write};
 

@@ -70,8 +70,8 @@ struct CheckpointState {
 pub struct Checkpoint {
     /// The registry.
     pub db: RegistrationDb,
-    /// The applied state that was written with the registry: see [`record_changes`](CheckpointStore::record_changes) and
-    /// [`install`](CheckpointStore::install).
+    /// The applied state that was written with the registry: see [`record_changes`](CheckpointStore::record_changes)
+    /// and [`install`](CheckpointStore::install).
     pub applied_state: Vec<u8>,
     /// The length of all keys and values.
     pub(crate) size_bytes: u64,
@@ -169,9 +169,9 @@ impl CheckpointStore {
         !state.is_frozen && state.dirty.is_write_due(db)
     }
 
-    /// Takes the collected changes and the last applied state for a [write](PendingWrite), during which further changes may
-    /// be collected. `db` is the registry last passed to [`record_changes`](Self::record_changes), unchanged since. Returns `None` if there
-    /// is nothing to write, or the tables are frozen. Waits for the previous write to finish.
+    /// Takes the collected changes and the last applied state for a [write](PendingWrite), during which further changes
+    /// may be collected. `db` is the registry last passed to [`record_changes`](Self::record_changes), unchanged since.
+    /// Returns `None` if there is nothing to write, or the tables are frozen. Waits for the previous write to finish.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if the tables are damaged. The changes will never reach the tables, so the caller must

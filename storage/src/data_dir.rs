@@ -127,9 +127,9 @@ impl Store {
         Store::open_checked(data_path, purge_point_of, |_| Ok(()))
     }
 
-    /// As [`open_with_repair`](Self::open_with_repair), but first passes the values in the log to `check`: all of them if the
-    /// data path has an earlier format, otherwise only the newest. Nothing is written until they have passed, so a data
-    /// path that this version cannot use remains unchanged for the version that wrote it.
+    /// As [`open_with_repair`](Self::open_with_repair), but first passes the values in the log to `check`: all of them
+    /// if the data path has an earlier format, otherwise only the newest. Nothing is written until they have passed, so
+    /// a data path that this version cannot use remains unchanged for the version that wrote it.
     ///
     /// # Errors
     /// As [`open_with_repair`](Self::open_with_repair), and those of `check`.

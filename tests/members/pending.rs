@@ -1,4 +1,5 @@
-//! Tests that a member serves the registrations that it cannot commit, and marks exactly the responses that contain them.
+//! Tests that a member serves the registrations that it cannot commit, and marks exactly the responses that contain
+//! them.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -283,11 +283,11 @@ pub(crate) fn must_withhold(index: u64, is_voter: bool, committed: u64, latest: 
     !is_voter && index > committed && index >= latest
 }
 
-/// Converts a peer's vote into one that openraft may adopt. A member that was restored from an older copy can
-/// learn of a later term of its own, which it has lost. As the leader, openraft would resume that term without an
-/// election, and write different entries under the same log ids. As a candidate, it would go on to win the earlier term,
-/// which breaks one of its assertions and leaves the cluster without a leader. A vote for the peer in that term makes
-/// the member step down instead.
+/// Converts a peer's vote into one that openraft may adopt. A member that was restored from an older copy can learn of
+/// a later term of its own, which it has lost. As the leader, openraft would resume that term without an election, and
+/// write different entries under the same log ids. As a candidate, it would go on to win the earlier term, which breaks
+/// one of its assertions and leaves the cluster without a leader. A vote for the peer in that term makes the member
+/// step down instead.
 fn adoptable_vote(theirs: Vote, sender: LeaderId, peer: MemberId) -> Vote {
     let LeaderId { term, node_id } = theirs.leader_id;
     if node_id == sender.node_id && term > sender.term {

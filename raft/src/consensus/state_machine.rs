@@ -544,8 +544,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     }
 }
 
-/// Waits for the end of a [resource shortage](ErrorClass::ResourceShortage). openraft stops the member at any error of the
-/// state machine, so a call that cannot report a temporary failure has to wait.
+/// Waits for the end of a [resource shortage](ErrorClass::ResourceShortage). openraft stops the member at any error of
+/// the state machine, so a call that cannot report a temporary failure has to wait.
 #[derive(Default)]
 struct ShortageRetry {
     is_logged: bool,

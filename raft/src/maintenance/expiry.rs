@@ -210,7 +210,8 @@ impl RetentionTask {
         let mut last_scan: Option<Instant> = None;
         let mut was_paused = false;
         loop {
-            // A read-only member refuses the registrations and pins that would keep a name, so that time must not count.
+            // A read-only member refuses the registrations and pins that would keep a name, so that time must not
+            // count.
             let is_paused = self.is_any_member_read_only();
             let counts_towards_retention =
                 !std::mem::replace(&mut was_paused, is_paused) && !is_paused;

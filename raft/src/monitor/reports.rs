@@ -361,8 +361,8 @@ impl StateComparisons {
     }
 
     /// Forgets an earlier match with a member that no longer responds. Otherwise two members that diverge later would
-    /// each count it towards a majority. A match is kept if a difference is known already, since it may have decided that
-    /// difference.
+    /// each count it towards a majority. A match is kept if a difference is known already, since it may have decided
+    /// that difference.
     fn record_no_response(&mut self, id: MemberId) {
         if self.differing_members.is_empty() {
             self.matching_members.remove(&id);
@@ -396,8 +396,8 @@ impl ComparisonTracker {
         self.lock().clone()
     }
 
-    /// Whether a peer had another registry in its latest comparison. Two such members do not elect each other: the winner
-    /// would append entries of its own history to the other's log.
+    /// Whether a peer had another registry in its latest comparison. Two such members do not elect each other: the
+    /// winner would append entries of its own history to the other's log.
     pub(crate) fn differs(&self, id: MemberId) -> bool {
         self.lock().differing_members.contains_key(&id)
     }

@@ -78,8 +78,8 @@ impl<R: FetchReadIndex> StateVerification<R> {
         }
     }
 
-    /// Returns the peer once it has the same registry; `None` if it is no longer a member. `initial_last_index` is the last index of
-    /// the log at the start.
+    /// Returns the peer once it has the same registry; `None` if it is no longer a member. `initial_last_index` is the
+    /// last index of the log at the start.
     async fn wait_for_match(
         self: Arc<Self>,
         id: MemberId,

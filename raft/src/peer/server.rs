@@ -1,7 +1,8 @@
 //! Serves the peer port, with one task per connection that handles one request at a time.
 //!
 //! The memory of a connection is limited, at first to a handshake of one kilobyte, and then to one frame and its
-//! response. The number of connections is limited too, in a way that unknown clients can never lock out a member: see [`limiter`].
+//! response. The number of connections is limited too, in a way that unknown clients can never lock out a member: see
+//! [`limiter`].
 
 mod limiter;
 

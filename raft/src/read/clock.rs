@@ -86,7 +86,8 @@ impl ClusterClock {
 }
 
 /// The time at which a member's clock starts. It is not before the last time that its registry has recorded, so that
-/// the cluster's time does not go back when all members restart, unless that is more than [`MAX_RECORDED_TIME_AHEAD`] ahead.
+/// the cluster's time does not go back when all members restart, unless that is more than [`MAX_RECORDED_TIME_AHEAD`]
+/// ahead.
 pub(crate) fn start_time(wall_clock: UnixMillis, db: &RegistrationDb) -> UnixMillis {
     // The leader records its time only once a minute.
     let (last_change, _) = db.history(&HistoryFilter::default(), 1);

@@ -107,8 +107,8 @@ pub(super) enum ChannelsError {
     Unreachable(String),
 }
 
-/// Whether a host means the local machine wherever it is resolved. A machine's own name does not, even if it resolves to
-/// a loopback address there.
+/// Whether a host means the local machine wherever it is resolved. A machine's own name does not, even if it resolves
+/// to a loopback address there.
 fn is_loopback_host(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
 }

@@ -1,8 +1,9 @@
 //! Limits how long a session waits for a slow cluster. PURE.
 //!
-//! nsqd registers one name at a time. Until it has registered them all, it sends no PING and does not fetch the channels
-//! of new topics. If every command waited for a slow commit, an nsqd with many names would be stuck for minutes. So each
-//! session has a [`WaitBudget`], which matters only while [`LatencyTracker`] reports that the cluster is slow.
+//! nsqd registers one name at a time. Until it has registered them all, it sends no PING and does not fetch the
+//! channels of new topics. If every command waited for a slow commit, an nsqd with many names would be stuck for
+//! minutes. So each session has a [`WaitBudget`], which matters only while [`LatencyTracker`] reports that the cluster
+//! is slow.
 
 use std::time::Duration;
 

@@ -4,9 +4,9 @@
 //! A lone nsqlookupd lists every nsqd that is connected to it, and so must a member without a quorum or disk space.
 //! Responses therefore consist of the registry plus what is pending. Nothing here is replicated or stored.
 //!
-//! The owner only remembers which producers are [`OverdueProducers`]. A [`PendingScan`] compares their sessions with the registry
-//! for each response, so a name stops being pending as soon as it is committed or withdrawn, or its session ends or falls
-//! silent.
+//! The owner only remembers which producers are [`OverdueProducers`]. A [`PendingScan`] compares their sessions with
+//! the registry for each response, so a name stops being pending as soon as it is committed or withdrawn, or its
+//! session ends or falls silent.
 //!
 //! | a live session of an overdue producer wants a name | pending, unless the registry shows it |
 //! |---|---|

@@ -65,7 +65,8 @@ impl Claims {
         }
     }
 
-    /// Removes a name that the registry now has. A recorded channel implies its topic, which stays only for other channels.
+    /// Removes a name that the registry now has. A recorded channel implies its topic, which stays only for other
+    /// channels.
     pub(super) fn remove_recorded(&mut self, (topic, channel): &SharedRegistrationKey) {
         if let Some(channel) = channel {
             self.remove_channel(topic, channel);

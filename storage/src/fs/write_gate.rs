@@ -1,8 +1,8 @@
 //! Closes a data path to writes after the first I/O failure.
 //!
-//! After a failed write or sync, the kernel may have dropped the dirty pages and may report the
-//! next `fsync` as a success ("fsyncgate"). Only a restart shows what is stored, since it reads the disk again
-//! (see [`read_uncached`](super::durable::read_uncached)). So every writer to the data path checks the same gate, and one
+//! After a failed write or sync, the kernel may have dropped the dirty pages and may report the next `fsync` as a
+//! success ("fsyncgate"). Only a restart shows what is stored, since it reads the disk again (see
+//! [`read_uncached`](super::durable::read_uncached)). So every writer to the data path checks the same gate, and one
 //! failure anywhere closes it until the restart.
 
 use std::fs::File;

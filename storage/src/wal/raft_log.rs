@@ -200,8 +200,8 @@ impl RaftLog {
     /// after installing a snapshot: the log then continues after it.
     ///
     /// By the time that the purge record is written, a durable snapshot file must include these entries, because the
-    /// record may reach the disk without a sync: see [`hold_writes`](Self::hold_writes). The purge is durable before the sync thread
-    /// removes any segment.
+    /// record may reach the disk without a sync: see [`hold_writes`](Self::hold_writes). The purge is durable before
+    /// the sync thread removes any segment.
     ///
     /// # Errors
     /// [`Io`](crate::Error::Io) if an earlier write or sync failed.

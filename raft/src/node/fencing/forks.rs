@@ -2,9 +2,9 @@
 //!
 //! Members that were restored from older copies may elect a leader while the members with newer records are down. From
 //! that election on, the two logs cannot be merged: see
-//! [`BootHistory::has_forked`](crate::peer::identity::boot_history::BootHistory::has_forked). A member that has forked and a
-//! peer with a record of its earlier history reject each other's connections. The first row that applies resolves the
-//! conflict:
+//! [`BootHistory::has_forked`](crate::peer::identity::boot_history::BootHistory::has_forked). A member that has forked
+//! and a peer with a record of its earlier history reject each other's connections. The first row that applies resolves
+//! the conflict:
 //!
 //! | the member that has forked | result |
 //! |---|---|
@@ -13,8 +13,8 @@
 //! | otherwise | both wait: neither side may have a quorum yet |
 //!
 //! A member that rejoins keeps its old data in a directory of the data path. A fork is not detected here if no member
-//! has a conflicting record of another. The [verification](crate::monitor::verification) after each start then keeps the
-//! side without a majority from serving linearizable reads, and an operator has to set its data aside.
+//! has a conflicting record of another. The [verification](crate::monitor::verification) after each start then keeps
+//! the side without a majority from serving linearizable reads, and an operator has to set its data aside.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;

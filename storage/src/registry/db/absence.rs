@@ -255,8 +255,8 @@ pub struct ExpirableName {
 }
 
 impl RegistrationDb {
-    /// Finds released names that only absent attachments still claim. Examines up to `limit` names after `position`, and
-    /// returns the next cursor if there are more.
+    /// Finds released names that only absent attachments still claim. Examines up to `limit` names after `position`,
+    /// and returns the next cursor if there are more.
     pub fn expirable_names(
         &self,
         cursor: Option<&ReleasedCursor>,

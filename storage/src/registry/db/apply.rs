@@ -1,5 +1,5 @@
-//! Applies a proposal in steps of bounded work, so that readers never wait long for the registry, and selects the rule for
-//! each event.
+//! Applies a proposal in steps of bounded work, so that readers never wait long for the registry, and selects the rule
+//! for each event.
 
 use crate::error::{Error, Result};
 use crate::registry::db::change_set::ChangeSet;

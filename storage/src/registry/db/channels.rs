@@ -219,8 +219,8 @@ impl ClaimedChannels {
         self.slot_bits.count_ones() as usize + overflow
     }
 
-    /// The number of rows that removing all these claims is charged as. It is at least the number that [`Self::hash_sum`]
-    /// visits, and the same at all members.
+    /// The number of rows that removing all these claims is charged as. It is at least the number that
+    /// [`Self::hash_sum`] visits, and the same at all members.
     pub(super) fn removal_cost(&self) -> usize {
         self.len().min(usize::from(SLOT_COUNT))
     }

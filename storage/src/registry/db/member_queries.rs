@@ -23,7 +23,8 @@ pub struct RecordedAttachment {
     pub vacant: bool,
 }
 
-/// The position of a scan of [`RegistrationDb::producers_without_session`]: an incarnation, and an attachment that it recorded.
+/// The position of a scan of [`RegistrationDb::producers_without_session`]: an incarnation, and an attachment that it
+/// recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InheritedCursor {
     incarnation: u64,

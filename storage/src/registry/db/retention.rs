@@ -1,9 +1,9 @@
 //! Removes topics and channels that have had no producer for too long, and keeps the clock that measures this.
 //!
-//! The leader scans for [idle](RegistrationDb::unmarked_idle_names_after) names and proposes to mark them. A mark is removed when the
-//! name is created or claimed again. The leader also proposes regular clock ticks. Marks age only by the time between
-//! two ticks, up to a limit. So the time during which a cluster was down or had no quorum does not count, and neither
-//! does a jump of the clock.
+//! The leader scans for [idle](RegistrationDb::unmarked_idle_names_after) names and proposes to mark them. A mark is
+//! removed when the name is created or claimed again. The leader also proposes regular clock ticks. Marks age only by
+//! the time between two ticks, up to a limit. So the time during which a cluster was down or had no quorum does not
+//! count, and neither does a jump of the clock.
 //!
 //! A marked name is removed by the same tick that makes it too old, so no query ever returns an expired name. If there
 //! are too many for one event, the clock stops just before the first remaining name would expire.

@@ -146,8 +146,8 @@ impl World {
         self.wait(pause);
     }
 
-    /// Chooses a majority of the voters, most often without the leader. While a change is undecided, it is a majority with
-    /// either outcome.
+    /// Chooses a majority of the voters, most often without the leader. While a change is undecided, it is a majority
+    /// with either outcome.
     fn choose_majority(&mut self) -> Vec<usize> {
         let committed = self.committed.last().unwrap().membership;
         let all = 0..self.members.len();
