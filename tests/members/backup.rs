@@ -415,8 +415,7 @@ fn the_leader_takes_scheduled_backups_and_removes_old_ones() {
         "nsqlookup_backup_last_success_timestamp_seconds",
     );
     assert!(last > 1.7e9, "{last}");
-    let log = cluster.members[leader].log();
-    assert!(log.contains("scheduled backup written"), "{log}");
+    cluster.members[leader].wait_for_log("scheduled backup written");
     cluster.members[leader].kill();
     wait_for_backups(2);
     wait_until("the newest can be used", || {
@@ -436,8 +435,7 @@ fn a_scheduled_backup_that_fails_is_counted_and_logged() {
     wait_until("failures are counted", || {
         metric(member, "nsqlookup_backup_failures_total") >= 2.0
     });
-    let log = member.log();
-    assert!(log.contains("a scheduled backup failed"), "{log}");
+    member.wait_for_log("a scheduled backup failed");
     std::fs::create_dir(&missing).unwrap();
     wait_until("one is taken", || list_backups(&missing).len() == 1);
 }

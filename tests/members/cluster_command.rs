@@ -135,7 +135,7 @@ fn an_unannounced_member_is_refused_and_logs_it_once() {
     let waiting_messages = || outsider.log().matches("waiting to be admitted").count();
     wait_until("it says why", || waiting_messages() > 0);
     let hint = "raftlookupd cluster add staging 127.0.0.1:";
-    assert!(outsider.log().contains(hint), "{}", outsider.log());
+    outsider.wait_for_log(hint);
     // Wait for ten more requests of the new member.
     let before = cluster.members[0].status().unwrap();
     thread::sleep(std::time::Duration::from_secs(1));

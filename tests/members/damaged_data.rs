@@ -45,7 +45,7 @@ fn damaged_tables_are_rebuilt() {
                 .is_some_and(|response| response.status == 200)
         });
     }
-    assert!(member.log().contains("rebuilt"), "{}", member.log());
+    member.wait_for_log("rebuilt");
     let kept = files_below(&member.data_path.join("sled.damaged"));
     assert!(!kept.is_empty(), "what was set aside");
 }

@@ -58,7 +58,7 @@ fn a_clone_of_a_running_member_exits_and_changes_nothing() {
         assert_eq!(code, Some(1), "{log}");
         assert_eq!(log.matches("cannot start").count(), 1, "{log}");
         assert!(log.contains(COPY_MESSAGE), "{log}");
-        assert!(original.log().contains(COPY_MESSAGE), "said at both ends");
+        original.wait_for_log(COPY_MESSAGE);
         create_topic_with_retry(original, &format!("after{number}"));
     }
     assert_same_state(&cluster);

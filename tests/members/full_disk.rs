@@ -102,7 +102,7 @@ fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
     let deleted = member.post("/topic/delete?topic=mails").unwrap();
     assert_eq!(deleted.status, 200, "{deleted:?}");
     assert_eq!(topic_count(&member), Some(1));
-    assert!(member.log().contains("memory almost full"));
+    member.wait_for_log("memory almost full");
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     assert_eq!(deleted.status, 200, "a delete frees space: {deleted:?}");
     let metrics = member.get("/metrics").unwrap().body;
     assert!(metrics.lines().any(|line| line == "nsqlookup_read_only 1"));
-    assert!(member.log().contains("disk almost full"));
+    member.wait_for_log("disk almost full");
 
     disk.fill(0);
     for _ in 0..4 {
@@ -217,7 +217,7 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
     }
     let refused = create(&cluster.members[0]);
     assert_eq!(refused.body, r#"{"message":"DISK_FULL"}"#);
-    assert!(cluster.members[0].log().contains("transferred leadership"));
+    cluster.members[0].wait_for_log("transferred leadership");
     disk.free_space();
     wait_until("it is writable", || {
         create(&cluster.members[0]).status == 200

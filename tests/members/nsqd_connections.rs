@@ -127,7 +127,7 @@ fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
         assert_all_members_list(&cluster, "orders", &expected);
     }
     let message = "two connections identify as the same nsqd; their registrations are combined";
-    let log = cluster.members[0].log();
+    let log = cluster.members[0].wait_for_log(message);
     assert_eq!(log.matches(message).count(), 1, "{log}");
     assert_eq!(
         cluster.members[0].metric("nsqlookup_nsqd_sessions_surplus"),
@@ -283,8 +283,8 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
         longest < 3 * NSQD_COMMAND_TIMEOUT,
         "{longest:?}, {sent} were sent"
     );
-    let log = member.log();
     let message = "too many registrations from this client are waiting for a quorum";
+    let log = member.wait_for_log(message);
     assert_eq!(log.matches(message).count(), 1, "after {sent}: {log}");
 
     let other = (survivor + 1) % 3;

@@ -88,7 +88,7 @@ fn a_damaged_snapshot_file_is_replaced_while_the_member_runs() {
     });
     let status = member.status().unwrap();
     assert!(status["damage_found"].as_u64() > Some(0) && status["scrubbed_at"].as_u64() > Some(0));
-    assert!(member.log().contains("a snapshot file is damaged"));
+    member.wait_for_log("a snapshot file is damaged");
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_damaged_wal_file_is_removed_after_a_snapshot() {
     wait_until("the damaged part is gone", || {
         !wal_files(member).contains(&damaged)
     });
-    assert!(member.log().contains("the log is damaged"));
+    member.wait_for_log("the log is damaged");
     let member = &mut cluster.members[follower];
     member.kill();
     member.start();
@@ -132,7 +132,7 @@ fn wal_damage_that_a_snapshot_covers_loses_nothing() {
     member.start();
     member.wait_ready();
     assert!(has_found_damage(&member, "log"));
-    assert!(member.log().contains("but a snapshot covers every entry"));
+    member.wait_for_log("but a snapshot covers every entry");
     create_topics(&member, 45..50);
     for _ in 0..2 {
         assert_eq!(topic_count(&member), Some(50));

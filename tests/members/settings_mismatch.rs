@@ -34,9 +34,8 @@ fn every_member_reports_a_differing_setting_until_it_is_corrected() {
         };
         wait_until(&expected, || health_problems(member).contains(&expected));
     }
-    let log = cluster.members[0].log();
     for message in ["peer=b", "flag=--tombstone-lifetime", "own=45s", "its=1m0s"] {
-        assert!(log.contains(message), "{message}: {log}");
+        cluster.members[0].wait_for_log(message);
     }
     let wrong = &mut cluster.members[1];
     wrong.terminate();

@@ -84,11 +84,7 @@ fn members_started_in_one_directory_use_separate_data_paths() {
             }
             let topics = member.get("/topics").unwrap().json();
             assert_eq!(topics["topics"], serde_json::json!([member.name]));
-            assert!(
-                member.log().contains("DATA: stored in /"),
-                "{}",
-                member.log()
-            );
+            member.wait_for_log("DATA: stored in /");
         }
         for member in &mut members {
             member.terminate();

@@ -62,7 +62,7 @@ fn a_damaged_newest_snapshot_is_replaced() {
     member.wait_ready();
     assert_eq!(topic_count(&member), 80);
     assert_eq!(member.status().unwrap()["registry_rebuilt"], true);
-    assert!(member.log().contains("rebuilt from snapshot and log"));
+    member.wait_for_log("rebuilt from snapshot and log");
 }
 
 #[test]

@@ -201,6 +201,14 @@ impl Member {
         std::fs::read_to_string(&self.log_path).unwrap_or_default()
     }
 
+    /// Waits until the log contains `text`, and returns the log. A separate thread writes it, so a line can appear after
+    /// the effect that it reports.
+    pub fn wait_for_log(&self, text: &str) -> String {
+        wait_for(&format!("{} logs {text:?}", self.name), || {
+            Some(self.log()).filter(|log| log.contains(text))
+        })
+    }
+
     pub fn get(&self, target: &str) -> Option<Response> {
         http::request(self.http_port, "GET", target)
     }
