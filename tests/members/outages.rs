@@ -16,18 +16,27 @@ use crate::support::wait_until;
 const CHANNELS: [&str; 2] = ["archive", "billing"];
 const MESSAGE_COUNT: usize = 20;
 
+/// Makes a change, and waits until every member has applied it, which a linearizable read proves.
+fn apply_everywhere(cluster: &Cluster, target: &str) {
+    wait_until("the change is accepted", || {
+        cluster.members[0]
+            .post(target)
+            .is_some_and(|response| response.status == 200)
+    });
+    cluster.wait_ready();
+}
+
 fn assert_all_messages_arrive_after(outage: impl FnOnce(&mut [Member])) {
     let mut cluster = Cluster::start(3, &[]);
     for channel in CHANNELS {
-        let target = format!("/channel/create?topic=orders&channel={channel}");
-        wait_until("the channel is created", || {
-            cluster.members[0]
-                .post(&target)
-                .is_some_and(|response| response.status == 200)
-        });
+        apply_everywhere(
+            &cluster,
+            &format!("/channel/create?topic=orders&channel={channel}"),
+        );
     }
-    // Every member has the channels once it has answered a linearizable read.
-    cluster.wait_ready();
+    // A member that restarts without a quorum applies only the entries that it has recorded as committed. It records
+    // that lazily, but at the latest with the next entry.
+    apply_everywhere(&cluster, "/topic/create?topic=later");
     outage(&mut cluster.members);
     let running: Vec<&Member> = cluster
         .members
