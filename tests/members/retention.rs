@@ -14,7 +14,7 @@ use crate::support::{wait_for, wait_until};
 const RETENTION_PERIOD: Duration = Duration::from_secs(3);
 
 /// Longer than the retention.
-const DOWNTIME: Duration = Duration::from_secs(4);
+const OUTAGE_DURATION: Duration = Duration::from_secs(4);
 
 fn list_names(member: &Member, target: &str) -> Vec<String> {
     let response = wait_for(target, || member.get(target));
@@ -72,7 +72,7 @@ fn names_without_nsqds_are_removed_after_the_retention() {
         member.kill();
     }
     // There is no condition to wait for: time itself must pass.
-    thread::sleep(DOWNTIME);
+    thread::sleep(OUTAGE_DURATION);
     for member in &mut cluster.members {
         member.start();
     }
@@ -88,7 +88,7 @@ fn names_without_nsqds_are_removed_after_the_retention() {
     let expired = events.find(|event| event["event"] == "expired").unwrap();
     let lived = expired["at_ms"].as_u64().unwrap() - gone["since_ms"].as_u64().unwrap();
     // Up to a fifth of the retention may count although the cluster was down.
-    let minimum = DOWNTIME + RETENTION_PERIOD - RETENTION_PERIOD / 5;
+    let minimum = OUTAGE_DURATION + RETENTION_PERIOD - RETENTION_PERIOD / 5;
     assert!(u128::from(lived) >= minimum.as_millis(), "{lived} ms");
     let explained = run("explain gone").expect_code(5).stderr;
     assert!(explained.contains("had no nsqd"), "{explained}");
@@ -118,7 +118,7 @@ fn no_name_is_removed_while_any_member_is_read_only() {
         idle_topic(healthy, "monthly").is_some()
     });
     // There is no condition to wait for: time itself must pass.
-    thread::sleep(DOWNTIME);
+    thread::sleep(OUTAGE_DURATION);
     assert_eq!(list_names(healthy, "/topics"), ["monthly"]);
 
     let full = &mut cluster.members[2];
