@@ -29,25 +29,17 @@ fn assert_same_events(cluster: &Cluster) {
     });
 }
 
-fn post_with_retry(member: &Member, target: &str) {
-    wait_until(target, || {
-        member
-            .post(target)
-            .is_some_and(|response| response.status == 200)
-    });
-}
-
 #[test]
 fn all_members_record_who_deleted_a_topic() {
     let mut cluster = Cluster::start(3, &["--snapshot-count=20"]);
     wait_until("the history has begun", || {
-        post_with_retry(&cluster.members[0], "/topic/create?topic=first");
-        post_with_retry(&cluster.members[0], "/topic/delete?topic=first");
+        cluster.members[0].post_with_retry("/topic/create?topic=first");
+        cluster.members[0].post_with_retry("/topic/delete?topic=first");
         !events(&cluster.members[0]).as_array().unwrap().is_empty()
     });
     let mut h1 = cluster.members[1].connect_nsqd("h1");
     h1.register_with_retry("orders", "billing");
-    post_with_retry(&cluster.members[2], "/topic/delete?topic=orders");
+    cluster.members[2].post_with_retry("/topic/delete?topic=orders");
     assert_same_events(&cluster);
 
     let ports: Vec<u16> = cluster
@@ -74,7 +66,7 @@ fn all_members_record_who_deleted_a_topic() {
     cluster.members[1].wipe();
     for number in 0..30 {
         let target = format!("/topic/create?topic=later-{number}");
-        post_with_retry(&cluster.members[2], &target);
+        cluster.members[2].post_with_retry(&target);
     }
     cluster.members[1].start();
     cluster.wait_ready();
@@ -106,7 +98,7 @@ fn assert_follow_prints_new_events(cluster: &Cluster) {
     let followed = attempts.find_map(|number| {
         // The history does not record every name if many change within a second.
         let target = format!("/topic/create?topic=followed-{number}");
-        post_with_retry(&cluster.members[2], &target);
+        cluster.members[2].post_with_retry(&target);
         let printed = line.recv_timeout(Duration::from_secs(2)).ok();
         printed.filter(|line| line.contains("followed"))
     });
@@ -122,17 +114,14 @@ fn a_removal_is_dated_when_it_happens_and_a_stale_member_keeps_the_cursor() {
     let leader = cluster.leader();
     let removed = (leader + 1) % 4;
     wait_until("the history has begun", || {
-        post_with_retry(&cluster.members[leader], "/topic/create?topic=marker");
-        post_with_retry(&cluster.members[leader], "/topic/delete?topic=marker");
+        cluster.members[leader].post_with_retry("/topic/create?topic=marker");
+        cluster.members[leader].post_with_retry("/topic/delete?topic=marker");
         events(&cluster.members[leader])
             .to_string()
             .contains("deleted")
     });
     let name = &cluster.members[removed].name;
-    post_with_retry(
-        &cluster.members[leader],
-        &format!("/cluster/remove?name={name}"),
-    );
+    cluster.members[leader].post_with_retry(&format!("/cluster/remove?name={name}"));
     let time_of = |word: &str| {
         let events = events(&cluster.members[leader]);
         events

@@ -18,11 +18,7 @@ const MESSAGE_COUNT: usize = 20;
 
 /// Makes a change, and waits until every member has applied it, which a linearizable read proves.
 fn apply_everywhere(cluster: &Cluster, target: &str) {
-    wait_until("the change is accepted", || {
-        cluster.members[0]
-            .post(target)
-            .is_some_and(|response| response.status == 200)
-    });
+    cluster.members[0].post_with_retry(target);
     cluster.wait_ready();
 }
 

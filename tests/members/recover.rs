@@ -20,10 +20,7 @@ fn recover(data_paths: &[&Path], extra_args: &[&str]) -> (Option<i32>, String) {
 }
 
 fn create_topic_with_retry(member: &Member, topic: &str) {
-    wait_until("a write", || {
-        let response = member.post(&format!("/topic/create?topic={topic}"));
-        response.is_some_and(|response| response.status == 200)
-    });
+    member.post_with_retry(&format!("/topic/create?topic={topic}"));
 }
 
 fn has_topics(member: &Member, expected: &[&str]) -> bool {

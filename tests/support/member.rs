@@ -209,6 +209,14 @@ impl Member {
         })
     }
 
+    /// Repeats a POST until it gets 200.
+    pub fn post_with_retry(&self, target: &str) {
+        wait_until(target, || {
+            self.post(target)
+                .is_some_and(|response| response.status == 200)
+        });
+    }
+
     pub fn get(&self, target: &str) -> Option<Response> {
         http::request(self.http_port, "GET", target)
     }
