@@ -122,9 +122,8 @@ impl IncarnationCounter {
 pub(crate) fn record_boot(store: &Store) -> raftlookupd_storage::Result<BootHistory> {
     let log = store.log();
     let (file, mut boot_history) = load_boot_history(store.data_path())?;
-    let purged = log.purge_point()?.map(|(index, _)| index);
     // A snapshot is acknowledged before the purge of the log up to it is durable.
-    let last = log.last_index().max(purged).max(store.snapshots().newest());
+    let last = log.last_or_purged_index().max(store.snapshots().newest());
     let vote = log.vote()?;
     let on_disk = AckWatermark {
         term: vote.map_or(0, |vote| vote.term),

@@ -102,7 +102,7 @@ impl LogStore {
         &self,
         members: &BTreeMap<MemberId, PeerNode>,
     ) -> crate::error::Result<bool> {
-        if self.wal.last_index().is_some() || self.wal.purge_point()?.is_some() {
+        if self.last_index().is_some() {
             return Ok(false);
         }
         let voters = members.keys().copied().collect();
@@ -132,6 +132,11 @@ impl LogStore {
             .iter()
             .map(|(_, bytes)| decode("a log entry", bytes))
             .collect()
+    }
+
+    /// The index of the last entry, even if the entry is purged or cannot be read.
+    pub(crate) fn last_index(&self) -> Option<u64> {
+        self.wal.last_or_purged_index()
     }
 
     /// The last entry; `None` if there is none, or it cannot be read.

@@ -146,7 +146,7 @@ impl Node {
         let verification = StateVerification {
             collector: self.report_collector(),
             read_index_client: self.read_index_client(),
-            last_index: Box::new(move || log.last_readable_log_id().map_or(0, |last| last.index)),
+            last_index: Box::new(move || log.last_index().unwrap_or(0)),
         };
         tasks.spawn_finite(async move {
             verification.run().await;

@@ -288,7 +288,7 @@ impl Store {
         registry: &LoadedRegistry,
         index: Option<u64>,
     ) -> Result<()> {
-        let end = self.log.last_index().max(purged_index(&self.log)?);
+        let end = self.log.last_or_purged_index();
         let needed = match index {
             Some(index) if end < Some(index) => Some(index),
             _ => purged_index(&self.log)?,

@@ -172,6 +172,11 @@ impl RaftLog {
         self.shared.state.lock().last_index()
     }
 
+    /// The index of the last entry, or of the purge point if there is no entry after it. Does not read the disk.
+    pub fn last_or_purged_index(&self) -> Option<u64> {
+        self.shared.state.lock().last_or_purged_index()
+    }
+
     /// The index up to which the log was purged, and the `point` passed to [`purge`](Self::purge).
     ///
     /// # Errors
@@ -351,7 +356,7 @@ impl RaftLog {
     /// [`Error::Io`] if the segment cannot be created.
     pub fn rotate_segment(&self) -> Result<Option<u64>> {
         self.shared.writer.lock().rotate_segment(&self.shared)?;
-        let end = self.shared.state.lock().last_or_purged_index();
+        let end = self.last_or_purged_index();
         // The earlier segments may be unneeded already.
         self.shared.wakeup.notify_one();
         Ok(end)
