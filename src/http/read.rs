@@ -298,11 +298,11 @@ impl RegistryRead {
         ))
     }
 
-    /// Whether this member's registry is verified and its staleness is within the limit, or the client accepts stale
-    /// responses anyway.
+    /// Whether this member's registry matches the cluster's and its staleness is within the limit, or the client accepts
+    /// stale responses anyway.
     pub(super) fn is_current(&self, max_staleness: Duration) -> bool {
         self.is_stale()
-            || (self.registry.is_verified() && self.registry.staleness() <= max_staleness)
+            || (self.registry.matches_cluster() && self.registry.staleness() <= max_staleness)
     }
 
     /// Builds a large response from many short reads of the registry, with committed state only.

@@ -165,7 +165,7 @@ impl NodeHandle {
     }
 
     /// Whether the registry was found to match the cluster's after the start, and has not diverged since.
-    pub fn is_verified(&self) -> bool {
+    pub fn matches_cluster(&self) -> bool {
         self.node.barrier.is_verified() && !self.node.state.is_diverged()
     }
 

@@ -99,7 +99,7 @@ fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
         .filter(|writes| writes.slow_for.is_some())
         .map(|writes| writes.slowest);
     let in_sync =
-        registry.is_some_and(|node| node.is_verified() && node.staleness() <= MAX_STALENESS);
+        registry.is_some_and(|node| node.matches_cluster() && node.staleness() <= MAX_STALENESS);
     [
         ProbeCheck::new("sync", in_sync, || {
             registry.map_or(
@@ -117,7 +117,7 @@ fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
 fn describe_staleness(registry: &NodeHandle) -> String {
     let (time, name) = (human_duration(registry.staleness()), registry.status().name);
     let mut parts = vec![format!("changes of the last {time} may be missing")];
-    if !registry.is_verified() {
+    if !registry.matches_cluster() {
         parts.push("the registry is not known to match the cluster's".into());
     }
     parts.extend(
