@@ -251,7 +251,15 @@ impl PeerClient {
                 if earlier_failures + 1 == FAILURES_BEFORE_WARNING
                     && !self.shutting_down.is_cancelled() =>
             {
-                tracing::warn!(peer = name, address, %error, "peer does not respond");
+                if matches!(error, CallError::Rejected { refusal, .. } if refusal.is_transient()) {
+                    tracing::info!(
+                        peer = name,
+                        address,
+                        "waiting for a peer with an empty data path to join"
+                    );
+                } else {
+                    tracing::warn!(peer = name, address, %error, "peer does not respond");
+                }
             }
             _ => {}
         }

@@ -199,7 +199,7 @@ pub(crate) enum ConnectionRefusal {
 }
 
 impl ConnectionRefusal {
-    /// Whether the refusal is normal while a cluster bootstraps, and not worth a log line.
+    /// Whether the refusal is normal while a cluster bootstraps, and not worth a warning.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, ConnectionRefusal::NoCluster)
     }
