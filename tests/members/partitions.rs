@@ -177,6 +177,7 @@ fn a_resumed_member_does_not_report_others_as_away() {
     wait_until("it is back", || {
         back(&members[one]) && back(&members[other])
     });
+    assert_eq!(away_count(&members[leader], &members[leader]), 0);
     for member in members {
         for other_index in [one, other] {
             let member_name = &member.name;

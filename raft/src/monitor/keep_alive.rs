@@ -200,7 +200,7 @@ impl KeepAliveTask {
         })
     }
 
-    /// Logs one line for each transition, at every member.
+    /// Logs one line for each transition of another member. A member learns of its own absence only when it is over.
     fn log_absence(&self, logged: &mut LoggedAbsences) {
         let context = QueryContext {
             now: self.clock.now(),
@@ -208,7 +208,9 @@ impl KeepAliveTask {
             away_timeout_ms: millis(self.member_timeout),
         };
         let (mut away, mut hidden) = (BTreeSet::new(), BTreeSet::new());
-        for (id, node) in &self.view.nodes() {
+        let mut others = self.view.nodes();
+        others.remove(&self.view.own_id());
+        for (id, node) in &others {
             let member = node.name.as_str();
             let (is_away, is_hidden, nsqds) = self.state.read(|db| {
                 let is_away = db.member(*id).is_some_and(|row| row.away.is_some());
