@@ -34,11 +34,12 @@ pub(super) struct ExplainContext {
 }
 
 impl ExplainContext {
+    /// The membership does not keep the names of members that were removed or replaced.
     pub(super) fn member_name(&self, member: MemberId) -> String {
         self.names
             .get(&member)
             .cloned()
-            .unwrap_or_else(|| format!("member {member}"))
+            .unwrap_or_else(|| format!("former member {member}"))
     }
 
     fn elapsed_ms(&self, at: UnixMillis) -> u64 {
@@ -455,8 +456,8 @@ pub(super) fn event_summary(entry: &HistoryEntry, member: &str) -> String {
         Action::Active => format!("{nsqd} sends PINGs to {member} again"),
         Action::Joined => format!("{member} joined the cluster"),
         Action::Restarted => format!("{member} restarted"),
-        Action::Away => format!("{member} stopped answering"),
-        Action::Returned => format!("{member} answers again"),
+        Action::Away => format!("{member} stopped responding"),
+        Action::Returned => format!("{member} responds again"),
         Action::Removed => format!("{member} was removed from the cluster"),
         Action::Administered => {
             let change = entry.change.as_deref().unwrap_or_default();

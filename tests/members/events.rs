@@ -132,6 +132,8 @@ fn a_removal_is_dated_when_it_happens_and_a_stale_member_keeps_the_cursor() {
     };
     let removed_at = wait_for("the removal is recorded", || time_of("removed"));
     assert!(Some(removed_at) >= time_of("deleted"));
+    let history = events(&cluster.members[leader]).to_string();
+    assert!(history.contains("former member "), "{history}");
 
     let response = cluster.members[leader]
         .get("/events?since=1000000&consistency=stale")

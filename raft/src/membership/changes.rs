@@ -188,8 +188,15 @@ impl MembershipCoordinator {
             .collect();
         if !self.view.voters().contains(&id) || !replaced.is_empty() {
             self.make_voter(id, &replaced).await?;
-            let replaced = replaced.len();
-            tracing::info!(name = node.name, id, replaced, "learner promoted to voter");
+            tracing::info!(name = node.name, id, "learner promoted to voter");
+            for replaced_id in &replaced {
+                tracing::info!(
+                    name = node.name,
+                    id,
+                    replaced_id,
+                    "the new voter has replaced the member of the same name"
+                );
+            }
         }
         let removals: Vec<Event> = replaced
             .into_iter()
