@@ -397,7 +397,7 @@ impl Health {
         let mut reasons = Vec::new();
         if !silent.is_empty() {
             reasons.push(format!(
-                "no response from {}: start them again, or check the network",
+                "no response from {}. Restart any member that has stopped, or check the network",
                 silent.join(", ")
             ));
         }
@@ -551,8 +551,8 @@ mod tests {
             health.problems(),
             [
                 "there is no leader with a quorum, and changes of the last 40 s may be missing: no response from \
-                 m2 at host2:4162: start them again, or check the network. If the data of too many members is \
-                 lost, see `raftlookupd recover --help`"
+                 m2 at host2:4162. Restart any member that has stopped, or check the network. If the data of too \
+                 many members is lost, see `raftlookupd recover --help`"
             ]
         );
         health.members[0].is_reachable = true;
@@ -595,9 +595,9 @@ mod tests {
         assert_eq!(
             health.problems(),
             [
-                "there is no leader with a quorum: no response from m3 at host3:4162: start them again, or check \
-                 the network. m2 at host2:4162 refuses this member: they differ. Mend it. If the data of too many \
-                 members is lost, see `raftlookupd recover --help`"
+                "there is no leader with a quorum: no response from m3 at host3:4162. Restart any member that has \
+                 stopped, or check the network. m2 at host2:4162 refuses this member: they differ. Mend it. If the \
+                 data of too many members is lost, see `raftlookupd recover --help`"
             ]
         );
     }

@@ -154,7 +154,7 @@ fn restore_from_older_copy(restart_all: bool) {
     assert_eq!(node_id(&cluster.members[other]), old_id);
     let log = cluster.members[old].log();
     // If the other members take long to elect a leader, the restored member keeps its id.
-    if !(restart_all && log.contains("continuing from the newest data")) {
+    if !(restart_all && log.contains("this member keeps its data")) {
         assert!(log.contains("set aside"), "{log}");
         assert!(cluster.members[old].data_path.join("set-aside-1").is_dir());
         assert!(node_id(&cluster.members[old]).as_u64() > Some(3));

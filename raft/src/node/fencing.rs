@@ -199,8 +199,8 @@ async fn recover_from_rollback(opened: OpenedMember, reported_by: &str) -> Resul
     tracing::warn!(
         data_path = display_path,
         remembered_by = reported_by,
-        "the data path was restored from an older copy, and no other member leads: continuing from the newest \
-         data that there is"
+        "the data path was restored from an older copy, and the cluster has no leader: this member keeps its \
+         data, and the members will elect a leader among those with the newest data"
     );
     Ok(())
 }

@@ -64,8 +64,8 @@ impl Node {
         node.spawn_verification(&mut tasks);
         node.spawn_catch_up(&mut tasks);
         node.config.startup.set_waiting(
-            "the leader has not sent all data of the cluster yet. The leader cannot send it without a quorum, \
-             or while this member's disk is full",
+            "this member has not caught up with the cluster yet. It needs a leader with a quorum, and free disk \
+             space",
         );
         tokio::spawn(supervise(
             tasks,

@@ -1,5 +1,5 @@
-//! Warns about an `--initial-cluster` that differs from the recorded membership. The list is only read during the
-//! bootstrap, and an operator who edits it later expects a change that does not happen.
+//! Warns about an `--initial-cluster` that differs from the recorded membership. An operator who edits the list
+//! after the bootstrap may expect a membership change, which does not happen.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,9 +41,8 @@ pub(crate) async fn warn_if_initial_cluster_differs(
     tracing::warn!(
         listed = format_members(&listed),
         recorded = format_members(&recorded),
-        "--initial-cluster differs from the recorded members, and has no effect: the list is only \
-         read while a cluster forms. Correct the list, or change the members with raftlookupd cluster \
-         add, remove or move"
+        "--initial-cluster differs from the recorded members. Editing the list does not add or remove members: \
+         correct the list, or change the membership with raftlookupd cluster add, remove or move"
     );
     for (name, address) in listed.iter().filter(|(name, _)| **name != hello.name) {
         let response = peers
