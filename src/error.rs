@@ -133,7 +133,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub struct CliError {
     /// The kind, which scripts can distinguish.
     pub kind: FailureKind,
-    /// The human-readable reason, on one line.
+    /// The human-readable reason, with one line for each problem.
     pub reason: String,
 }
 

@@ -33,7 +33,9 @@ fn command_exit_code(result: std::result::Result<ExitCode, CliError>) -> ExitCod
     match result {
         Ok(code) => code,
         Err(error) => {
-            print_error(&format!("raftlookupd: {error}"));
+            for problem in error.reason.lines() {
+                print_error(&format!("raftlookupd: {problem}"));
+            }
             ExitCode::from(error.kind.exit_code())
         }
     }

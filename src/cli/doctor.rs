@@ -126,7 +126,7 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
         })
         .collect();
     let Some((endpoint, _)) = responding.first() else {
-        return Err(CliError::new(FailureKind::Unreachable, errors.join("; ")));
+        return Err(CliError::new(FailureKind::Unreachable, errors.join("\n")));
     };
     let registry = fetch_registry(&client, endpoint, topic).await;
     let (topics, mut nsqds) = registry.map_err(|reason| {

@@ -65,6 +65,20 @@ fn a_change_whose_response_is_lost_is_retried_only_if_that_is_safe() {
 }
 
 #[test]
+fn each_failed_endpoint_has_its_own_line() {
+    let ports = [free_port(), free_port()];
+    for command in ["status", "doctor"] {
+        let output = run_cli(&ports, &[command]).expect_code(3);
+        let lines: Vec<&str> = output.stderr.lines().collect();
+        assert_eq!(lines.len(), ports.len(), "{output:?}");
+        for (line, port) in lines.iter().zip(ports) {
+            let prefix = format!("raftlookupd: http://127.0.0.1:{port}: ");
+            assert!(line.starts_with(&prefix), "{output:?}");
+        }
+    }
+}
+
+#[test]
 fn output_that_cannot_be_written_fails_the_command_unless_the_pipe_is_closed() {
     let cluster = Cluster::start(1, &[]);
     let port = cluster.members[0].http_port;

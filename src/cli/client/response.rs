@@ -142,7 +142,7 @@ fn kind_after_sending(method: &Method) -> FailureKind {
     }
 }
 
-/// Combines the failures of all endpoints.
+/// Combines the failures of all endpoints, one on each line.
 pub(super) fn combine_failures(failures: &[CliError]) -> CliError {
     let mut kinds = failures.iter().map(|error| error.kind);
     let first = kinds.next();
@@ -150,7 +150,7 @@ pub(super) fn combine_failures(failures: &[CliError]) -> CliError {
     let reasons: Vec<&str> = failures.iter().map(|error| &*error.reason).collect();
     CliError::new(
         common_kind.unwrap_or(FailureKind::Unreachable),
-        reasons.join("; "),
+        reasons.join("\n"),
     )
 }
 
