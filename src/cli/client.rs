@@ -34,9 +34,10 @@ use crate::cli::output::{OutputFormat, print_note};
 use crate::cli::retry::{Throttle, rate_limit_delay};
 use crate::config::ENDPOINTS_VAR;
 use crate::error::{CliError, FailureKind};
+pub(super) use response::combine_failures;
 use response::{
-    EndpointResponse, Freshness, classify_request_error, combine_failures, decode_change,
-    decode_json, interpret, interpret_error, unknown_if_lost,
+    EndpointResponse, Freshness, classify_request_error, decode_change, decode_json, interpret,
+    interpret_error, unknown_if_lost,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

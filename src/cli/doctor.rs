@@ -19,7 +19,7 @@ use crate::api::{
     Channels, ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics,
 };
 use crate::cli::address::Address;
-use crate::cli::client::{ClientArgs, ClusterClient};
+use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::credentials::TlsArgs;
 use crate::cli::nsqd_client::{
     NsqdError, check_connect, fetch_info, is_loopback, is_unusable, resolve, try_addresses,
@@ -44,7 +44,7 @@ use findings::{
 Examples:
   raftlookupd doctor --endpoints=host1:4161,host2:4161,host3:4161
   raftlookupd doctor orders           check only the nsqds of this topic
-Exit status: 0 nothing is wrong, 1 a problem was found, 3 no endpoint responds.")]
+Exit status: 0 nothing is wrong, 1 a problem was found or the token was refused, 3 no endpoint responds.")]
 pub(super) struct DoctorCommand {
     /// Only check the nsqds of this topic
     #[arg(value_parser = parse_topic_or_channel)]
@@ -106,33 +106,23 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
     let client = client_args.client()?.with_timeout(RESPONSE_TIMEOUT);
     let mut members = Vec::new();
     let mut responding = Vec::new();
+    let mut failures = Vec::new();
     for endpoint in &client_args.endpoints {
-        let report = fetch_member_report(&client, &client_args.tls_args, endpoint, topic)
-            .await
-            .map_err(|error| error.reason);
-        if let Ok(report) = &report {
-            responding.push((endpoint, report.name.clone()));
+        let report = fetch_member_report(&client, &client_args.tls_args, endpoint, topic).await;
+        match &report {
+            Ok(report) => responding.push((endpoint, report.name.clone())),
+            Err(error) => failures.push(error.clone().context(endpoint)),
         }
         members.push(SurveyedMember {
             endpoint: endpoint.to_string(),
-            report,
+            report: report.map_err(|error| error.reason),
         });
     }
-    let errors: Vec<String> = members
-        .iter()
-        .filter_map(|member| {
-            let reason = member.report.as_ref().err()?;
-            Some(format!("{}: {reason}", member.endpoint))
-        })
-        .collect();
     let Some((endpoint, _)) = responding.first() else {
-        return Err(CliError::new(FailureKind::Unreachable, errors.join("\n")));
+        return Err(survey_error(combine_failures(&failures)));
     };
     let registry = fetch_registry(&client, endpoint, topic).await;
-    let (topics, mut nsqds) = registry.map_err(|reason| {
-        let reason = format!("{endpoint}: {reason}");
-        CliError::new(FailureKind::Unreachable, reason)
-    })?;
+    let (topics, mut nsqds) = registry.map_err(|error| survey_error(error.context(endpoint)))?;
     for (endpoint, member) in responding {
         if let Err(reason) = record_connections(&client, endpoint, &member, &mut nsqds).await {
             print_note(&format!(
@@ -146,6 +136,14 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
         topics,
         nsqds,
     })
+}
+
+/// A survey that failed counts as unreachable, unless the members responded and only the token is wrong.
+fn survey_error(error: CliError) -> CliError {
+    match error.kind {
+        FailureKind::AccessDenied => error,
+        _ => CliError::new(FailureKind::Unreachable, error.reason),
+    }
 }
 
 async fn fetch_member_report(

@@ -9,7 +9,7 @@ use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{free_port, wait_until};
+use crate::support::{free_port, mock_http, wait_until};
 
 /// Announces an nsqd at 127.0.0.1 to these members.
 fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> {
@@ -111,6 +111,13 @@ fn doctor_dials_the_addresses_that_nsqds_announce() {
         "{output:?}"
     );
     run_cli(&[free_port()], &["doctor"]).expect_code(3);
+}
+
+#[test]
+fn a_member_that_requires_a_token_is_not_unreachable() {
+    let port = mock_http::serve(|_, _| (401, r#"{"message":"UNAUTHORIZED"}"#.into()));
+    let output = run_cli(&[port], &["doctor"]).expect_code(1);
+    assert!(output.stderr.contains("--token-file"), "{output:?}");
 }
 
 #[test]
