@@ -69,7 +69,8 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
     let unused = survey.unused_members().join(", ");
     if !unused.is_empty() {
         print_note(&format!(
-            "none of these nsqds is connected to {unused}: see raftlookupd nsqds update"
+            "note: none of these nsqds is connected to {unused}. Two members are enough for an nsqd; to add more, run \
+             raftlookupd nsqds update"
         ));
     }
     if findings.is_empty() {
