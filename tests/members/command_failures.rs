@@ -4,12 +4,13 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
 
 use crate::support::cli::{CommandOutput, run_cli, spawn_cli, wait_for_output};
 use crate::support::cluster::Cluster;
-use crate::support::{free_port, http, mock_http, wait_until};
+use crate::support::{free_port, http, mock_http, wait_for, wait_until};
 
 /// A command with `RAFTLOOKUPD_ENDPOINTS` set to this port.
 fn command_with_endpoint(port: u16, args: &[&str]) -> Command {
@@ -76,6 +77,32 @@ fn each_failed_endpoint_has_its_own_line() {
             assert!(line.starts_with(&prefix), "{output:?}");
         }
     }
+}
+
+#[test]
+fn watch_says_why_it_cannot_reconnect() {
+    let mut cluster = Cluster::start(1, &[]);
+    let member = &mut cluster.members[0];
+    member.post_with_retry("/channel/create?topic=orders&channel=billing");
+    let mut watch = spawn_cli(&[member.http_port], &["watch", "orders"]);
+    let mut changes = BufReader::new(watch.stdout.take().unwrap()).lines();
+    changes.next().unwrap().unwrap();
+    member.kill();
+    let notes = BufReader::new(watch.stderr.take().unwrap()).lines();
+    let (sender, receiver) = mpsc::channel();
+    thread::spawn(move || {
+        notes
+            .map_while(Result::ok)
+            .try_for_each(|note| sender.send(note))
+    });
+    let note = wait_for("watch gives a reason", || {
+        receiver
+            .try_iter()
+            .find(|note| note.starts_with("still disconnected: "))
+    });
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    assert!(note.contains("refused"), "{note}");
 }
 
 #[test]

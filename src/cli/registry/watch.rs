@@ -19,6 +19,9 @@ use crate::text::json;
 /// Delay before the endpoints are tried again.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
+/// The first attempt to reconnect usually fails during an election, which is not worth a note.
+const FAILURES_BEFORE_NOTE: u64 = 2;
+
 /// What was printed, and where to resume.
 #[derive(Default)]
 struct WatchState {
@@ -49,22 +52,37 @@ pub(super) async fn watch(
             StreamEnd::OutputClosed(result) => return result,
         };
         print_note(&format!("disconnected ({reason}); trying all endpoints"));
-        stream = loop {
-            let params = [("topic", topic), ("index", &*state.index)];
-            match client.stream("/watch", &params).await {
-                Ok(stream) => break stream,
-                Err(error)
-                    if matches!(
-                        error.kind,
-                        FailureKind::NotFound | FailureKind::AccessDenied
-                    ) =>
-                {
-                    return Err(error);
-                }
-                Err(_) => tokio::time::sleep(RECONNECT_DELAY).await,
-            }
-        };
+        stream = reconnect(client, topic, &state.index).await?;
         print_note("connected again");
+    }
+}
+
+/// Retries until an endpoint resumes the stream at this index.
+async fn reconnect(
+    client: &ClusterClient,
+    topic: &str,
+    index: &str,
+) -> Result<ResponseStream, CliError> {
+    let mut failures = 0_u64;
+    loop {
+        let error = match client
+            .stream("/watch", &[("topic", topic), ("index", index)])
+            .await
+        {
+            Ok(stream) => return Ok(stream),
+            Err(error) => error,
+        };
+        if matches!(
+            error.kind,
+            FailureKind::NotFound | FailureKind::AccessDenied
+        ) {
+            return Err(error);
+        }
+        failures += 1;
+        if failures == FAILURES_BEFORE_NOTE {
+            print_note(&format!("still disconnected: {error}"));
+        }
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
