@@ -134,6 +134,16 @@ stop() { # HOST...
   done
 }
 
+# Kills what runs on these machines, and erases their disks.
+lose() { # HOST...
+  local machine
+  for machine; do
+    kill -KILL -- "-${group[$machine]}"
+    gone "${group[$machine]}"
+    rm -r "${world:?}/$machine"
+  done
+}
+
 # Ends everything in the background.
 stop_all() { # [SIGNAL]
   local one

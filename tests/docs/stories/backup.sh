@@ -1,13 +1,3 @@
-# The machines fail, and their disks are lost.
-lose() { # HOST...
-  local machine
-  for machine; do
-    kill -KILL -- "-${group[$machine]}"
-    gone "${group[$machine]}"
-    rm -r "${world:?}/$machine"
-  done
-}
-
 # Back up
 cluster '--backup-folder'
 run 'raftlookupd backup raftlookupd.backup'

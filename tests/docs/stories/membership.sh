@@ -1,13 +1,3 @@
-# The machines fail, and their disks are lost.
-lose() { # HOST...
-  local machine
-  for machine; do
-    kill -KILL -- "-${group[$machine]}"
-    gone "${group[$machine]}"
-    rm -r "${world:?}/$machine"
-  done
-}
-
 # Waits until the member on a machine has found out that it was removed.
 removed() { # HOST
   local status=0
