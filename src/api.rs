@@ -573,7 +573,7 @@ pub struct ClusterStatus {
     pub purged_index: u64,
     /// The size of the log in bytes.
     pub log_bytes: u64,
-    /// Whether the member refuses all writes except deletes, because a disk is almost full.
+    /// Whether the member accepts only deletions and tombstones, because its disk or memory is almost full.
     pub read_only: bool,
     /// The free space on the member's disk, in bytes.
     pub disk_free_bytes: u64,

@@ -127,7 +127,7 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
     for (endpoint, member) in responding {
         if let Err(reason) = record_connections(&client, endpoint, &member, &mut nsqds).await {
             print_note(&format!(
-                "{endpoint}: the connections of nsqds were not checked, which requires 0.2.0: {reason}"
+                "{endpoint}: cannot check the connections of nsqds: {reason}"
             ));
         }
     }

@@ -215,7 +215,7 @@ pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &NodeHandle) {
     if let Some(writes) = registry.write_times() {
         encoder.gauge(
             "nsqlookup_slowest_write_seconds",
-            "Duration of the slowest of this member's recent disk writes, including a write still in progress",
+            "Time that the slowest of this member's recent writes took to commit, including a write still in progress",
         )
         .write_value(writes.slowest.as_secs_f64());
     }

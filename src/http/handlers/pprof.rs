@@ -22,14 +22,14 @@ const INDEX_HTML: &str = "<!DOCTYPE html>
 <p>For <code>go tool pprof http://THIS:PORT/debug/pprof/...</code>
 <table>
 <tr><td><a href=\"/debug/pprof/profile?seconds=30\">profile</a>
-<td>where this member spends CPU time; <code>seconds</code> from 1 to 300, one at a time; the first
-takes 200 MB of memory, of which 80 MB stay
+<td>where this member spends CPU time; <code>seconds</code> from 1 to 300, one at a time; after the
+first profile, the profiler keeps using 80 MB of memory
 <tr><td><a href=\"/debug/pprof/heap\">heap</a>
 <td>where its memory was allocated: one allocation in 512 KiB is recorded with its stack
 <tr><td><a href=\"/debug/pprof/cmdline\">cmdline</a>
 <td>the command line, its words separated by NUL
 </table>
-<p>Go's other profiles are about its runtime and do not exist here. The profiles contain their symbols.
+<p>The profiles of the Go runtime are not available. The profiles include symbols, so you do not need the binary.
 <p>A program that was built without profilers, as by <code>cargo dev</code>, only has cmdline.
 ";
 
