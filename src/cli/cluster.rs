@@ -301,11 +301,7 @@ async fn replace(
             "nsqds reconnect to {name} within half a minute: wait for them before you replace another member"
         ));
     }
-    suggest_nsqds_update(
-        client,
-        "update --replace: run this command before you replace another member",
-    )
-    .await;
+    suggest_nsqds_update(client, "update --replace before you replace another member").await;
     Ok(())
 }
 
@@ -443,7 +439,7 @@ async fn remove(
 async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
     if !listed_nsqds(client).await.is_empty() {
         print_note(&format!(
-            "nsqds learn the new addresses from raftlookupd nsqds {command}"
+            "to update the lookupd addresses of running nsqds, run raftlookupd nsqds {command}"
         ));
     }
 }

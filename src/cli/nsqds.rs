@@ -180,7 +180,7 @@ async fn run_update(
 
     for (nsqd, change) in changes.iter().filter(|_| update.yes) {
         apply_change(client, nsqd, change, &members).await?;
-        print_note(&format!("{} is changed", escape(&nsqd.name)));
+        print_note(&format!("updated {}", escape(&nsqd.name)));
     }
     match (changes.is_empty(), update.yes) {
         (true, _) if problems.is_empty() => {
@@ -260,7 +260,7 @@ fn unfixable_problems(
 ) -> Vec<String> {
     let mut problems = Vec::new();
     for SkippedNsqd { nsqd, reason } in skipped {
-        problems.push(format!("{nsqd} is left out: {reason}"));
+        problems.push(format!("skipping {nsqd}: {reason}"));
     }
     for VerifiedNsqd { name, state, .. } in verified {
         let listed = state
@@ -335,7 +335,7 @@ async fn usable_members(
             let reason = format!("{name} {reason}: nothing can be dropped until it does");
             return Err(CliError::new(FailureKind::Refused, reason));
         }
-        print_note(&format!("{name} is left out: it {reason}"));
+        print_note(&format!("skipping member {name}: it {reason}"));
     }
     Ok(usable)
 }
@@ -474,7 +474,7 @@ async fn apply_change(
             let outcome = restore_list(nsqd, &old).await;
             let address = members.get(&missing).map_or("", String::as_str);
             return Err(to_error(format!(
-                "it does not register at {missing}, and {outcome}; check that it can reach {address}"
+                "the nsqd did not register with {missing} in time, and {outcome}; check that it can reach {address}"
             )));
         }
     }

@@ -93,8 +93,8 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
     ];
     let remarks = [
         "already there: topics 1, channels 1, tombstones 0",
-        "skipped: #ephemeral names 1, which are removed with their last nsqd",
-        "skipped: tombstones 1, which have no effect until their nsqds register with the cluster",
+        "skipped #ephemeral names: 1 (such names are removed with their last nsqd)",
+        "skipped tombstones: 1 (import again after their nsqds have registered with the cluster)",
     ];
     let dry_run = run(&["import", "-from", &from, "-to", &to, "-dry-run"]);
     let title = "to be imported: topics 1, channels 2, tombstones 1";
@@ -134,7 +134,9 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
     let after = diff();
     assert_eq!((after.code, after.lines), (Some(0), vec![]));
     assert!(
-        after.stderr.contains("no difference: topics 2, channels 3"),
+        after
+            .stderr
+            .contains("no differences: topics 2, channels 3"),
         "{}",
         after.stderr
     );
@@ -250,12 +252,12 @@ fn an_invalid_response_from_a_source_changes_nothing() {
         (
             200,
             "<html>".to_string(),
-            "/channels does not look like a lookupd's: expected value",
+            "/channels is not a valid lookupd response: expected value",
         ),
         (
             200,
             format!(r#"{{"channels":"{}"}}"#, "long".repeat(1000)),
-            "/channels does not look like a lookupd's: invalid type: string \"longlong",
+            "/channels is not a valid lookupd response: invalid type: string \"longlong",
         ),
         (
             200,

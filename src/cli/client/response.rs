@@ -49,7 +49,10 @@ pub(super) fn interpret<T>(
     }
     let content = decode(&response.body).map_err(|error| {
         let error: String = error.to_string().chars().take(MAX_REASON_CHARS).collect();
-        let reason = format!("{path} does not look like a lookupd's: {}", escape(&error));
+        let reason = format!(
+            "the response to {path} is not a valid lookupd response: {}",
+            escape(&error)
+        );
         CliError::new(FailureKind::WrongServer, reason)
     })?;
     let freshness = if path.starts_with("/cluster/") && lacks_leader(&response.body) {
@@ -215,7 +218,7 @@ fn describe_error_code(message: &str) -> &str {
         "OUTCOME_UNKNOWN" => {
             "the leader did not respond in time, so the change may have been made; check, then retry"
         }
-        "DISK_FULL" => "nothing was changed, since a disk or memory is almost full",
+        "DISK_FULL" => "nothing was changed, since a member's disk or memory is almost full",
         "TOPIC_NOT_FOUND" => "there is no such topic; see raftlookupd topics",
         "CHANNEL_NOT_FOUND" => "there is no such channel; see raftlookupd channels TOPIC",
         "INVALID_ARG_SINCE" => "--since must be a duration, such as 24h, or the id of an event",

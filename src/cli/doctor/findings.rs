@@ -305,7 +305,7 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
     }
     let problems: BTreeSet<&String> = reports().flat_map(|reports| &reports.problems).collect();
     for summary in problems {
-        let advice = "raftlookupd status shows the members.";
+        let advice = "Run raftlookupd status for details.";
         findings.push(Finding::new("cluster", "cluster", summary.clone(), advice));
     }
     let member_count = reports()
@@ -357,7 +357,7 @@ fn check_names(survey: &Survey, findings: &mut Vec<Finding>) {
             let known = survey.topics.iter().map(String::as_str);
             let problem = match closest_match(topic, known) {
                 _ if is_known => "lists no nsqd".into(),
-                Some(other) => format!("there is no such topic, but {other}"),
+                Some(other) => format!("there is no such topic; did you mean {other}?"),
                 None => "there is no such topic".into(),
             };
             let advice = "A topic lists the nsqds that have received a message for it. Run raftlookupd explain for \
@@ -444,7 +444,11 @@ fn check_nsqd(
             add("http-unreachable", problem, advice);
         }
         Some(ProbeResult::OtherNsqd(what)) => {
-            add("another-nsqd", format!("there is {what}"), broadcast_advice);
+            add(
+                "another-nsqd",
+                format!("this address belongs to {what}"),
+                broadcast_advice,
+            );
         }
         Some(ProbeResult::Verified) | None => {}
     }

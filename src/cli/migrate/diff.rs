@@ -27,12 +27,12 @@ pub(super) async fn run(diff: DiffArgs) -> Result<ExitCode, CliError> {
     })?;
     let ephemeral = inventories.source.count_ephemeral_names();
     if ephemeral > 0 {
-        print_note(&format!("skipped: #ephemeral names {ephemeral}"));
+        print_note(&format!("skipped #ephemeral names: {ephemeral}"));
     }
     if differences.is_empty() {
         let totals = inventories.source.durable_totals();
         print_note(&format!(
-            "no difference: topics {}, channels {}, producers of topics {}",
+            "no differences: topics {}, channels {}, topic registrations {}",
             totals.topics, totals.channels, totals.producers
         ));
         return Ok(ExitCode::SUCCESS);

@@ -144,14 +144,13 @@ impl ImportPlan {
         ];
         if self.ephemeral_names > 0 {
             lines.push(format!(
-                "skipped: #ephemeral names {}, which are removed with their last nsqd",
+                "skipped #ephemeral names: {} (such names are removed with their last nsqd)",
                 self.ephemeral_names
             ));
         }
         if self.skipped_tombstones > 0 {
             lines.push(format!(
-                "skipped: tombstones {}, which have no effect until their nsqds register with \
-                 the cluster",
+                "skipped tombstones: {} (import again after their nsqds have registered with the cluster)",
                 self.skipped_tombstones
             ));
         }
@@ -226,7 +225,7 @@ mod tests {
              + tombstone c h:1\n\
              imported: topics 1, channels 2, tombstones 1\n\
              already there: topics 2, channels 2, tombstones 1\n\
-             skipped: tombstones 1, which have no effect until their nsqds register with the cluster"
+             skipped tombstones: 1 (import again after their nsqds have registered with the cluster)"
         );
     }
 
@@ -241,7 +240,7 @@ mod tests {
              + tombstone b#ephemeral h:1\n\
              imported: topics 1, channels 0, tombstones 1\n\
              already there: topics 0, channels 0, tombstones 0\n\
-             skipped: #ephemeral names 2, which are removed with their last nsqd"
+             skipped #ephemeral names: 2 (such names are removed with their last nsqd)"
         );
     }
 

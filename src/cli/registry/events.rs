@@ -46,7 +46,7 @@ async fn print_page(
     let History { events, next } = parse_response(&response)?;
     if events.is_empty() && args.producer.is_some() && since == args.since.as_deref() {
         print_note(
-            "no events found; an nsqd that is no longer connected is known only by its TCP port",
+            "no events found; if the nsqd is no longer connected, specify its TCP port instead of its HTTP port",
         );
     }
     let lines = events

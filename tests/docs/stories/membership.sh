@@ -22,7 +22,7 @@ removed host4
 
 # Tell running nsqds about members: this one cannot be reached
 nsqd_with nsqd1 orders billing
-shows 'raftlookupd nsqds update' 'nsqd1:4150 is left out'
+shows 'raftlookupd nsqds update' 'skipping nsqd1:4150'
 
 # Empty a data path
 on host4 shows '--set-aside' "moved the member's data to"
