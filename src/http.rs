@@ -273,7 +273,7 @@ impl AppState {
     pub(crate) fn loading_error(&self) -> HttpError {
         HttpError::Loading(self.startup.wait_reason().map(|(reason, since)| {
             let since = human_duration(since);
-            format!("waiting for {since}: {reason}")
+            format!("the member has been waiting for {since}: {reason}")
         }))
     }
 

@@ -183,9 +183,11 @@ impl Alarm {
                 human_size(*free),
                 human_size(*needed)
             ),
-            Alarm::NoMemory => format!("the memory of {member} is almost full"),
+            Alarm::NoMemory => format!(
+                "the memory of {member} is almost full: delete topics, or give the member more memory"
+            ),
             Alarm::LeaderNoSpace => "the leader's disk or memory is almost full".into(),
-            Alarm::DiskHangs => format!("a disk sync of {member} does not finish"),
+            Alarm::DiskHangs => format!("a disk sync at {member} hangs: check its disk"),
             Alarm::StateDiffers(peers) => {
                 let peers = peers.join(", ");
                 format!("the registry of {member} differs from that of {peers}")
@@ -208,9 +210,9 @@ impl Alarm {
             Alarm::WritesSlow { slowest, leader } => {
                 let took = human_duration(*slowest);
                 let suspects = if leader == member {
-                    format!("the disk of {leader}, the leader, and its links to the others")
+                    format!("the disk of the leader, {leader}, and its links to the other members")
                 } else {
-                    format!("the disk of {leader}, the leader, and the link between the two")
+                    format!("the disk of the leader, {leader}, and its link to {member}")
                 };
                 format!("writes at {member} take {took}: check {suspects}")
             }
@@ -218,7 +220,7 @@ impl Alarm {
                 format!("{member} cannot write scheduled backups: {reason}")
             }
             Alarm::FileUnusable { flag, reason } => format!(
-                "{member} cannot use its changed --{flag}, and would not start again: {reason}"
+                "{member} cannot load the changed file for --{flag}, so its next start would fail: {reason}"
             ),
         };
         RaisedAlarm {
@@ -572,7 +574,10 @@ mod tests {
             ]
         );
         health.alarms = vec![Alarm::DiskHangs.raised_by("m2")];
-        assert_eq!(health.problems(), ["a disk sync of m2 does not finish"]);
+        assert_eq!(
+            health.problems(),
+            ["a disk sync at m2 hangs: check its disk"]
+        );
     }
 
     #[test]
@@ -663,12 +668,12 @@ mod tests {
                 "--tombstone-lifetime is 45s at a, but 1m0s at b, c",
                 "the disk of a is almost full: /data has 2 KiB free, and needs 64 MiB. Registrations are refused \
                  there until there is space",
-                "a disk sync of b does not finish",
+                "a disk sync at b hangs: check its disk",
                 "the registry of a differs from that of b, c",
-                "writes at a take 2.3 s: check the disk of b, the leader, and the link between the two",
-                "writes at b take 2.3 s: check the disk of b, the leader, and its links to the others",
+                "writes at a take 2.3 s: check the disk of the leader, b, and its link to a",
+                "writes at b take 2.3 s: check the disk of the leader, b, and its links to the other members",
                 "c cannot write scheduled backups: no such directory",
-                "c cannot use its changed --tls-cert, and would not start again: it has no certificate",
+                "c cannot load the changed file for --tls-cert, so its next start would fail: it has no certificate",
             ]
         );
     }

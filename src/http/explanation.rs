@@ -301,7 +301,7 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
         format!("has sent no PING to {members} within --inactive-producer-timeout")
     }));
     clauses.extend(members_hidden_by(HiddenReason::MemberAway).map(|members| {
-        format!("was connected to {members}, away for longer than --inactive-producer-timeout")
+        format!("was connected to {members}, which the leader has not heard from within --inactive-producer-timeout")
     }));
     clauses.extend(
         members_hidden_by(HiddenReason::MemberRemoved)
@@ -449,7 +449,7 @@ pub(super) fn event_summary(entry: &HistoryEntry, member: &str) -> String {
         }
         Action::Connected => format!("{nsqd} connected to {member}"),
         Action::Disconnected if entry.cause == Cause::Leader => {
-            format!("{nsqd} did not return, and is unlisted")
+            format!("{nsqd} did not reconnect, and was unlisted")
         }
         Action::Disconnected => format!("{nsqd} disconnected from {member}"),
         Action::Inactive => format!("{nsqd} stopped sending PINGs to {member}"),
@@ -650,7 +650,7 @@ mod tests {
             ),
             (
                 HiddenReason::MemberAway,
-                "was connected to a and b, away for longer than --inactive-producer-timeout",
+                "was connected to a and b, which the leader has not heard from within --inactive-producer-timeout",
             ),
             (
                 HiddenReason::MemberRemoved,

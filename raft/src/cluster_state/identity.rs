@@ -216,7 +216,7 @@ fn load_or_new(data_path: &Path, name: &str, bootstrap_mode: &BootstrapMode) -> 
     if identity.name != name && *bootstrap_mode != BootstrapMode::SingleMember {
         return Err(Error::Membership(format!(
             "{} holds the data of member {:?}, but this member is called {name:?}: \
-             give --name {} or another --data-path",
+             start it with --name {}, or with another --data-path",
             data_path.display(),
             identity.name,
             identity.name,

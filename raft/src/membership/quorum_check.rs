@@ -60,8 +60,8 @@ pub(crate) enum UnsafeChange {
     },
     /// The cluster would no longer tolerate a failure, although it does now.
     #[error(
-        "without {leaving}, the cluster has {voters} voters of which {reachable} respond, and cannot lose \
-         another voter; with {leaving} it can. Add a member first, or repeat the command with --force"
+        "without {leaving}, the cluster has {voters} voters, of which {reachable} respond, so one more failure \
+         would cost the quorum. Add a member first, or repeat the command with --force"
     )]
     LosesTolerance {
         leaving: String,
@@ -266,8 +266,8 @@ mod tests {
         );
         assert_eq!(
             reason_of("a b c", 3),
-            "without c, the cluster has 2 voters of which 2 respond, and cannot lose another voter; \
-             with c it can. Add a member first, or repeat the command with --force"
+            "without c, the cluster has 2 voters, of which 2 respond, so one more failure would cost the \
+             quorum. Add a member first, or repeat the command with --force"
         );
     }
 

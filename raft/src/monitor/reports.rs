@@ -681,7 +681,7 @@ mod tests {
                 .alarms_for_peers()
                 .into_iter()
                 .map(|alarm| alarm.summary);
-            let hangs = "a disk sync of m1 does not finish";
+            let hangs = "a disk sync at m1 hangs: check its disk";
             assert_eq!(summaries.collect::<Vec<_>>(), [hangs]);
         });
     }

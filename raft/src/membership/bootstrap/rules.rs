@@ -64,7 +64,7 @@ pub(super) fn describe_missing(me: &Hello, responses: &HelloResponses) -> String
         // Every member responds.
         Some((first, address)) if missing.is_empty() => {
             format!(
-                "{first} at {address}: this member is the first by name, and has not formed the cluster yet"
+                "{first} at {address}: it must form the cluster, because its name sorts first, and has not done so yet"
             )
         }
         _ => missing,

@@ -143,10 +143,10 @@ pub(crate) enum ConnectionRefusal {
         id: MemberId,
     },
     /// The server has the right node id, but another data path.
-    #[error("the address leads to another data path of that member")]
+    #[error("the process at this address has the member's id, but a different data path")]
     WrongInstance,
     /// The client has the node id of a member, but another data path.
-    #[error("the cluster knows member {id} by another data path")]
+    #[error("the cluster has recorded a different data path for member {id}")]
     UnknownInstance {
         /// The client's node id.
         id: MemberId,
