@@ -42,13 +42,29 @@ function withCode(message) {
 
 // Cluster health
 
+const hasAlarm = (member, health) => health.alarms.some((alarm) => alarm.member === member.name);
+
+/** The time since a member last replied to this member. */
+const ownContactMs = (member, status) => status.members.find(({ id }) => id === member.id)?.last_contact_ms ?? null;
+
+/** Whether a member responds, but acknowledges no entries because of an alarm such as a full disk. */
+function isStalled(member, health, status) {
+  const responds = member.id === status.id || (ownContactMs(member, status) ?? Infinity) < MAX_CONTACT_AGE_MS;
+  return member.heard === false && responds && hasAlarm(member, health);
+}
+
+/** Whether failed members have used up the failure tolerance. */
+function isQuorumAtRisk(health) {
+  return health.failure_tolerance === 0 && (!health.quorum || health.members.some((member) => member.heard === false));
+}
+
 /** The time since the last contact with a member: the leader's contact or, without a leader, this member's own. */
 function lastContactMs(member, status) {
-  return member.heard_ms ?? status.members.find(({ id }) => id === member.id)?.last_contact_ms ?? null;
+  return member.heard_ms ?? ownContactMs(member, status);
 }
 
 function isReachable(member, health, status) {
-  if (member.id === status.id) {
+  if (member.id === status.id || isStalled(member, health, status)) {
     return true;
   }
   return health.quorum ? member.heard !== false : (lastContactMs(member, status) ?? Infinity) < MAX_CONTACT_AGE_MS;
@@ -125,8 +141,7 @@ function whatStillWorks(state) {
   const text = areWritesAffected
     ? "The cluster has a quorum and lookups still work, but some registrations may be delayed or refused."
     : "The cluster has a quorum, so lookups and registrations still work.";
-  const isAtRisk = health.failure_tolerance === 0 && unreachableMembers(state).length > 0;
-  return isAtRisk ? `${text} If one more voter fails, the quorum is lost.` : text;
+  return isQuorumAtRisk(health) ? `${text} If one more voter fails, the quorum is lost.` : text;
 }
 
 /** The form that replaces every view while the member requires a token. */
@@ -161,7 +176,7 @@ export function cluster(state) {
     h("dl", { class: "stats" },
       field("Leader", members.find((member) => member.leader)?.name ?? "none", !health.quorum && "critical"),
       field("Members up", `${members.length - unreachable} of ${members.length}`, unreachable > 0 && severity),
-      field("Failure tolerance", tolerance ?? "unknown", unreachable > 0 && tolerance === 0 && severity),
+      field("Failure tolerance", tolerance ?? "unknown", isQuorumAtRisk(health) && severity),
       field("Topics", number(status.topics)),
       field("Channels", number(status.channels)),
       field("nsqds", number(status.producers))),
@@ -198,13 +213,14 @@ function memberCard(member, { health, status, healthError }) {
   const severity = isReachable(member, health, status) ? "good" : health.quorum ? "warning" : "critical";
   const isFollower = member.role === "voter" && health.quorum && severity === "good";
   const role = member.leader ? "leader" : isFollower ? "follower" : member.role;
-  const contactMs = lastContactMs(member, status);
+  const contactMs = isStalled(member, health, status) ? ownContactMs(member, status) : lastContactMs(member, status);
   const isContactShown = !member.leader && !(isLocal && contactMs === null);
   // While this member does not respond, its last report says nothing about who is reachable now.
   const reachability = healthError ? tag("neutral", "state unknown") : tag(severity, severity === "good" ? "reachable" : "unreachable");
-  return h("li", { class: `member ${healthError ? "neutral" : severity}` },
+  const isAlarmed = severity === "good" && hasAlarm(member, health);
+  return h("li", { class: `member ${healthError ? "neutral" : isAlarmed ? "warning" : severity}` },
     h("h3", {}, isLocal ? [member.name, " ", h("small", {}, "this member")] : memberLink(member.id, status, "", member.name)),
-    h("p", {}, tag(member.leader ? "leader" : "neutral", role), " ", reachability),
+    h("p", {}, tag(member.leader ? "leader" : "neutral", role), " ", reachability, isAlarmed && [" ", tag("warning", "alarm")]),
     h("dl", {},
       field("Last contact", !isContactShown ? "–" : contactMs === null ? "unknown" : ago(contactMs)),
       field("Replication lag", member.lag === null ? "unknown" : count(member.lag, "entry", "entries")),
