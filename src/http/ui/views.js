@@ -70,6 +70,8 @@ function isReachable(member, health, status) {
   return health.quorum ? member.heard !== false : (lastContactMs(member, status) ?? Infinity) < MAX_CONTACT_AGE_MS;
 }
 
+const isBehind = (status) => status.staleness_ms >= MAX_CONTACT_AGE_MS;
+
 function unreachableMembers({ health, status }) {
   const members = health && status ? health.members.filter((member) => !isReachable(member, health, status)) : [];
   return members.map(({ name }) => name).sort(compareText);
@@ -138,9 +140,10 @@ function whatStillWorks(state) {
   const { health, status } = state;
   const areWritesAffected = status.read_only || status.pending_registrations > 0 || health.writes_slow
     || health.alarms.some((alarm) => !BACKGROUND_ALARMS.includes(alarm.type));
-  const text = areWritesAffected
+  const works = areWritesAffected
     ? "The cluster has a quorum and lookups still work, but some registrations may be delayed or refused."
     : "The cluster has a quorum, so lookups and registrations still work.";
+  const text = isBehind(status) ? `${works} Lookups at this member may be out of date.` : works;
   return isQuorumAtRisk(health) ? `${text} If one more voter fails, the quorum is lost.` : text;
 }
 
@@ -167,7 +170,7 @@ export function cluster(state) {
   const severity = health.quorum ? "warning" : "critical";
   const tolerance = health.failure_tolerance;
   const alarms = health.alarms.filter((alarm) => alarm.member === status.name).map((alarm) => alarm.type);
-  const isUpToDate = status.staleness_ms < MAX_CONTACT_AGE_MS;
+  const isUpToDate = !isBehind(status);
   const pending = status.pending_registrations;
   const isAllClear = health.healthy && !healthError && health.warnings.length === 0 && pending === 0;
   return [
@@ -343,10 +346,13 @@ function channelList(channels) {
   });
 }
 
-/** Whether the view receives live updates or, without a quorum, how stale it may be. */
+/** Whether the view receives live updates or, if this member has no quorum or is behind, how stale it may be. */
 function freshnessTag({ isLive, health, status }) {
   if (isLive && health && !health.quorum) {
     return tag("critical", status ? `stale by ${duration(status.staleness_ms)}` : "stale");
+  }
+  if (isLive && status && isBehind(status)) {
+    return tag("warning", `stale by ${duration(status.staleness_ms)}`);
   }
   return isLive ? tag("good", "live") : tag("neutral", "connecting");
 }
