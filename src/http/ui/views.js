@@ -159,6 +159,18 @@ export function login(errorCode, hasToken) {
     muted("The token is kept only until you close or reload this page."));
 }
 
+const ALARM_NAMES = {
+  no_space: "disk almost full (read-only)",
+  no_memory: "memory almost full (read-only)",
+  leader_no_space: "leader's disk or memory almost full",
+  disk_hangs: "disk sync hangs",
+  state_differs: "registry differs from other members",
+  settings_differ: "settings differ from other members",
+  writes_slow: "slow writes",
+  backups_fail: "scheduled backups fail",
+  file_unusable: "changed file cannot be loaded",
+};
+
 /** The members, the size of the registry, and the state of this member. */
 export function cluster(state) {
   const { health, status, healthError, backupTime } = state;
@@ -192,8 +204,8 @@ export function cluster(state) {
       field("Registry", isUpToDate ? "up to date" : `up to ${duration(status.staleness_ms)} behind`, !isUpToDate && severity),
       field("Pending registrations", pending > 0 ? `${number(pending)} (served by this member, but not committed)` : "none", pending > 0 && "warning"),
       field("Slowest recent write", slowestWrite(health), health.writes_slow && "warning"),
-      field("Alarms", alarms.join(", ") || "none", alarms.length > 0 && "warning"),
-      field("Free disk space", bytes(status.disk_free_bytes) + (status.read_only ? " (read-only)" : ""), status.read_only && "warning"),
+      field("Alarms", alarms.map((type) => ALARM_NAMES[type] ?? type).join(", ") || "none", alarms.length > 0 && "warning"),
+      field("Free disk space", bytes(status.disk_free_bytes), alarms.includes("no_space") && "warning"),
       field("Last scheduled backup", lastBackup(backupTime)),
       field("Applied log index", number(status.applied_index)),
       field("Registry hash", h("code", {}, status.state_hash.slice(0, 16)))),
