@@ -180,7 +180,7 @@ export function cluster(state) {
   const members = health.members.toSorted((a, b) => compareText(a.name, b.name));
   const unreachable = unreachableMembers(state).length;
   const severity = health.quorum ? "warning" : "critical";
-  const tolerance = health.failure_tolerance;
+  const tolerance = healthError ? null : health.failure_tolerance;
   const alarms = health.alarms.filter((alarm) => alarm.member === status.name).map((alarm) => alarm.type);
   const isUpToDate = !isBehind(status);
   const pending = status.pending_registrations;
@@ -190,7 +190,7 @@ export function cluster(state) {
     h("div", {}, isAllClear && banner("good", "Healthy: all members are up to date.")),
     h("dl", { class: "stats" },
       field("Leader", members.find((member) => member.leader)?.name ?? "none", !health.quorum && "critical"),
-      field("Members up", `${members.length - unreachable} of ${members.length}`, unreachable > 0 && severity),
+      field("Members up", healthError ? "unknown" : `${members.length - unreachable} of ${members.length}`, unreachable > 0 && severity),
       field("Failure tolerance", tolerance ?? "unknown", isQuorumAtRisk(health) && severity),
       field("Topics", number(status.topics)),
       field("Channels", number(status.channels)),
@@ -237,7 +237,7 @@ function memberCard(member, { health, status, healthError }) {
     h("h3", {}, isLocal ? [member.name, " ", h("small", {}, "this member")] : memberLink(member.id, status, "", member.name)),
     h("p", {}, tag(member.leader ? "leader" : "neutral", role), " ", reachability, isAlarmed && [" ", tag("warning", "alarm")]),
     h("dl", {},
-      field("Last contact", !isContactShown ? "–" : contactMs === null ? "unknown" : ago(contactMs)),
+      field("Last contact", !isContactShown ? "–" : healthError || contactMs === null ? "unknown" : ago(contactMs)),
       field("Replication lag", member.lag === null ? "unknown" : count(member.lag, "entry", "entries")),
       field("Version", member.version ?? "unknown"),
       field("Peer address", status.members.find(({ id }) => id === member.id)?.peer_address ?? "unknown")));
