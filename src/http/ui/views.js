@@ -633,7 +633,14 @@ const HIDDEN_REASONS = {
   member_removed: "member removed",
 };
 
-function connectionTable(connections, { topicName, nsqdAddress, status }) {
+function connectionTable(connections, state) {
+  const { topicName, nsqdAddress, status } = state;
+  const unreachable = unreachableMembers(state);
+  const stateTag = ({ name, hidden }) => {
+    // Without a quorum, the registry cannot record that a member is away.
+    const problem = hidden ?? (unreachable.includes(name) && "member_away");
+    return problem ? tag("warning", HIDDEN_REASONS[problem] ?? problem) : tag("good", "active");
+  };
   const lastPing = ({ id, name, inherited, heard_ms: heardMs }) => {
     if (inherited) {
       return "none since the member restarted";
@@ -654,7 +661,7 @@ function connectionTable(connections, { topicName, nsqdAddress, status }) {
       { label: "Source address", cell: (connection) => connection.remote_address },
       { label: "Connected", cell: (connection) => ago(connection.connected_ms) },
       { label: "Last ping", cell: lastPing },
-      { label: "State", cell: ({ hidden }) => (hidden ? tag("warning", HIDDEN_REASONS[hidden] ?? hidden) : tag("good", "active")) },
+      { label: "State", cell: stateTag },
     ],
   });
 }
