@@ -35,7 +35,7 @@ function hostAndPort(text) {
   return [h("bdi", { dir: "ltr" }, text.slice(0, colon)), h("span", { class: "port" }, text.slice(colon))];
 }
 
-/** Renders the `quoted` parts of a server message as code. */
+/** Renders the `quoted` parts of a server message as code. Not for messages that contain an nsqd's address. */
 function withCode(message) {
   return message.split(/`([^`]+)`/).map((part, index) => (index % 2 === 1 ? h("code", {}, part) : part));
 }
@@ -376,7 +376,7 @@ function producerTable(state, hrefOf) {
     && connection.disconnected_ms === null && connection.hidden !== "not_registered";
   const memberNames = (producer) => producer.members.filter(isConnected).map((member) => member.name);
   // The summary starts by naming the nsqd and the topic, which the table already shows.
-  const reason = (producer) => withCode(producer.summary.split(` for ${name}: `)[1] ?? producer.summary);
+  const reason = (producer) => producer.summary.split(` for ${name}: `)[1] ?? producer.summary;
   const departure = ({ unregistered_ms: unregistered, disconnected_ms: disconnected }) => (
     unregistered === null ? `disconnected ${ago(disconnected)}` : `unregistered the topic ${ago(unregistered)}`);
   return h("div", {},
@@ -497,7 +497,7 @@ export function nsqd(state) {
 // Events
 
 const TIME_COLUMN = { label: "Time (UTC)", cell: (event) => h("time", {}, utc(event.at_ms)) };
-const EVENT_COLUMN = { label: "Event", cell: (event) => withCode(event.summary) };
+const EVENT_COLUMN = { label: "Event", cell: (event) => event.summary };
 
 function recentEvents(events) {
   return events && [
@@ -619,7 +619,7 @@ function explainResult(state) {
   const { producers, summary } = explanation;
   const areAllListed = producers.length > 0 && producers.every((producer) => producer.listed);
   return [
-    banner(areAllListed ? "good" : "warning", withCode(`${summary}.`)),
+    banner(areAllListed ? "good" : "warning", `${summary}.`),
     producers.length > 0 && nsqdAddress
       ? connectionTable(producers[0].members, state)
       : producerTable(state, (producerAddress) => route("explain", topicName, producerAddress)),
