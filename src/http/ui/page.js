@@ -118,8 +118,9 @@ const EXPLAIN_ERRORS = {
 
 const pollExplanation = (signal, parameters) => poll(signal, "explain", (json, error) => {
   state.explanation = json ?? state.explanation;
-  // The banner reports network errors.
-  state.explainError = error instanceof ApiError && (error.reason ?? EXPLAIN_ERRORS[error.message] ?? error.message);
+  // The banner reports network errors, and that the member is starting.
+  const isShown = error instanceof ApiError && error.message !== "LOADING";
+  state.explainError = isShown && (error.reason ?? EXPLAIN_ERRORS[error.message] ?? error.message);
 }, () => parameters);
 
 const pollRecentEvents = (signal, parameters) => poll(signal, "events", (json) => {
