@@ -16,7 +16,8 @@ export class ApiError extends Error {
 let token = "";
 
 export function setToken(value) {
-  token = value;
+  // fetch() throws if a header has a character such as "…". With a placeholder, the member rejects the token instead.
+  token = value.replace(/[^ -~]/g, "?");
 }
 
 export const hasToken = () => token !== "";
