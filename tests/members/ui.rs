@@ -44,6 +44,25 @@ fn the_ui_follows_the_cluster() {
     browser.wait_for_texts(&["No quorum.", "Lookups still work", "1 of 3"]);
     browser.evaluate("location.hash = '#/topics/orders'");
     browser.wait_for_texts(&["No quorum.", "stale by", "h1:4150"]);
+
+    browser.evaluate("location.hash = '#/'");
+    browser.wait_for_texts(&["1 of 3"]);
+    cluster.members[here].kill();
+    wait_until("the outdated count of members is gone", || {
+        browser.evaluate("document.body.innerText.includes('1 of 3')") == false
+    });
+    browser.wait_for_texts(&["state unknown"]);
+}
+
+#[test]
+fn the_ui_names_alarms() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let member = start_single_member(dir.path(), &["--max-memory-bytes=1".into()]);
+    browser.open(&ui_url(&member, ""));
+    browser.wait_for_texts(&["memory almost full (read-only)", "lookups still work"]);
 }
 
 #[test]
@@ -144,10 +163,16 @@ fn the_ui_prompts_for_a_token() {
         "token required",
         "This member requires a token with the read scope.",
     ]);
-    browser.evaluate(&format!(
-        "document.querySelector('#login input').value = '{token}'; \
-         document.querySelector('#login button').click()"
-    ));
+    let submit = |token: &str| {
+        format!(
+            "document.querySelector('#login input').value = '{token}'; \
+             document.querySelector('#login button').click()"
+        )
+    };
+    // A browser refuses to send this in a header.
+    browser.evaluate(&submit("rlk_…"));
+    browser.wait_for_texts(&["That token is invalid or has expired."]);
+    browser.evaluate(&submit(&token));
     browser.wait_for_texts(&["healthy", "live", "h1:4150", "billing"]);
 }
 
