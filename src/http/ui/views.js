@@ -562,7 +562,7 @@ export function idle({ idleNames }) {
     : `They are removed after ${duration(idleNames.retention_ms)}, unless they are pinned or declared.`;
   return [
     heading,
-    muted(`Topics and channels are idle when no nsqd has registered them. ${retention}`),
+    muted(`Topics and channels are idle when no nsqd has registered them, and appear here within a minute. ${retention}`),
     table(idleNames.idle, {
       ...common,
       id: "idle",
