@@ -34,8 +34,9 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: cargo install cargo-deb --locked
-      - run: cargo install cargo-cyclonedx --locked
+      # Newer versions may require a newer Rust, which would show only after the tag is public.
+      - run: cargo install cargo-deb --locked --version 3.8.0
+      - run: cargo install cargo-cyclonedx --locked --version 0.5.10
       - run: BUILT_FROM=$(echo "$GITHUB_SHA" | cut -c1-9) deploy/release/build dist
       - uses: actions/upload-artifact@v4
         with:
