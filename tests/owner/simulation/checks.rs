@@ -456,8 +456,8 @@ impl World {
 
     /// Checks that a running nsqd without faults reconnects within its grace period.
     fn check_expired(&mut self) {
-        for (producer, ended, node_indexes) in std::mem::take(&mut self.checker.expiring) {
-            let lost = node_indexes.iter().any(|node_index| {
+        for (producer, ended, mut expired_at) in std::mem::take(&mut self.checker.expiring) {
+            expired_at.retain(|node_index| {
                 let member = self.nodes[*node_index].member.id;
                 let recorded = self
                     .log
@@ -466,7 +466,8 @@ impl World {
                 recorded.is_none()
             });
             let nsqd = self.nsqds.iter().find(|nsqd| nsqd.producer == producer);
-            let Some(nsqd) = nsqd.filter(|_| lost && self.is_unique(producer)) else {
+            let Some(nsqd) = nsqd.filter(|_| !expired_at.is_empty() && self.is_unique(producer))
+            else {
                 continue;
             };
             let was_disturbed = nsqd.disturbed_at > ended + 300;
@@ -477,7 +478,7 @@ impl World {
             });
             let outlives =
                 |node_index: &usize| self.had_later_session(*node_index, producer, ended);
-            if nsqd.is_running && node_indexes.iter().any(outlives) {
+            if nsqd.is_running && expired_at.iter().any(outlives) {
                 self.report_violation(
                     "expired",
                     format!("h{producer} lives, and had a session after {ended}"),
