@@ -30,14 +30,14 @@ use crate::text::json;
 /// Unit of allocation, sending and accounting.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
 
-/// Memory for responses about the whole registry: 192 MiB.
-const REGISTRY_POOL_CHUNKS: usize = 3 << 10;
+/// The size limit of a response about the whole registry: 192 MiB.
+const MAX_REGISTRY_RESPONSE_CHUNKS: usize = 3 << 10;
 
-/// Memory for responses about one topic: 64 MiB.
-const TOPIC_POOL_CHUNKS: usize = 1 << 10;
+/// The size limit of a response about one topic: 64 MiB.
+const MAX_TOPIC_RESPONSE_CHUNKS: usize = 1 << 10;
 
-/// Memory that the cache may keep: 32 MiB. The topic pool has this much extra memory, so that cached responses never
-/// prevent a large topic from being built. The cache holds at most two responses about the whole registry.
+/// Memory that the cache may keep: 32 MiB. Each pool has this much memory beyond its size limit, so that cached
+/// responses never prevent a large response from being built.
 pub(super) const MAX_CACHED_CHUNKS: usize = 1 << 9;
 
 /// How long a request waits for its build permit and for memory. nsqadmin's timeout is about the same.
@@ -102,12 +102,13 @@ enum ClientState {
 
 impl Default for ResponsePools {
     fn default() -> Self {
+        let pool = |max_response_chunks| Pool {
+            max_response_chunks,
+            ..Pool::new(max_response_chunks + MAX_CACHED_CHUNKS, QUEUE_TIMEOUT)
+        };
         ResponsePools {
-            registry: Pool::new(REGISTRY_POOL_CHUNKS, QUEUE_TIMEOUT),
-            topic: Pool {
-                max_response_chunks: TOPIC_POOL_CHUNKS,
-                ..Pool::new(TOPIC_POOL_CHUNKS + MAX_CACHED_CHUNKS, QUEUE_TIMEOUT)
-            },
+            registry: pool(MAX_REGISTRY_RESPONSE_CHUNKS),
+            topic: pool(MAX_TOPIC_RESPONSE_CHUNKS),
         }
     }
 }

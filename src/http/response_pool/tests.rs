@@ -201,6 +201,19 @@ async fn a_response_larger_than_the_pool_is_refused() {
 }
 
 #[tokio::test]
+async fn a_full_cache_leaves_room_for_the_largest_response() {
+    let pools = ResponsePools::default();
+    for pool in [pools.registry, pools.topic] {
+        let cached = build_body(&pool, MAX_CACHED_CHUNKS * CHUNK_BYTES).await;
+        assert!(cached.is_ok());
+        assert_eq!(
+            pool.free_chunks.available_permits(),
+            pool.max_response_chunks
+        );
+    }
+}
+
+#[tokio::test]
 async fn waiting_for_the_build_permit_times_out() {
     let pool = Arc::new(Pool::new(3, Duration::from_millis(50)));
     let connection = TestConnection::new().await;
