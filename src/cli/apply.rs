@@ -204,7 +204,7 @@ async fn declare_or_withdraw(
     let changed = for_each_concurrent(names.iter().cloned(), work, count).await;
     changed.map_err(|error: CliError| {
         let (total, reason) = (names.len(), error.reason);
-        let reason = format!("{reason}; {done} of {total} names are done, run the command again");
+        let reason = format!("{reason}\n{done} of {total} names are done: run the command again");
         CliError { reason, ..error }
     })
 }

@@ -278,7 +278,7 @@ impl ClusterClient {
         }
     }
 
-    /// Appends the cluster's health problems to an error that they may have caused.
+    /// Appends the cluster's health problems, one on each line, to an error that they may have caused.
     async fn add_health_context<T>(
         &self,
         endpoint: &Address,
@@ -295,11 +295,9 @@ impl ClusterClient {
             }
             content => return content,
         };
-        let reason = problems_suffix(&self.fetch_health(endpoint).await);
-        Err(CliError {
-            reason: error.reason + &reason,
-            ..error
-        })
+        let mut lines = self.fetch_health(endpoint).await.complaints;
+        lines.insert(0, error.reason);
+        Err(CliError::new(error.kind, lines.join("\n")))
     }
 
     /// Returns the response of each endpoint, if there are several endpoints. Slow endpoints are left out.

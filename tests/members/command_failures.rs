@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
+use raftlookupd::api::ClusterHealth;
+
 use crate::support::cli::{CommandOutput, run_cli, spawn_cli, wait_for_output};
 use crate::support::cluster::Cluster;
 use crate::support::{free_port, http, mock_http, wait_for, wait_until};
@@ -77,6 +79,27 @@ fn each_failed_endpoint_has_its_own_line() {
             assert!(line.starts_with(&prefix), "{output:?}");
         }
     }
+}
+
+#[test]
+fn a_lost_quorum_is_explained_on_its_own_line() {
+    let health = ClusterHealth {
+        complaints: vec!["b is down".into()],
+        ..ClusterHealth::default()
+    };
+    let port = mock_http::serve(move |_, target| match target {
+        "/cluster/health" => (503, serde_json::to_string(&health).unwrap()),
+        _ => (503, r#"{"message":"NO_QUORUM"}"#.into()),
+    });
+    let stderr = |args: &[&str]| run_cli(&[port], args).expect_code(4).stderr;
+    assert_eq!(
+        stderr(&["topic", "create", "orders"]),
+        "raftlookupd: nothing was changed, since there is no quorum\nraftlookupd: b is down\n"
+    );
+    assert_eq!(
+        stderr(&["watch", "orders"]),
+        "raftlookupd: there is no quorum\nraftlookupd: b is down\n"
+    );
 }
 
 #[test]

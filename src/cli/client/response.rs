@@ -96,7 +96,7 @@ pub(super) fn interpret_error<T>(
     let text = escape(
         reason
             .as_deref()
-            .unwrap_or_else(|| describe_error_code(&message)),
+            .unwrap_or_else(|| describe_error_code(method, &message)),
     );
     let error = match &*message {
         "LOADING" => return Err(CliError::new(FailureKind::Unreachable, text)),
@@ -212,8 +212,9 @@ fn is_health_report(response: &BufferedResponse) -> bool {
 }
 
 /// Translates an error code into a message for the user.
-fn describe_error_code(message: &str) -> &str {
+fn describe_error_code<'a>(method: &Method, message: &'a str) -> &'a str {
     match message {
+        "NO_QUORUM" if method.is_safe() => "there is no quorum",
         "NO_QUORUM" => "nothing was changed, since there is no quorum",
         "OUTCOME_UNKNOWN" => {
             "the leader did not respond in time, so the change may have been made; check, then retry"
