@@ -303,8 +303,11 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
             findings.push(Finding::new("members-differ", "cluster", problem, advice));
         }
     }
-    let problems: BTreeSet<&String> = reports().flat_map(|reports| &reports.problems).collect();
-    for summary in problems {
+    let problems: BTreeMap<Vec<&str>, &String> = reports()
+        .flat_map(|report| &report.problems)
+        .map(|problem| (words_without_numbers(problem), problem))
+        .collect();
+    for summary in problems.into_values() {
         let advice = "Run raftlookupd status for details.";
         findings.push(Finding::new("cluster", "cluster", summary.clone(), advice));
     }
@@ -474,6 +477,13 @@ fn check_nsqd(
     }
 }
 
+/// Identifies a problem. The members are asked one after another, so they report the same problem with different
+/// durations.
+fn words_without_numbers(problem: &str) -> Vec<&str> {
+    let words = problem.split_whitespace();
+    words.filter(|word| word.parse::<f64>().is_err()).collect()
+}
+
 impl SurveyedNsqd {
     pub(super) fn address(&self) -> String {
         join_host_port(&self.host, self.tcp_port)
@@ -551,6 +561,25 @@ mod tests {
     fn nothing_is_wrong_with_a_healthy_cluster() {
         assert_eq!(diagnose(&healthy_survey()), []);
         assert!(finding_kinds(|survey| survey.nsqds[0].probe = None).is_empty());
+    }
+
+    #[test]
+    fn a_problem_that_several_members_report_is_one_finding() {
+        let count = |problems: [&str; 2]| {
+            let kinds = finding_kinds(|survey| {
+                for (member, problem) in survey.members.iter_mut().zip(problems) {
+                    member
+                        .report
+                        .as_mut()
+                        .unwrap()
+                        .problems
+                        .push(problem.into());
+                }
+            });
+            kinds.len()
+        };
+        assert_eq!(count(["m3 is down for 4.2 s", "m3 is down for 5.2 s"]), 1);
+        assert_eq!(count(["m3 is down for 4.2 s", "m4 is down for 4.2 s"]), 2);
     }
 
     #[test]
