@@ -66,14 +66,13 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
         findings.iter().map(Finding::to_text).collect()
     };
     print_result(doctor.client_args.output, &json_result, &text)?;
-    let unused = survey.unused_members().join(", ");
-    if !unused.is_empty() {
-        print_note(&format!(
-            "note: none of these nsqds is connected to {unused}. Two members are enough for an nsqd; to add more, run \
-             raftlookupd nsqds update"
-        ));
-    }
     if findings.is_empty() {
+        let unused = survey.unused_members().join(" or ");
+        if !unused.is_empty() {
+            print_note(&format!(
+                "note: no nsqd is connected to {unused}; to use every member, run raftlookupd nsqds update"
+            ));
+        }
         return Ok(());
     }
     print_note(&format!("checked {checked}"));

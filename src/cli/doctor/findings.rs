@@ -472,7 +472,7 @@ fn check_nsqd(
     {
         let problem = format!("is registered only at {member}");
         let advice = "The nsqd has no lookupd while this member restarts: give it a second --lookupd-tcp-address, \
-                      or run raftlookupd nsqds update.";
+                      or run raftlookupd nsqds update. Ignore this if the nsqd connects through a load balancer.";
         add("one-member", problem, advice);
     }
 }
