@@ -199,7 +199,7 @@ impl ClusterPlan {
         };
         format!(
             "  Try, in another terminal:\n\n    \
-             nsqd --data-path=/tmp --broadcast-address={HOST}{}\n    \
+             nsqd --data-path=$(mktemp -d) --broadcast-address={HOST}{}\n    \
              {nsqadmin}\
              curl -d hello 'http://{HOST}:4151/pub?topic=orders'\n    \
              {lookup}    \
