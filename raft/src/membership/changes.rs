@@ -188,7 +188,12 @@ impl MembershipCoordinator {
             .collect();
         if !self.view.voters().contains(&id) || !replaced.is_empty() {
             self.make_voter(id, &replaced).await?;
-            tracing::info!(name = node.name, id, "learner promoted to voter");
+            tracing::info!(
+                name = node.name,
+                id,
+                replaced = replaced.len(),
+                "learner promoted to voter"
+            );
             for replaced_id in &replaced {
                 tracing::info!(
                     name = node.name,
