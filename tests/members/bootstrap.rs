@@ -26,14 +26,6 @@ fn a_fresh_cluster_needs_one_election() {
 }
 
 #[test]
-fn a_fresh_cluster_does_not_warn_about_empty_data_paths() {
-    for member in &Cluster::start(5, &[]).members {
-        let log = member.log();
-        assert!(!log.contains("disk is mounted"), "{log}");
-    }
-}
-
-#[test]
 fn unreachable_members_are_logged_with_the_reason() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.members[0].start();

@@ -240,9 +240,9 @@ impl PeerClient {
         let address = node.address.as_str();
         let failure =
             error.filter(|error| !matches!(error, CallError::Remote(_) | CallError::Unsupported));
-        let earlier_failures = self
-            .contacts
-            .update(peer, |contact| record_call(contact, failure));
+        let (earlier_failures, is_joining) = self.contacts.update(peer, |contact| {
+            (record_call(contact, failure), is_joining(contact, failure))
+        });
         match failure {
             None if earlier_failures >= FAILURES_BEFORE_WARNING => {
                 tracing::info!(peer = name, address, "peer responds again");
@@ -251,7 +251,7 @@ impl PeerClient {
                 if earlier_failures + 1 == FAILURES_BEFORE_WARNING
                     && !self.shutting_down.is_cancelled() =>
             {
-                if matches!(error, CallError::Rejected { refusal, .. } if refusal.is_transient()) {
+                if is_joining {
                     tracing::info!(
                         peer = name,
                         address,
@@ -312,10 +312,36 @@ fn record_call(contact: &mut Contact, failure: Option<&CallError>) -> u64 {
     earlier_failures
 }
 
+/// Whether a call has failed only because the peer is new. A peer that has responded before has lost its data instead.
+fn is_joining(contact: &Contact, failure: Option<&CallError>) -> bool {
+    contact.last.last_response.is_none()
+        && matches!(failure, Some(CallError::Rejected { refusal, .. }) if refusal.is_transient())
+}
+
 fn unwrap_response<Q: Rpc>(response: Response) -> Result<Q::Response, CallError> {
     if let Response::Error(remote_error) = response {
         return Err(CallError::Remote(remote_error));
     }
     let other = || CallError::NoResponse("the response does not match the request".into());
     Q::from_response(response).ok_or_else(other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_without_data_is_joining_unless_it_has_responded_before() {
+        let no_data = CallError::Rejected {
+            peer: "b".into(),
+            refusal: ConnectionRefusal::NoCluster,
+        };
+        let silence = CallError::NoResponse("timed out".into());
+        Contacts::default().update(2, |contact| {
+            assert!(is_joining(contact, Some(&no_data)));
+            assert!(!is_joining(contact, Some(&silence)));
+            record_call(contact, None);
+            assert!(!is_joining(contact, Some(&no_data)));
+        });
+    }
 }
