@@ -119,10 +119,10 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
         });
     }
     let Some((endpoint, _)) = responding.first() else {
-        return Err(survey_error(combine_failures(&failures)));
+        return Err(survey_error(&failures));
     };
     let registry = fetch_registry(&client, endpoint, topic).await;
-    let (topics, mut nsqds) = registry.map_err(|error| survey_error(error.context(endpoint)))?;
+    let (topics, mut nsqds) = registry.map_err(|error| survey_error(&[error.context(endpoint)]))?;
     for (endpoint, member) in responding {
         if let Err(reason) = record_connections(&client, endpoint, &member, &mut nsqds).await {
             print_note(&format!(
@@ -138,12 +138,12 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
     })
 }
 
-/// A survey that failed counts as unreachable, unless the members responded and only the token is wrong.
-fn survey_error(error: CliError) -> CliError {
-    match error.kind {
-        FailureKind::AccessDenied => error,
-        _ => CliError::new(FailureKind::Unreachable, error.reason),
-    }
+/// A survey that failed counts as unreachable, unless a member has responded and refused the token.
+fn survey_error(failures: &[CliError]) -> CliError {
+    let mut kinds = failures.iter().map(|failure| failure.kind);
+    let denied = kinds.find(|kind| *kind == FailureKind::AccessDenied);
+    let kind = denied.unwrap_or(FailureKind::Unreachable);
+    CliError::new(kind, combine_failures(failures).reason)
 }
 
 async fn fetch_member_report(
