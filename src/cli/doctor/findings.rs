@@ -305,7 +305,7 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
     }
     let problems: BTreeMap<Vec<&str>, &String> = reports()
         .flat_map(|report| &report.problems)
-        .map(|problem| (words_without_numbers(problem), problem))
+        .map(|problem| (words_without_quantities(problem), problem))
         .collect();
     for summary in problems.into_values() {
         let advice = "Run raftlookupd status for details.";
@@ -478,10 +478,22 @@ fn check_nsqd(
 }
 
 /// Identifies a problem. The members are asked one after another, so they report the same problem with different
-/// durations.
-fn words_without_numbers(problem: &str) -> Vec<&str> {
-    let words = problem.split_whitespace();
-    words.filter(|word| word.parse::<f64>().is_err()).collect()
+/// durations and sizes.
+fn words_without_quantities(problem: &str) -> Vec<&str> {
+    const UNITS: [&str; 9] = [
+        "ms", "s", "minutes", "hours", "days", "bytes", "KiB", "MiB", "GiB",
+    ];
+    let mut words: Vec<&str> = Vec::new();
+    for word in problem.split([' ', ':', ',']) {
+        let is_unit = UNITS.contains(&word.trim_end_matches('.'));
+        if words
+            .pop_if(|last| is_unit && last.parse::<f64>().is_ok())
+            .is_none()
+        {
+            words.push(word);
+        }
+    }
+    words
 }
 
 impl SurveyedNsqd {
@@ -578,8 +590,11 @@ mod tests {
             });
             kinds.len()
         };
-        assert_eq!(count(["m3 is down for 4.2 s", "m3 is down for 5.2 s"]), 1);
-        assert_eq!(count(["m3 is down for 4.2 s", "m4 is down for 4.2 s"]), 2);
+        assert_eq!(
+            count(["3 is down for 900 ms: help", "3 is down for 1.2 s: help"]),
+            1
+        );
+        assert_eq!(count(["3 is down for 4.2 s", "4 is down for 4.2 s"]), 2);
     }
 
     #[test]
