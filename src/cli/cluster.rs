@@ -402,7 +402,7 @@ async fn wait_for_voter(
             last_state = state;
         }
         if started.elapsed() > timeout {
-            let reason = format!("stopped waiting: {last_state}; it may still join");
+            let reason = format!("stopped waiting, but {name} may still join\n{last_state}");
             return Err(CliError::new(FailureKind::Other, reason));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

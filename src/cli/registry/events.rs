@@ -23,7 +23,7 @@ pub(super) async fn run(
     while let Some(since) = next.filter(|_| args.follow) {
         tokio::time::sleep(POLL_INTERVAL).await;
         match print_page(client, output, args, Some(&since.to_string())).await {
-            Err(error) if error.kind.is_retryable() => print_note(&format!("{error}; retrying")),
+            Err(error) if error.kind.is_retryable() => print_note(&format!("{error}\nretrying")),
             result => next = result?,
         }
     }
