@@ -338,7 +338,7 @@ pub struct HistoryEvent {
     pub channel: Option<String>,
     /// The address and port of the affected nsqd.
     pub producer: Option<String>,
-    /// The name of the affected member.
+    /// The name of the affected member, or `former member` and its ID if it was removed or replaced.
     pub member: Option<String>,
     /// What caused the event: `http`, `nsqd`, `member` or `leader`.
     pub by: String,

@@ -48,7 +48,7 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) enum BuildError {
     /// Too many other large responses are being built or sent.
     Busy,
-    /// The response does not fit into the memory of its pool.
+    /// The response exceeds the size limit of its pool.
     TooLarge,
     /// The client has disconnected, or the thread has panicked.
     Abandoned,

@@ -139,7 +139,7 @@ pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: 
     encoder
         .gauge(
             "nsqlookup_read_only",
-            "1 while this member only accepts deletes because its disk or memory is almost full",
+            "1 while this member accepts only deletions and tombstones because its disk or memory is almost full",
         )
         .write_value(u8::from(status.read_only));
     encoder
