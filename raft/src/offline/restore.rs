@@ -189,7 +189,8 @@ impl NewCluster {
         let seed = encode("a new cluster", &(origin, &members, &plan.token))?;
         let cluster = row_hash(b"cluster", &seed);
         if cluster == origin.cluster {
-            return Err(Error::Membership("the new cluster would have the same id as the cluster in the backup: specify a different --token".into()));
+            let reason = "the new cluster would have the same id as the old one: specify a different --token";
+            return Err(Error::Membership(reason.into()));
         }
         let members = members.into_iter().map(|(id, (name, address))| {
             let instance = row_hash(&cluster.to_be_bytes(), name.as_bytes());
