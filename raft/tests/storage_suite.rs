@@ -17,7 +17,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for RealStore {
     async fn build(&self) -> Result<(Guard, LogStore, StateMachine), StorageError> {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        let log = LogStore::new(store.log()).unwrap();
+        let log = LogStore::new(store.log());
         let state_machine = StateMachine::load(&store, &log).unwrap();
         Ok(((store, dir), log, state_machine))
     }
@@ -34,7 +34,7 @@ fn openrafts_suite_passes() {
 async fn a_restarted_leader_must_be_elected_again() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
-    let mut log = LogStore::new(store.log()).unwrap();
+    let mut log = LogStore::new(store.log());
     log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
 }

@@ -49,13 +49,9 @@ struct PurgeGuard {
 
 impl LogStore {
     /// Opens the log in this WAL.
-    ///
-    /// # Errors
-    /// As [`RaftLog::purge_point`].
-    pub fn new(wal: RaftLog) -> raftlookupd_storage::Result<Self> {
-        let purged = wal.purge_point()?.map(|(index, _)| index);
+    pub fn new(wal: RaftLog) -> Self {
         // Opening the log has synced everything that can be read.
-        let end = wal.last_index().max(purged);
+        let end = wal.last_or_purged_index();
         let read_state = ReadState::default();
         read_state.leases().set_last_index(end.unwrap_or(0));
         // An earlier process may have been holding its vote for a read lease.
@@ -63,13 +59,13 @@ impl LogStore {
             .leases()
             .hold_vote(tokio::time::Instant::now().into_std());
         let durable = DurableIndex::new(end.map_or(0, |end| end.saturating_add(1)));
-        Ok(LogStore {
+        LogStore {
             durable_index: durable.with_sync_times(wal.clone()),
             wal,
             recent: Arc::default(),
             read_state: Arc::new(read_state),
             purge_guard: None,
-        })
+        }
     }
 
     /// Limits purges on disk to the entries that this registry has applied and a snapshot file includes.
@@ -410,7 +406,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 pub(crate) fn log_info(log: &RaftLog) -> raftlookupd_storage::Result<LogInfo> {
     Ok(LogInfo {
         term: log.vote()?.map_or(0, |vote| vote.term),
-        last_log_id: LogStore::new(log.clone())?.last_readable_log_id(),
+        last_log_id: LogStore::new(log.clone()).last_readable_log_id(),
         voters: Vec::new(),
     })
 }
@@ -512,7 +508,7 @@ mod tests {
     async fn a_held_vote_is_replaced_only_after_the_hold_expires() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        let mut log = LogStore::new(store.log()).unwrap();
+        let mut log = LogStore::new(store.log());
         let read_state = log.read_state();
         let mut waits = async |vote| {
             let started_at = tokio::time::Instant::now();
@@ -534,7 +530,7 @@ mod tests {
         const STALL_DURATION: Duration = Duration::from_millis(300);
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path()).unwrap();
-        let log = LogStore::new(store.log()).unwrap();
+        let log = LogStore::new(store.log());
         let hold = store.log().hold_writes();
         for index in 0..3 {
             let entry = Entry {
@@ -558,7 +554,7 @@ mod tests {
             let store = Store::open(dir.path()).unwrap();
             let (applied, applied_receiver) = watch::channel(AppliedPoint::default());
             let registry = RegistryState::new(RegistrationDb::new(), applied_receiver);
-            let log = LogStore::new(store.log()).unwrap();
+            let log = LogStore::new(store.log());
             let snapshots = store.snapshots();
             let mut log = log.with_purge_guard(Arc::new(registry), snapshots.clone());
             let take_snapshot = |index| {

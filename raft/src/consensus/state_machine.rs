@@ -653,7 +653,7 @@ mod tests {
     async fn an_entry_is_applied_when_the_leases_before_it_have_ended() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        let log = LogStore::new(store.log()).unwrap();
+        let log = LogStore::new(store.log());
         let mut state_machine = StateMachine::load(&store, &log).unwrap();
         let started_at = tokio::time::Instant::now();
         assert!(log.read_state().leases().grant(2, 6, started_at.into_std()));
@@ -673,7 +673,7 @@ mod tests {
     async fn an_entry_counts_as_committed_before_its_sessions_get_a_response() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        let log = LogStore::new(store.log()).unwrap();
+        let log = LogStore::new(store.log());
         let mut state_machine = StateMachine::load(&store, &log).unwrap();
         let (file, identity) =
             IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember).unwrap();
@@ -722,7 +722,7 @@ mod tests {
         for (later, proposed, expected) in [(0, true, 0), (0, false, 1), (3, false, 4)] {
             let dir = tempfile::tempdir().unwrap();
             let store = Store::open(dir.path()).unwrap();
-            let log = LogStore::new(store.log()).unwrap();
+            let log = LogStore::new(store.log());
             let mut state_machine = StateMachine::load(&store, &log).unwrap();
             let (file, identity) =
                 IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember).unwrap();
@@ -769,7 +769,7 @@ mod tests {
     async fn a_snapshot_is_taken_if_all_files_were_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        let log = LogStore::new(store.log()).unwrap();
+        let log = LogStore::new(store.log());
         let mut state_machine = StateMachine::load(&store, &log).unwrap();
         let log_id = LogId::new(LeaderId::new(1, 1), 7);
         let payload = EntryPayload::Blank;
@@ -797,7 +797,7 @@ mod tests {
         run(async {
             let dir = tempfile::tempdir().unwrap();
             let store = Store::open(dir.path()).unwrap();
-            let log = LogStore::new(store.log()).unwrap();
+            let log = LogStore::new(store.log());
             let mut state_machine = StateMachine::load(&store, &log).unwrap();
             let (state, read_state) = (state_machine.state(), log.read_state());
             let create = |index, topic: &str| Entry {

@@ -218,7 +218,7 @@ impl OpenedMember {
         let (config, peers, store, mut tasks) = (self.config, self.peers, self.store, self.tasks);
 
         // The log and the registry.
-        let log = LogStore::new(store.log())?;
+        let log = LogStore::new(store.log());
         let log_for_loading = log.clone();
         let load = move || Ok((StateMachine::load(&store, &log_for_loading)?, store));
         let (mut state_machine, store) = run_blocking(load).await?;

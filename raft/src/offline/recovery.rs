@@ -209,7 +209,7 @@ impl OfflineStore {
         }
         let store = data_path::open(data_path)?;
         let (file, identity) = IdentityFile::read(data_path)?;
-        let log = LogStore::new(store.log())?;
+        let log = LogStore::new(store.log());
         let state_machine = load(&store, &log)?;
         let mut stored_member = StoredMember {
             identity,

@@ -35,12 +35,12 @@ impl Fixture {
     async fn new() -> (Fixture, Sender<()>) {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        let log = LogStore::new(store.log()).unwrap();
+        let log = LogStore::new(store.log());
         let members = [1, 2, 3].map(|id| (id, node(id))).into();
         log.bootstrap(&members).await.unwrap();
         let (release, released) = mpsc::channel();
         stall(&store, released);
-        let log = LogStore::new(store.log()).unwrap();
+        let log = LogStore::new(store.log());
         let state_machine = StateMachine::load(&store, &log).unwrap();
         let network = network(&log);
         let config = Config {
