@@ -4,13 +4,12 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
-use std::thread;
 
 use raftlookupd::api::ClusterHealth;
 
-use crate::support::cli::{CommandOutput, run_cli, spawn_cli, wait_for_output};
+use crate::support::cli::{CommandOutput, run_cli, spawn_cli, spawn_line_reader, wait_for_output};
 use crate::support::cluster::Cluster;
 use crate::support::{free_port, http, mock_http, wait_for, wait_until};
 
@@ -111,15 +110,9 @@ fn watch_says_why_it_cannot_reconnect() {
     let mut changes = BufReader::new(watch.stdout.take().unwrap()).lines();
     changes.next().unwrap().unwrap();
     member.kill();
-    let notes = BufReader::new(watch.stderr.take().unwrap()).lines();
-    let (sender, receiver) = mpsc::channel();
-    thread::spawn(move || {
-        notes
-            .map_while(Result::ok)
-            .try_for_each(|note| sender.send(note))
-    });
+    let notes = spawn_line_reader(watch.stderr.take().unwrap());
     let note = wait_for("watch gives a reason", || {
-        receiver
+        notes
             .try_iter()
             .find(|note| note.starts_with("still disconnected: "))
     });

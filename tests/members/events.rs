@@ -1,14 +1,11 @@
 //! Tests that GET /events is the same at all three members, across kills, restarts and a snapshot.
 
-use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::cli::run_cli;
+use crate::support::cli::{run_cli, spawn_line_reader};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
@@ -85,13 +82,7 @@ fn assert_follow_prints_new_events(cluster: &Cluster) {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let lines = BufReader::new(follower.stdout.take().unwrap()).lines();
-    let (printed, line) = mpsc::channel();
-    thread::spawn(move || {
-        lines
-            .map_while(Result::ok)
-            .try_for_each(|line| printed.send(line))
-    });
+    let line = spawn_line_reader(follower.stdout.take().unwrap());
     let first = line.recv_timeout(WAIT_TIMEOUT);
     let started = Instant::now();
     let mut attempts = (0..).take_while(|_| first.is_ok() && started.elapsed() < WAIT_TIMEOUT);

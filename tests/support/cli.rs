@@ -1,6 +1,9 @@
 //! Runs the subcommands of `raftlookupd`, and captures their output.
 
+use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
 
 /// The result of a command.
 #[derive(Debug)]
@@ -52,6 +55,14 @@ pub fn spawn_cli(ports: &[u16], args: &[&str]) -> Child {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap()
+}
+
+/// Reads the output of a running command on another thread, so that a test can wait for a line with a deadline.
+pub fn spawn_line_reader(output: impl Read + Send + 'static) -> Receiver<String> {
+    let (sender, receiver) = mpsc::channel();
+    let mut lines = BufReader::new(output).lines().map_while(Result::ok);
+    thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
+    receiver
 }
 
 /// Waits for a started command.
