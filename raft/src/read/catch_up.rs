@@ -9,6 +9,7 @@
 //! | new, or with an empty data path | any | once it has caught up |
 //! | voter with older data | reached | once it has caught up |
 //! | voter with older data | none, or none with a quorum | from the older data, marked stale |
+//! | voter whose registry has diverged | any | from its own data, marked stale |
 //!
 //! A member becomes a voter only when it has caught up, so each voter has data.
 
@@ -59,12 +60,15 @@ impl<R: FetchReadIndex> CatchUp<R> {
             {
                 return;
             }
+            let is_voter = self.view.voters().contains(&self.view.own_id());
+            // A member with another history may reject the leader's entries, and would then wait forever.
+            if is_voter && self.state.is_diverged() {
+                return;
+            }
             let has_quorum = target_index.is_some() || started_at.elapsed() < NO_QUORUM_TIMEOUT;
             let has_leader_contact = self.last_leader_contact().max(Some(confirmed))
                 > Instant::now().checked_sub(self.leader_timeout);
-            if self.view.voters().contains(&self.view.own_id())
-                && !(has_quorum && has_leader_contact)
-            {
+            if is_voter && !(has_quorum && has_leader_contact) {
                 tracing::warn!("no leader yet: serving reads from local state, which may be stale");
                 return;
             }
@@ -128,6 +132,7 @@ mod tests {
         leader: FakeLeader,
         applied: watch::Sender<AppliedPoint>,
         view: ClusterView,
+        state: Arc<RegistryState>,
         running: JoinHandle<()>,
     }
 
@@ -141,13 +146,14 @@ mod tests {
             let catch_up = CatchUp {
                 read_index_client: leader.clone(),
                 view: view.clone(),
-                state,
+                state: state.clone(),
                 leader_timeout: LEADER_TIMEOUT,
             };
             Fixture {
                 leader,
                 applied: progress,
                 view,
+                state,
                 running: tokio::spawn(catch_up.run()),
             }
         }
@@ -203,6 +209,17 @@ mod tests {
                     .is_ready_after(LEADER_TIMEOUT + 2 * LEADER_CHECK_INTERVAL)
                     .await
             );
+        });
+    }
+
+    #[test]
+    fn a_diverged_voter_stops_waiting_for_the_leaders_entries() {
+        run(async {
+            let fixture = Fixture::new(&[1, 2, 3]);
+            fixture.set_read_index(Some(10));
+            assert!(!fixture.is_ready_after(5 * LEADER_TIMEOUT).await);
+            fixture.state.set_diverged(true);
+            assert!(fixture.is_ready_after(2 * LEADER_CHECK_INTERVAL).await);
         });
     }
 
