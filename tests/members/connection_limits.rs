@@ -124,7 +124,11 @@ fn the_client_with_the_most_connections_is_refused_at_the_limit() {
     assert!((1..80).contains(&limit), "{limit}");
     let connect = || TcpStream::connect(("127.0.0.1", member.tcp_port)).unwrap();
     let connections: Vec<TcpStream> = (0..100).map(|_| connect()).collect();
-    wait_until("all connections are taken", || {
+    // No connection may remain in the backlog, where it would later compete with the nsqd.
+    wait_until("all connections beyond the limit are denied", || {
+        denied_connections(&member, "tcp") == 100 - limit
+    });
+    wait_until("all slots are taken", || {
         member.metric("nsqlookup_connections{interface=\"tcp\"}") == limit
     });
     assert_eq!(member.get("/topics").unwrap().status, 200);
@@ -136,9 +140,7 @@ fn the_client_with_the_most_connections_is_refused_at_the_limit() {
     let mut nsqd = member.connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
     assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
-    let log = member.log();
-    let warning = log
-        .matches("WARNING: TCP: connection limit reached")
-        .count();
-    assert_eq!(warning, 1, "{log}");
+    let warning = "WARNING: TCP: connection limit reached";
+    let log = member.wait_for_log(warning);
+    assert_eq!(log.matches(warning).count(), 1, "{log}");
 }
