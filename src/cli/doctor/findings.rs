@@ -51,6 +51,10 @@ pub(super) struct Survey {
 impl Survey {
     /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
     pub(super) fn unused_members(&self) -> Vec<&str> {
+        if self.topic.is_some() {
+            // The nsqds of other topics were not surveyed.
+            return Vec::new();
+        }
         let used: BTreeSet<&String> = self
             .nsqds
             .iter()
@@ -702,6 +706,8 @@ mod tests {
             assert!(survey.unused_members().is_empty());
             survey.nsqds[0].members.as_mut().unwrap().remove("b");
             assert_eq!(survey.unused_members(), ["b"]);
+            survey.topic = Some("orders".into());
+            assert!(survey.unused_members().is_empty());
         });
         assert_eq!(one, ["one-member"]);
         assert_eq!(
