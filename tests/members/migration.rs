@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::access_control::new_token;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
@@ -170,6 +171,33 @@ fn several_nsqlookupds_are_combined_and_any_member_works() {
     assert_eq!(import.code, Some(0), "{}", import.stderr);
     let after = run(&["diff", "--from", &from, "--to", &to]);
     assert_eq!((after.code, after.lines), (Some(0), vec![]));
+}
+
+#[test]
+fn a_source_that_requires_a_token_gets_its_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let [auth_file, token_file] = ["auth.toml", "token"].map(|name| dir.path().join(name));
+    std::fs::write(&auth_file, "anonymous = []\n").unwrap();
+    std::fs::write(&token_file, new_token(&auth_file, "reader", "read")).unwrap();
+    let mut old = Member::new("old", dir.path());
+    old.args
+        .push(format!("--auth-file={}", auth_file.display()));
+    old.start();
+    let new = start_single_member("new", dir.path());
+    wait_until("the source is ready", || {
+        old.get("/readyz")
+            .is_some_and(|response| response.status == 200)
+    });
+    let (from, to) = (url(old.http_port), url(new.http_port));
+    let token_file = token_file.to_str().unwrap();
+    let import = |flag| run(&["import", "--from", &from, "--to", &to, flag, token_file]);
+
+    let refused = import("--token-file");
+    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
+    let advice = "provide a token with --from-token-file\n";
+    assert!(refused.stderr.ends_with(advice), "{}", refused.stderr);
+    let accepted = import("--from-token-file");
+    assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
 }
 
 #[test]

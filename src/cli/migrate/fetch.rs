@@ -9,7 +9,7 @@ use crate::cli::address::Address;
 use crate::cli::client::{
     ClientArgs, LOCAL_ENDPOINT, MAX_RESPONSE_BYTES, endpoints_from_environment,
 };
-use crate::cli::credentials::{TlsArgs, authorization};
+use crate::cli::credentials::{TOKEN_ADVICE, TlsArgs, authorization};
 use crate::cli::http_client::for_each_concurrent;
 use crate::cli::migrate::RegistryArgs;
 use crate::cli::migrate::client::{LookupdClient, Role};
@@ -62,7 +62,9 @@ impl Inventories {
         }
         let mut inventories = Vec::new();
         for (name, source) in sources {
-            let inventory = fetch_inventory(&source, &name).await?;
+            let inventory = fetch_inventory(&source, &name)
+                .await
+                .map_err(advise_source_token)?;
             inventories.push((name, inventory));
         }
         let target = fetch_inventory(&cluster, "the cluster").await?;
@@ -73,6 +75,12 @@ impl Inventories {
             cluster,
         })
     }
+}
+
+/// Replaces the usual advice about tokens, because `--token-file` applies only to the cluster.
+fn advise_source_token(error: CliError) -> CliError {
+    let advice = "provide a token with --from-token-file";
+    CliError::new(error.kind, error.reason.replace(TOKEN_ADVICE, advice))
 }
 
 /// Reads the union of these nsqlookupds, or the cluster if `from` is empty.
