@@ -266,7 +266,6 @@ fn all_members_record_who_requested_each_change() {
             found == expected
         });
     }
-    let log = cluster.members[0].log();
     for (change, by, result) in [
         ("topic delete orders", "ops", "ok"),
         ("cluster add d 127.0.0.1:1", "ops", "ok"),
@@ -278,6 +277,8 @@ fn all_members_record_who_requested_each_change() {
             line.contains("change requested over HTTP")
                 && [change, by, result].iter().all(|word| line.contains(word))
         };
-        assert_eq!(log.lines().filter(is_line).count(), 1, "{change}: {log}");
+        let count = || member.log().lines().filter(is_line).count();
+        wait_until(&format!("{change} is logged"), || count() > 0);
+        assert_eq!(count(), 1, "{change}");
     }
 }

@@ -76,11 +76,11 @@ fn other_clients_are_served_during_a_flood_from_one_address() {
     cluster.members[other].wait_ready();
     assert_eq!(cluster.members[other].lookup("orders").unwrap().len(), 21);
 
-    let log = cluster.members[flooded].log();
+    let member = &cluster.members[flooded];
     for port in ["TCP", "HTTP"] {
-        let warning = format!("WARNING: {port}: connection limit reached");
-        assert_eq!(log.matches(&warning).count(), 1, "{log}");
+        member.expect_log_count(&format!("WARNING: {port}: connection limit reached"), 1);
     }
+    let log = member.log();
     assert!(!log.contains("Too many open files"), "{log}");
     drop(flood);
 }
@@ -140,7 +140,5 @@ fn the_client_with_the_most_connections_is_refused_at_the_limit() {
     let mut nsqd = member.connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
     assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
-    let warning = "WARNING: TCP: connection limit reached";
-    let log = member.wait_for_log(warning);
-    assert_eq!(log.matches(warning).count(), 1, "{log}");
+    member.expect_log_count("WARNING: TCP: connection limit reached", 1);
 }

@@ -152,12 +152,14 @@ fn restore_from_older_copy(restart_all: bool) {
     }
     cluster.wait_ready_supervised();
     assert_eq!(node_id(&cluster.members[other]), old_id);
-    let log = cluster.members[old].log();
+    let restored = &cluster.members[old];
+    let has_new_id = node_id(restored).as_u64() > Some(3);
     // If the other members take long to elect a leader, the restored member keeps its id.
-    if !(restart_all && log.contains("this member keeps its data")) {
-        assert!(log.contains("set aside"), "{log}");
-        assert!(cluster.members[old].data_path.join("set-aside-1").is_dir());
-        assert!(node_id(&cluster.members[old]).as_u64() > Some(3));
+    if restart_all && !has_new_id {
+        restored.wait_for_log("this member keeps its data");
+    } else {
+        assert!(has_new_id && restored.data_path.join("set-aside-1").is_dir());
+        restored.wait_for_log("set aside");
     }
     assert_eq!(std::fs::read_to_string(&queue).unwrap(), "messages");
     wait_until("all vote", || {
@@ -456,14 +458,10 @@ fn copies_at_random_times_lose_no_acknowledged_write() {
         cluster.wait_ready_supervised();
         if kind != 0 {
             // The member either reports lost data, or has lost none.
-            let log = cluster.members[number].log();
-            let was_set_aside = log.contains("it was set aside");
-            assert_eq!(
-                node_id(&cluster.members[number]) != old_id,
-                was_set_aside,
-                "seed {seed}: {log}"
-            );
-            rejoined += usize::from(was_set_aside);
+            let restored = &cluster.members[number];
+            let rejoin_count = usize::from(node_id(restored) != old_id);
+            restored.expect_log_count("it was set aside", rejoin_count);
+            rejoined += rejoin_count;
         }
         let listed = topics(&cluster.members[0]);
         let lost: Vec<_> = acknowledged

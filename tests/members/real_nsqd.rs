@@ -5,6 +5,8 @@ use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program, publish};
 use crate::support::{http, wait_until};
 
+const IDENTIFY_MESSAGE: &str = ": IDENTIFY Address:";
+
 fn lists_the_nsqd(member: &Member, topic: &str) -> bool {
     member
         .lookup(topic)
@@ -30,6 +32,7 @@ fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
             channels.is_some_and(|response| response.body == r#"{"channels":["billing"]}"#)
         });
     }
+    cluster.members[0].wait_for_log(IDENTIFY_MESSAGE);
     cluster.members[0].kill();
     assert!(lists_the_nsqd(&cluster.members[1], "orders"));
     nsqd.post("/topic/delete?topic=dropped");
@@ -42,8 +45,7 @@ fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
         assert!(lists_the_nsqd(&cluster.members[2], "orders"));
         cluster.members[2].lookup("dropped") == Some(vec![])
     });
-    let log = cluster.members[0].log();
-    assert_eq!(log.matches(": IDENTIFY Address:").count(), 2, "{log}");
+    cluster.members[0].expect_log_count(IDENTIFY_MESSAGE, 2);
     drop(nsqd);
     wait_until("nsqd is gone", || {
         cluster.members[1].lookup("orders") == Some(vec![])
@@ -95,10 +97,9 @@ fn the_first_message_reaches_a_channel_that_only_the_registry_knows() {
         .map(|member| member.tcp_port)
         .collect();
     let nsqd = NsqProcess::nsqd(&program, dir.path(), &ports);
-    wait_until("nsqd has identified itself everywhere", || {
-        let known = |member: &Member| member.log().contains(": IDENTIFY Address:");
-        cluster.members.iter().all(known)
-    });
+    for member in &cluster.members {
+        member.wait_for_log(IDENTIFY_MESSAGE);
+    }
     let mut numbers = 0..100;
     wait_until("the first message is in the remembered channel", || {
         let number = numbers.next().expect("one of the topics gets its channel");

@@ -31,12 +31,6 @@ fn secret_flag(file: &Path) -> String {
     format!("--cluster-secret-file={}", file.display())
 }
 
-/// Waits until the log contains this text at least this many times.
-fn wait_for_log(member: &Member, text: &str, times: usize) {
-    let what = format!("{} logs {text:?}", member.name);
-    wait_until(&what, || member.log().matches(text).count() >= times);
-}
-
 /// Adds a member to the membership. Retries while there is no quorum, which is not a failure on a busy machine.
 fn add_to_membership(cluster: &Cluster, member: &Member) {
     let (name, port) = (&member.name, member.peer_port);
@@ -59,7 +53,7 @@ fn assert_rejected(
     add_to_membership(cluster, &outsider);
     outsider.args.extend(flags.iter().cloned());
     outsider.start();
-    wait_for_log(&outsider, outsider_message, 1);
+    outsider.wait_for_log(outsider_message);
     wait_for_log_at_any_member(cluster, cluster_message);
     assert!(outsider.status().is_none(), "{name} has joined");
 }
@@ -381,23 +375,19 @@ fn secrets_and_certificates_are_rotated_without_a_failed_lookup() {
         for member in &secure.cluster.members {
             write_secret(secure.dir.path(), &member.name, lines);
             member.signal("HUP");
-            wait_for_log(member, used, changes);
+            member.wait_for_log_count(used, changes);
         }
     }
     for member in &secure.cluster.members {
         // The member reloads the files for both peers and clients.
         secure.ca.issue(&member.name);
         member.signal("HUP");
-        wait_for_log(member, used, changes + 2);
+        member.wait_for_log_count(used, changes + 2);
     }
     let file = secure.dir.path().join("a.crt");
     fs::write(&file, "garbage").unwrap();
     let a = &secure.cluster.members[0];
-    wait_for_log(
-        a,
-        "cannot use the changed files, keeping the previous ones",
-        2,
-    );
+    a.wait_for_log_count("cannot use the changed files, keeping the previous ones", 2);
     let (succeeded, failed) = lookups.stop();
     assert!(succeeded > 50, "{succeeded}");
     assert_eq!(failed, 0, "besides {succeeded}");

@@ -197,16 +197,29 @@ impl Member {
         clone
     }
 
+    /// Returns the log so far. A separate thread writes it, so a line can appear after the effect that it reports, and
+    /// kill -9 loses the latest lines. Unless the process has exited by itself, wait for a line that you expect.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log_path).unwrap_or_default()
     }
 
-    /// Waits until the log contains `text`, and returns the log. A separate thread writes it, so a line can appear after
-    /// the effect that it reports.
+    /// Waits until the log contains `text`, and returns the log.
     pub fn wait_for_log(&self, text: &str) -> String {
-        wait_for(&format!("{} logs {text:?}", self.name), || {
-            Some(self.log()).filter(|log| log.contains(text))
+        self.wait_for_log_count(text, 1)
+    }
+
+    /// Waits until the log contains `text` at least `count` times, and returns the log.
+    pub fn wait_for_log_count(&self, text: &str, count: usize) -> String {
+        wait_for(&format!("{} logs {count} x {text:?}", self.name), || {
+            Some(self.log()).filter(|log| log.matches(text).count() >= count)
         })
+    }
+
+    /// Waits until the log contains `text` `count` times, and checks that it does not contain it more often.
+    #[track_caller]
+    pub fn expect_log_count(&self, text: &str, count: usize) {
+        let log = self.wait_for_log_count(text, count);
+        assert_eq!(log.matches(text).count(), count, "{text:?} in\n{log}");
     }
 
     /// Repeats a POST until it gets 200.

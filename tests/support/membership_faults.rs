@@ -322,13 +322,8 @@ impl FaultyCluster {
         self.start_member(victim);
         self.cluster.wait_ready_supervised();
         let member = &self.cluster.members[victim];
-        let log = member.log();
-        assert_eq!(
-            log.matches(SET_ASIDE_MESSAGE).count(),
-            set_aside_count + 1,
-            "{log}"
-        );
-        assert_ne!(self.node_id(victim), old_id, "{log}");
+        member.expect_log_count(SET_ASIDE_MESSAGE, set_aside_count + 1);
+        assert_ne!(self.node_id(victim), old_id);
         self.unblock_nsqds(victim, run);
         std::fs::remove_dir_all(copy).unwrap();
     }
