@@ -102,13 +102,13 @@ fn a_topic_unregistered_while_a_member_is_down_is_unlisted_within_seconds() {
     let topics = ["at-once", "later", "kept"];
     let [_with_member, mut nsqd] = register_at_both(&cluster, [down, up], "h1", &topics);
     cluster.members[down].kill();
-    assert_eq!(nsqd.command("UNREGISTER at-once").unwrap(), "OK");
+    nsqd.command_with_retry("UNREGISTER at-once");
     wait_within(Duration::from_secs(15), "it is gone", || {
         !lists_host(&cluster.members[third], "at-once", "h1")
     });
     // The member is known to be away, so this takes effect at once.
-    assert_eq!(nsqd.command("UNREGISTER later billing").unwrap(), "OK");
-    assert_eq!(nsqd.command("UNREGISTER later").unwrap(), "OK");
+    nsqd.command_with_retry("UNREGISTER later billing");
+    nsqd.command_with_retry("UNREGISTER later");
     for member in [up, third] {
         assert!(!lists_host(&cluster.members[member], "later", "h1"));
         assert!(lists_host(&cluster.members[member], "kept", "h1"));

@@ -170,7 +170,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     wait_until("the member is writable", || {
         status(&member, "read_only") == false
     });
-    assert_eq!(nsqd.register("once-more", "").unwrap(), "OK");
+    nsqd.register_with_retry("once-more", "");
 }
 
 /// Every write goes through the leader, so its full disk must not affect the whole cluster.

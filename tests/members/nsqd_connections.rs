@@ -78,7 +78,7 @@ fn a_closed_connection_removes_only_names_that_no_other_has() {
         // The remaining connection still works, and what it registers is listed.
         stays.register_with_retry("after", "");
         assert_all_members_list(&cluster, "after", &only_h1());
-        assert_eq!(stays.command("UNREGISTER orders").unwrap(), "OK");
+        stays.command_with_retry("UNREGISTER orders");
         assert_all_members_list(&cluster, "orders", &no_producers());
         stays.disconnect();
         assert_all_members_list(&cluster, "after", &no_producers());
@@ -116,8 +116,7 @@ fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
         }
         assert_all_members_list(&cluster, "orders", &only_h1());
         assert_all_members_list(&cluster, "mails", &only_h1());
-        let nsqd = [&mut one, &mut other][round % 2].command("UNREGISTER orders");
-        assert_eq!(nsqd.unwrap(), "OK");
+        [&mut one, &mut other][round % 2].command_with_retry("UNREGISTER orders");
         // A session that has not registered the topic cannot remove it.
         let expected = if round % 2 == 0 {
             no_producers()

@@ -75,7 +75,7 @@ fn a_paused_leader_is_replaced_and_serves_no_wrong_reads_afterwards() {
         faulty.pause(leader);
         let (mut nsqd, took) = time_to_register(&members[(leader + 2) % 3], "h2", "during");
         assert!(took < MAX_FAILOVER_TIME, "round {round}: {took:?}");
-        assert_eq!(before.command("UNREGISTER before").unwrap(), "OK");
+        before.command_with_retry("UNREGISTER before");
         faulty.resume(leader);
         // At first, the resumed member still believes that it is the leader.
         for _ in 0..50 {

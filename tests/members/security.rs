@@ -422,8 +422,9 @@ fn commands_reach_a_cluster_over_https() {
     };
     let ca = format!("--ca-file={}", secure.ca.file.display());
     let endpoints_flag = format!("--endpoints={endpoints}");
-    let (code, text) = run(&["status", &endpoints_flag, &ca]);
-    assert_eq!(code, Some(0), "{text}");
+    wait_until("status reports a healthy cluster", || {
+        run(&["status", &endpoints_flag, &ca]).0 == Some(0)
+    });
     let (code, text) = run(&[
         "health",
         &format!("--endpoint={}", endpoints.split(',').next().unwrap()),

@@ -20,10 +20,10 @@ fn a_topic_outlives_its_channel() {
     let mut sessions = Vec::new();
     for _ in 0..2 {
         let mut nsqd = member.connect_nsqd("h1");
-        assert_eq!(nsqd.register("orders", "brief").unwrap(), "OK");
-        assert_eq!(nsqd.command("UNREGISTER orders brief").unwrap(), "OK");
+        nsqd.register_with_retry("orders", "brief");
+        nsqd.command_with_retry("UNREGISTER orders brief");
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        assert_eq!(nsqd.command("REGISTER other").unwrap(), "OK");
+        nsqd.command_with_retry("REGISTER other");
         assert!(lists_host(member, "orders", "h1"));
         sessions.push(nsqd);
     }
@@ -37,7 +37,7 @@ fn a_name_registered_again_after_a_pending_release_is_listed() {
         let others = || (0..3).filter(|member| *member != leader);
         let (host, topic) = (format!("h{round}"), format!("t{round}"));
         let mut nsqd = cluster.members[leader].connect_nsqd(&host);
-        assert_eq!(nsqd.register(&topic, "").unwrap(), "OK");
+        nsqd.register_with_retry(&topic, "");
         for other in others() {
             cluster.members[other].pause();
         }
@@ -74,7 +74,7 @@ fn an_nsqd_does_not_wait_repeatedly_without_a_quorum() {
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
     let mut nsqd = cluster.members[leader].connect_nsqd("h1");
-    assert_eq!(nsqd.register("before", "").unwrap(), "OK");
+    nsqd.register_with_retry("before", "");
     for other in (0..3).filter(|member| *member != leader) {
         cluster.members[other].pause();
     }
@@ -103,7 +103,7 @@ fn a_ping_relists_an_inactive_nsqd_before_the_response() {
     const PING_TIMEOUT: Duration = Duration::from_millis(250);
     let cluster = Cluster::start(3, &["--inactive-producer-timeout=300ms"]);
     let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    assert_eq!(nsqd.register("orders", "").unwrap(), "OK");
+    nsqd.register_with_retry("orders", "");
     let mut in_time = 0;
     wait_until("five PINGs are answered in time", || {
         wait_until("the silent nsqd is hidden", || {

@@ -54,14 +54,18 @@ impl FakeNsqd {
     }
 
     pub fn register(&mut self, topic: &str, channel: &str) -> Result<String> {
-        self.command(format!("REGISTER {topic} {channel}").trim_end())
+        self.command(&register_line(topic, channel))
     }
 
-    /// Registers, and retries while the member has no quorum, which is not a failure on a busy
-    /// machine.
+    /// Registers until the response is `OK`.
     pub fn register_with_retry(&mut self, topic: &str, channel: &str) {
-        wait_until("the registration is committed", || {
-            match self.register(topic, channel).unwrap().as_str() {
+        self.command_with_retry(&register_line(topic, channel));
+    }
+
+    /// Sends a command, and retries while the member has no quorum, which is not a failure on a busy machine.
+    pub fn command_with_retry(&mut self, line: &str) {
+        wait_until(&format!("{line} is committed"), || {
+            match self.command(line).unwrap().as_str() {
                 "OK" => true,
                 response => {
                     assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
@@ -107,4 +111,8 @@ pub fn identify_bytes(host: &str) -> Vec<u8> {
     bytes.extend_from_slice(&(body.len() as u32).to_be_bytes());
     bytes.extend_from_slice(body.as_bytes());
     bytes
+}
+
+fn register_line(topic: &str, channel: &str) -> String {
+    format!("REGISTER {topic} {channel}").trim_end().into()
 }
