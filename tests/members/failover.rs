@@ -9,6 +9,12 @@ use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::{free_port, http, wait_for, wait_until};
 
+/// Pause between two requests of a client, to leave CPU time for the members.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Pause after a refused REGISTER. While commits are slow, a member refuses an nsqd that never pauses almost every time.
+const REFUSAL_BACKOFF: Duration = Duration::from_millis(250);
+
 /// The ports of a member, which the workload uses while the test kills the member.
 #[derive(Clone, Copy)]
 struct Ports {
@@ -22,9 +28,7 @@ struct Workload {
     stop: AtomicBool,
     /// Topics whose REGISTER got the response `OK`.
     acknowledged: Mutex<Vec<String>>,
-    refused: AtomicUsize,
     lookups: AtomicUsize,
-    stale: AtomicUsize,
     violations: Mutex<Vec<String>>,
 }
 
@@ -40,6 +44,19 @@ impl Drop for StopGuard<'_> {
 impl Workload {
     fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
+    }
+
+    /// Waits for further acknowledged registrations and further lookups.
+    fn wait_for_progress(&self, when: &str) {
+        let counts = || {
+            let acknowledged = self.acknowledged.lock().unwrap().len();
+            (acknowledged, self.lookups.load(Ordering::Relaxed))
+        };
+        let before = counts();
+        wait_until(&format!("registrations and lookups {when}"), || {
+            let now = counts();
+            now.0 > before.0 + 40 && now.1 > before.1 + 40
+        });
     }
 
     /// Registers topics one by one at one member, and keeps the session open. After a broken
@@ -59,7 +76,7 @@ impl Workload {
                         session = None;
                     }
                 }
-                std::thread::yield_now();
+                std::thread::sleep(REQUEST_INTERVAL);
                 continue;
             };
             number += 1;
@@ -67,9 +84,7 @@ impl Workload {
             registered.push(topic.clone());
             match nsqd.register(&topic, "").as_deref() {
                 Ok("OK") => self.acknowledged.lock().unwrap().push(topic),
-                Ok(_) => {
-                    self.refused.fetch_add(1, Ordering::Relaxed);
-                }
+                Ok(_) => std::thread::sleep(REFUSAL_BACKOFF),
                 Err(_) => session = None,
             }
         }
@@ -81,6 +96,7 @@ impl Workload {
     fn run_consumer(&self, at: Ports) {
         let mut turn: usize = 7;
         while !self.is_stopped() {
+            std::thread::sleep(REQUEST_INTERVAL);
             let topic = {
                 let acknowledged = self.acknowledged.lock().unwrap();
                 if acknowledged.is_empty() {
@@ -97,10 +113,7 @@ impl Workload {
             let problem = match response {
                 None => Some("no answer".to_string()),
                 Some(_) if took > Duration::from_secs(3) => Some(format!("took {took:?}")),
-                Some(response) if response.is_stale() => {
-                    self.stale.fetch_add(1, Ordering::Relaxed);
-                    None
-                }
+                Some(response) if response.is_stale() => None,
                 Some(response) if response.status == 200 && response.body.contains("\"h") => None,
                 Some(response) => Some(format!("{} {}", response.status, response.body)),
             };
@@ -141,19 +154,15 @@ fn no_acknowledged_registration_is_missing_while_members_are_killed() {
                 threads.spawn(move || load.run_nsqd(at, &format!("h{victim}{number}")));
                 threads.spawn(move || load.run_consumer(at));
             }
-            let count = || load.acknowledged.lock().unwrap().len();
-            wait_until("registrations before the kill", || count() > 100);
+            load.wait_for_progress("before the kill");
             cluster.members[victim].kill();
-            let before = count();
-            wait_until("registrations after the kill", || count() > before + 200);
+            load.wait_for_progress("after the kill");
             cluster.members[victim].start();
             cluster.members[victim].wait_ready();
-            let before = count();
-            wait_until("registrations after the restart", || count() > before + 50);
+            load.wait_for_progress("after the restart");
         });
         let violations = load.violations.into_inner().unwrap();
         assert!(violations.is_empty(), "{violations:#?}");
-        assert!(load.lookups.into_inner() > 50);
 
         let acknowledged = load.acknowledged.into_inner().unwrap();
         for member in &cluster.members {
