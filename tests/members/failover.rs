@@ -229,7 +229,7 @@ fn a_single_member_cluster_keeps_its_registry() {
 }
 
 #[test]
-fn a_graceful_stop_detaches_nothing_and_transfers_leadership() {
+fn a_graceful_stop_of_the_leader_detaches_nothing() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
     let mut nsqd = cluster.members[leader].connect_nsqd("h1");
@@ -246,54 +246,20 @@ fn a_graceful_stop_detaches_nothing_and_transfers_leadership() {
     assert_eq!(cluster.members[survivor].lookup("orders").unwrap(), ["h1"]);
 }
 
-/// Returns the longest time between two writes at one member while another member stops.
-fn longest_write_gap(at: Ports, stopped: &mut Member) -> Duration {
-    std::thread::scope(|threads| {
-        let (mut number, mut last) = (0, None);
-        let (mut longest, mut since) = (Duration::ZERO, 0);
-        let name = stopped.name.clone();
-        let mut stopping = None;
-        let mut stopped = Some(stopped);
-        // Write before and after the stop.
-        while since < 20 {
-            number += 1;
-            let target = format!("/topic/create?topic=without-{name}-{number}");
-            let created = http::request(at.http, "POST", &target);
-            if created.is_some_and(|created| created.status == 200) {
-                let before: Option<Instant> = last.replace(Instant::now());
-                longest = longest.max(before.map_or(Duration::ZERO, |before| before.elapsed()));
-            }
-            if number == 10 {
-                let stopped = stopped.take().unwrap();
-                stopping = Some(threads.spawn(|| assert_eq!(stopped.terminate(), Some(0))));
-            }
-            let has_stopped = stopping
-                .as_ref()
-                .is_some_and(|stopping| stopping.is_finished());
-            since += usize::from(has_stopped);
-        }
-        longest
-    })
-}
-
-/// The other members do not have to detect the loss of the leader, which would take at least 400 ms.
+/// The other members then do not have to detect the loss of the leader. The simulation of elections checks how long
+/// writes wait.
 #[test]
-fn a_graceful_stop_of_the_leader_interrupts_writes_only_briefly() {
+fn a_leader_transfers_leadership_before_it_stops() {
     let mut cluster = Cluster::start(3, &[]);
-    let gaps = [(); 5].map(|()| {
+    // On a busy machine, the transferee may not respond in time.
+    wait_until("another member takes over from a stopping leader", || {
         let leader = cluster.leader();
-        let at = ports(&cluster.members[(leader + 1) % 3]);
-        let gap = longest_write_gap(at, &mut cluster.members[leader]);
+        assert_eq!(cluster.members[leader].terminate(), Some(0));
         cluster.members[leader].start();
         cluster.wait_ready();
-        gap
+        let has_taken_over = |member: &Member| member.log().contains("taking over leadership");
+        cluster.members.iter().any(has_taken_over)
     });
-    println!("without a write for {gaps:.0?}");
-    // Allow for a busy machine.
-    assert!(
-        gaps.iter().min() < Some(&Duration::from_millis(250)),
-        "{gaps:?}"
-    );
 }
 
 #[test]
