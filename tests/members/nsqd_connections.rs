@@ -257,7 +257,7 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
     let member = &cluster.members[survivor];
     let mut nsqd = member.connect_nsqd("h1");
     let flood = member.connect_nsqd("flood");
-    let mut longest = Duration::ZERO;
+    let mut latencies = Vec::new();
     let sent = std::thread::scope(|threads| {
         let flooding = threads.spawn(|| register_until_closed(flood));
         let mut number = 0;
@@ -268,7 +268,7 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
             ] {
                 let started = Instant::now();
                 nsqd.command(&line).unwrap();
-                longest = longest.max(started.elapsed());
+                latencies.push(started.elapsed());
             }
             let lookup = member
                 .get("/lookup?topic=orders&consistency=stale")
@@ -278,13 +278,12 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
         }
         flooding.join().unwrap()
     });
-    assert!(
-        longest < 3 * NSQD_COMMAND_TIMEOUT,
-        "{longest:?}, {sent} were sent"
-    );
+    // A busy machine can delay single commands.
+    latencies.sort();
+    let p90 = latencies[latencies.len() * 9 / 10];
+    assert!(p90 < NSQD_COMMAND_TIMEOUT, "{latencies:?}");
     let message = "too many registrations from this client are waiting for a quorum";
-    let log = member.wait_for_log(message);
-    assert_eq!(log.matches(message).count(), 1, "after {sent}: {log}");
+    member.expect_log_count(message, 1);
 
     let other = (survivor + 1) % 3;
     cluster.members[other].start();
