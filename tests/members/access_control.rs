@@ -91,7 +91,7 @@ fn tokens_decide_who_may_write() {
         let created = run_with_token(member, &writer, &["topic", "create", "mails"]);
         created.code == Some(1) && created.stderr.contains("the token gone does not have")
     });
-    assert_eq!(member.wait_for_log(message).matches(message).count(), 1);
+    member.expect_log_count(message, 1);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn requests_are_rate_limited_per_client() {
         member.get("/info").unwrap().status == 200
     });
     let message = "refusing requests beyond --max-request-rate-per-client";
-    assert_eq!(member.wait_for_log(message).matches(message).count(), 1);
+    member.expect_log_count(message, 1);
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn allowlists_restrict_tcp_clients_and_broadcast_addresses() {
         assert_eq!(try_identify(&member, "10.1.2.3"), None);
     }
     let message = "TCP: refused a client whose address is not in --tcp-allow";
-    assert_eq!(member.wait_for_log(message).matches(message).count(), 1);
+    member.expect_log_count(message, 1);
 }
 
 #[test]

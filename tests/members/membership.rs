@@ -57,9 +57,7 @@ fn assert_exits_as_removed(member: &mut Member) {
         "{}",
         member.log()
     );
-    let message = "this member was removed from the cluster";
-    let lines = member.log().matches(message).count();
-    assert_eq!(lines, 1, "{}", member.log());
+    member.expect_log_count("this member was removed from the cluster", 1);
 }
 
 struct MemberNames {

@@ -126,8 +126,7 @@ fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
         assert_all_members_list(&cluster, "orders", &expected);
     }
     let message = "two connections identify as the same nsqd; their registrations are combined";
-    let log = cluster.members[0].wait_for_log(message);
-    assert_eq!(log.matches(message).count(), 1, "{log}");
+    cluster.members[0].expect_log_count(message, 1);
     assert_eq!(
         cluster.members[0].metric("nsqlookup_nsqd_sessions_surplus"),
         1
