@@ -65,7 +65,7 @@ impl NodeHandle {
     }
 
     /// Waits until this member has applied what its cluster had committed when the member started. A voter with older
-    /// data stops waiting if there is no leader. A new member may wait indefinitely.
+    /// data stops waiting if there is no leader, or if its registry has diverged. A new member may wait indefinitely.
     pub async fn wait_until_caught_up(&self) {
         self.node.wait_until_caught_up().await;
     }

@@ -1,8 +1,8 @@
 //! Waits, after a start, until this member has the data of its cluster.
 //!
 //! A member that serves reads earlier does harm: nsqd trusts an empty list of channels, and its first messages miss the
-//! channels. So a member serves reads only once it has applied everything that was committed when it first reached a
-//! leader:
+//! channels. So a member that can catch up serves reads only once it has applied everything that was committed when it
+//! first reached a leader:
 //!
 //! | member | leader | serves reads |
 //! |---|---|---|
@@ -228,6 +228,8 @@ mod tests {
         run(async {
             let fixture = Fixture::new(&[2, 3]);
             assert!(!fixture.is_ready_after(10 * NO_QUORUM_TIMEOUT).await);
+            fixture.state.set_diverged(true);
+            assert!(!fixture.is_ready_after(NO_QUORUM_TIMEOUT).await);
         });
     }
 
