@@ -66,11 +66,6 @@ fn create_topic(member: &Member, topic: &str) -> bool {
     response.is_some_and(|response| response.status == 200)
 }
 
-fn topics(member: &Member) -> Vec<String> {
-    let response = member.get("/topics?consistency=linearizable").unwrap();
-    serde_json::from_value(response.json()["topics"].clone()).unwrap()
-}
-
 fn cluster_id(member: &Member) -> String {
     let status = member.status().unwrap();
     status["cluster_id"].as_str().unwrap().to_string()
@@ -164,7 +159,7 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
     assert_ne!(ids[0], cluster_id(follower));
     for member in &new.members {
-        assert_eq!(topics(member), exported_topics);
+        assert_eq!(member.wait_for_topics(), exported_topics);
         assert_eq!(member.lookup("orders"), Some(vec!["host".to_string()]));
         let status = member.status().unwrap();
         assert_eq!(status["members"].as_array().unwrap().len(), 3);
@@ -186,7 +181,7 @@ fn assert_cluster_works(cluster: &mut Cluster) {
     cluster.members[1].start();
     cluster.wait_ready();
     for member in &cluster.members {
-        assert!(topics(member).contains(&"afterwards".to_string()));
+        assert!(member.wait_for_topics().contains(&"afterwards".to_string()));
     }
     let hashes = cluster.state_hashes();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
@@ -204,7 +199,7 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
     restore(&solo, &file).expect_code(0);
     solo.start();
     solo.wait_ready();
-    assert_eq!(topics(&solo), ["orders"]);
+    assert_eq!(solo.wait_for_topics(), ["orders"]);
     // The nsqd was connected to a member that is not part of the new cluster, so it may not be running.
     wait_until("the nsqd is unlisted", || {
         solo.lookup("orders") == Some(Vec::new())
@@ -256,7 +251,7 @@ fn a_backup_of_the_first_format_is_restored() {
     member.start();
     member.wait_ready();
     assert_eq!(
-        topics(&member),
+        member.wait_for_topics(),
         ["orders", "topic-00000", "topic-00001", "topic-00002"]
     );
     let listed = member.lookup("topic-00002");
@@ -271,7 +266,9 @@ fn without_a_quorum_only_stale_backups_are_possible() {
     let file = path_string(dir.path(), "a.backup");
     let mut cluster = Cluster::start(3, &[]);
     assert!(create_topic(&cluster.members[0], "orders"));
-    wait_until("all have it", || topics(&cluster.members[0]) == ["orders"]);
+    wait_until("all have it", || {
+        cluster.members[0].wait_for_topics() == ["orders"]
+    });
     cluster.members[1].kill();
     cluster.members[2].kill();
     let alone = &cluster.members[0];

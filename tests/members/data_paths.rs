@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_until;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::wal::StoredVote;
 
@@ -23,14 +23,6 @@ fn create_topic(member: &Member, topic: &str) -> bool {
 #[track_caller]
 fn create_topic_with_retry(member: &Member, topic: &str) {
     wait_until("a write", || create_topic(member, topic));
-}
-
-fn topics(member: &Member) -> Vec<String> {
-    let response = wait_for("a linearizable answer", || {
-        let response = member.get("/topics?consistency=linearizable")?;
-        (response.status == 200).then_some(response)
-    });
-    serde_json::from_value(response.json()["topics"].clone()).unwrap()
 }
 
 fn node_id(member: &Member) -> serde_json::Value {
@@ -87,7 +79,10 @@ fn a_clone_on_the_machine_of_another_member_does_not_end_the_original() {
     assert!(cluster.members[leader].is_running());
     cluster.members[other].start();
     cluster.members[other].wait_ready();
-    assert_eq!(topics(&cluster.members[other]), ["after", "before"]);
+    assert_eq!(
+        cluster.members[other].wait_for_topics(),
+        ["after", "before"]
+    );
 }
 
 /// The clone and the original are indistinguishable, so the process at the member's address stays.
@@ -115,7 +110,7 @@ fn only_one_of_a_clone_and_its_original_takes_part() {
     assert!(with_message.count() > 0);
     clone.kill();
     cluster.wait_ready_supervised();
-    assert_eq!(topics(&cluster.members[1]), ["after", "before"]);
+    assert_eq!(cluster.members[1].wait_for_topics(), ["after", "before"]);
     assert_same_state(&cluster);
 }
 
@@ -168,7 +163,10 @@ fn restore_from_older_copy(restart_all: bool) {
         members.len() == 3 && members.iter().all(|member| member["voter"] == true)
     });
     create_topic_with_retry(&cluster.members[old], "after");
-    assert_eq!(topics(&cluster.members[other]), ["after", "t0", "t1"]);
+    assert_eq!(
+        cluster.members[other].wait_for_topics(),
+        ["after", "t0", "t1"]
+    );
     assert_same_state(&cluster);
 }
 
@@ -210,7 +208,7 @@ fn members_that_are_all_restored_accept_one_another() {
     for member in &mut cluster.members {
         assert!(member.is_running(), "{}", member.log());
     }
-    let found = topics(&cluster.members[0]);
+    let found = cluster.members[0].wait_for_topics();
     for topic in ["before", "t0", "after-a", "after-b", "after-c"] {
         assert!(found.contains(&topic.to_string()), "{topic}: {found:?}");
     }
@@ -232,7 +230,7 @@ fn a_restored_copy_from_the_same_boot_is_detected() {
     cluster.members[old].start();
     cluster.wait_ready_supervised();
     assert_ne!(node_id(&cluster.members[old]), old_id);
-    assert_eq!(topics(&cluster.members[old]).len(), 20);
+    assert_eq!(cluster.members[old].wait_for_topics().len(), 20);
 }
 
 fn keep_only(data_path: &Path, kept: &[&str]) {
@@ -385,7 +383,11 @@ fn wiped_members_never_bootstrap_a_second_cluster() {
             rng.sleep_up_to(3_000);
         } else {
             cluster.wait_ready();
-            assert!(topics(&cluster.members[0]).contains(&"precious".to_string()));
+            assert!(
+                cluster.members[0]
+                    .wait_for_topics()
+                    .contains(&"precious".to_string())
+            );
         }
         for (number, member) in cluster.members.iter().enumerate() {
             let id = member.status().map(|_| cluster_id(member));
@@ -463,7 +465,7 @@ fn copies_at_random_times_lose_no_acknowledged_write() {
             restored.expect_log_count("it was set aside", rejoin_count);
             rejoined += rejoin_count;
         }
-        let listed = topics(&cluster.members[0]);
+        let listed = cluster.members[0].wait_for_topics();
         let lost: Vec<_> = acknowledged
             .iter()
             .filter(|topic| !listed.contains(topic))

@@ -166,22 +166,9 @@ fn no_acknowledged_registration_is_missing_while_members_are_killed() {
 
         let acknowledged = load.acknowledged.into_inner().unwrap();
         for member in &cluster.members {
-            let topics = member
-                .get("/topics?consistency=linearizable")
-                .unwrap()
-                .json();
-            let listed: Vec<&str> = topics["topics"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(|topic| topic.as_str().unwrap())
-                .collect();
+            let listed = member.wait_for_topics();
             for topic in &acknowledged {
-                assert!(
-                    listed.contains(&topic.as_str()),
-                    "{topic} at {}",
-                    member.name
-                );
+                assert!(listed.contains(topic), "{topic} at {}", member.name);
             }
         }
     }

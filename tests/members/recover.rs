@@ -24,10 +24,9 @@ fn create_topic_with_retry(member: &Member, topic: &str) {
 }
 
 fn has_topics(member: &Member, expected: &[&str]) -> bool {
-    let response = member.get("/topics?consistency=linearizable");
-    response.is_some_and(|response| {
-        response.status == 200 && response.json()["topics"] == serde_json::json!(expected)
-    })
+    member
+        .linearizable_topics()
+        .is_some_and(|topics| topics == expected)
 }
 
 fn cluster_id(member: &Member) -> String {
@@ -79,7 +78,10 @@ fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
     // A returning member of the old cluster is refused.
     cluster.members[survivor].start();
     cluster.members[survivor].wait_ready();
-    assert!(has_topics(&cluster.members[survivor], &["first", "second"]));
+    assert_eq!(
+        cluster.members[survivor].wait_for_topics(),
+        ["first", "second"]
+    );
     create_topic_with_retry(&cluster.members[survivor], "third");
     let after = cluster_id(&cluster.members[survivor]);
     assert_ne!(after, before);

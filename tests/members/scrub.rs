@@ -48,8 +48,7 @@ fn create_topics(member: &Member, topics: std::ops::Range<usize>) {
 }
 
 fn topic_count(member: &Member) -> Option<usize> {
-    let response = member.get("/topics?consistency=linearizable")?;
-    (response.status == 200).then(|| response.json()["topics"].as_array().map_or(0, Vec::len))
+    Some(member.linearizable_topics()?.len())
 }
 
 fn has_found_damage(member: &Member, kind: &str) -> bool {

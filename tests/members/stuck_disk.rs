@@ -70,8 +70,12 @@ fn create_topic(member: &Member, topic: &str) -> bool {
 }
 
 fn has_topic(member: &Member, topic: &str) -> Option<bool> {
-    let response = member.get("/topics?consistency=linearizable")?;
-    (response.status == 200).then(|| response.body.contains(&format!("\"{topic}\"")))
+    Some(
+        member
+            .linearizable_topics()?
+            .iter()
+            .any(|listed| listed == topic),
+    )
 }
 
 #[test]

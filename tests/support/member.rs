@@ -256,12 +256,23 @@ impl Member {
             .unwrap()
     }
 
-    /// Waits until the member answers linearizable lookups.
+    /// Returns the topics, if the member serves a linearizable read.
+    pub fn linearizable_topics(&self) -> Option<Vec<String>> {
+        let response = self.get("/topics?consistency=linearizable")?;
+        (response.status == 200)
+            .then(|| serde_json::from_value(response.json()["topics"].clone()).unwrap())
+    }
+
+    /// Returns the topics, as soon as the member serves a linearizable read.
+    pub fn wait_for_topics(&self) -> Vec<String> {
+        wait_for(&format!("{} answers", self.name), || {
+            self.linearizable_topics()
+        })
+    }
+
+    /// Waits until the member serves a linearizable read, and so has applied everything that was committed before.
     pub fn wait_ready(&self) {
-        wait_until(&format!("{} answers", self.name), || {
-            self.get("/topics?consistency=linearizable")
-                .is_some_and(|response| response.status == 200)
-        });
+        self.wait_for_topics();
     }
 
     pub fn connect_nsqd(&self, host: &str) -> FakeNsqd {

@@ -104,9 +104,7 @@ impl Traffic {
         assert!(violations.is_empty(), "{}", violations.join("\n"));
         let acknowledged_topics = self.state.acknowledged_topics.lock().clone();
         for member in members {
-            let response = member.get("/topics?consistency=linearizable").unwrap();
-            let listed = response.json()["topics"].clone();
-            let listed: Vec<String> = serde_json::from_value(listed).unwrap();
+            let listed = member.wait_for_topics();
             let lost: Vec<&String> = acknowledged_topics
                 .iter()
                 .filter(|topic| !listed.contains(topic))

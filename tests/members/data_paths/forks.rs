@@ -5,13 +5,7 @@ use std::path::PathBuf;
 use super::create_topic_with_retry;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::{wait_for, wait_until};
-
-/// Returns the topics, if the member serves a linearizable read.
-fn linearizable_topics(member: &Member) -> Option<serde_json::Value> {
-    let response = member.get("/topics?consistency=linearizable")?;
-    (response.status == 200).then(|| response.json()["topics"].clone())
-}
+use crate::support::wait_until;
 
 fn kill_all(cluster: &mut Cluster) {
     cluster.members.iter_mut().for_each(Member::kill);
@@ -68,14 +62,9 @@ fn check_that_the_others_rejoin(mut cluster: Cluster) {
             member.start();
         }
     }
-    let expected = serde_json::json!(["common", "restored"]);
+    let expected = ["common", "restored"];
     for member in cluster.members.iter().rev() {
-        wait_until("it answers as current", || {
-            let topics = linearizable_topics(member);
-            topics
-                .inspect(|topics| assert_eq!(*topics, expected, "{}", member.log()))
-                .is_some()
-        });
+        assert_eq!(member.wait_for_topics(), expected, "{}", member.log());
     }
     wait_until("all vote", || {
         let status = cluster.members[0].status().unwrap();
@@ -104,7 +93,7 @@ fn a_fork_is_still_recognised_after_all_members_have_restarted() {
 fn wait_until_fenced(member: &Member, min_messages: usize) {
     wait_until("it is fenced", || {
         let message_count = member.log().matches("recover --set-aside").count();
-        assert_eq!(linearizable_topics(member), None, "{}", member.log());
+        assert_eq!(member.linearizable_topics(), None, "{}", member.log());
         message_count >= min_messages
     });
     // Rolling restarts rely on this probe before they stop the next member.
@@ -130,9 +119,9 @@ fn a_forked_member_without_known_peers_is_fenced_at_every_start() {
         .count();
     cluster.members.iter_mut().rev().for_each(Member::start);
     wait_until_fenced(&cluster.members[2], message_count + 1);
-    let expected = serde_json::json!(["common", "restored"]);
+    let expected = ["common", "restored"];
     for member in &cluster.members[..2] {
-        let topics = wait_for("it answers as current", || linearizable_topics(member));
+        let topics = member.wait_for_topics();
         assert_eq!(topics, expected, "{}", member.log());
     }
 }
