@@ -28,7 +28,8 @@ struct Workload {
     stop: AtomicBool,
     /// Topics whose REGISTER got the response `OK`.
     acknowledged: Mutex<Vec<String>>,
-    lookups: AtomicUsize,
+    /// Lookups that were not marked as stale.
+    confirmed_lookups: AtomicUsize,
     violations: Mutex<Vec<String>>,
 }
 
@@ -50,7 +51,7 @@ impl Workload {
     fn wait_for_progress(&self, when: &str) {
         let counts = || {
             let acknowledged = self.acknowledged.lock().unwrap().len();
-            (acknowledged, self.lookups.load(Ordering::Relaxed))
+            (acknowledged, self.confirmed_lookups.load(Ordering::Relaxed))
         };
         let before = counts();
         wait_until(&format!("registrations and lookups {when}"), || {
@@ -109,12 +110,14 @@ impl Workload {
             let started = Instant::now();
             let response = http::request(at.http, "GET", &format!("/lookup?topic={topic}"));
             let took = started.elapsed();
-            self.lookups.fetch_add(1, Ordering::Relaxed);
             let problem = match response {
                 None => Some("no answer".to_string()),
                 Some(_) if took > Duration::from_secs(3) => Some(format!("took {took:?}")),
                 Some(response) if response.is_stale() => None,
-                Some(response) if response.status == 200 && response.body.contains("\"h") => None,
+                Some(response) if response.status == 200 && response.body.contains("\"h") => {
+                    self.confirmed_lookups.fetch_add(1, Ordering::Relaxed);
+                    None
+                }
                 Some(response) => Some(format!("{} {}", response.status, response.body)),
             };
             if let Some(problem) = problem {
@@ -233,19 +236,27 @@ fn a_graceful_stop_of_the_leader_detaches_nothing() {
     assert_eq!(cluster.members[survivor].lookup("orders").unwrap(), ["h1"]);
 }
 
-/// The other members then do not have to detect the loss of the leader. The simulation of elections checks how long
-/// writes wait.
+/// The other members then do not have to detect the loss of the leader, which would interrupt writes for longer.
 #[test]
 fn a_leader_transfers_leadership_before_it_stops() {
     let mut cluster = Cluster::start(3, &[]);
+    let term = |member: &Member| member.status().unwrap()["term"].as_u64().unwrap();
     // On a busy machine, the transferee may not respond in time.
-    wait_until("another member takes over from a stopping leader", || {
+    wait_until("the transferee leads in the next term", || {
         let leader = cluster.leader();
+        let old_term = term(&cluster.members[leader]);
+        let log_offsets: Vec<usize> = cluster
+            .members
+            .iter()
+            .map(|member| member.log().len())
+            .collect();
         assert_eq!(cluster.members[leader].terminate(), Some(0));
         cluster.members[leader].start();
         cluster.wait_ready();
-        let has_taken_over = |member: &Member| member.log().contains("taking over leadership");
-        cluster.members.iter().any(has_taken_over)
+        let new_leader = cluster.leader();
+        let log = cluster.members[new_leader].log();
+        log[log_offsets[new_leader]..].contains("taking over leadership")
+            && term(&cluster.members[new_leader]) == old_term + 1
     });
 }
 

@@ -277,10 +277,12 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
         }
         flooding.join().unwrap()
     });
-    // A busy machine can delay single commands.
+    // A busy machine can delay single commands, but not for long.
     latencies.sort();
     let p90 = latencies[latencies.len() * 9 / 10];
-    assert!(p90 < NSQD_COMMAND_TIMEOUT, "{latencies:?}");
+    let longest = latencies[latencies.len() - 1];
+    assert!(p90 < NSQD_COMMAND_TIMEOUT, "{p90:?}");
+    assert!(longest < 6 * NSQD_COMMAND_TIMEOUT, "{longest:?}");
     let message = "too many registrations from this client are waiting for a quorum";
     member.expect_log_count(message, 1);
 

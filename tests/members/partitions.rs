@@ -6,8 +6,8 @@ use crate::support::faults::FaultyCluster;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::proxy::LinkState;
+use crate::support::wait_until;
 use crate::support::workload::lists_host;
-use crate::support::{wait_for, wait_until};
 
 /// nsqd gives a lookupd one second for each command.
 const NSQD_COMMAND_TIMEOUT: Duration = Duration::from_millis(900);
@@ -117,7 +117,7 @@ fn delete_with_unknown_outcome(
                 .set_links_of(isolated, LinkState::Cut, LinkState::Cut);
             deleted.join().unwrap().unwrap().status
         });
-        let listed = members[leader].get(&format!("/channels?topic={topic}"));
+        let listed = members[leader].get(&format!("/lookup?topic={topic}"));
         let was_lost = deleted == 504 && listed.unwrap().status == 200;
         if !was_lost {
             faulty.links.heal();
@@ -207,34 +207,22 @@ fn a_resumed_member_does_not_report_others_as_away() {
     assert_eq!(all(), before);
 }
 
-/// A member resends its batch as soon as it learns of the new leader.
+/// The tests of the batcher check, in virtual time, that the member does not wait for a timeout first.
 #[test]
 fn batches_sent_to_a_hanging_leader_go_to_the_next_one() {
-    for round in 0..3 {
-        let (faulty, leader) = start_cluster();
-        let members = &faulty.cluster.members;
-        let member = &members[(leader + 1) % 3];
-        let mut nsqd = member.connect_nsqd("h1");
-        nsqd.register_with_retry("before", "");
-        let id = |member: &Member| member.status().unwrap()["leader"].as_u64();
-        let hanging = id(member);
-        faulty.pause(leader);
-        let response = nsqd.register("during", "").unwrap();
-        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-        let known = wait_for("another leader is known", || {
-            let leader = id(member);
-            (leader.is_some() && leader != hanging).then(Instant::now)
-        });
-        let target = "/lookup?topic=during&consistency=stale";
-        wait_until("it is registered", || {
-            member
-                .get(target)
-                .is_some_and(|found| lists_host(&found, "h1"))
-        });
-        let took = known.elapsed();
-        assert!(took < Duration::from_millis(500), "round {round}: {took:?}");
-        faulty.resume(leader);
-    }
+    let (faulty, leader) = start_cluster();
+    let members = &faulty.cluster.members;
+    let mut nsqd = members[(leader + 1) % 3].connect_nsqd("h1");
+    nsqd.register_with_retry("before", "");
+    faulty.pause(leader);
+    // The response depends on how long the election takes. The command is not repeated.
+    nsqd.register("during", "").unwrap();
+    wait_until("the registration is committed", || {
+        let response =
+            members[(leader + 2) % 3].get("/lookup?topic=during&consistency=linearizable");
+        response.is_some_and(|response| lists_host(&response, "h1"))
+    });
+    faulty.resume(leader);
 }
 
 #[test]
