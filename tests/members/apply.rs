@@ -143,17 +143,20 @@ fn the_first_message_reaches_every_declared_channel() {
             .contains("127.0.0.1")
     });
     publish(&nsqd, "orders", "first");
-    let stats = http::request(nsqd.http_port, "GET", "/stats?format=json&topic=orders")
-        .unwrap()
-        .json();
-    let channels = stats["topics"][0]["channels"].as_array().unwrap();
-    let mut waiting: Vec<(&str, u64)> = channels
-        .iter()
-        .map(|channel| {
-            let name = channel["channel_name"].as_str().unwrap();
-            (name, channel["message_count"].as_u64().unwrap())
-        })
-        .collect();
-    waiting.sort_unstable();
-    assert_eq!(waiting, [("billing", 1), ("shipping", 1)]);
+    // nsqd copies the message to the channels after its response.
+    wait_until("both channels have the message", || {
+        let stats = http::request(nsqd.http_port, "GET", "/stats?format=json&topic=orders")
+            .unwrap()
+            .json();
+        let channels = stats["topics"][0]["channels"].as_array().unwrap();
+        let mut waiting: Vec<(&str, u64)> = channels
+            .iter()
+            .map(|channel| {
+                let name = channel["channel_name"].as_str().unwrap();
+                (name, channel["message_count"].as_u64().unwrap())
+            })
+            .collect();
+        waiting.sort_unstable();
+        waiting == [("billing", 1), ("shipping", 1)]
+    });
 }

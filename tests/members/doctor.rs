@@ -9,7 +9,7 @@ use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{free_port, mock_http, wait_until};
+use crate::support::{free_port, mock_http, wait_for, wait_until};
 
 /// Announces an nsqd at 127.0.0.1 to these members.
 fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> {
@@ -73,7 +73,9 @@ fn doctor_dials_the_addresses_that_nsqds_announce() {
     let http_port = serve_info(tcp_port);
 
     let right = announce(&cluster.members, tcp_port, http_port);
-    let output = run_cli(&ports, &["doctor", "orders"]).expect_code(0);
+    let output = wait_for("the new cluster is healthy", || {
+        Some(run_cli(&ports, &["doctor", "orders"])).filter(|output| output.code == Some(0))
+    });
     assert_eq!(output.stdout, "nothing is wrong: 3 members and 1 nsqd\n");
 
     let twin = announce(&cluster.members, tcp_port, http_port);

@@ -110,7 +110,7 @@ fn a_cluster_grows_from_one_to_five_members_and_shrinks_to_three() {
     assert_eq!(member_names(&cluster).all, ["a", "b", "c", "d", "e"]);
     wait_healthy(&cluster);
     for _ in 0..2 {
-        let leader = member_names(&cluster).leader;
+        let leader = cluster.members[cluster.leader()].name.clone();
         remove_member(&mut cluster, &mut traffic, &leader);
     }
     assert_eq!(member_names(&cluster).all.len(), 3);

@@ -138,13 +138,14 @@ fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
 
 #[test]
 fn a_silent_connection_is_closed_if_another_one_is_active() {
-    let cluster = Cluster::start(3, &["--inactive-producer-timeout=1s"]);
+    let cluster = Cluster::start(3, &["--inactive-producer-timeout=3s"]);
     let member = &cluster.members[0];
     let mut silent = member.connect_nsqd("h1");
     silent.register_with_retry("orders", "");
     silent.register_with_retry("dropped", "");
     let mut nsqd = member.connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
+    assert_eq!(silent.command("PING").unwrap(), "OK");
     assert_all_members_list(&cluster, "dropped", &only_h1());
     wait_until("what only the silent connection has is gone", || {
         assert_eq!(nsqd.command("PING").unwrap(), "OK");

@@ -85,6 +85,7 @@ fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
     for number in 0..20 {
         nsqd.register_with_retry(&format!("t{number}"), "");
     }
+    cluster.members[present].wait_ready();
     let before = log_index(&cluster, present);
     cluster.members[away].kill();
     let absent = |kind: &str| {

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::support::cluster::Cluster;
+use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 
 const NSQD_COUNT: usize = 200;
@@ -24,6 +25,12 @@ struct LogPosition {
 }
 
 fn log_position(cluster: &Cluster, member: usize) -> LogPosition {
+    // A follower can lag, and an IDENTIFY that has timed out is committed later.
+    cluster
+        .members
+        .iter()
+        .for_each(Member::wait_until_nothing_is_pending);
+    cluster.members[member].wait_ready();
     let status = cluster.members[member].status().unwrap();
     LogPosition {
         term: status["term"].as_u64().unwrap(),
@@ -105,7 +112,6 @@ fn repeated_claims_add_no_log_entries() {
     let back = log_position(&cluster, present);
     let mut again = connect(cluster.members[restarted].tcp_port);
     identify(&mut again);
-    // The last attachment is committed before its nsqd gets the response.
     let attached = log_position(&cluster, present);
     let started = std::time::Instant::now();
     let retries = register(&mut again, topics);

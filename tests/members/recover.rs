@@ -38,6 +38,7 @@ fn cluster_id(member: &Member) -> String {
 fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
     let mut cluster = Cluster::start(3, &[]);
     create_topic_with_retry(&cluster.members[0], "first");
+    cluster.wait_ready();
     let survivor = (cluster.leader() + 1) % 3;
     let lagging = (survivor + 1) % 3;
     let before = cluster_id(&cluster.members[survivor]);

@@ -125,6 +125,7 @@ fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
     let mut nsqd = cluster.members[0].connect_nsqd("h1");
     let index = || cluster.members[0].status().unwrap()["last_log_index"].clone();
     let (before, after) = wait_for("it is answered in time", || {
+        cluster.members[0].wait_until_nothing_is_pending();
         let before = index();
         // On a busy machine, the barrier may time out. The claim is then recorded again.
         let response = nsqd.register("kept", "").unwrap();

@@ -54,10 +54,7 @@ fn a_name_registered_again_after_a_pending_release_is_listed() {
             nsqd.register(&topic, "").unwrap();
         });
         cluster.wait_ready();
-        wait_until("what is owed has been committed", || {
-            let status = cluster.members[leader].status();
-            status.is_some_and(|status| status["pending_events"] == 0)
-        });
+        cluster.members[leader].wait_until_nothing_is_pending();
         // A later event is only acknowledged when everything before it is committed.
         wait_until("the session commits again", || {
             nsqd.register(&format!("{topic}-after"), "").unwrap() == "OK"

@@ -275,6 +275,14 @@ impl Member {
         self.wait_for_topics();
     }
 
+    /// Waits until the member has committed all changes of its nsqds, including those that got no `OK`.
+    pub fn wait_until_nothing_is_pending(&self) {
+        wait_until(&format!("nothing is pending at {}", self.name), || {
+            self.status()
+                .is_some_and(|status| status["pending_events"] == 0)
+        });
+    }
+
     pub fn connect_nsqd(&self, host: &str) -> FakeNsqd {
         FakeNsqd::connect_and_identify(self.tcp_port, host).unwrap()
     }
