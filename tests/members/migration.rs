@@ -198,6 +198,17 @@ fn a_source_that_requires_a_token_gets_its_own() {
     assert!(refused.stderr.ends_with(advice), "{}", refused.stderr);
     let accepted = import("--from-token-file");
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
+
+    let listed = run(&[
+        "topics",
+        "--declared",
+        "--from",
+        &from,
+        "--token-file",
+        token_file,
+    ]);
+    assert_eq!(listed.code, Some(1), "{}", listed.stderr);
+    assert!(listed.stderr.contains("--endpoints"), "{}", listed.stderr);
 }
 
 #[test]

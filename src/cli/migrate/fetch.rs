@@ -62,9 +62,9 @@ impl Inventories {
         }
         let mut inventories = Vec::new();
         for (name, source) in sources {
-            let inventory = fetch_inventory(&source, &name)
-                .await
-                .map_err(advise_source_token)?;
+            let inventory = fetch_inventory(&source, &name).await.map_err(|error| {
+                with_token_advice(error, "provide a token with --from-token-file")
+            })?;
             inventories.push((name, inventory));
         }
         let target = fetch_inventory(&cluster, "the cluster").await?;
@@ -78,8 +78,7 @@ impl Inventories {
 }
 
 /// Replaces the usual advice about tokens, because `--token-file` applies only to the cluster.
-fn advise_source_token(error: CliError) -> CliError {
-    let advice = "provide a token with --from-token-file";
+fn with_token_advice(error: CliError, advice: &str) -> CliError {
     CliError::new(error.kind, error.reason.replace(TOKEN_ADVICE, advice))
 }
 
@@ -101,7 +100,9 @@ pub(super) async fn fetch_union(
         // The nsqlookupds must not learn the cluster's token.
         let source = LookupdClient::new(role, vec![address.clone()], &client_args.tls_args, None)?;
         source.client.ping().await?;
-        inventories.push(fetch_inventory(&source, &address.to_string()).await?);
+        let advice = "no token is sent to --from, so read a cluster with --endpoints instead";
+        let inventory = fetch_inventory(&source, &address.to_string()).await;
+        inventories.push(inventory.map_err(|error| with_token_advice(error, advice))?);
     }
     Ok(Inventory::union(&inventories))
 }
