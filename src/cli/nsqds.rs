@@ -183,6 +183,9 @@ async fn run_update(
         print_note(&format!("updated {}", escape(&nsqd.name)));
     }
     match (changes.is_empty(), update.yes) {
+        (true, _) if members.is_empty() => {
+            print_note("nothing was changed, because all members were skipped");
+        }
         (true, _) if problems.is_empty() => {
             print_note("every listed nsqd already has the required members");
         }

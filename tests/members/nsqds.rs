@@ -1,4 +1,4 @@
-//! Tests `raftlookupd nsqds update`, which configures running nsqds with new members. Needs a real nsqd.
+//! Tests `raftlookupd nsqds update`, which configures running nsqds with new members. Most tests need a real nsqd.
 
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
@@ -119,4 +119,20 @@ fn a_removal_names_the_nsqds_that_lose_their_only_member() {
         "{stderr}"
     );
     assert!(!stderr.contains("h2:4150"), "{stderr}");
+}
+
+#[test]
+fn members_that_announce_one_address_cannot_be_added_to_nsqds() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let port = cluster.members[0].tcp_port;
+    for (member, host) in cluster.members.iter_mut().zip(1..) {
+        member
+            .args
+            .push(format!("--tcp-address=127.0.0.{host}:{port}"));
+        member.start();
+    }
+    cluster.wait_ready();
+    let output = run_cli(&[cluster.members[0].http_port], &["nsqds", "update"]).expect_code(0);
+    let conclusion = "nothing was changed, because all members were skipped\n";
+    assert!(output.stderr.ends_with(conclusion), "{output:?}");
 }
