@@ -33,12 +33,11 @@ use findings::{
     diagnose,
 };
 
-/// Finds out why consumers do not reach nsqds, or nsqds their lookupds
+/// Finds out why consumers cannot reach nsqds, or why nsqds cannot reach members
 ///
-/// Run it where a consumer or an nsqd runs: it asks each endpoint, and then dials each listed nsqd
-/// there, as consumers would. Anybody who reaches a member's TCP port can register any address. So it
-/// only connects to it and asks which nsqd it is, without a token, follows no redirect, reads at most 64 KiB,
-/// and leaves out link-local addresses and those where clouds serve credentials.
+/// Run it on the machine of a consumer or an nsqd. It queries each endpoint, and then connects to each listed nsqd, as
+/// a consumer would. Any client can register any address, so the doctor only asks each nsqd for its identity. It sends
+/// no token, follows no redirects, reads at most 64 KiB, and skips link-local and cloud metadata addresses.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -367,8 +367,8 @@ fn check_names(survey: &Survey, findings: &mut Vec<Finding>) {
                 Some(other) => format!("there is no such topic; did you mean {other}?"),
                 None => "there is no such topic".into(),
             };
-            let advice = "A topic lists the nsqds that have received a message for it. Run raftlookupd explain for \
-                          details.";
+            let advice = "An nsqd registers a topic when it gets the first message or consumer for it. For details, \
+                          run raftlookupd explain with the topic.";
             findings.push(Finding::new("no-such-topic", topic, problem, advice));
         }
     }
@@ -475,9 +475,9 @@ fn check_nsqd(
         && member_count > 1
     {
         let problem = format!("is registered only at {member}");
-        let advice = "The nsqd has no lookupd while this member restarts: give it a second --lookupd-tcp-address, \
-                      or run raftlookupd nsqds update. Ignore this if the nsqd uses one load balancer or DNS name \
-                      for all members.";
+        let advice = "If this member fails, the nsqd cannot register new topics. Give the nsqd a second \
+                      --lookupd-tcp-address, or run raftlookupd nsqds update. Ignore this if the nsqd uses one load \
+                      balancer or DNS name for all members.";
         add("one-member", problem, advice);
     }
 }
