@@ -125,6 +125,7 @@ fn watch_says_why_it_cannot_reconnect() {
 fn output_that_cannot_be_written_fails_the_command_unless_the_pipe_is_closed() {
     let cluster = Cluster::start(1, &[]);
     let port = cluster.members[0].http_port;
+    cluster.members[0].wait_for_history();
     run_cli(&[port], &["channel", "create", "orders", "billing"]).expect_code(0);
     let directory = tempfile::tempdir().unwrap();
     let backup = directory.path().join("a.backup").display().to_string();
@@ -157,7 +158,7 @@ fn output_that_cannot_be_written_fails_the_command_unless_the_pipe_is_closed() {
 fn events_follow_exits_when_its_output_pipe_is_closed() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    member.post("/topic/create?topic=first").unwrap();
+    member.wait_for_history();
     let mut follower = spawn_cli(&[member.http_port], &["events", "--follow"]);
     let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
     lines.next().unwrap().unwrap();

@@ -29,11 +29,7 @@ fn assert_same_events(cluster: &Cluster) {
 #[test]
 fn all_members_record_who_deleted_a_topic() {
     let mut cluster = Cluster::start(3, &["--snapshot-count=20"]);
-    wait_until("the history has begun", || {
-        cluster.members[0].post_with_retry("/topic/create?topic=first");
-        cluster.members[0].post_with_retry("/topic/delete?topic=first");
-        !events(&cluster.members[0]).as_array().unwrap().is_empty()
-    });
+    cluster.members[0].wait_for_history();
     let mut h1 = cluster.members[1].connect_nsqd("h1");
     h1.register_with_retry("orders", "billing");
     cluster.members[2].post_with_retry("/topic/delete?topic=orders");
@@ -104,13 +100,7 @@ fn a_removal_is_dated_when_it_happens_and_a_stale_member_keeps_the_cursor() {
     let cluster = Cluster::start(4, &[]);
     let leader = cluster.leader();
     let removed = (leader + 1) % 4;
-    wait_until("the history has begun", || {
-        cluster.members[leader].post_with_retry("/topic/create?topic=marker");
-        cluster.members[leader].post_with_retry("/topic/delete?topic=marker");
-        events(&cluster.members[leader])
-            .to_string()
-            .contains("deleted")
-    });
+    cluster.members[leader].wait_for_history();
     let name = &cluster.members[removed].name;
     cluster.members[leader].post_with_retry(&format!("/cluster/remove?name={name}"));
     let time_of = |word: &str| {

@@ -113,6 +113,7 @@ fn members_with_a_quorum_are_preferred() {
 fn an_ipv6_nsqd_is_printed_with_brackets_and_accepted_with_or_without_them() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
+    member.wait_for_history();
     let mut nsqd = member.connect_nsqd("fd00::7");
     nsqd.register_with_retry("orders", "billing");
     let stdout_of = |args: &[&str]| run_cli(&[member.http_port], args).expect_code(0).stdout;

@@ -72,13 +72,7 @@ fn the_ui_shows_who_changed_what() {
     };
     let dir = tempfile::tempdir().unwrap();
     let member = start_single_member(dir.path(), &[]);
-    wait_until("the history has begun", || {
-        for change in ["create", "delete"] {
-            member.post(&format!("/topic/{change}?topic=early"));
-        }
-        let events = member.get("/events").unwrap();
-        events.json()["events"][0].is_object()
-    });
+    member.wait_for_history();
     for target in [
         "/topic/create?topic=reports",
         "/topic/create?topic=archive",

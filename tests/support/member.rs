@@ -283,6 +283,17 @@ impl Member {
         });
     }
 
+    /// Waits until the cluster records changes, which begins once the leader knows that all members support that. The
+    /// history then has events about the topic `marker`.
+    pub fn wait_for_history(&self) {
+        wait_until("the history has begun", || {
+            self.post_with_retry("/topic/create?topic=marker");
+            self.post_with_retry("/topic/delete?topic=marker");
+            self.get("/events")
+                .is_some_and(|response| response.body.contains("deleted"))
+        });
+    }
+
     pub fn connect_nsqd(&self, host: &str) -> FakeNsqd {
         FakeNsqd::connect_and_identify(self.tcp_port, host).unwrap()
     }
