@@ -132,10 +132,9 @@ fn the_first_message_reaches_every_declared_channel() {
         .collect();
     let nsqd = NsqProcess::nsqd(&program, dir.path(), &tcp);
     // nsqd asks only the lookupds that it is connected to.
-    wait_until("nsqd is registered at every member", || {
-        let connected = |member: &Member| member.log().contains(": IDENTIFY Address:");
-        cluster.members.iter().all(connected)
-    });
+    for member in &cluster.members {
+        member.wait_for_log(": IDENTIFY Address:");
+    }
     wait_until("nsqd knows its lookupds", || {
         publish(&nsqd, "probe", "first");
         run_cli(&ports, &["lookup", "probe"])

@@ -198,7 +198,6 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
     let mut solo = Member::new("solo", dir.path());
     restore(&solo, &file).expect_code(0);
     solo.start();
-    solo.wait_ready();
     assert_eq!(solo.wait_for_topics(), ["orders"]);
     // The nsqd was connected to a member that is not part of the new cluster, so it may not be running.
     wait_until("the nsqd is unlisted", || {
@@ -249,7 +248,6 @@ fn a_backup_of_the_first_format_is_restored() {
     let mut member = Member::new("a", dir.path());
     restore(&member, FORMAT_1_BACKUP).expect_code(0);
     member.start();
-    member.wait_ready();
     assert_eq!(
         member.wait_for_topics(),
         ["orders", "topic-00000", "topic-00001", "topic-00002"]

@@ -78,7 +78,6 @@ fn a_clone_on_the_machine_of_another_member_does_not_end_the_original() {
     create_topic_with_retry(&cluster.members[leader], "after");
     assert!(cluster.members[leader].is_running());
     cluster.members[other].start();
-    cluster.members[other].wait_ready();
     assert_eq!(
         cluster.members[other].wait_for_topics(),
         ["after", "before"]

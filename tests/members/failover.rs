@@ -230,9 +230,7 @@ fn a_graceful_stop_of_the_leader_detaches_nothing() {
     assert!(took < Duration::from_secs(5), "{took:?}");
     let survivor = (leader + 1) % 3;
     let mut writer = cluster.members[survivor].connect_nsqd("h2");
-    wait_until("a write after the leader has left", || {
-        writer.register("mails", "").unwrap() == "OK"
-    });
+    writer.register_with_retry("mails", "");
     assert_eq!(cluster.members[survivor].lookup("orders").unwrap(), ["h1"]);
 }
 

@@ -78,7 +78,6 @@ fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
 
     // A returning member of the old cluster is refused.
     cluster.members[survivor].start();
-    cluster.members[survivor].wait_ready();
     assert_eq!(
         cluster.members[survivor].wait_for_topics(),
         ["first", "second"]

@@ -56,9 +56,7 @@ fn a_name_registered_again_after_a_pending_release_is_listed() {
         cluster.wait_ready();
         cluster.members[leader].wait_until_nothing_is_pending();
         // A later event is only acknowledged when everything before it is committed.
-        wait_until("the session commits again", || {
-            nsqd.register(&format!("{topic}-after"), "").unwrap() == "OK"
-        });
+        nsqd.register_with_retry(&format!("{topic}-after"), "");
         assert!(
             lists_host(&cluster.members[leader], &topic, &host),
             "round {round}"

@@ -69,8 +69,7 @@ impl Cluster {
                     member.wait_for_exit();
                     member.start();
                 }
-                let response = member.get("/topics?consistency=linearizable");
-                ready &= response.is_some_and(|response| response.status == 200);
+                ready &= member.linearizable_topics().is_some();
             }
             ready
         });
