@@ -97,7 +97,7 @@ pub use networks::Networks;
 pub use node::handle::NodeHandle;
 pub use node::status::{MemberStatus, NodeMetrics, PeerMetrics, Status};
 pub use peer::auth::ClusterSecret;
-pub use peer::connection::{ConnectFuture, Security, Stream, Transport};
+pub use peer::connection::{ConnectFuture, Security, Stream, Transport, connect_to_any};
 pub use peer::rate_limit::LogRateLimiter;
 pub use runtime::is_panic_fatal;
 pub use tasks::Tasks;

@@ -8,17 +8,16 @@
 //! handshakes on the threads that Raft needs, nor read the names in its certificate.
 
 mod resolver;
+mod tcp;
 
 use std::fmt::Debug;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -31,6 +30,8 @@ use crate::peer::identity::handshake::{
 };
 use crate::peer::message::{ConnectionClass, Response};
 use resolver::Resolver;
+pub(crate) use tcp::TcpMss;
+pub use tcp::connect_to_any;
 
 /// Limits the pipelined requests on one connection. The peer responds in order.
 const MAX_OUTSTANDING_REQUESTS: u32 = 64;
@@ -38,6 +39,7 @@ const MAX_OUTSTANDING_REQUESTS: u32 = 64;
 /// A peer whose response is outstanding for longer than this may be hanging.
 const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(100);
 
+/// Timeout for resolving a name, and for connecting to one of its addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for authentication and the TLS handshake, which take up to four round trips.
@@ -45,9 +47,6 @@ const SECURITY_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Timeout for the handshake response. The peer may have to dial back before it responds.
 const HANDSHAKE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The TCP payload of a 576-byte packet, which every network carries.
-const REDUCED_MSS_BYTES: u32 = 536;
 
 /// How the connections between members are protected. All members must use the same settings.
 #[derive(Debug, Clone, Default)]
@@ -116,16 +115,6 @@ pub trait Transport: Debug + Send + Sync {
     fn accept(&self, stream: Box<dyn Stream>) -> ConnectFuture;
 }
 
-/// The maximum segment size of a TCP connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TcpMss {
-    /// The size that the operating system negotiates.
-    Default,
-    /// A size that passes every network. Some tunnels and VPNs silently drop larger packets, so that heartbeats still
-    /// arrive but entries never do.
-    Reduced,
-}
-
 /// Connects to an address.
 pub(crate) type Connector = dyn Fn(String, TcpMss) -> ConnectFuture + Send + Sync;
 
@@ -135,12 +124,15 @@ pub(crate) fn tcp_connector(security: Security) -> Arc<Connector> {
     Arc::new(move |address, mss| {
         let (resolver, security) = (resolver.clone(), security.clone());
         Box::pin(async move {
-            let connected = async {
-                let addresses = resolver.resolve(&address).await?;
-                connect_tcp(&addresses, mss).await
+            let addresses = tokio::time::timeout(CONNECT_TIMEOUT, resolver.resolve(&address))
+                .await
+                .map_err(|_| timed_out("the name was not resolved", CONNECT_TIMEOUT))??;
+            let connect = |address| async move {
+                tokio::time::timeout(CONNECT_TIMEOUT, tcp::connect(address, mss))
+                    .await
+                    .map_err(|_| timed_out("no connection", CONNECT_TIMEOUT))?
             };
-            let stream = tokio::time::timeout(CONNECT_TIMEOUT, connected).await??;
-            stream.set_nodelay(true)?;
+            let stream = connect_to_any(&addresses, connect).await?;
             tokio::time::timeout(
                 SECURITY_HANDSHAKE_TIMEOUT,
                 security.connect(stream, &address),
@@ -150,23 +142,9 @@ pub(crate) fn tcp_connector(security: Security) -> Arc<Connector> {
     })
 }
 
-async fn connect_tcp(addresses: &[SocketAddr], mss: TcpMss) -> io::Result<TcpStream> {
-    let mut last_error = io::Error::from(io::ErrorKind::NotFound);
-    for address in addresses {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        if mss == TcpMss::Reduced {
-            // The MSS is also announced to the other end. If the system rejects the option, the default applies.
-            let _ = SockRef::from(&socket).set_tcp_mss(REDUCED_MSS_BYTES);
-        }
-        match socket.connect(*address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
+fn timed_out(what: &str, timeout: Duration) -> io::Error {
+    let reason = format!("{what} within {} ms", timeout.as_millis());
+    io::Error::new(io::ErrorKind::TimedOut, reason)
 }
 
 /// The reason why no connection was made.
