@@ -17,10 +17,12 @@ use crate::peer::connection::Security;
 /// A snapshot is taken when the log has grown by this many bytes, however few entries that is.
 pub(crate) const MAX_LOG_GROWTH_BYTES: u64 = 32 * 1024 * 1024;
 
-const SNAPSHOT_CHUNK_BYTES: u64 = 1024 * 1024;
+/// A follower gets no heartbeats while it receives a snapshot, so the chunks must arrive often enough to replace them.
+/// A link of 1 Mbit/s carries one chunk per second.
+const SNAPSHOT_CHUNK_BYTES: u64 = 128 * 1024;
 
 /// Timeout for sending one chunk of a snapshot. For the last chunk, it includes the installation.
-const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits the entries in one AppendEntries request. The size in bytes is limited as well.
 const MAX_APPEND_ENTRIES: u64 = 64;
@@ -136,7 +138,8 @@ impl MemberConfig {
             enable_elect: false,
             election_timeout_min: lease.saturating_sub(1),
             election_timeout_max: lease,
-            install_snapshot_timeout: millis(SNAPSHOT_CHUNK_TIMEOUT),
+            // The call itself times out first, so that it is recorded as failed and retried.
+            install_snapshot_timeout: millis(2 * SNAPSHOT_CHUNK_TIMEOUT),
             max_payload_entries: MAX_APPEND_ENTRIES,
             // `Compaction` takes snapshots and purges the log.
             snapshot_policy: openraft::SnapshotPolicy::Never,

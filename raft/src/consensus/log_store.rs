@@ -24,9 +24,9 @@ use crate::error::Error;
 use crate::peer::message::LogInfo;
 use crate::types::{Entry, LogId, PeerNode, StorageError, TypeConfig, Vote};
 
-/// Limits the size of one AppendEntries request, unless a single entry is larger. Even a slow link and a slow disk must
-/// handle that much in a fraction of `APPEND_TIMEOUT_INTERVALS`.
-const MAX_APPEND_BYTES: usize = 512 * 1024;
+/// Limits the size of one AppendEntries request, unless a single entry is larger. The timeout of a request grows with
+/// its size, and a request that is lost must not delay a follower for long.
+const MAX_APPEND_BYTES: usize = 256 * 1024;
 
 /// The log of one member. Clones share it.
 #[derive(Clone)]

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster_state::leader_contact::StepDownState;
+use crate::config::SNAPSHOT_CHUNK_TIMEOUT;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::read_state::ReadState;
 use crate::consensus::replication::{AppendRequest, ReadSignals, ReplicationStream, SendAppend};
@@ -158,12 +159,11 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl PeerConnection {
-    async fn call<Q, T, E>(&self, request: Q, option: &RPCOption) -> Result<T, RpcError<E>>
+    async fn call<Q, T, E>(&self, request: Q, timeout: Duration) -> Result<T, RpcError<E>>
     where
         Q: Rpc<Response = RaftResponse<T>>,
         E: std::error::Error,
     {
-        let timeout = option.hard_ttl().saturating_sub(TIMEOUT_MARGIN);
         call(&self.client, self.target, &self.node, request, timeout).await
     }
 
@@ -366,7 +366,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
     async fn install_snapshot(
         &mut self,
         rpc: InstallSnapshotRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<
         InstallSnapshotResponse<MemberId>,
         RpcError<RaftError<MemberId, InstallSnapshotError>>,
@@ -377,7 +377,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             tokio::time::sleep(REPLICATION_BACKOFF).await;
         }
         let (vote, sent) = (rpc.vote, Instant::now());
-        let mut response: InstallSnapshotResponse<MemberId> = self.call(rpc, &option).await?;
+        let mut response: InstallSnapshotResponse<MemberId> =
+            self.call(rpc, SNAPSHOT_CHUNK_TIMEOUT).await?;
         if response.vote == vote {
             self.client.contacts().record_ack(self.target, sent);
         } else {
@@ -429,7 +430,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
                 std::io::Error::other("this member lacks entries that it may have acknowledged");
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
-        let mut response = self.call(rpc, &option).await?;
+        let timeout = option.hard_ttl().saturating_sub(TIMEOUT_MARGIN);
+        let mut response = self.call(rpc, timeout).await?;
         if response.vote_granted {
             let watermark = AckWatermark::new(candidate, 0);
             self.verifier.raise_watermark(self.target, watermark);

@@ -37,6 +37,10 @@ pub(crate) const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 /// three round trips, which fit into this time in any supported network. A call to a machine that is down fails sooner.
 pub(crate) const CONNECT_AND_RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The slowest link that is supported, 256 kbit/s. A large request gets the time that such a link takes for it, in
+/// addition to its timeout. Otherwise it would be sent and abandoned forever.
+const MIN_BYTES_PER_SECOND: u64 = 32_000;
+
 /// A single failed call is normal; this many in a row are logged.
 const FAILURES_BEFORE_WARNING: u64 = 3;
 
@@ -138,7 +142,7 @@ impl PeerClient {
         &self.local
     }
 
-    /// Calls a member of our cluster.
+    /// Calls a member of our cluster. The deadline is extended for a large request.
     pub(crate) async fn call<Q: Rpc>(
         &self,
         to: MemberId,
@@ -153,6 +157,8 @@ impl PeerClient {
         let response = async {
             let mut frame = encode_frame(&request.into_request(), Q::CLASS.max_frame_bytes())
                 .map_err(|error| CallError::NoResponse(error.to_string()))?;
+            let transfer_time = Duration::from_secs(frame.len() as u64 / MIN_BYTES_PER_SECOND);
+            let deadline = deadline + transfer_time;
             let result = self
                 .pool
                 .send(to, node, Q::CLASS, Q::MIN_VERSION, &mut frame, deadline);
@@ -328,7 +334,42 @@ fn unwrap_response<Q: Rpc>(response: Response) -> Result<Q::Response, CallError>
 
 #[cfg(test)]
 mod tests {
+    use openraft::raft::{InstallSnapshotRequest, InstallSnapshotResponse};
+
     use super::*;
+    use crate::peer::message::Request;
+    use crate::testing::{fake_peers, node, run};
+    use crate::types::Vote;
+
+    #[test]
+    fn a_large_request_has_time_to_cross_a_narrow_link() {
+        run(async {
+            for (bytes, bits_per_second, expected) in [
+                (2_000_000, 1_000_000, true),
+                (100_000, 256_000, true),
+                (100_000, 1_000, false),
+                (1_000, 1_000, false),
+            ] {
+                let client = fake_peers(move |_, request| async move {
+                    let Request::InstallSnapshot(chunk) = request else {
+                        panic!("{request:?}");
+                    };
+                    let bits = 8 * chunk.data.len() as u32;
+                    tokio::time::sleep(Duration::from_secs(1) * bits / bits_per_second).await;
+                    Response::InstallSnapshot(Ok(InstallSnapshotResponse { vote: chunk.vote }))
+                });
+                let chunk = InstallSnapshotRequest {
+                    vote: Vote::new_committed(1, 1),
+                    meta: Default::default(),
+                    offset: 0,
+                    data: vec![0; bytes],
+                    done: false,
+                };
+                let response = client.call(2, &node(2), chunk, RPC_TIMEOUT).await;
+                assert_eq!(response.is_ok(), expected, "{bytes} at {bits_per_second}");
+            }
+        });
+    }
 
     #[test]
     fn a_peer_without_data_is_joining_unless_it_has_responded_before() {

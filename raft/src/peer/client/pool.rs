@@ -70,7 +70,12 @@ impl PooledConnection<'_> {
             .connection
             .as_mut()
             .ok_or(io::ErrorKind::NotConnected)?;
-        let response = connection.call(frame).await?;
+        let response = connection.call(frame).await.inspect_err(|error| {
+            // The kernel has given up on data that was never acknowledged.
+            if error.kind() == io::ErrorKind::TimedOut {
+                self.pool.record_timeout(self.to, connection.class);
+            }
+        })?;
         // Another process may have been verified for the member meanwhile. The acknowledgements of this process are
         // then worthless.
         if self.pool.verifier.is_verified(self.to, connection.boot_id) {
