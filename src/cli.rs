@@ -12,6 +12,7 @@ mod client;
 mod cluster;
 mod credentials;
 mod dev;
+mod dial;
 mod doctor;
 mod generate;
 mod health;

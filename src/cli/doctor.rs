@@ -21,8 +21,9 @@ use crate::api::{
 use crate::cli::address::Address;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::credentials::TlsArgs;
+use crate::cli::dial::resolve;
 use crate::cli::nsqd_client::{
-    NsqdError, check_connect, fetch_info, is_loopback, is_unusable, resolve, try_addresses,
+    NsqdError, STEP_TIMEOUT, check_connect, fetch_info, is_loopback, is_unusable, try_addresses,
 };
 use crate::cli::output::{pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
@@ -182,7 +183,7 @@ async fn fetch_channels_at(
     cluster_id: &str,
 ) -> Result<(), ChannelsError> {
     let (host, port) = split_host_port(address).map_err(String::from)?;
-    let addresses = resolve(host, port.parse().unwrap_or_default()).await;
+    let addresses = resolve(host, port.parse().unwrap_or_default(), STEP_TIMEOUT).await;
     let fetch = async |address: SocketAddr| {
         let address = Address::parse(&address.to_string())?;
         fetch_channels(&address, &TlsArgs::default(), topic, cluster_id).await
@@ -332,7 +333,7 @@ async fn probe_all(nsqds: &mut [SurveyedNsqd]) {
 }
 
 async fn probe_nsqd(nsqd: &SurveyedNsqd) -> ProbeResult {
-    let addresses = match resolve(&nsqd.host, nsqd.tcp_port).await {
+    let addresses = match resolve(&nsqd.host, nsqd.tcp_port, STEP_TIMEOUT).await {
         Ok(addresses) => addresses,
         Err(error) => return ProbeResult::Unresolved(error.to_string()),
     };

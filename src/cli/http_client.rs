@@ -12,7 +12,6 @@ use hyper::header::HeaderMap;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::AlertDescription;
 use rustls::ClientConfig;
@@ -23,6 +22,7 @@ use tower::timeout::Timeout;
 use tower::timeout::error::Elapsed as NotConnected;
 use tower::util::BoxCloneSyncService;
 
+use crate::cli::dial::Dialer;
 use crate::error::CliError;
 use crate::text::durations::format_duration;
 
@@ -34,6 +34,7 @@ type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, 
 #[derive(Debug, Clone)]
 pub(super) struct HttpClient {
     inner: Client<Connector, Full<Bytes>>,
+    dialer: Dialer,
     headers: HeaderMap,
     connect_timeout: Duration,
 }
@@ -60,21 +61,24 @@ pub(super) enum RequestError {
 }
 
 impl HttpClient {
-    /// Creates a client that sends these headers with each request. `connect_timeout` covers name resolution,
-    /// connecting and the TLS handshake.
+    /// Creates a client that sends these headers with each request. `connect_timeout` covers connecting and the TLS
+    /// handshake.
     pub(super) fn new(tls: ClientConfig, connect_timeout: Duration, headers: HeaderMap) -> Self {
-        let mut http = HttpConnector::new();
-        // Otherwise the connector rejects `https://` URLs.
-        http.enforce_http(false);
-        http.set_nodelay(true);
+        let dialer = Dialer::default();
+        let shared_dialer = dialer.clone();
+        let tcp = tower::service_fn(move |url: Uri| {
+            let dialer = shared_dialer.clone();
+            async move { dialer.connect(&url).await.map(TokioIo::new) }
+        });
         let connector = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http()
             .enable_http1()
-            .wrap_connector(http);
+            .wrap_connector(tcp);
         let timed_connector = BoxCloneSyncService::new(Timeout::new(connector, connect_timeout));
         HttpClient {
             inner: Client::builder(TokioExecutor::new()).build(timed_connector),
+            dialer,
             headers,
             connect_timeout,
         }
@@ -112,13 +116,11 @@ impl HttpClient {
         max_bytes: usize,
         timeout: Duration,
     ) -> Result<BufferedResponse, RequestError> {
-        let exchange = async {
-            self.send(method, url, body)
-                .await?
-                .read_body(max_bytes)
-                .await
+        let exchange = async |url| {
+            let response = self.send(method, url, body).await?;
+            response.read_body(max_bytes).await
         };
-        with_timeout(timeout, exchange).await
+        self.resolve_and_run(url, timeout, exchange).await
     }
 
     /// Sends a GET request, and returns as soon as the response's headers have arrived.
@@ -127,18 +129,33 @@ impl HttpClient {
         url: &str,
         timeout: Duration,
     ) -> Result<StreamingResponse, RequestError> {
-        with_timeout(timeout, self.send(&Method::GET, url, Bytes::new())).await
+        let exchange = async |url| self.send(&Method::GET, url, Bytes::new()).await;
+        self.resolve_and_run(url, timeout, exchange).await
+    }
+
+    /// Resolves the URL's host, and only then starts the timeout of the exchange.
+    async fn resolve_and_run<T, F: Future<Output = Result<T, RequestError>>>(
+        &self,
+        url: &str,
+        timeout: Duration,
+        exchange: impl FnOnce(Uri) -> F,
+    ) -> Result<T, RequestError> {
+        let url = url
+            .parse::<Uri>()
+            .map_err(|error| RequestError::NotSent(error.to_string()))?;
+        let resolved = self.dialer.resolve(&url).await;
+        resolved.map_err(|error| RequestError::NotSent(error.to_string()))?;
+        with_timeout(timeout, exchange(url.clone()))
+            .await
+            .inspect_err(|_| self.dialer.forget(&url))
     }
 
     async fn send(
         &self,
         method: &Method,
-        url: &str,
+        url: Uri,
         body: Bytes,
     ) -> Result<StreamingResponse, RequestError> {
-        let url = url
-            .parse::<Uri>()
-            .map_err(|error| RequestError::NotSent(error.to_string()))?;
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method.clone();
         *request.uri_mut() = url;

@@ -10,7 +10,7 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::api::ErrorMessage;
@@ -21,9 +21,6 @@ use crate::security::tls;
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-
-/// How many addresses of one name are tried. Each can take a [`STEP_TIMEOUT`].
-const MAX_ADDRESSES: usize = 8;
 
 /// The nsqd setting with the TCP port that the nsqd announces.
 const BROADCAST_TCP_PORT_PATH: &str = "/config/broadcast_tcp_port";
@@ -47,15 +44,6 @@ pub(super) struct NsqdInfo {
     pub(super) tcp_port: u16,
 }
 
-/// Why a name has no addresses.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ResolveError {
-    #[error("the resolver did not respond within 2s")]
-    Timeout,
-    #[error(transparent)]
-    Failed(std::io::Error),
-}
-
 /// Why an nsqd did not serve a request.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum NsqdError {
@@ -63,20 +51,6 @@ pub(super) enum NsqdError {
     TlsRequired,
     #[error("{0}")]
     Other(String),
-}
-
-/// Returns the distinct addresses of a host, in the resolver's order.
-pub(super) async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
-    let found = timeout(STEP_TIMEOUT, lookup_host((host, port)))
-        .await
-        .map_err(|_| ResolveError::Timeout)?;
-    let mut addresses = Vec::new();
-    for address in found.map_err(ResolveError::Failed)?.take(MAX_ADDRESSES) {
-        if !addresses.contains(&address) {
-            addresses.push(address);
-        }
-    }
-    Ok(addresses)
 }
 
 /// Tries the usable addresses in order, as Go's clients do. Returns the first success, or else the first error.

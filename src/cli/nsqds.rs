@@ -23,10 +23,10 @@ use serde_json::json;
 use crate::api::{self, RegisteredNsqd};
 use crate::cli::address::parse_nsqd_address;
 use crate::cli::client::{ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, parse_response};
+use crate::cli::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
 use crate::cli::http_client::for_each_concurrent;
 use crate::cli::nsqd_client::{
-    NsqdError, ResolveError, check_connect, fetch_info, fetch_lookupds, is_loopback, resolve,
-    set_lookupds, try_addresses,
+    NsqdError, check_connect, fetch_info, fetch_lookupds, is_loopback, set_lookupds, try_addresses,
 };
 use crate::cli::output::{OutputFormat, format_table, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
@@ -372,10 +372,10 @@ async fn resolve_lookupd(address: &str) -> Option<Vec<SocketAddr>> {
     if host.is_empty() {
         return None;
     }
-    match resolve(host, port.parse().ok()?).await {
+    match resolve(host, port.parse().ok()?, RESOLVE_TIMEOUT).await {
         Ok(addresses) => Some(addresses),
         Err(ResolveError::Failed(_)) => Some(Vec::new()),
-        Err(ResolveError::Timeout) => None,
+        Err(ResolveError::Timeout(_)) => None,
     }
 }
 
@@ -387,7 +387,7 @@ async fn verify_nsqd(
 ) -> Result<VerifiedNsqd, NsqdError> {
     let producer = &nsqd.producer;
     let port = u16::try_from(producer.http_port).unwrap_or_default();
-    let resolved = resolve(&producer.broadcast_address, port).await;
+    let resolved = resolve(&producer.broadcast_address, port, RESOLVE_TIMEOUT).await;
     let verify = async |address| {
         let found = fetch_info(address).await?;
         let is_same = found.broadcast_address == producer.broadcast_address
