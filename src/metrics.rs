@@ -28,7 +28,7 @@ use sessions::{CommandMetrics, SessionMetrics};
 
 pub(crate) use encode::MetricsFormat;
 pub(crate) use http::ReadKind;
-pub(crate) use sessions::{CommandKind, SessionCounts, SessionEvent};
+pub(crate) use sessions::{CommandKind, CommandResult, SessionCounts, SessionEvent};
 
 /// How long a scrape waits for an earlier scrape: less than Prometheus' scrape timeout.
 const SCRAPE_QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,9 +102,14 @@ impl Metrics {
         self.sessions.record(event);
     }
 
-    /// Counts a command of an nsqd whose response was `OK` or `E_UNAVAILABLE`.
-    pub(crate) fn record_command(&self, command: CommandKind, is_ok: bool, elapsed: Duration) {
-        self.commands.record(command, is_ok, elapsed);
+    /// Counts a command of an nsqd that was valid.
+    pub(crate) fn record_command(
+        &self,
+        command: CommandKind,
+        result: CommandResult,
+        elapsed: Duration,
+    ) {
+        self.commands.record(command, result, elapsed);
     }
 
     /// Records the time of the newest scheduled backup, in seconds.

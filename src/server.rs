@@ -82,6 +82,7 @@ async fn run_with(
     let (_, election_timeout) = config.raft_timing();
     let owner_settings = OwnerSettings {
         commit_timeout: registration_timeout(election_timeout.start),
+        fast_nsqd_start: config.fast_nsqd_start,
         ..OwnerSettings::with_timeout(timeout)
     };
     let owner = OwnerHandle::new(owner_settings, registry.clone(), metrics.clone());

@@ -47,6 +47,7 @@ spec:
             - --broadcast-address=$(POD_NAME).raftlookupd.$(POD_NAMESPACE).svc
             - --initial-cluster=raftlookupd-0=raftlookupd-0.raftlookupd.$(POD_NAMESPACE).svc:4162,raftlookupd-1=raftlookupd-1.raftlookupd.$(POD_NAMESPACE).svc:4162,raftlookupd-2=raftlookupd-2.raftlookupd.$(POD_NAMESPACE).svc:4162
             - --data-path=/data
+            - --fast-nsqd-start=on
           env:
             - name: POD_NAME
               valueFrom:

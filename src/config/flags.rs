@@ -136,6 +136,11 @@ pub struct Config {
     #[arg(long, value_name = "on|off", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_on_off)]
     #[arg(default_value = "off", action = ArgAction::Set)]
     pub(crate) read_lease: bool,
+    /// let a starting nsqd with many topics and channels continue before they are committed, so that it learns the
+    /// channels of new topics sooner. Such REGISTERs get E_UNAVAILABLE, which nsqd ignores
+    #[arg(long, value_name = "on|off", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_on_off)]
+    #[arg(default_value = "off", action = ArgAction::Set)]
+    pub(crate) fast_nsqd_start: bool,
     /// number of log entries between snapshots; older entries are purged
     #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_count)]
     #[arg(default_value = "10000")]

@@ -133,33 +133,45 @@ pub(crate) enum CommandKind {
 /// The labels of all commands, in the order of declaration.
 const COMMAND_LABELS: [&str; 4] = ["identify", "register", "unregister", "ping"];
 
+/// How a command was answered.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum CommandResult {
+    Ok,
+    /// It could not be committed in time.
+    Unavailable,
+    /// It was answered before its commit, because its nsqd is starting.
+    Deferred,
+}
+
+/// The labels of all results, in the order of declaration.
+const RESULT_LABELS: [&str; 3] = ["ok", "unavailable", "deferred"];
+
 #[derive(Debug, Default)]
 pub(super) struct CommandMetrics([CommandStats; COMMAND_LABELS.len()]);
 
 #[derive(Debug)]
 struct CommandStats {
-    ok: AtomicU64,
-    unavailable: AtomicU64,
+    results: [AtomicU64; RESULT_LABELS.len()],
     durations: Histogram,
 }
 
 impl Default for CommandStats {
     fn default() -> Self {
         CommandStats {
-            ok: AtomicU64::new(0),
-            unavailable: AtomicU64::new(0),
+            results: Default::default(),
             durations: Histogram::new(LATENCY_BUCKETS_MICROS),
         }
     }
 }
 
 impl CommandMetrics {
-    pub(super) fn record(&self, command: CommandKind, is_ok: bool, elapsed: Duration) {
+    pub(super) fn record(&self, command: CommandKind, result: CommandResult, elapsed: Duration) {
         let Some(stats) = self.0.get(command as usize) else {
             return;
         };
-        let count = if is_ok { &stats.ok } else { &stats.unavailable };
-        count.fetch_add(1, Ordering::Relaxed);
+        if let Some(count) = stats.results.get(result as usize) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
         stats.durations.observe_micros(elapsed);
     }
 
@@ -167,11 +179,10 @@ impl CommandMetrics {
         let commands = || COMMAND_LABELS.into_iter().zip(&self.0);
         let mut counts = encoder.counter(
             "nsqlookup_nsqd_commands_total",
-            "nsqd commands by result: ok, unavailable (recorded later)",
+            "nsqd commands by result: ok, unavailable (recorded later), deferred (by --fast-nsqd-start)",
         );
         for (command, stats) in commands() {
-            let results = [("ok", &stats.ok), ("unavailable", &stats.unavailable)];
-            for (result, count) in results {
+            for (result, count) in RESULT_LABELS.into_iter().zip(&stats.results) {
                 let labels = [("command", command), ("result", result)];
                 counts.sample(&labels, count.load(Ordering::Relaxed));
             }
@@ -213,10 +224,10 @@ mod tests {
     fn commands_are_counted_under_their_names() {
         let metrics = CommandMetrics::default();
         let elapsed = Duration::from_millis(1);
-        metrics.record(CommandKind::Identify, true, elapsed);
-        metrics.record(CommandKind::Register, true, elapsed);
-        metrics.record(CommandKind::Register, false, elapsed);
-        metrics.record(CommandKind::Ping, false, elapsed);
+        metrics.record(CommandKind::Identify, CommandResult::Ok, elapsed);
+        metrics.record(CommandKind::Register, CommandResult::Ok, elapsed);
+        metrics.record(CommandKind::Register, CommandResult::Deferred, elapsed);
+        metrics.record(CommandKind::Ping, CommandResult::Unavailable, elapsed);
         let mut encoder = Encoder::new(MetricsFormat::Text);
         metrics.encode(&mut encoder);
         let text = encoder.finish();
@@ -231,7 +242,7 @@ mod tests {
             [
                 r#"{command="identify",result="ok"}"#,
                 r#"{command="register",result="ok"}"#,
-                r#"{command="register",result="unavailable"}"#,
+                r#"{command="register",result="deferred"}"#,
                 r#"{command="ping",result="unavailable"}"#,
             ]
         );

@@ -15,11 +15,11 @@ use tokio::task::coop::consume_budget;
 use tokio_util::sync::CancellationToken;
 
 use crate::logging::upstream;
-use crate::metrics::{CommandKind, Metrics, SessionEvent};
+use crate::metrics::{CommandKind, CommandResult, Metrics, SessionEvent};
 use crate::net::accept::{ConnectionPermit, accept_loop};
 use crate::nsqd::TcpState;
 use crate::nsqd::handle::OpenSession;
-use crate::nsqd::owner::{CloseReason, Verdict};
+use crate::nsqd::owner::{CloseReason, Register, Verdict};
 use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
 use crate::security::socket::Socket;
 
@@ -293,7 +293,7 @@ impl Connection {
                     .record_session_event(SessionEvent::Attached);
                 self.open_session = Some(owner.identify(producer, info, remote).await);
                 let metrics = &self.state.metrics;
-                metrics.record_command(command, true, started_at.elapsed());
+                metrics.record_command(command, CommandResult::Ok, started_at.elapsed());
                 Some(QueuedResponse::Body(self.state.identify_response.body()))
             }
             (Action::Claim(topic, channel), Some(session)) => {
@@ -304,7 +304,12 @@ impl Connection {
                     &topic,
                     channel.as_deref(),
                 );
-                let verdict = owner.register(session, &topic, channel.as_deref());
+                let command = Register {
+                    topic: &topic,
+                    channel: channel.as_deref(),
+                    is_pipelined: !self.responses.is_empty() || self.decoder.has_buffered_input(),
+                };
+                let verdict = owner.register(session, command);
                 Some(QueuedResponse::Verdict(timer, Box::pin(verdict)))
             }
             (Action::Release(topic, channel), Some(session)) => {
@@ -425,14 +430,17 @@ fn response_for_verdict(
     CommandTimer(command, started_at): CommandTimer,
     verdict: Verdict,
 ) -> Vec<u8> {
-    metrics.record_command(command, verdict == Verdict::Done, started_at.elapsed());
-    match verdict {
-        Verdict::Done => OK.to_vec(),
+    let (result, response) = match verdict {
+        Verdict::Done => (CommandResult::Ok, OK.to_vec()),
+        Verdict::Deferred => (CommandResult::Deferred, ProtocolError::Deferred.to_bytes()),
         Verdict::Unavailable | Verdict::NeedsBarrier => {
             metrics.record_session_event(SessionEvent::Unavailable);
-            ProtocolError::Unavailable.to_bytes()
+            let response = ProtocolError::Unavailable.to_bytes();
+            (CommandResult::Unavailable, response)
         }
-    }
+    };
+    metrics.record_command(command, result, started_at.elapsed());
+    response
 }
 
 async fn wait_for_close(closed: &mut oneshot::Receiver<CloseReason>) -> CloseReason {

@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, SessionOwner, SharedOwner};
 use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
+use raftlookupd_raft::{LogRateLimiter, NodeHandle};
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::metrics::{Metrics, SessionCounts, SessionEvent};
 use crate::nsqd::owner::{
     CloseReason, CommandReply, Effect, Now, Owner, OwnerSettings, PendingRegistrations,
-    PendingScan, SessionId, Ticket, Verdict,
+    PendingScan, Register, SessionId, Ticket, Verdict,
 };
 use crate::text::durations::{to_millis, unix_millis};
 
@@ -147,12 +147,11 @@ impl OwnerHandle {
     pub(crate) fn register(
         &self,
         session: SessionId,
-        topic: &str,
-        channel: Option<&str>,
+        command: Register<'_>,
     ) -> impl Future<Output = Verdict> + Send + use<> {
         self.verdict_future(
             self.run_command(ChangeKind::Addition, |owner, now, db, can_commit| {
-                owner.register(now, session, topic, channel, db, can_commit)
+                owner.register(now, session, command, db, can_commit)
             }),
         )
     }
@@ -448,6 +447,7 @@ struct OwnerState {
     /// The cluster's time as last known here, and when that was.
     clock: (UnixMillis, Instant),
     duplicate_warnings: usize,
+    slow_start_warnings: LogRateLimiter,
 }
 
 impl OwnerState {
@@ -461,6 +461,7 @@ impl OwnerState {
             started_at: Instant::now(),
             clock: (unix_millis(), Instant::now()),
             duplicate_warnings: 0,
+            slow_start_warnings: LogRateLimiter::default(),
         }
     }
 
@@ -509,6 +510,7 @@ impl OwnerState {
                 } => self.log_duplicate(&producer, remote_addresses),
                 Effect::ActivityChanged(producer, active) => self.report_active(&producer, active),
                 Effect::Abandoned(nsqds) => self.report_abandoned(nsqds),
+                Effect::SlowStart(producer) => self.log_slow_start(&producer),
             }
         }
     }
@@ -533,6 +535,17 @@ impl OwnerState {
                 newer,
                 older,
                 "two connections identify as the same nsqd; their registrations are combined"
+            );
+        }
+    }
+
+    fn log_slow_start(&self, producer: &ProducerId) {
+        // One key for all nsqds, because a whole fleet may restart.
+        if self.slow_start_warnings.allows("", Instant::now()) {
+            tracing::warn!(
+                producer = %producer_address(producer),
+                "a starting nsqd has waited over a second for its registrations, and channels can miss the first \
+                 messages of its new topics meanwhile; set --fast-nsqd-start=on to shorten the wait"
             );
         }
     }

@@ -63,7 +63,8 @@
 //!
 //! # Reading order
 //! - `session` and `producer`: the state, which [`Owner`] holds.
-//! - `commands` handles the commands of clients, `replies` completes them, and `budget` limits how long they wait.
+//! - `commands` handles the commands of clients, `replies` completes them, and `budget` and `start` limit how long they
+//!   wait.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
 //! - `tick`: timeouts and periodic checks.
 //! - `pending`: what responses add to the registry while the member cannot commit.
@@ -76,6 +77,7 @@ mod producer;
 mod reconcile;
 mod replies;
 mod session;
+mod start;
 mod tick;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -314,6 +316,8 @@ pub struct OwnerSettings {
     pub max_undecided_bytes_per_session: usize,
     /// Limit of undecided changes in total, in bytes.
     pub max_undecided_bytes_total: usize,
+    /// Whether a starting nsqd stops waiting for the commits of names that the registry already lists.
+    pub fast_nsqd_start: bool,
 }
 
 impl OwnerSettings {
@@ -324,6 +328,7 @@ impl OwnerSettings {
             commit_timeout: Duration::from_millis(500),
             max_undecided_bytes_per_session: 24 << 20,
             max_undecided_bytes_total: 64 << 20,
+            fast_nsqd_start: false,
         }
     }
 }
@@ -348,6 +353,18 @@ pub struct SessionId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
+/// A REGISTER command.
+#[derive(Debug, Clone, Copy)]
+pub struct Register<'a> {
+    /// The topic.
+    pub topic: &'a str,
+    /// The channel, if there is one.
+    pub channel: Option<&'a str>,
+    /// Whether the client sends commands without waiting for each response. Only the connection can tell: when
+    /// responses are immediate, no two commands meet in the owner.
+    pub is_pipelined: bool,
+}
+
 /// The outcome of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
@@ -355,6 +372,8 @@ pub enum Verdict {
     Done,
     /// Not committed in time; the name stays wanted.
     Unavailable,
+    /// Not committed yet, because a starting nsqd must not wait; the name stays wanted.
+    Deferred,
     /// Needs a barrier.
     NeedsBarrier,
 }
@@ -389,6 +408,8 @@ pub enum Effect {
     ActivityChanged(ProducerId, bool),
     /// This many producers of earlier incarnations did not reconnect.
     Abandoned(usize),
+    /// A starting nsqd has waited long for its REGISTERs, and [`OwnerSettings::fast_nsqd_start`] is off.
+    SlowStart(ProducerId),
 }
 
 /// Why this member closes a session.

@@ -89,8 +89,13 @@ impl Decoder {
 
     /// Whether the client is unidentified and has an incomplete command, or has not sent its first.
     pub(crate) fn is_awaiting_command(&self) -> bool {
-        let has_begun = self.state != DecoderState::Line || self.consumed < self.input.len();
+        let has_begun = self.state != DecoderState::Line || self.has_buffered_input();
         !self.is_identified && (has_begun || !self.has_completed_command)
+    }
+
+    /// Whether bytes of another command have been received.
+    pub(crate) fn has_buffered_input(&self) -> bool {
+        self.consumed < self.input.len()
     }
 
     /// Adds received bytes. Memory is bounded if the caller takes all actions before it reads more.
@@ -348,7 +353,8 @@ pub(crate) fn write_frame(body: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(body);
 }
 
-/// An error sent to a client. All except [`ProtocolError::Unavailable`] close the connection.
+/// An error sent to a client. All except [`ProtocolError::Unavailable`] and [`ProtocolError::Deferred`] close the
+/// connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProtocolError {
     /// The first four bytes are not `"  V1"`.
@@ -383,6 +389,8 @@ pub enum ProtocolError {
     /// The member is starting, or its cluster has no quorum. If the connection stays open, the
     /// command takes effect later.
     Unavailable,
+    /// The REGISTER of a starting nsqd was answered before its commit, although nothing is wrong.
+    Deferred,
 }
 
 /// How much of an invalid name or command an error message echoes.
@@ -437,6 +445,9 @@ impl ProtocolError {
             }
             ProtocolError::LineTooLong => b"E_INVALID line too long".to_vec(),
             ProtocolError::Unavailable => b"E_UNAVAILABLE no quorum, will be retried".to_vec(),
+            ProtocolError::Deferred => {
+                b"E_UNAVAILABLE nsqd is starting, will be committed in the background".to_vec()
+            }
         }
     }
 }

@@ -11,7 +11,7 @@ use raftlookupd_storage::event::{BatchResult, Event, Proposal};
 use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
-use crate::member::{Member, RequestId};
+use crate::member::{Member, RequestId, register};
 
 const BATCH_BUDGET: BatchBudget = BatchBudget {
     first_position: 0,
@@ -78,7 +78,13 @@ fn a_large_producer_is_audited_incrementally() {
     for number in 0..5_000 {
         let channel = format!("channel-{number}");
         let (owner, db) = (&mut member.owner, member.db.as_ref());
-        owner.register(at_second(0), session, "orders", Some(&channel), db, true);
+        owner.register(
+            at_second(0),
+            session,
+            register("orders", Some(&channel)),
+            db,
+            true,
+        );
     }
     member.owner.ping(at_second(0), session, true);
     member.is_woken = true;
@@ -161,8 +167,7 @@ fn many_pending_registrations_are_found_in_short_steps() {
             owner.register(
                 at_second(0),
                 session,
-                "orders",
-                Some(&channel),
+                register("orders", Some(&channel)),
                 Some(&db),
                 false,
             );

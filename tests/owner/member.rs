@@ -2,7 +2,7 @@
 //! between them.
 
 use raftlookupd::nsqd::owner::{
-    Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope,
+    Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope, Register,
 };
 use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
@@ -235,5 +235,14 @@ impl Member {
     pub fn is_recorded_away(&self) -> bool {
         let row = self.db.as_ref().and_then(|db| db.member(self.id));
         row.is_some_and(|row| row.away.is_some())
+    }
+}
+
+/// A REGISTER of a client that waits for each response, as nsqd does.
+pub fn register<'a>(topic: &'a str, channel: Option<&'a str>) -> Register<'a> {
+    Register {
+        topic,
+        channel,
+        is_pipelined: false,
     }
 }

@@ -46,7 +46,7 @@ use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
 use crate::display;
 use crate::leader::{FailureDetector, expiry_events};
 use crate::log::{Log, reloaded};
-use crate::member::{BatcherStage, Member};
+use crate::member::{BatcherStage, Member, register};
 
 const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -314,7 +314,7 @@ impl Scenario {
         let (owner, db, id) = (&mut member.owner, member.db.as_ref(), client.id);
         let channel = rest.get(1).copied();
         let reply = match command {
-            "REGISTER" => owner.register(now, id, rest[0], channel, db, can_add),
+            "REGISTER" => owner.register(now, id, register(rest[0], channel), db, can_add),
             "UNREGISTER" => owner.unregister(now, id, rest[0], channel, db, quorum),
             "PING" => owner.ping(now, id, can_add),
             "ends" => owner.close(now, id, quorum),

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{
-    CommandReply, Effect, Now, OwnerSettings, SessionId, Ticket, Verdict,
+    CommandReply, Effect, Now, OwnerSettings, Register, SessionId, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_storage::event::{BatchResult, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
-use crate::member::Member;
+use crate::member::{Member, register};
 
 const BATCH_BUDGET: BatchBudget = BatchBudget {
     first_position: 0,
@@ -35,11 +35,36 @@ struct Cluster {
     barrier_millis: u64,
     /// When the batch in flight was proposed.
     proposed_at: u64,
+    /// Whether the connection reports the commands as pipelined.
+    is_pipelined: bool,
+    /// The number of warnings about a slow start.
+    warnings: usize,
 }
 
 impl Cluster {
     fn new() -> Cluster {
-        let settings = OwnerSettings::with_timeout(Duration::from_secs(300));
+        Cluster::with_fast_start(false)
+    }
+
+    /// An nsqd has just restarted. The registry lists its channels, and a commit takes 10 ms.
+    fn after_restart(fast_nsqd_start: bool, channels: usize) -> Cluster {
+        let mut cluster = Cluster::with_fast_start(fast_nsqd_start);
+        cluster.ping();
+        cluster.register("c", channels);
+        let now = cluster.now();
+        cluster.member.owner.close(now, cluster.session, true);
+        cluster.run_for(10);
+        (cluster.commit_millis, cluster.barrier_millis) = (10, 3);
+        cluster.identify();
+        cluster.run_for(20);
+        cluster
+    }
+
+    fn with_fast_start(fast_nsqd_start: bool) -> Cluster {
+        let settings = OwnerSettings {
+            fast_nsqd_start,
+            ..OwnerSettings::with_timeout(Duration::from_secs(300))
+        };
         let mut cluster = Cluster {
             member: Member::new(1, 1, settings),
             session: SessionId(0),
@@ -47,20 +72,31 @@ impl Cluster {
             commit_millis: 2,
             barrier_millis: 1,
             proposed_at: 0,
+            is_pipelined: false,
+            warnings: 0,
         };
         let now = cluster.now();
         cluster.member.load(now, RegistrationDb::new(), 0);
-        let nsqd = ProducerId {
-            broadcast_address: "h1".into(),
-            tcp_port: 4150,
-        };
-        let owner = &mut cluster.member.owner;
-        (cluster.session, _) = owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), true);
+        cluster.identify();
         for _ in 0..2 {
             cluster.member.complete_barrier();
             cluster.run_for(10);
         }
         cluster
+    }
+
+    fn identify(&mut self) {
+        let nsqd = ProducerId {
+            broadcast_address: "h1".into(),
+            tcp_port: 4150,
+        };
+        let (now, owner) = (self.now(), &mut self.member.owner);
+        (self.session, _) = owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), true);
+    }
+
+    fn ping(&mut self) {
+        let now = self.now();
+        self.member.owner.ping(now, self.session, true);
     }
 
     fn now(&self) -> Now {
@@ -103,7 +139,11 @@ impl Cluster {
         for number in 0..count {
             let (now, channel) = (self.now(), format!("{prefix}{number}"));
             let (owner, db) = (&mut self.member.owner, self.member.db.as_ref());
-            let reply = owner.register(now, self.session, "orders", Some(&channel), db, true);
+            let command = Register {
+                is_pipelined: self.is_pipelined,
+                ..register("orders", Some(&channel))
+            };
+            let reply = owner.register(now, self.session, command, db, true);
             confirmed += usize::from(self.wait(reply) == Verdict::Done);
             self.step();
         }
@@ -121,6 +161,8 @@ impl Cluster {
                 while self.now().monotonic < deadline {
                     self.step();
                     let effects = self.member.owner.take_effects();
+                    let is_warning = |effect: &&Effect| matches!(effect, Effect::SlowStart(_));
+                    self.warnings += effects.iter().filter(is_warning).count();
                     if effects.contains(&Effect::Reply(ticket, Verdict::Done)) {
                         return Verdict::Done;
                     }
@@ -212,4 +254,50 @@ fn a_client_that_retries_immediately_is_confirmed_eventually() {
     cluster.register("c", 100);
     let confirmed = (0..5_000).any(|_| cluster.register("again", 1).confirmed == 1);
     assert!(confirmed);
+}
+
+/// nsqd registers every name twice before its first PING. Each command itself takes a millisecond.
+#[test]
+fn a_fast_start_waits_briefly_and_loses_no_name() {
+    let mut cluster = Cluster::after_restart(true, 500);
+    let took = cluster.register("c", 500).millis + cluster.register("c", 500).millis;
+    assert!(took < 1_300, "{took} ms");
+    cluster.run_for(50);
+    let db = cluster.member.db.as_ref();
+    assert_eq!(db.unwrap().totals().claims, 1 + 500);
+    assert_eq!(cluster.member.owner.counts(db).undecided_bytes, 0);
+    assert_eq!(cluster.warnings, 0);
+}
+
+#[test]
+fn without_a_fast_start_every_name_is_confirmed_and_the_member_warns_once() {
+    let mut cluster = Cluster::after_restart(false, 300);
+    assert_eq!(cluster.register("c", 80).confirmed, 80);
+    assert_eq!(cluster.warnings, 0);
+    assert_eq!(cluster.register("c", 300).confirmed, 300);
+    assert_eq!(cluster.warnings, 1);
+}
+
+#[test]
+fn a_fast_start_needs_both_many_names_and_a_long_wait() {
+    let mut few_names = Cluster::after_restart(true, 30);
+    few_names.commit_millis = 19;
+    assert_eq!(few_names.register("c", 30).confirmed, 24);
+    let mut short_wait = Cluster::after_restart(true, 60);
+    short_wait.commit_millis = 2;
+    assert_eq!(short_wait.register("c", 60).confirmed, 60);
+}
+
+#[test]
+fn a_fast_start_still_confirms_new_names_retries_pipelines_and_commands_after_a_ping() {
+    let mut cluster = Cluster::after_restart(true, 100);
+    assert!(cluster.register("c", 100).confirmed < 30);
+    assert_eq!(cluster.register("new", 10).confirmed, 10);
+    assert_eq!(cluster.register("c", 1).confirmed, 0);
+    assert_eq!(cluster.register("c", 1).confirmed, 1);
+    cluster.is_pipelined = true;
+    assert_eq!(cluster.register("c", 100).confirmed, 100);
+    cluster.is_pipelined = false;
+    cluster.ping();
+    assert_eq!(cluster.register("c", 100).confirmed, 100);
 }

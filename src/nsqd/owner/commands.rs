@@ -10,7 +10,7 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use super::Owner;
 use super::producer::{ProducerState, WaitCondition, Withdrawal};
 use super::session::Session;
-use super::{CloseReason, CommandReply, Effect, Now, SessionId, Verdict};
+use super::{CloseReason, CommandReply, Effect, Now, Register, SessionId, Verdict};
 
 /// How long a closing session waits for the release of its claims before the connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -78,12 +78,12 @@ impl Owner {
         &mut self,
         now: Now,
         session: SessionId,
-        topic: &str,
-        channel: Option<&str>,
+        command: Register<'_>,
         db: Option<&RegistrationDb>,
         can_commit: bool,
     ) -> CommandReply {
         self.now = now;
+        let Register { topic, channel, .. } = command;
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
@@ -100,9 +100,15 @@ impl Owner {
         if self.enforce_undecided_limits(session) {
             return CommandReply::Now(Verdict::Unavailable);
         }
+        // A new name waits, because nsqds at other members cannot learn it before it is committed.
+        let is_deferred = self.may_defer(session, &name, command.is_pipelined)
+            && can_commit
+            && db.is_some_and(|db| db.shared_key(topic, channel).is_some());
         let mut timeout = self.commit_timeout(session, can_commit);
+        // nsqd registers every name twice when it starts, so even the barrier for a recorded name is skipped.
         if let Some(db) = db
             && can_commit
+            && !is_deferred
             && self.is_claim_settled(&id, &name, db)
         {
             match self.wait_for_barrier(session, &id, WaitCondition::Claim(name.clone()), db) {
@@ -114,7 +120,25 @@ impl Owner {
             producer.registered.insert(name.clone());
         }
         self.enqueue(&id);
+        if is_deferred {
+            self.mark_overdue(session, &WaitCondition::Claim(name));
+            return CommandReply::Now(Verdict::Deferred);
+        }
         self.wait_for(session, &id, WaitCondition::Claim(name), timeout)
+    }
+
+    /// Counts a REGISTER towards the start of its session. Returns whether the start has waited long enough.
+    fn may_defer(
+        &mut self,
+        session: SessionId,
+        name: &SharedRegistrationKey,
+        is_pipelined: bool,
+    ) -> bool {
+        self.sessions.get_mut(&session).is_some_and(|session| {
+            !session.has_pinged
+                && session.start.register(name, is_pipelined)
+                && self.settings.fast_nsqd_start
+        })
     }
 
     /// Handles UNREGISTER. All earlier commands of the session have their responses.

@@ -101,10 +101,18 @@ impl Owner {
             Some(_) => &self.barrier_latency,
             None => &self.commit_latency,
         };
-        if let Some(session) = self.sessions.get_mut(&waiting.session) {
-            session
-                .budget
-                .charge(waiting.started_at, self.now.monotonic, latency);
+        let Some(session) = self.sessions.get_mut(&waiting.session) else {
+            return;
+        };
+        let (since, now) = (waiting.started_at, self.now.monotonic);
+        session.budget.charge(since, now, latency);
+        if let WaitCondition::Claim(name) = &waiting.condition
+            && !session.has_pinged
+            && session.start.record_wait(name, now.saturating_sub(since))
+            && !self.settings.fast_nsqd_start
+        {
+            let producer = (*waiting.producer).clone();
+            self.effects.push(Effect::SlowStart(producer));
         }
     }
 

@@ -11,6 +11,7 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, UnixMill
 
 use super::MonotonicTime;
 use super::budget::WaitBudget;
+use super::start::StartProgress;
 
 /// Memory used by an unconfirmed name in addition to its text: set entries and allocations.
 const NAME_OVERHEAD_BYTES: usize = 200;
@@ -161,6 +162,7 @@ pub(super) struct Session {
     /// The registry is known to have the overdue names up to this one.
     pub(super) recorded_until: Option<SharedRegistrationKey>,
     pub(super) budget: WaitBudget,
+    pub(super) start: StartProgress,
 }
 
 impl Session {
@@ -184,6 +186,7 @@ impl Session {
             overdue: Claims::default(),
             recorded_until: None,
             budget: WaitBudget::new(last_ping),
+            start: StartProgress::default(),
         }
     }
 

@@ -6,6 +6,8 @@ use std::collections::VecDeque;
 use raftlookupd::nsqd::owner::{CommandReply, SessionId, Verdict};
 use raftlookupd_storage::registry::values::PeerInfo;
 
+use crate::member::register;
+
 use super::names::Name;
 use super::node::WaitingCommand;
 use super::oracle::{SessionOracle, Wanted};
@@ -271,7 +273,7 @@ impl World {
                 receiving.changed_at = time;
                 receiving.waiting.push_back((message, time));
                 let (topic, channel) = (name.topic_text(), name.channel_text());
-                owner.register(now, session, topic, channel, db, can_add)
+                owner.register(now, session, register(topic, channel), db, can_add)
             }
             Command::Unregister(name) => {
                 receiving.oracle.unregister(name);

@@ -471,7 +471,8 @@ impl World {
                 Effect::Close(session, reason) => self.close_session(node_index, session, reason),
                 Effect::DuplicateSessions { .. }
                 | Effect::ActivityChanged(..)
-                | Effect::Abandoned(_) => {}
+                | Effect::Abandoned(_)
+                | Effect::SlowStart(_) => {}
             }
         }
         let node = &mut self.nodes[node_index];

@@ -85,6 +85,7 @@ spec:
             - --initial-cluster={{ include "raftlookupd.initialCluster" . }}
             - --peer-address=0.0.0.0:4162
             - --data-path=/data
+            - --fast-nsqd-start=on
             {{- if $secrets.cluster }}
             - --cluster-secret-file=/secrets/cluster/secret
             {{- end }}
