@@ -71,7 +71,7 @@ needs() { # PROGRAM...
   local program
   for program; do
     if ! type -P "$program" >/dev/null; then
-      echo "SKIPPED: most of $PAGE: no $program on PATH or in NSQ_BIN_DIR"
+      echo "SKIPPED: install $program, which most of $PAGE needs"
       exit 0
     fi
   done

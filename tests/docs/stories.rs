@@ -112,12 +112,12 @@ fn run_story_of_page(file: &str) {
 /// Runs a story and returns its output, or `None` if curl is missing or the ports are taken.
 pub(crate) fn run_story(file: &str, page: &Page, story: &Path) -> Option<String> {
     if Command::new("curl").arg("--version").output().is_err() {
-        skip("no curl on PATH");
+        skip("install curl");
         return None;
     }
     let Some((_guard, isolation)) = isolation() else {
         skip(&format!(
-            "no network namespaces, and {DOCUMENTED_PORTS:?} are in use"
+            "free the ports {DOCUMENTED_PORTS:?}, or permit user namespaces"
         ));
         return None;
     };

@@ -21,7 +21,9 @@ fn can_load_library(interpreter: &str, flag: &str, load: &str) -> bool {
         .status();
     let succeeded = status.is_ok_and(|status| status.success());
     if !succeeded {
-        skip(&format!("`{interpreter} {flag} \"{load}\"` fails"));
+        skip(&format!(
+            "install the client libraries (see docs/testing.md): `{interpreter} {flag} \"{load}\"` fails"
+        ));
     }
     succeeded
 }
@@ -133,6 +135,6 @@ fn the_go_example_follows_a_topic() {
 fn another_client() {
     match std::env::var_os("NSQ_CLIENT") {
         Some(program) => assert_finds_producers(&[program.as_ref()]),
-        None => skip("NSQ_CLIENT names no program"),
+        None => skip("set NSQ_CLIENT to a consumer program (see docs/testing.md)"),
     }
 }

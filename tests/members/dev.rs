@@ -150,7 +150,7 @@ fn the_printed_commands_reach_a_secure_cluster() {
     let status = run("raftlookupd status ", "");
     assert!(status.contains("n3"), "{status}");
     if Command::new("curl").arg("--version").output().is_err() {
-        skip("no curl on PATH");
+        skip("install curl");
     } else {
         wait_until("the last member has loaded", || {
             run("curl --cacert ", "--silent --show-error") == r#"{"message":"TOPIC_NOT_FOUND"}"#

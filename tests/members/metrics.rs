@@ -48,7 +48,7 @@ fn promtool(arguments: &[&str], input: &str) -> Option<Output> {
         .stderr(Stdio::piped())
         .spawn();
     let Ok(mut tool) = started else {
-        skip("no promtool on PATH");
+        skip("install promtool, which is part of Prometheus");
         return None;
     };
     tool.stdin

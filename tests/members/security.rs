@@ -483,7 +483,7 @@ fn the_documented_certificates_can_be_used() {
         .output()
         .unwrap();
     if String::from_utf8_lossy(&output.stderr).contains("not found") {
-        skip("no openssl on PATH");
+        skip("install openssl");
         return;
     }
     assert!(output.status.success(), "{output:?}");

@@ -81,7 +81,7 @@ fn has_topic(member: &Member, topic: &str) -> Option<bool> {
 #[test]
 fn a_leader_with_a_hanging_disk_serves_no_wrong_reads() {
     let Some(disk) = FreezableDisk::mount() else {
-        skip("a file system cannot be mounted and frozen here");
+        skip("run as root on Linux, to mount and freeze a file system");
         return;
     };
     let seconds = std::env::var("STUCK_SECONDS").map_or(8, |value| value.parse().unwrap());

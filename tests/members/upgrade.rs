@@ -324,7 +324,7 @@ fn restart(cluster: &mut Cluster, traffic: &mut Traffic, at: usize, change: impl
 #[test]
 fn a_cluster_is_upgraded_one_member_after_the_other() {
     let Some(previous) = std::env::var_os("PREVIOUS_RAFTLOOKUPD") else {
-        skip("PREVIOUS_RAFTLOOKUPD names no earlier version");
+        skip("run tests/rolling-upgrade, which builds the previous release");
         return;
     };
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=20"]);

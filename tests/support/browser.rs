@@ -32,7 +32,7 @@ impl Browser {
     pub fn start() -> Option<Browser> {
         let found = Command::new("chromium").arg("--version").output();
         if !found.is_ok_and(|found| found.status.success()) {
-            skip("no chromium on PATH");
+            skip("install chromium");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -16,7 +16,7 @@ pub fn find_program(program: &str) -> Option<PathBuf> {
         .map(|dir| dir.join(program))
         .find(|file| file.is_file());
     if found.is_none() {
-        skip(&format!("no {program} on PATH or in NSQ_BIN_DIR"));
+        skip("install NSQ 1.3.0, on PATH or in NSQ_BIN_DIR");
     }
     found
 }
