@@ -19,6 +19,7 @@ use support::fault_run::FaultRun;
 use support::faults::{Fault, FaultyCluster};
 use support::multi_session_nsqd::run_two_session_nsqd;
 use support::short_lived_nsqds::run_short_lived_nsqds;
+use support::timing::DEFAULT_ELECTION_TIMEOUT_FLAG;
 use support::wait_until;
 use support::workload::{FinalRegistrations, NsqdWriter, lists_host, run_consumer, run_operator};
 
@@ -68,7 +69,11 @@ fn history_is_linearizable_during_faults() {
     faults.retain(|fault| fault.name().contains(&only) && fits(fault));
 
     let leases = format!("--read-lease={}", seed % 2 == 1);
-    let mut faulty = FaultyCluster::start(&["--snapshot-count=2000", &leases]);
+    let mut faulty = FaultyCluster::start(&[
+        "--snapshot-count=2000",
+        &leases,
+        DEFAULT_ELECTION_TIMEOUT_FLAG,
+    ]);
     let ports = faulty.ports();
     let run = FaultRun::new(3, NSQD_COUNT);
     let mut injected: BTreeMap<&str, usize> = BTreeMap::new();

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
+use crate::support::timing::assert_within;
 use crate::support::wait_until;
 
 /// nsqd 1.3.0 reconnects within this time.
@@ -33,14 +34,10 @@ fn lists_host(member: &Member, topic: &str, host: &str) -> bool {
         .is_some_and(|hosts| hosts.contains(&host.to_string()))
 }
 
-/// Waits until the condition is true, and asserts that it takes at most this long.
+/// Waits until the condition is true, which we promise within this time.
 #[track_caller]
-fn wait_within(limit: Duration, what: &str, condition: impl FnMut() -> bool) -> Duration {
-    let started = Instant::now();
-    wait_until(what, condition);
-    let took = started.elapsed();
-    assert!(took < limit, "{what}: {took:?}");
-    took
+fn wait_within(promised: Duration, what: &str, condition: impl FnMut() -> bool) {
+    assert_within(promised, what, || wait_until(what, condition));
 }
 
 #[test]
@@ -103,7 +100,7 @@ fn a_topic_unregistered_while_a_member_is_down_is_unlisted_within_seconds() {
     let [_with_member, mut nsqd] = register_at_both(&cluster, [down, up], "h1", &topics);
     cluster.members[down].kill();
     nsqd.command_with_retry("UNREGISTER at-once");
-    wait_within(Duration::from_secs(15), "it is gone", || {
+    wait_within(Duration::from_secs(5), "it is gone", || {
         !lists_host(&cluster.members[third], "at-once", "h1")
     });
     // The member is known to be away, so this takes effect at once.
@@ -148,10 +145,12 @@ fn an_uncommitted_disconnect_survives_a_restart() {
         member.start();
     }
     cluster.wait_ready();
-    // Without the record on disk, the nsqd would have 45 seconds to reconnect.
-    wait_within(Duration::from_secs(20), "it is unlisted", || {
+    let restarted = Instant::now();
+    wait_until("it is unlisted", || {
         !lists_host(&cluster.members[1], "orders", "gone")
     });
+    // Without the record on disk, the nsqd would have 45 seconds to reconnect.
+    assert!(restarted.elapsed() < NSQD_RECONNECT_DELAY);
     wait_until("the record is empty", || {
         std::fs::metadata(&record).is_ok_and(|found| found.len() < 10)
     });

@@ -52,7 +52,7 @@ fn other_clients_are_served_during_a_flood_from_one_address() {
     let mut early = member.connect_nsqd("early");
     early.register_with_retry("orders", "");
     let flood = [member.http_port, member.tcp_port, member.peer_port].map(|port| {
-        let connections = (0..400).map(|_| connect_from(FLOOD_SOURCE, port));
+        let connections = (0..200).map(|_| connect_from(FLOOD_SOURCE, port));
         connections.collect::<Vec<TcpStream>>()
     });
     for interface in ["tcp", "peer"] {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
+use crate::support::timing::{assert_within, time_limit};
 use crate::support::{free_port, http, wait_for, wait_until};
 
 /// Pause between two requests of a client, to leave CPU time for the members.
@@ -14,6 +15,15 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Pause after a refused REGISTER. While commits are slow, a member refuses an nsqd that never pauses almost every time.
 const REFUSAL_BACKOFF: Duration = Duration::from_millis(250);
+
+/// A member waits for a quorum for 900 ms, and then gives a stale response.
+const MAX_LOOKUP_TIME: Duration = Duration::from_secs(1);
+
+/// The time from the death of the leader until a write succeeds. The election starts after 430 ms.
+const MAX_FAILOVER_TIME: Duration = Duration::from_millis(600);
+
+/// The time in which a leader stops, and another member accepts a write. No election timeout passes meanwhile.
+const MAX_HANDOVER_TIME: Duration = Duration::from_millis(250);
 
 /// The ports of a member, which the workload uses while the test kills the member.
 #[derive(Clone, Copy)]
@@ -112,7 +122,7 @@ impl Workload {
             let took = started.elapsed();
             let problem = match response {
                 None => Some("no answer".to_string()),
-                Some(_) if took > Duration::from_secs(3) => Some(format!("took {took:?}")),
+                Some(_) if took > time_limit(MAX_LOOKUP_TIME) => Some(format!("took {took:?}")),
                 Some(response) if response.is_stale() => None,
                 Some(response) if response.status == 200 && response.body.contains("\"h") => {
                     self.confirmed_lookups.fetch_add(1, Ordering::Relaxed);
@@ -219,18 +229,29 @@ fn a_single_member_cluster_keeps_its_registry() {
 }
 
 #[test]
+fn writes_resume_when_the_leader_is_killed() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.leader();
+    let mut nsqd = cluster.members[(leader + 1) % 3].connect_nsqd("h1");
+    nsqd.register_with_retry("before", "");
+    assert_within(MAX_FAILOVER_TIME, "the failover", || {
+        cluster.members[leader].kill();
+        nsqd.register_with_retry("after", "");
+    });
+}
+
+#[test]
 fn a_graceful_stop_of_the_leader_detaches_nothing() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
+    let survivor = (leader + 1) % 3;
     let mut nsqd = cluster.members[leader].connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
-    let stopped = Instant::now();
-    assert_eq!(cluster.members[leader].terminate(), Some(0));
-    let took = stopped.elapsed();
-    assert!(took < Duration::from_secs(5), "{took:?}");
-    let survivor = (leader + 1) % 3;
     let mut writer = cluster.members[survivor].connect_nsqd("h2");
-    writer.register_with_retry("mails", "");
+    assert_within(MAX_HANDOVER_TIME, "the handover", || {
+        assert_eq!(cluster.members[leader].terminate(), Some(0));
+        writer.register_with_retry("mails", "");
+    });
     assert_eq!(cluster.members[survivor].lookup("orders").unwrap(), ["h1"]);
 }
 

@@ -108,7 +108,7 @@ fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
 #[test]
 fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     let Some(disk) = SmallDisk::mount() else {
-        skip("a small file system cannot be mounted here");
+        skip("run as root on Linux, to mount a small file system");
         return;
     };
     let dir = tempfile::tempdir().unwrap();
@@ -177,7 +177,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
 #[test]
 fn a_leader_whose_disk_fills_transfers_leadership() {
     let Some(disk) = SmallDisk::mount() else {
-        skip("a small file system cannot be mounted here");
+        skip("run as root on Linux, to mount a small file system");
         return;
     };
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=50"]);
@@ -229,11 +229,10 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
 #[test]
 fn a_follower_whose_disk_is_full_causes_no_election() {
     let Some(disk) = SmallDisk::mount() else {
-        skip("a small file system cannot be mounted here");
+        skip("run as root on Linux, to mount a small file system");
         return;
     };
-    // The timeout is long enough for a busy machine, and the loop below lasts for several timeouts.
-    let mut cluster = Cluster::prepare(3, &["--election-timeout=1s..2s"]);
+    let mut cluster = Cluster::prepare(3, &[]);
     cluster.members[2].data_path = disk.dir.join("data");
     for member in &mut cluster.members {
         member.start();
@@ -255,6 +254,7 @@ fn a_follower_whose_disk_is_full_causes_no_election() {
     let status = run_cluster_command(&[cluster.members[1].http_port], &["status"]).expect_code(1);
     let alarm = "\nthe disk of c is almost full\n";
     assert!(status.stdout.contains(alarm), "{status:?}");
+    // Write for several election timeouts.
     let started = Instant::now();
     let mut topic = 0;
     while started.elapsed() < Duration::from_secs(8) {

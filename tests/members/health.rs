@@ -1,12 +1,13 @@
 //! Tests the probes and the cluster's health while three members load, run, and lose the leader and
 //! the quorum.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::http::Response;
 use crate::support::member::Member;
+use crate::support::timing::assert_within;
 use crate::support::wait_for;
 use serde_json::{Value, json};
 
@@ -21,14 +22,10 @@ const PROBE_PATHS: [&str; 5] = [
     "/cluster/health",
 ];
 
-/// Returns the response to a probe, which must meet its deadline. Retries, because a busy machine
-/// may delay an attempt.
+/// Returns the response to a probe, which must meet its deadline.
+#[track_caller]
 fn probe(member: &Member, target: &str) -> Response {
-    wait_for(&format!("{target} answers in time"), || {
-        let started = Instant::now();
-        let response = member.get(target)?;
-        (started.elapsed() <= PROBE_TIMEOUT).then_some(response)
-    })
+    assert_within(PROBE_TIMEOUT, target, || member.get(target).unwrap())
 }
 
 fn probe_statuses(member: &Member) -> [u16; 5] {

@@ -2,12 +2,13 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::http::Response;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
+use crate::support::timing::assert_within;
 use crate::support::{WAIT_TIMEOUT, http, wait_for, wait_until};
 use socket2::{Domain, Socket, Type};
 
@@ -19,9 +20,8 @@ const CHANNEL_COUNT: usize = 600;
 /// Number of clients that request large responses at the same time.
 const READER_COUNT: usize = 40;
 
-/// Much longer than a small response takes on a busy machine. Without the limits, forty clients blocked a member for
-/// twelve seconds.
-const MAX_RESPONSE_TIME: Duration = Duration::from_secs(3);
+/// The limit for a small response, after which nsqd would give up.
+const MAX_RESPONSE_TIME: Duration = Duration::from_secs(1);
 
 /// More than the size of a response to /nodes. The last such response stays in the cache.
 const MAX_CACHED_LIST_BYTES: u64 = 2 * 1024 * 1024;
@@ -93,17 +93,6 @@ fn buffered_bytes(member: &Member) -> u64 {
     member.metric("nsqlookup_http_long_answer_bytes")
 }
 
-fn assert_in_time<T>(what: &str, work: impl FnOnce() -> T) -> T {
-    let started = Instant::now();
-    let result = work();
-    assert!(
-        started.elapsed() < MAX_RESPONSE_TIME,
-        "{what} took {:?}",
-        started.elapsed()
-    );
-    result
-}
-
 fn assert_complete(path: &str, json: &serde_json::Value) {
     match path {
         "/nodes" => {
@@ -136,14 +125,15 @@ fn slow_readers_do_not_delay_others() {
     });
     readers.extend((1..READER_COUNT).map(|number| send_request(member, path(number))));
     for round in 0..50 {
-        let get = |target: &str| assert_in_time(target, || member.get(target).unwrap());
+        let get =
+            |target: &str| assert_within(MAX_RESPONSE_TIME, target, || member.get(target).unwrap());
         assert_eq!(get("/ping").body, "OK");
         let found = get("/lookup?topic=a_topic_with_some_name_7");
         assert_eq!(found.json()["channels"][0], "channel");
         assert_eq!(found.json()["producers"][0]["hostname"], "large");
         let channels = get("/channels?topic=a_topic_with_some_name_8");
         assert_eq!(channels.body, r#"{"channels":["channel"]}"#);
-        assert_in_time("REGISTER", || {
+        assert_within(MAX_RESPONSE_TIME, "REGISTER", || {
             nsqd.register_with_retry(&format!("new{round}"), "");
         });
     }

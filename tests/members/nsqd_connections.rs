@@ -2,15 +2,13 @@
 //! time.
 
 use std::io::ErrorKind;
-use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
+use crate::support::timing::assert_within;
 use crate::support::wait_until;
-
-/// nsqd gives a lookupd one second for each command.
-const NSQD_COMMAND_TIMEOUT: Duration = Duration::from_millis(900);
+use crate::support::workload::NSQD_COMMAND_TIMEOUT;
 
 fn only_h1() -> Option<Vec<String>> {
     Some(vec!["h1".to_string()])
@@ -219,11 +217,7 @@ fn identify_succeeds_before_the_cluster_is_bootstrapped() {
     });
     let mut nsqd = FakeNsqd::connect(cluster.members[0].tcp_port).unwrap();
     let assert_in_time = |what: &str, command: &mut dyn FnMut() -> String| {
-        let started = Instant::now();
-        let response = command();
-        let took = started.elapsed();
-        assert!(took < NSQD_COMMAND_TIMEOUT, "{what}: {took:?}");
-        response
+        assert_within(NSQD_COMMAND_TIMEOUT, what, command)
     };
     let response = assert_in_time("IDENTIFY", &mut || nsqd.identify("h1").unwrap());
     assert!(response.contains("broadcast_address"), "{response}");
@@ -257,7 +251,6 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
     let member = &cluster.members[survivor];
     let mut nsqd = member.connect_nsqd("h1");
     let flood = member.connect_nsqd("flood");
-    let mut latencies = Vec::new();
     let sent = std::thread::scope(|threads| {
         let flooding = threads.spawn(|| register_until_closed(flood));
         let mut number = 0;
@@ -266,9 +259,7 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
                 format!("REGISTER own{} billing", number % 100),
                 "PING".into(),
             ] {
-                let started = Instant::now();
-                nsqd.command(&line).unwrap();
-                latencies.push(started.elapsed());
+                assert_within(NSQD_COMMAND_TIMEOUT, &line, || nsqd.command(&line).unwrap());
             }
             let lookup = member
                 .get("/lookup?topic=orders&consistency=stale")
@@ -278,12 +269,6 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
         }
         flooding.join().unwrap()
     });
-    // A busy machine can delay single commands, but not for long.
-    latencies.sort();
-    let p90 = latencies[latencies.len() * 9 / 10];
-    let longest = latencies[latencies.len() - 1];
-    assert!(p90 < NSQD_COMMAND_TIMEOUT, "{p90:?}");
-    assert!(longest < 6 * NSQD_COMMAND_TIMEOUT, "{longest:?}");
     let message = "too many registrations from this client are waiting for a quorum";
     member.expect_log_count(message, 1);
 

@@ -6,14 +6,21 @@ use crate::support::faults::FaultyCluster;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::proxy::LinkState;
+use crate::support::timing::assert_within;
 use crate::support::wait_until;
-use crate::support::workload::lists_host;
+use crate::support::workload::{NSQD_COMMAND_TIMEOUT, lists_host};
 
-/// nsqd gives a lookupd one second for each command.
-const NSQD_COMMAND_TIMEOUT: Duration = Duration::from_millis(900);
+/// A PING never waits for the cluster.
+const MAX_PING_TIME: Duration = Duration::from_millis(50);
 
-/// An election takes a second. Much longer to allow for a busy machine, but shorter than a hang.
-const MAX_FAILOVER_TIME: Duration = Duration::from_secs(15);
+/// A member waits for a quorum for 900 ms, and then gives a stale response.
+const MAX_LOOKUP_TIME: Duration = Duration::from_secs(1);
+
+/// The followers wait for 650 ms before they campaign against a leader that may be alive.
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(2);
+
+/// A majority accepts writes within this time, whatever happens to the links of the other member.
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(10);
 
 /// Starts three members, and returns the leader's index.
 fn start_cluster() -> (FaultyCluster, usize) {
@@ -25,10 +32,8 @@ fn start_cluster() -> (FaultyCluster, usize) {
 /// Sends a default lookup, which must get a response within a second.
 #[track_caller]
 fn look_up(member: &Member, topic: &str, host: &str) -> LookupResult {
-    let started = Instant::now();
-    let response = member.get(&format!("/lookup?topic={topic}")).unwrap();
-    let took = started.elapsed();
-    assert!(took < Duration::from_millis(1_500), "{took:?}");
+    let target = format!("/lookup?topic={topic}");
+    let response = assert_within(MAX_LOOKUP_TIME, &target, || member.get(&target).unwrap());
     assert!([200, 404].contains(&response.status), "{}", response.head);
     if response.is_stale() {
         LookupResult::Stale
@@ -48,12 +53,12 @@ enum LookupResult {
     Stale,
 }
 
-/// Measures how long a new nsqd takes to register a topic at this member.
-fn time_to_register(member: &Member, host: &str, topic: &str) -> (FakeNsqd, Duration) {
-    let started = Instant::now();
+/// Connects a new nsqd, whose registration must be acknowledged within this time.
+#[track_caller]
+fn register_within(limit: Duration, member: &Member, host: &str, topic: &str) -> FakeNsqd {
     let mut nsqd = member.connect_nsqd(host);
-    nsqd.register_with_retry(topic, "");
-    (nsqd, started.elapsed())
+    assert_within(limit, "REGISTER", || nsqd.register_with_retry(topic, ""));
+    nsqd
 }
 
 #[track_caller]
@@ -73,8 +78,8 @@ fn a_paused_leader_is_replaced_and_serves_no_wrong_reads_afterwards() {
         let mut before = members[(leader + 1) % 3].connect_nsqd("h1");
         before.register_with_retry("before", "");
         faulty.pause(leader);
-        let (mut nsqd, took) = time_to_register(&members[(leader + 2) % 3], "h2", "during");
-        assert!(took < MAX_FAILOVER_TIME, "round {round}: {took:?}");
+        let follower = &members[(leader + 2) % 3];
+        let mut nsqd = register_within(MAX_FAILOVER_TIME, follower, "h2", "during");
         before.command_with_retry("UNREGISTER before");
         faulty.resume(leader);
         // At first, the resumed member still believes that it is the leader.
@@ -201,8 +206,7 @@ fn a_resumed_member_does_not_report_others_as_away() {
     (0..3).for_each(|member| faulty.resume(member));
     let started = Instant::now();
     while started.elapsed() < PAUSE_DURATION {
-        let (nsqd, _) = time_to_register(&members[one], "h1", "orders");
-        nsqd.disconnect();
+        register_within(MAX_RECOVERY_TIME, &members[one], "h1", "orders").disconnect();
     }
     assert_eq!(all(), before);
 }
@@ -235,8 +239,12 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
         .links
         .set_links_of(leader, LinkState::Cut, LinkState::Cut);
     // A response that is not marked stale must include writes that were acknowledged elsewhere.
-    let (_nsqd, took) = time_to_register(&members[(leader + 1) % 3], "h2", "during");
-    assert!(took < MAX_FAILOVER_TIME, "{took:?}");
+    let _nsqd = register_within(
+        MAX_FAILOVER_TIME,
+        &members[(leader + 1) % 3],
+        "h2",
+        "during",
+    );
     for _ in 0..5 {
         assert_eq!(
             look_up(&members[leader], "during", "h2"),
@@ -247,6 +255,10 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
         .get("/lookup?topic=before&consistency=linearizable")
         .unwrap();
     assert_eq!(strict.status, 503, "{}", strict.body);
+    // Until the member knows that it has no quorum, it cannot tell the outcome of a write.
+    wait_until("it no longer claims to lead", || {
+        members[leader].status().unwrap()["leader"].is_null()
+    });
     let refused = members[leader].post("/topic/create?topic=refused").unwrap();
     assert_eq!(refused.status, 503, "{}", refused.body);
     let response = old.register("later", "").unwrap();
@@ -273,8 +285,12 @@ fn a_leader_that_cannot_dial_others_is_replaced() {
     faulty
         .links
         .set_links_of(leader, LinkState::Pass, LinkState::Cut);
-    let (_nsqd, took) = time_to_register(&members[(leader + 1) % 3], "h1", "during");
-    assert!(took < MAX_FAILOVER_TIME, "{took:?}");
+    let _nsqd = register_within(
+        MAX_FAILOVER_TIME,
+        &members[(leader + 1) % 3],
+        "h1",
+        "during",
+    );
     for _ in 0..5 {
         assert_ne!(
             look_up(&members[leader], "during", "h1"),
@@ -308,8 +324,7 @@ fn a_leader_without_a_two_way_quorum_steps_down_and_serves_no_wrong_reads() {
             look_up(&members[follower], "orders", "h1"),
             LookupResult::Hidden
         );
-        let (_other, took) = time_to_register(&members[follower], "h2", "during");
-        assert!(took < MAX_FAILOVER_TIME, "{took:?}");
+        let _other = register_within(MAX_RECOVERY_TIME, &members[follower], "h2", "during");
         for member in members {
             assert_ne!(look_up(member, "during", "h2"), LookupResult::Hidden);
         }
@@ -334,17 +349,14 @@ fn dead_connections_are_dropped() {
         look_up(&members[follower], "before", "h1") == LookupResult::Stale
     });
     faulty.links.heal();
-    let healed = Instant::now();
-    nsqd.register_with_retry("after", "");
-    let took = healed.elapsed();
-    assert!(took < MAX_FAILOVER_TIME, "{took:?}");
-    for member in members {
-        wait_until("all is well", || {
-            look_up(member, "after", "h1") == LookupResult::Listed
-        });
-    }
-    let took = healed.elapsed();
-    assert!(took < MAX_FAILOVER_TIME, "{took:?}");
+    assert_within(MAX_RECOVERY_TIME, "the recovery", || {
+        nsqd.register_with_retry("after", "");
+        for member in members {
+            wait_until("all is well", || {
+                look_up(member, "after", "h1") == LookupResult::Listed
+            });
+        }
+    });
     assert_same_state(&faulty);
 }
 
@@ -408,32 +420,25 @@ fn slow_links_only_add_latency() {
 /// Asserts that this member responds to every command in time, and to PING immediately.
 #[track_caller]
 fn assert_responds_in_time(member: &Member, established: &mut FakeNsqd, state: &str) {
-    let in_time = |what: &str, limit: Duration, started: Instant| {
-        let took = started.elapsed();
-        assert!(took < limit, "{what}, {state}: {took:?}");
+    let command = |limit, nsqd: &mut FakeNsqd, line: &str| {
+        assert_within(limit, &format!("{line}, {state}"), || {
+            nsqd.command(line).unwrap()
+        })
     };
     for number in 0..3 {
-        let started = Instant::now();
-        established.command("PING").unwrap();
-        in_time("PING", NSQD_COMMAND_TIMEOUT / 3, started);
+        assert_eq!(command(MAX_PING_TIME, established, "PING"), "OK");
         for line in [
             format!("REGISTER new{number} billing"),
             "REGISTER orders".to_string(),
             format!("UNREGISTER new{number} billing"),
         ] {
-            let started = Instant::now();
-            let response = established.command(&line).unwrap();
-            in_time(&line, NSQD_COMMAND_TIMEOUT, started);
+            let response = command(NSQD_COMMAND_TIMEOUT, established, &line);
             assert!(response.starts_with("E_UNAVAILABLE"), "{line}: {response}");
         }
-        let mut fresh = FakeNsqd::connect(member.tcp_port).unwrap();
-        let started = Instant::now();
-        let response = fresh.identify(&format!("fresh{number}")).unwrap();
-        in_time("IDENTIFY", NSQD_COMMAND_TIMEOUT, started);
-        assert!(response.starts_with('{'), "{response}");
-        let started = Instant::now();
-        fresh.command("PING").unwrap();
-        in_time("the first PING", NSQD_COMMAND_TIMEOUT / 3, started);
+        let mut fresh = assert_within(NSQD_COMMAND_TIMEOUT, &format!("IDENTIFY, {state}"), || {
+            member.connect_nsqd(&format!("fresh{number}"))
+        });
+        assert_eq!(command(MAX_PING_TIME, &mut fresh, "PING"), "OK");
     }
 }
 

@@ -8,6 +8,7 @@ use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::http::Response;
 use crate::support::member::Member;
+use crate::support::timing::time_limit;
 use crate::support::watcher::Watcher;
 use crate::support::{wait_for, wait_until};
 
@@ -86,7 +87,7 @@ fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committ
             });
         }
     }
-    assert!(healed.elapsed() < Duration::from_secs(5));
+    assert!(healed.elapsed() < time_limit(Duration::from_secs(5)));
     wait_until("nothing is pending", || {
         cluster.members[0].metric("nsqlookup_pending_registrations") == 0
     });

@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::nsqd::FakeNsqd;
+use crate::support::timing::assert_within;
 use crate::support::wait_until;
+use crate::support::workload::NSQD_COMMAND_TIMEOUT;
 
 fn listed() -> Option<Vec<String>> {
     Some(vec!["h1".to_string()])
@@ -172,14 +174,9 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
     }
     let member = &cluster.members[survivor];
     let timed = |target: &str| {
-        let started = Instant::now();
-        let response = member.get(target).unwrap();
-        assert!(
-            started.elapsed() < Duration::from_millis(1500),
-            "{target}: {:?}",
-            started.elapsed()
-        );
-        response
+        assert_within(Duration::from_secs(1), target, || {
+            member.get(target).unwrap()
+        })
     };
     let stale = timed("/lookup?topic=orders");
     assert_eq!(
@@ -200,20 +197,20 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
         timed("/lookup?topic=orders&consistency=linearizable").status,
         503
     );
+    // Until the member knows that it has no quorum, it cannot tell the outcome of a write.
+    wait_until("it no longer claims to lead", || {
+        member.status().unwrap()["leader"].is_null()
+    });
     let refused = member.post("/topic/create?topic=mails").unwrap();
     assert_eq!(
         (refused.status, refused.body.as_str()),
         (503, r#"{"message":"NO_QUORUM"}"#)
     );
 
-    let started = Instant::now();
-    let response = nsqd.register("later", "").unwrap();
+    let response = assert_within(NSQD_COMMAND_TIMEOUT, "REGISTER", || {
+        nsqd.register("later", "").unwrap()
+    });
     assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-    assert!(
-        started.elapsed() < Duration::from_millis(900),
-        "{:?}",
-        started.elapsed()
-    );
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
     // The registration is recorded as soon as there is a quorum, without a new connection.
     cluster.members[others[0]].start();

@@ -1,7 +1,10 @@
 //! Tests that registrations at one member are visible at every member.
 
+use std::time::Duration;
+
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::timing::assert_within;
 use crate::support::{wait_for, wait_until};
 
 #[test]
@@ -158,10 +161,9 @@ fn a_session_with_many_topics_does_not_delay_others() {
         }
         sent += 200;
     }
-    let started = std::time::Instant::now();
-    assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    let stale = member.get("/lookup?topic=t7&consistency=stale").unwrap();
-    assert!(stale.body.contains("h1"));
-    let took = started.elapsed();
-    assert!(took < std::time::Duration::from_secs(1), "{took:?}");
+    assert_within(Duration::from_millis(200), "a PING and a lookup", || {
+        assert_eq!(nsqd.command("PING").unwrap(), "OK");
+        let stale = member.get("/lookup?topic=t7&consistency=stale").unwrap();
+        assert!(stale.body.contains("h1"));
+    });
 }

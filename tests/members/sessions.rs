@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::timing::assert_within;
 use crate::support::{http, wait_until};
 
 fn lists_host(member: &Member, topic: &str, host: &str) -> bool {
@@ -73,17 +74,16 @@ fn an_nsqd_does_not_wait_repeatedly_without_a_quorum() {
     for other in (0..3).filter(|member| *member != leader) {
         cluster.members[other].pause();
     }
-    let started = Instant::now();
-    for number in 0..50 {
-        let response = nsqd.register(&format!("t{number}"), "").unwrap();
-        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-    }
-    assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    let took = started.elapsed();
+    assert_within(Duration::from_secs(3), "registering all topics", || {
+        for number in 0..50 {
+            let response = nsqd.register(&format!("t{number}"), "").unwrap();
+            assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+        }
+        assert_eq!(nsqd.command("PING").unwrap(), "OK");
+    });
     for other in (0..3).filter(|member| *member != leader) {
         cluster.members[other].resume();
     }
-    assert!(took < Duration::from_secs(5), "{took:?}");
     for number in 0..50 {
         let topic = format!("t{number}");
         wait_until("what is owed is there", || {
@@ -139,10 +139,10 @@ fn many_topics_of_an_nsqd_are_registered_quickly() {
             }
         }
         nsqd.register_with_retry(&format!("t{}", count - 1), "c");
-        let started = Instant::now();
-        assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        let took = started.elapsed();
-        assert!(took < Duration::from_millis(500), "{took:?}");
+        let response = assert_within(Duration::from_millis(100), "the first PING", || {
+            nsqd.command("PING").unwrap()
+        });
+        assert_eq!(response, "OK");
         cluster.members[0].kill();
         cluster.members[0].start();
         cluster.members[0].wait_ready();

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::skip::skip;
+use crate::support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, time_limit};
 use crate::support::wait_until;
 
 /// Delay of each sync.
@@ -18,8 +19,8 @@ const FSYNC_DELAY: Duration = Duration::from_millis(150);
 /// Many election timeouts.
 const TEST_DURATION: Duration = Duration::from_secs(12);
 
-/// A slow leader steps down within about four seconds. The rest allows for a busy machine.
-const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(30);
+/// A slow leader steps down within about four seconds.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Returns a command prefix that delays the fsyncs of a program. The program keeps its process id.
 fn strace_args(fsync_delay: Duration) -> Vec<String> {
@@ -44,7 +45,7 @@ fn can_trace() -> bool {
 #[test]
 fn a_start_drops_cached_data_before_it_reads_a_file() {
     if !can_trace() {
-        skip("no strace on PATH that may trace");
+        skip("install strace, and permit tracing");
         return;
     }
     let mut cluster = Cluster::start(1, &[]);
@@ -118,7 +119,7 @@ fn term(cluster: &Cluster) -> u64 {
 #[test]
 fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
     if !can_trace() {
-        skip("no strace on PATH that may trace");
+        skip("install strace, and permit tracing");
         return;
     }
     let mut cluster = Cluster::prepare(3, &[]);
@@ -154,7 +155,7 @@ fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
     assert!(fastest > FSYNC_DELAY, "the disks were not slow");
     // The leader and the followers sync in parallel, or one after the other while an earlier entry
     // is being synced.
-    assert!(median < 4 * FSYNC_DELAY, "{took:?}");
+    assert!(median < time_limit(4 * FSYNC_DELAY), "{took:?}");
     let hashes = cluster.state_hashes();
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
 }
@@ -162,10 +163,11 @@ fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
 #[test]
 fn a_leader_with_a_slow_disk_steps_down_even_right_after_a_transfer() {
     if !can_trace() {
-        skip("no strace on PATH that may trace");
+        skip("install strace, and permit tracing");
         return;
     }
-    let mut cluster = Cluster::start(3, &[]);
+    // What counts as slow depends on the election timeout.
+    let mut cluster = Cluster::start(3, &[DEFAULT_ELECTION_TIMEOUT_FLAG]);
     let leader = cluster.leader();
     let slow = &mut cluster.members[(leader + 1) % 3];
     slow.kill();
@@ -183,7 +185,11 @@ fn a_leader_with_a_slow_disk_steps_down_even_right_after_a_transfer() {
     });
     let (mut number, transferred) = (0, Instant::now());
     wait_until("it resigns", || {
-        assert!(transferred.elapsed() < STEP_DOWN_TIMEOUT, "{}", slow.log());
+        assert!(
+            transferred.elapsed() < time_limit(STEP_DOWN_TIMEOUT),
+            "{}",
+            slow.log()
+        );
         number += 1;
         fast.post(&format!("/topic/create?topic=t{number}"));
         slow.log().contains("would be a faster leader")

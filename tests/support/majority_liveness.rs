@@ -10,6 +10,7 @@ use rand::seq::IndexedRandom;
 use super::faults::FaultyCluster;
 use super::member::Member;
 use super::proxy::LinkState;
+use super::timing::time_limit;
 
 /// The time in which a member of the majority must begin to accept writes.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,7 +76,7 @@ pub fn time_to_steady_writes(members: [&Member; 2]) -> Option<Duration> {
     let write = |member: &Member| {
         let mut since = None;
         while !is_found.load(Ordering::Relaxed)
-            && since.unwrap_or(started.elapsed()) < RECOVERY_TIMEOUT
+            && since.unwrap_or(started.elapsed()) < time_limit(RECOVERY_TIMEOUT)
         {
             let target = format!(
                 "/topic/create?topic={}-{}",

@@ -4,8 +4,11 @@ use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use raftlookupd::server::system_limits::raise_open_file_limit;
+
 use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
+use super::timing::{LONG_ELECTION_TIMEOUT_FLAG, is_timed_run};
 use super::{free_port, wait_for, wait_until};
 
 /// A member process. Its ports and flags stay the same across restarts.
@@ -29,6 +32,8 @@ pub struct Member {
 impl Member {
     /// Prepares a member with its data and log in this directory.
     pub fn new(name: &str, dir: &Path) -> Member {
+        // Concurrent tests share the file descriptors of one process, and some hold hundreds of connections.
+        raise_open_file_limit();
         Member {
             name: name.to_string(),
             tcp_port: free_port(),
@@ -71,6 +76,10 @@ impl Member {
                 self.peer_port
             ));
         }
+        if !is_timed_run() {
+            flags.push(LONG_ELECTION_TIMEOUT_FLAG.into());
+        }
+        // A later flag overrides an earlier one.
         flags.extend(self.args.clone());
         flags
     }

@@ -10,6 +10,7 @@ use super::WAIT_TIMEOUT;
 use super::fault_run::{FaultRun, MemberPorts};
 use super::history::{RunTime, Write};
 use super::multi_session_nsqd::MultiSessionNsqd;
+use super::timing::time_limit;
 use super::workload::{FinalRegistrations, OPERATION_INTERVAL, item_name};
 
 const TOPICS: [&str; 3] = ["lives-0", "lives-1", "lives-2"];
@@ -56,9 +57,9 @@ pub fn run_short_lived_nsqds(
         let stops_at = run.now() + Duration::from_millis(rng.random_range(LIFETIME_MS));
         while run.now() < stops_at && !run.is_stopped() {
             std::thread::sleep(5 * OPERATION_INTERVAL);
-            let (due, not_due) = stopped
-                .into_iter()
-                .partition(|stopped| stopped.stopped_at + HEALTHY_UNLIST_TIMEOUT < run.now());
+            let (due, not_due) = stopped.into_iter().partition(|stopped| {
+                stopped.stopped_at + time_limit(HEALTHY_UNLIST_TIMEOUT) < run.now()
+            });
             stopped = not_due;
             due.iter()
                 .for_each(|stopped: &StoppedNsqd| record_unlist_deadline(run, stopped));
@@ -129,7 +130,7 @@ fn unregister_everywhere(
         was_received |= nsqd.unregister(slot, topic);
     }
     // If no member received the command, the topic stays listed until a session ends, at an unknown time.
-    let deadline = run.now() + UNREGISTER_TIMEOUT;
+    let deadline = run.now() + time_limit(UNREGISTER_TIMEOUT);
     let acknowledged_at = was_received.then_some(deadline);
     let write = Write {
         listed: false,
@@ -151,12 +152,12 @@ fn record_unlist_deadline(run: &FaultRun, stopped: &StoppedNsqd) {
             .iter()
             .all(|count| count.is_multiple_of(2))
         && stopped.fault_counters == run.fault_counters()
-        && stopped.stopped_at + HEALTHY_UNLIST_TIMEOUT < run.now();
+        && stopped.stopped_at + time_limit(HEALTHY_UNLIST_TIMEOUT) < run.now();
     // The end of a session counts if its member stayed up to propagate it.
     let stayed_up = |(member, exits): &&(usize, u64)| run.exit_count(*member) == *exits;
     let is_known = stopped.sessions.iter().filter(stayed_up).count() > 1;
     for (number, topic) in TOPICS.iter().enumerate() {
-        let deadline = (stopped.stopped_at + HEALTHY_UNLIST_TIMEOUT)
+        let deadline = (stopped.stopped_at + time_limit(HEALTHY_UNLIST_TIMEOUT))
             .max(stopped.unregister_deadlines[number].unwrap_or_default());
         let write = |listed, acknowledged_at| Write {
             listed,

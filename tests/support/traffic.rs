@@ -1,7 +1,8 @@
 //! Sends continuous lookups and writes to the serving members, and reports failures.
 //!
 //! One nsqd is connected to all serving members and has the topic `orders`, and writers keep creating topics. Whatever
-//! an operator does to the membership, no acknowledged write may be lost, and no default lookup may fail or be stale.
+//! an operator does to the membership, no acknowledged write may be lost, and no default lookup may fail. In a
+//! [timed run](super::timing), no lookup may be slow or stale either.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,17 +15,14 @@ use parking_lot::Mutex;
 use super::http;
 use super::member::Member;
 use super::nsqd::FakeNsqd;
+use super::timing::{is_timed_run, time_limit};
 use super::wait_until;
 
-/// A slower lookup counts as failed, because nsqd and consumers wait for a second or two.
-const MAX_LOOKUP_LATENCY: Duration = Duration::from_secs(2);
+/// A slower lookup counts as failed, because nsqd waits for a second.
+const MAX_LOOKUP_LATENCY: Duration = Duration::from_secs(1);
 
 /// Pause between two requests of a client, to leave CPU time for the members.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(4);
-
-/// If a timer is late by this much, the machine was stalled, possibly including the members. Stale
-/// lookups do not count then.
-const STALL_THRESHOLD: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 struct TrafficState {
@@ -34,8 +32,6 @@ struct TrafficState {
     serving: Mutex<BTreeMap<u16, Arc<Mutex<()>>>>,
     acknowledged_topics: Mutex<Vec<String>>,
     lookups: AtomicUsize,
-    /// When this machine last stalled.
-    last_stall: Mutex<Option<Instant>>,
     violations: Mutex<Vec<String>>,
 }
 
@@ -57,13 +53,12 @@ impl Traffic {
         for member in members {
             traffic.add_member(member);
         }
-        for client in 0..4 {
+        for client in 0..3 {
             let state = traffic.state.clone();
             traffic
                 .clients
                 .push(std::thread::spawn(move || match client {
-                    0 => state.detect_stalls(),
-                    1 => state.run_writer(),
+                    0 => state.run_writer(),
                     client => state.run_consumer(client),
                 }));
         }
@@ -153,7 +148,7 @@ impl TrafficState {
         let started = Instant::now();
         let response = http::request(port, method, target);
         let took = started.elapsed();
-        if method == "GET" && took > MAX_LOOKUP_LATENCY {
+        if method == "GET" && took > time_limit(MAX_LOOKUP_LATENCY) {
             self.record_violation(format!("{target} at {port} took {took:?}"));
         }
         if response.is_none() {
@@ -185,39 +180,22 @@ impl TrafficState {
             let is_created = topic.is_some();
             let topic = topic.unwrap_or_else(|| "orders".into());
             let target = format!("/lookup?topic={topic}");
-            let started = Instant::now();
             let Some((port, response)) = self.request(turn, "GET", &target) else {
                 continue;
             };
-            self.lookups.fetch_add(1, Ordering::Relaxed);
             let listed = is_created || response.body.contains("\"h1\"");
-            let is_stale = response.is_stale() && !self.has_stalled_since(started);
+            let is_stale = response.is_stale();
+            // A member gives a stale response if the barrier takes too long, which depends on the machine.
+            if is_stale && !is_timed_run() {
+                continue;
+            }
+            self.lookups.fetch_add(1, Ordering::Relaxed);
             if response.status != 200 || is_stale || !listed {
                 let stale = if is_stale { "stale " } else { "" };
                 let what = format!("{stale}{} {}", response.status, response.body);
                 self.record_violation(format!("{target} at {port}: {what}"));
             }
         }
-    }
-
-    fn detect_stalls(&self) {
-        let mut before = Instant::now();
-        while !self.sleep_and_check_stopped() {
-            let now = Instant::now();
-            if now - before > STALL_THRESHOLD {
-                *self.last_stall.lock() = Some(now);
-            }
-            before = now;
-        }
-    }
-
-    /// Whether the machine has stalled since this time. Waits first, because the thread that detects stalls may not
-    /// have recorded it yet.
-    fn has_stalled_since(&self, started: Instant) -> bool {
-        std::thread::sleep(2 * REQUEST_INTERVAL);
-        self.last_stall
-            .lock()
-            .is_some_and(|at| at + STALL_THRESHOLD > started)
     }
 
     fn record_violation(&self, what: String) {

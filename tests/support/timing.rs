@@ -1,0 +1,43 @@
+//! Keeps the speed of the machine out of the verdict of a test, unless the run is meant to check promised times.
+//!
+//! | | by default | with `CHECK_TIMES=1` |
+//! |---|---|---|
+//! | election timeout of members | long enough for a starved machine | the program's default |
+//! | a promised time | only a hang fails | enforced |
+//!
+//! `tests/timed` sets the variable, and runs optimized members, one test at a time.
+
+use std::time::{Duration, Instant};
+
+use super::WAIT_TIMEOUT;
+
+/// Unoptimized members on a busy machine miss the default election timeout, and an unplanned election would fail any
+/// request that a test sends only once.
+pub const LONG_ELECTION_TIMEOUT_FLAG: &str = "--election-timeout=1s..2s";
+
+/// For tests that are about elections, and that therefore tolerate unplanned ones.
+pub const DEFAULT_ELECTION_TIMEOUT_FLAG: &str = "--election-timeout=250ms..400ms";
+
+/// Whether this run enforces promised times.
+pub fn is_timed_run() -> bool {
+    std::env::var_os("CHECK_TIMES").is_some_and(|value| value == "1")
+}
+
+/// Returns how long something may take in this run, given the time that we promise for it.
+pub fn time_limit(promised: Duration) -> Duration {
+    if is_timed_run() {
+        promised
+    } else {
+        promised + WAIT_TIMEOUT
+    }
+}
+
+/// Does the work, and asserts that it stays within the [`time_limit`].
+#[track_caller]
+pub fn assert_within<T>(promised: Duration, what: &str, work: impl FnOnce() -> T) -> T {
+    let started = Instant::now();
+    let result = work();
+    let (took, limit) = (started.elapsed(), time_limit(promised));
+    assert!(took < limit, "{what} took {took:?}, more than {limit:?}");
+    result
+}
