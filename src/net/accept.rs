@@ -29,6 +29,7 @@ const TCP_KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
 
 /// Detects a dead machine while sent data is unacknowledged. Linux sends no keep-alives then, and would give up only
 /// after a quarter of an hour.
+#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Of consecutive accept errors, only one in this many is logged.
@@ -122,8 +123,9 @@ pub(crate) async fn accept_loop(
 fn set_options(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_keepalive(&TCP_KEEPALIVE)?;
-    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+    socket.set_tcp_keepalive(&TCP_KEEPALIVE)
 }
 
 /// Whether an accept error concerns only the new connection, so that the next one can be accepted at once.
@@ -449,6 +451,7 @@ mod tests {
         let stop = CancellationToken::new();
         let serve = |stream: TcpStream, _, _| {
             let socket = SockRef::from(&stream);
+            #[cfg(target_os = "linux")]
             assert_eq!(socket.tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
             assert!(socket.keepalive().unwrap() && socket.tcp_nodelay().unwrap());
             stop.cancel();

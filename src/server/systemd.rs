@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 use std::io;
+#[cfg(target_os = "linux")]
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram as StdUnixDatagram};
@@ -107,6 +108,7 @@ fn connect(name: &OsStr) -> Option<UnixDatagram> {
 /// A name that begins with `@` is abstract: it is not in the file system.
 fn socket_address(name: &OsStr) -> io::Result<SocketAddr> {
     match name.as_bytes() {
+        #[cfg(target_os = "linux")]
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
         _ => SocketAddr::from_pathname(name),
     }
@@ -171,6 +173,7 @@ mod tests {
         }
     }
 
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_socket_can_have_an_abstract_name() {
         let name = format!("raftlookupd-test-{}", std::process::id());

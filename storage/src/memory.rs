@@ -65,6 +65,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
     fn used_memory_is_below_total_memory() {
         let (used, total) = (used_bytes().unwrap(), total_bytes().unwrap());
         assert!(0 < used && used < total, "{used} of {total}");

@@ -78,6 +78,7 @@ fn make_unreadable(path: &Path, number: u64) {
 type Damage<'a> = &'a dyn Fn(&Path);
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 fn damage_covered_by_a_snapshot_is_repaired() {
     let dir = tempfile::tempdir().unwrap();
     let good = dir.path().join("good");
@@ -122,6 +123,7 @@ fn damage_covered_by_a_snapshot_is_repaired() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 fn damage_that_may_reach_beyond_the_snapshot_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let good = dir.path().join("good");

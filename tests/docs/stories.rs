@@ -109,8 +109,12 @@ fn run_story_of_page(file: &str) {
     }
 }
 
-/// Runs a story and returns its output, or `None` if curl is missing or the ports are taken.
+/// Runs a story and returns its output, or `None` if it cannot run on this machine.
 pub(crate) fn run_story(file: &str, page: &Page, story: &Path) -> Option<String> {
+    if cfg!(not(target_os = "linux")) {
+        skip("run on Linux, which has the loopback addresses and GNU tools that the stories use");
+        return None;
+    }
     if Command::new("curl").arg("--version").output().is_err() {
         skip("install curl");
         return None;

@@ -122,6 +122,7 @@ fn watch_says_why_it_cannot_reconnect() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
 fn output_that_cannot_be_written_fails_the_command_unless_the_pipe_is_closed() {
     let cluster = Cluster::start(1, &[]);
     let port = cluster.members[0].http_port;

@@ -40,6 +40,10 @@ fn denied_connections(member: &Member, interface: &str) -> u64 {
 }
 
 #[test]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: many loopback addresses"
+)]
 fn other_clients_are_served_during_a_flood_from_one_address() {
     let mut cluster = Cluster::prepare(3, &[]);
     for member in &mut cluster.members {
@@ -86,6 +90,10 @@ fn other_clients_are_served_during_a_flood_from_one_address() {
 }
 
 #[test]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: many loopback addresses"
+)]
 fn other_clients_are_served_despite_idle_connections_from_many_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = Member::new("a", dir.path());

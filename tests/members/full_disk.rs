@@ -83,6 +83,7 @@ fn topic_count(member: &Member) -> Option<usize> {
 /// Otherwise, clients that register very many names could stop a member permanently, because it would need as much
 /// memory again after each start.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
 fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = Member::new("a", dir.path());

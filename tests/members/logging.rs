@@ -207,6 +207,7 @@ fn put_log_level(member: &Member, body: &str) -> http::Response {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
 fn a_closed_log_does_not_stop_a_member() {
     let dir = tempfile::tempdir().unwrap();
     for prelude in ["exec 2>&-", "exec 2>/dev/full"] {

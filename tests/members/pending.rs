@@ -94,6 +94,7 @@ fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committ
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
 fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
     let cluster = start_read_only_member();
     let member = &cluster.members[0];
@@ -163,6 +164,7 @@ fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
 fn long_polls_and_stale_streams_follow_pending_registrations() {
     let cluster = start_read_only_member();
     let member = &cluster.members[0];

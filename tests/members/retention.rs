@@ -97,6 +97,7 @@ fn names_without_nsqds_are_removed_after_the_retention() {
 /// A read-only member cannot commit the registration that would keep the topic, and the leader has no other way to
 /// learn of it.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
 fn no_name_is_removed_while_any_member_is_read_only() {
     let retention = format!("--registration-retention={}s", RETENTION_PERIOD.as_secs());
     let mut cluster = Cluster::prepare(3, &[&retention]);

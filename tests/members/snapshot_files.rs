@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
-
 use crate::support::member::Member;
 use crate::support::wait_until;
 
@@ -65,8 +63,12 @@ fn a_damaged_newest_snapshot_is_replaced() {
     member.wait_for_log("rebuilt from snapshot and log");
 }
 
+/// Only Linux can change the limits of another process.
+#[cfg(target_os = "linux")]
 #[test]
 fn a_lack_of_file_descriptors_postpones_snapshots_and_scrubs() {
+    use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+
     let dir = tempfile::tempdir().unwrap();
     let mut member = Member::new("a", dir.path());
     member.args = vec!["--snapshot-count=5".into(), "--scrub-interval=50ms".into()];

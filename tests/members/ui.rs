@@ -55,6 +55,7 @@ fn the_ui_follows_the_cluster() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
 fn the_ui_names_alarms() {
     let Some(mut browser) = Browser::start() else {
         return;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use raftlookupd::server::system_limits::raise_open_file_limit;
+use rustix::process::{Pid, WaitOptions, waitpid};
 
 use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
@@ -138,15 +139,9 @@ impl Member {
     /// Sends SIGSTOP, and waits until every thread has stopped, which takes time on a busy machine.
     pub fn pause(&self) {
         self.signal("STOP");
-        let tasks = format!("/proc/{}/task", self.pid().unwrap());
-        wait_until("all threads stand still", || {
-            let mut tasks = std::fs::read_dir(&tasks).unwrap();
-            tasks.all(|task| {
-                let stat = std::fs::read_to_string(task.unwrap().path().join("stat"));
-                // The thread may have just ended.
-                stat.map_or(true, |stat| stat.contains(") T "))
-            })
-        });
+        let pid = Pid::from_child(self.process.as_ref().unwrap());
+        let (_, status) = waitpid(Some(pid), WaitOptions::UNTRACED).unwrap().unwrap();
+        assert!(status.stopped(), "{} has ended: {status:?}", self.name);
     }
 
     /// SIGCONT.

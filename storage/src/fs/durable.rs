@@ -19,10 +19,15 @@ pub(crate) fn read_uncached(path: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 /// Drops a file's pages from the page cache, so that the next read checks the disk. Has no effect
-/// on pages that are not synced, or where the system does not support it.
+/// on pages that are not synced, or where the file system does not support it.
+#[cfg(target_os = "linux")]
 pub(crate) fn evict_from_page_cache(file: &File) {
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
 }
+
+/// Does nothing, because macOS has no `posix_fadvise`.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn evict_from_page_cache(_: &File) {}
 
 /// Syncs a directory, which makes the creation, renaming and removal of its files durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<()> {

@@ -8,8 +8,6 @@ use std::io::{Error as IoError, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-use rustix::fs::{AtFlags, StatxFlags, statx};
-
 use crate::error::{Error, Result};
 use crate::wal::record::{Position, Record, SYNCED_RECORD_BYTES};
 use crate::wal::segments::{self, MAX_SEGMENT_BYTES};
@@ -256,14 +254,7 @@ impl Writer {
 
 /// Fails if the file was deleted. Syncing such a file succeeds, but its data is lost when the process exits.
 fn check_not_deleted(file: &File) -> std::result::Result<(), IoError> {
-    // Requests only the link count. Once a file's timestamps have been read, Linux updates its inode at the next write,
-    // which doubles the work of the sync thread.
-    let links = match statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
-        Ok(found) => u64::from(found.stx_nlink),
-        // Some containers do not permit this call.
-        Err(_) => file.metadata()?.nlink(),
-    };
-    match links {
+    match link_count(file)? {
         0 => {
             let reason = "it was deleted while this member ran. Start the member again: if the cluster has other \
                           members, it gets its data from them";
@@ -271,4 +262,17 @@ fn check_not_deleted(file: &File) -> std::result::Result<(), IoError> {
         }
         _ => Ok(()),
     }
+}
+
+fn link_count(file: &File) -> std::result::Result<u64, IoError> {
+    // Requests only the link count. Once a file's timestamps have been read, Linux updates its inode at the next write,
+    // which doubles the work of the sync thread. Some containers do not permit this call.
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{AtFlags, StatxFlags, statx};
+        if let Ok(found) = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
+            return Ok(found.stx_nlink.into());
+        }
+    }
+    Ok(file.metadata()?.nlink())
 }
