@@ -2,15 +2,16 @@
 //! with one nsqlookupd. Members die, hang, lose their connections and disks, and are removed, replaced, moved and
 //! copied. Afterwards, two healthy members must accept writes while the third member or its links stay broken.
 //!
-//! `FAULT_SECONDS` sets the duration, `FAULT_SEED` repeats a schedule of faults, and `FAULT_ONLY`
-//! selects the faults whose names contain it. With odd seeds, members use `--read-lease`.
+//! The two tests share the faults, so that each fault is injected once. With `FAULT_SECONDS`, each test continues with
+//! random faults for that time. `FAULT_SEED` chooses another schedule, and `FAULT_ONLY` selects the faults whose names
+//! contain it.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
 mod support;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -19,15 +20,23 @@ use support::fault_run::FaultRun;
 use support::faults::{Fault, FaultyCluster};
 use support::multi_session_nsqd::run_two_session_nsqd;
 use support::short_lived_nsqds::run_short_lived_nsqds;
-use support::timing::DEFAULT_ELECTION_TIMEOUT_FLAG;
+use support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, is_timed_run};
 use support::wait_until;
-use support::workload::{FinalRegistrations, NsqdWriter, lists_host, run_consumer, run_operator};
+use support::workload::{
+    FinalRegistrations, NsqdWriter, TOMBSTONE_LIFETIME_FLAG, lists_host, run_consumer, run_operator,
+};
 
 /// Number of nsqds that connect to one member each.
 const NSQD_COUNT: usize = 6;
 
 /// Number of concurrent nsqds that connect to all members.
 const SHORT_LIVED_NSQD_COUNT: u64 = 3;
+
+/// A history with fewer linearizable reads or acknowledged writes would prove little.
+const MIN_OPERATIONS: usize = 100;
+
+/// Long enough for the requests of starved members, but so short that most faults of the leader cause an election.
+const ELECTION_TIMEOUT_FLAG: &str = "--election-timeout=600ms..700ms";
 
 /// Shorter runs, in seconds, skip faults that last more than a minute.
 const MIN_SECONDS_FOR_LONG_FAULTS: u64 = 600;
@@ -51,81 +60,118 @@ fn env_number(name: &str) -> Option<u64> {
 
 #[test]
 fn history_is_linearizable_during_faults() {
-    let seconds = env_number("FAULT_SECONDS").unwrap_or(30);
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    let seed = env_number("FAULT_SEED").unwrap_or(now.as_secs());
-    let only = std::env::var("FAULT_ONLY").unwrap_or_default();
-    println!(
-        "FAULT_SEED={seed} FAULT_SECONDS={seconds} FAULT_ONLY='{only}' \
-         cargo test --release --test faults -- --nocapture"
-    );
-    let mut rng = StdRng::seed_from_u64(seed);
-    let mut faults = Fault::ALL.to_vec();
-    let fits = |fault: &Fault| {
-        fault.extra_duration() < Duration::from_secs(10)
-            || seconds >= MIN_SECONDS_FOR_LONG_FAULTS
-            || !only.is_empty()
-    };
-    faults.retain(|fault| fault.name().contains(&only) && fits(fault));
+    check_faults(false);
+}
 
-    let leases = format!("--read-lease={}", seed % 2 == 1);
+#[test]
+fn history_is_linearizable_during_faults_with_read_leases() {
+    check_faults(true);
+}
+
+/// The faults of one test, in the order that the seed determines.
+struct Schedule {
+    seed: u64,
+    seconds: u64,
+    /// The faults that this test injects first.
+    share: Vec<Fault>,
+    all: Vec<Fault>,
+    rng: StdRng,
+}
+
+impl Schedule {
+    /// Returns the first or the second half of the schedule.
+    fn from_environment(half: usize) -> Schedule {
+        let seconds = env_number("FAULT_SECONDS").unwrap_or(0);
+        let seed = env_number("FAULT_SEED").unwrap_or(1);
+        let only = std::env::var("FAULT_ONLY").unwrap_or_default();
+        println!("FAULT_SEED={seed} FAULT_SECONDS={seconds} FAULT_ONLY='{only}'");
+        let fits = |fault: &Fault| {
+            fault.extra_duration() < Duration::from_secs(10)
+                || seconds >= MIN_SECONDS_FOR_LONG_FAULTS
+                || !only.is_empty()
+        };
+        let mut all = Fault::ALL.to_vec();
+        all.retain(|fault| fault.name().contains(&only) && fits(fault));
+        let mut rng = StdRng::seed_from_u64(seed);
+        all.shuffle(&mut rng);
+        Schedule {
+            seed,
+            seconds,
+            share: all.iter().copied().skip(half).step_by(2).collect(),
+            all,
+            rng: StdRng::seed_from_u64(rng.random::<u64>() ^ half as u64),
+        }
+    }
+
+    /// Injects the faults, and returns how often each was injected.
+    fn inject(
+        &mut self,
+        faulty: &mut FaultyCluster,
+        run: &FaultRun,
+    ) -> BTreeMap<&'static str, usize> {
+        let (started, mut injected) = (Instant::now(), BTreeMap::new());
+        let rng = &mut self.rng;
+        while !self.share.is_empty() || started.elapsed() < Duration::from_secs(self.seconds) {
+            let next = self.share.pop();
+            let fault = next.unwrap_or_else(|| *self.all.choose(rng).unwrap());
+            let duration =
+                fault.extra_duration() + Duration::from_millis(rng.random_range(300..2_500));
+            let at = started.elapsed();
+            // A fault gets its own generator, because it draws more numbers on a faster machine.
+            faulty.inject(fault, duration, run, &mut StdRng::from_rng(rng));
+            let recovery_time = (started.elapsed() - at).saturating_sub(duration);
+            println!(
+                "{at:>8.1?} {} for {duration:?}, mended in {recovery_time:.1?}",
+                fault.name()
+            );
+            *injected.entry(fault.name()).or_default() += 1;
+            std::thread::sleep(Duration::from_millis(rng.random_range(100..600)));
+        }
+        wait_until("the clients have got enough responses", || {
+            let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
+            count(&run.reads) > count(&run.stale_reads) + MIN_OPERATIONS
+                && count(&run.writes) > count(&run.unknown_writes) + MIN_OPERATIONS
+        });
+        injected
+    }
+}
+
+fn check_faults(read_lease: bool) {
+    let mut schedule = Schedule::from_environment(read_lease.into());
+    let seed = schedule.seed;
     let mut faulty = FaultyCluster::start(&[
-        "--snapshot-count=2000",
-        &leases,
-        DEFAULT_ELECTION_TIMEOUT_FLAG,
+        "--snapshot-count=500",
+        &format!("--read-lease={read_lease}"),
+        if is_timed_run() {
+            DEFAULT_ELECTION_TIMEOUT_FLAG
+        } else {
+            ELECTION_TIMEOUT_FLAG
+        },
+        TOMBSTONE_LIFETIME_FLAG,
     ]);
     let ports = faulty.ports();
     let run = FaultRun::new(3, NSQD_COUNT);
-    let mut injected: BTreeMap<&str, usize> = BTreeMap::new();
-    let started = Instant::now();
 
-    let final_registrations: Vec<FinalRegistrations> =
-        std::thread::scope(|threads| {
-            let mut writers: Vec<_> = (0..NSQD_COUNT)
-                .map(|number| NsqdWriter::new(&run, ports[number % 3], number, seed))
-                .map(|writer| threads.spawn(|| writer.run()))
-                .collect();
-            let (run, ports) = (&run, &ports);
-            writers.extend(
-                ports
-                    .iter()
-                    .map(|at| threads.spawn(|| run_two_session_nsqd(run, *at, seed))),
-            );
-            let each = 0..SHORT_LIVED_NSQD_COUNT;
-            writers.extend(each.map(|number| {
-                threads.spawn(move || run_short_lived_nsqds(run, ports, number, seed))
-            }));
-            for at in ports.iter().copied() {
-                threads.spawn(move || run_consumer(run, at, seed));
-                threads.spawn(move || run_operator(run, at, seed));
-            }
-            {
-                let _stop_guard = StopGuard(run);
-                // Inject every fault once, and then choose faults at random.
-                let mut next = faults.clone();
-                next.shuffle(&mut rng);
-                while started.elapsed() < Duration::from_secs(seconds) {
-                    let fault = next
-                        .pop()
-                        .unwrap_or_else(|| *faults.choose(&mut rng).unwrap());
-                    let duration = fault.extra_duration()
-                        + Duration::from_millis(rng.random_range(300..2_500));
-                    let at = started.elapsed();
-                    faulty.inject(fault, duration, run, &mut rng);
-                    let recovery_time = (started.elapsed() - at).saturating_sub(duration);
-                    println!(
-                        "{at:>8.1?} {} for {duration:?}, mended in {recovery_time:.1?}",
-                        fault.name()
-                    );
-                    *injected.entry(fault.name()).or_default() += 1;
-                    std::thread::sleep(Duration::from_millis(rng.random_range(100..1_000)));
-                }
-            }
-            writers
-                .into_iter()
-                .map(|writer| writer.join().unwrap())
-                .collect()
-        });
+    let (injected, final_registrations) = std::thread::scope(|threads| {
+        let (run, ports) = (&run, &ports);
+        let stop_guard = StopGuard(run);
+        let mut writers: Vec<_> = (0..NSQD_COUNT)
+            .map(|number| NsqdWriter::new(run, ports[number % 3], number, seed))
+            .map(|writer| threads.spawn(|| writer.run()))
+            .collect();
+        for number in 0..SHORT_LIVED_NSQD_COUNT {
+            writers.push(threads.spawn(move || run_short_lived_nsqds(run, ports, number, seed)));
+        }
+        for at in ports.iter().copied() {
+            writers.push(threads.spawn(move || run_two_session_nsqd(run, at, seed)));
+            threads.spawn(move || run_consumer(run, at, seed));
+            threads.spawn(move || run_operator(run, at, seed));
+        }
+        let injected = schedule.inject(&mut faulty, run);
+        drop(stop_guard);
+        let ended = writers.into_iter().map(|writer| writer.join().unwrap());
+        (injected, ended.collect::<Vec<FinalRegistrations>>())
+    });
 
     let violations = run.violations();
     print_summary(&run, &injected, violations.len());
@@ -135,10 +181,9 @@ fn history_is_linearizable_during_faults() {
         0,
         "a lookup failed at a member that nothing had happened to"
     );
-    assert!(run.reads.load(Ordering::Relaxed) > 100 && run.writes.load(Ordering::Relaxed) > 100);
     check_final_state(&faulty, &final_registrations);
-    for _ in 0..=seconds / SECONDS_PER_MAJORITY_CHECK {
-        faulty.check_majority_liveness(&mut rng);
+    for _ in 0..=schedule.seconds / SECONDS_PER_MAJORITY_CHECK {
+        faulty.check_majority_liveness(&mut schedule.rng);
     }
 }
 

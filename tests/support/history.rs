@@ -1,9 +1,9 @@
 //! Records the requests and responses of clients, and checks that they are linearizable, which means that a single
 //! nsqlookupd could have given them. PURE.
 //!
-//! An *item* is a producer of a topic, or a topic itself. Each item has one writer, which waits for
-//! each response: the nsqd that registers and unregisters the topic, or the operator who creates
-//! and deletes it. An item is therefore a one-bit register with a single writer. Its history is
+//! An *item* is a topic, a channel, or a producer of a topic. Each item has one writer, which waits
+//! for each response: the nsqd that registers, unregisters and tombstones it, or the operator who
+//! creates and deletes it. An item is therefore a one-bit register with a single writer. Its history is
 //! linearizable if and only if every read returns a value that was possible during the read, and no
 //! read returns an older write than a read that ended before it began. A general search, as in
 //! checkers for several writers, is not needed, and the linearizability of each item implies that
@@ -18,7 +18,7 @@
 //! An nsqd with several sessions is a single writer as well, because [`listing`](super::listing) combines its sessions.
 //! When an nsqd stops, that counts as a write that is acknowledged at the deadline by which the nsqd must be unlisted.
 //!
-//! Not covered: channels, and whether the producers in one response are consistent with each other.
+//! Not covered: whether the items in one response are consistent with each other.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

@@ -56,7 +56,7 @@ pub fn run_short_lived_nsqds(
         let mut unregister_deadlines = vec![None; TOPICS.len()];
         let stops_at = run.now() + Duration::from_millis(rng.random_range(LIFETIME_MS));
         while run.now() < stops_at && !run.is_stopped() {
-            std::thread::sleep(5 * OPERATION_INTERVAL);
+            std::thread::sleep(OPERATION_INTERVAL);
             let (due, not_due) = stopped.into_iter().partition(|stopped| {
                 stopped.stopped_at + time_limit(HEALTHY_UNLIST_TIMEOUT) < run.now()
             });

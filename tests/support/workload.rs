@@ -23,11 +23,23 @@ const EXCLUSIVE_TOPICS: usize = 5;
 /// The number of topics of each operator.
 const TOPICS_PER_OPERATOR: usize = 4;
 
+/// The channels that operators create in each of their topics.
+const OPERATOR_CHANNELS: [&str; 2] = ["audit", "billing"];
+
+/// The channel of each exclusive topic. It is ephemeral, so it is listed exactly as long as its nsqd has the topic.
+const NSQD_CHANNEL: &str = "live#ephemeral";
+
+/// Members must run with this flag, because the history has no write for the expiry of a tombstone.
+pub const TOMBSTONE_LIFETIME_FLAG: &str = "--tombstone-lifetime=24h";
+
 /// nsqd gives a lookupd one second for each command.
 pub const NSQD_COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause between two operations, so that histories cover more than a few seconds.
-pub const OPERATION_INTERVAL: Duration = Duration::from_millis(2);
+/// Pause between two operations of an nsqd, so that the clients do not starve unoptimized members.
+pub const OPERATION_INTERVAL: Duration = Duration::from_millis(15);
+
+/// Lookups are more frequent, because only they can reveal a violation.
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(4);
 
 fn host(nsqd: usize) -> String {
     format!("h{nsqd}")
@@ -48,14 +60,27 @@ pub fn item_name(topic: &str, host: &str) -> String {
     format!("{topic} of {host}")
 }
 
-/// An nsqd that registers and unregisters its topics at one member, and reconnects when necessary.
+fn channel_item_name(topic: &str, channel: &str) -> String {
+    format!("channel {channel} of {topic}")
+}
+
+/// The state of a topic at an nsqd.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TopicState {
+    Unregistered,
+    /// The nsqd registers the topic again in each new session.
+    Registered,
+    /// A tombstone may hide the nsqd. Only an acknowledged UNREGISTER is sure to end the tombstone.
+    Tombstoned,
+}
+
+/// An nsqd that registers, unregisters and tombstones its topics at one member, and reconnects when necessary.
 pub struct NsqdWriter<'a> {
     run: &'a FaultRun,
     ports: MemberPorts,
     host: String,
     rng: StdRng,
-    /// Its topics, which it registers again in each new session.
-    registered: [bool; TOPICS_PER_NSQD],
+    topics: [TopicState; TOPICS_PER_NSQD],
     session: Option<FakeNsqd>,
     /// Held from the first session until the nsqd quits, because its registrations may be recorded all that time.
     session_guard: Option<SessionGuard<'a>>,
@@ -72,7 +97,7 @@ impl<'a> NsqdWriter<'a> {
             ports,
             host,
             rng: StdRng::seed_from_u64(seed ^ ((number as u64) << 32)),
-            registered: [false; TOPICS_PER_NSQD],
+            topics: [TopicState::Unregistered; TOPICS_PER_NSQD],
             session: None,
             session_guard: None,
             exit_count: 0,
@@ -96,8 +121,15 @@ impl<'a> NsqdWriter<'a> {
             match self.rng.random_range(0..100) {
                 0..2 => self.disconnect(),
                 2..6 => self.ping(),
+                6..25 if topic >= EXCLUSIVE_TOPICS && self.is_registered(topic) => {
+                    self.tombstone(topic);
+                }
                 _ => {
-                    self.registered[topic] = !self.registered[topic];
+                    self.topics[topic] = match self.topics[topic] {
+                        TopicState::Unregistered => TopicState::Registered,
+                        TopicState::Registered => TopicState::Unregistered,
+                        TopicState::Tombstoned => TopicState::Tombstoned,
+                    };
                     if self.sync_topic(topic) {
                         gap_timer.record_success(|gaps| &mut gaps.write);
                         self.run.record_commit();
@@ -114,12 +146,16 @@ impl<'a> NsqdWriter<'a> {
             self.connect();
         }
         let registered = (0..TOPICS_PER_NSQD)
-            .map(|topic| (nsqd_topic(&self.host, topic), self.registered[topic]));
+            .map(|topic| (nsqd_topic(&self.host, topic), self.is_registered(topic)));
         FinalRegistrations {
             registered: registered.collect(),
             host: self.host,
             _sessions: self.session.into_iter().collect(),
         }
+    }
+
+    fn is_registered(&self, topic: usize) -> bool {
+        self.topics[topic] == TopicState::Registered
     }
 
     fn connect(&mut self) {
@@ -143,7 +179,7 @@ impl<'a> NsqdWriter<'a> {
         }
         self.exit_count = self.run.exit_count(self.ports.member);
         for topic in 0..TOPICS_PER_NSQD {
-            if self.registered[topic] && self.session.is_some() {
+            if self.is_registered(topic) && self.session.is_some() {
                 self.sync_topic(topic);
             }
         }
@@ -165,23 +201,53 @@ impl<'a> NsqdWriter<'a> {
     /// acknowledged.
     fn sync_topic(&mut self, topic: usize) -> bool {
         let name = nsqd_topic(&self.host, topic);
-        let (listed, started_at) = (self.registered[topic], self.run.now());
-        let verb = if listed { "REGISTER" } else { "UNREGISTER" };
+        let (listed, started_at) = (self.is_registered(topic), self.run.now());
+        let command = match (listed, topic) {
+            (true, ..EXCLUSIVE_TOPICS) => format!("REGISTER {name} {NSQD_CHANNEL}"),
+            (true, _) => format!("REGISTER {name}"),
+            (false, _) => format!("UNREGISTER {name}"),
+        };
         let Some(nsqd) = &mut self.session else {
             return false;
         };
-        let response = nsqd.command(&format!("{verb} {name}"));
+        let response = nsqd.command(&command);
         let is_acknowledged = matches!(&response, Ok(response) if response == "OK");
         let write = Write {
             listed,
             started_at,
             acknowledged_at: is_acknowledged.then(|| self.run.now()),
         };
-        self.run.record_write(&item_name(&name, &self.host), write);
+        self.record_write(topic, write);
+        if is_acknowledged && !listed {
+            self.topics[topic] = TopicState::Unregistered;
+        }
         if let Err(error) = response {
             self.handle_connection_error(&error);
         }
         is_acknowledged
+    }
+
+    /// Hides the nsqd from the consumers of a topic, as nsqadmin does before it deletes the topic at the nsqd.
+    fn tombstone(&mut self, topic: usize) {
+        // A tombstone has no effect on a registration that is committed after it.
+        if !self.sync_topic(topic) {
+            return;
+        }
+        let name = nsqd_topic(&self.host, topic);
+        let target = format!("/topic/tombstone?topic={name}&node={}:4151", self.host);
+        if let Some(write) = post_change(self.run, self.ports, &target, false) {
+            self.topics[topic] = TopicState::Tombstoned;
+            self.record_write(topic, write);
+        }
+    }
+
+    fn record_write(&self, topic: usize, write: Write) {
+        let name = nsqd_topic(&self.host, topic);
+        self.run.record_write(&item_name(&name, &self.host), write);
+        if topic < EXCLUSIVE_TOPICS {
+            let channel = channel_item_name(&name, NSQD_CHANNEL);
+            self.run.record_write(&channel, write);
+        }
     }
 
     fn disconnect(&mut self) {
@@ -216,14 +282,13 @@ impl<'a> NsqdWriter<'a> {
     }
 
     fn record_possible_unlisting(&self) {
-        for topic in (0..TOPICS_PER_NSQD).filter(|topic| self.registered[*topic]) {
+        for topic in (0..TOPICS_PER_NSQD).filter(|topic| self.is_registered(*topic)) {
             let write = Write {
                 listed: false,
                 started_at: self.run.now(),
                 acknowledged_at: None,
             };
-            let name = nsqd_topic(&self.host, topic);
-            self.run.record_write(&item_name(&name, &self.host), write);
+            self.record_write(topic, write);
         }
     }
 }
@@ -236,35 +301,54 @@ pub struct FinalRegistrations {
     pub _sessions: Vec<FakeNsqd>,
 }
 
-/// An operator who creates and deletes topics at one member.
+/// Requests a change over HTTP that lists or unlists items. Returns `None` if the member says that nothing was changed.
+fn post_change(run: &FaultRun, ports: MemberPorts, target: &str, listed: bool) -> Option<Write> {
+    let started_at = run.now();
+    let response = http::request(ports.http, "POST", target);
+    let acknowledged_at = match response.map(|response| response.status) {
+        Some(200) => Some(run.now()),
+        // The deletion of a channel that does not exist.
+        Some(404) => return None,
+        Some(503) => {
+            run.refused_writes.fetch_add(1, Ordering::Relaxed);
+            return None;
+        }
+        _ => None,
+    };
+    Some(Write {
+        listed,
+        started_at,
+        acknowledged_at,
+    })
+}
+
+/// An operator who creates and deletes topics and channels at one member.
 pub fn run_operator(run: &FaultRun, ports: MemberPorts, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed ^ ((ports.member as u64) << 40));
-    let mut exists = [false; TOPICS_PER_OPERATOR];
     while !run.is_stopped() {
-        std::thread::sleep(5 * OPERATION_INTERVAL);
-        let number = rng.random_range(0..TOPICS_PER_OPERATOR);
-        let topic = operator_topic(ports.member, number);
-        let listed = !exists[number];
+        std::thread::sleep(2 * OPERATION_INTERVAL);
+        let topic = operator_topic(ports.member, rng.random_range(0..TOPICS_PER_OPERATOR));
+        let channel = rng
+            .random_bool(0.6)
+            .then(|| OPERATOR_CHANNELS.choose(&mut rng).unwrap());
+        let listed = rng.random();
         let verb = if listed { "create" } else { "delete" };
-        let started_at = run.now();
-        let response = http::request(ports.http, "POST", &format!("/topic/{verb}?topic={topic}"));
-        let acknowledged_at = match response.map(|response| response.status) {
-            Some(200) => Some(run.now()),
-            Some(503) => {
-                run.refused_writes.fetch_add(1, Ordering::Relaxed);
-                continue;
-            }
-            _ => None,
+        let target = match channel {
+            Some(channel) => format!("/channel/{verb}?topic={topic}&channel={channel}"),
+            None => format!("/topic/{verb}?topic={topic}"),
         };
-        exists[number] = listed;
-        run.record_write(
-            &topic,
-            Write {
-                listed,
-                started_at,
-                acknowledged_at,
-            },
-        );
+        let Some(write) = post_change(run, ports, &target, listed) else {
+            continue;
+        };
+        // Creating a channel creates its topic, and deleting a topic deletes its channels.
+        if listed || channel.is_none() {
+            run.record_write(&topic, write);
+        }
+        for other in &OPERATOR_CHANNELS {
+            if channel.map_or(!listed, |channel| channel == other) {
+                run.record_write(&channel_item_name(&topic, other), write);
+            }
+        }
     }
 }
 
@@ -276,27 +360,70 @@ pub const WATCHED_TOPICS: [&str; 6] = [
     "paths-0", "paths-1", "paths-2", "lives-0", "lives-1", "lives-2",
 ];
 
+/// A topic that a consumer looks up, and the items that it looks for in the response.
+struct Lookup {
+    topic: String,
+    /// Whether the topic is an item itself.
+    is_operator_topic: bool,
+    hosts: Vec<String>,
+    channels: &'static [&'static str],
+}
+
+impl Lookup {
+    fn choose(run: &FaultRun, rng: &mut StdRng) -> Lookup {
+        let is_operator_topic = rng.random_ratio(1, 5);
+        let (topic, hosts, channels): (_, _, &[&str]) = if is_operator_topic {
+            let operator = rng.random_range(0..run.member_count());
+            let topic = operator_topic(operator, rng.random_range(0..TOPICS_PER_OPERATOR));
+            (topic, Vec::new(), &OPERATOR_CHANNELS)
+        } else if rng.random_ratio(1, WATCHED_LOOKUP_RATIO) {
+            let topic = WATCHED_TOPICS.choose(rng).unwrap();
+            (topic.to_string(), run.watched_hosts(topic), &[])
+        } else {
+            let owner = host(rng.random_range(0..run.nsqd_count));
+            let number = rng.random_range(0..TOPICS_PER_NSQD);
+            let topic = nsqd_topic(&owner, number);
+            match number {
+                ..EXCLUSIVE_TOPICS => (topic, vec![owner], &[NSQD_CHANNEL]),
+                _ => (topic, (0..run.nsqd_count).map(host).collect(), &[]),
+            }
+        };
+        Lookup {
+            topic,
+            is_operator_topic,
+            hosts,
+            channels,
+        }
+    }
+
+    /// Returns the name of each item, and whether the response lists it.
+    fn items(&self, response: &Response) -> Vec<(String, bool)> {
+        let topic = &self.topic;
+        let itself = (topic.clone(), response.status == 200);
+        let hosts = self.hosts.iter();
+        let producers = hosts.map(|host| (item_name(topic, host), lists_host(response, host)));
+        let channels = self.channels.iter().map(|channel| {
+            let listed = response.body.contains(&format!("\"{channel}\""));
+            (channel_item_name(topic, channel), listed)
+        });
+        producers
+            .chain(channels)
+            .chain(self.is_operator_topic.then_some(itself))
+            .collect()
+    }
+}
+
 /// A consumer that looks up all topics at one member.
 pub fn run_consumer(run: &FaultRun, ports: MemberPorts, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed ^ ((ports.member as u64) << 48));
     let mut gap_timer = GapTimer::new(run, ports.member);
     let mut client = http::Client::new(ports.http);
     while !run.is_stopped() {
-        std::thread::sleep(OPERATION_INTERVAL);
-        let host = host(rng.random_range(0..run.nsqd_count));
-        let is_operator_topic = rng.random_ratio(1, 8);
-        let is_watched_topic = !is_operator_topic && rng.random_ratio(1, WATCHED_LOOKUP_RATIO);
-        let topic = if is_watched_topic {
-            (*WATCHED_TOPICS.choose(&mut rng).unwrap()).to_string()
-        } else if is_operator_topic {
-            let operator = rng.random_range(0..run.member_count());
-            operator_topic(operator, rng.random_range(0..TOPICS_PER_OPERATOR))
-        } else {
-            nsqd_topic(&host, rng.random_range(0..TOPICS_PER_NSQD))
-        };
+        std::thread::sleep(LOOKUP_INTERVAL);
+        let lookup = Lookup::choose(run, &mut rng);
         let started_at = run.now();
         let fault_counter = run.fault_counters()[ports.member];
-        let response = client.get(&format!("/lookup?topic={topic}"));
+        let response = client.get(&format!("/lookup?topic={}", lookup.topic));
         let Some(response) = response.filter(|response| [200, 404].contains(&response.status))
         else {
             run.failed_reads.fetch_add(1, Ordering::Relaxed);
@@ -313,28 +440,15 @@ pub fn run_consumer(run: &FaultRun, ports: MemberPorts, seed: u64) {
             run.stale_reads.fetch_add(1, Ordering::Relaxed);
             continue;
         }
-        let read = Read {
-            listed: response.status == 200,
-            started_at,
-            ended_at: run.now(),
-            member: ports.member,
-        };
-        if is_operator_topic {
-            run.record_read(&topic, read);
-        } else if is_watched_topic {
-            for host in run.watched_hosts(&topic) {
-                let listed = lists_host(&response, &host);
-                run.record_read(&item_name(&topic, &host), Read { listed, ..read });
-            }
-        } else if topic.starts_with("shared") {
-            for number in 0..run.nsqd_count {
-                let host = self::host(number);
-                let listed = lists_host(&response, &host);
-                run.record_read(&item_name(&topic, &host), Read { listed, ..read });
-            }
-        } else {
-            let listed = lists_host(&response, &host);
-            run.record_read(&item_name(&topic, &host), Read { listed, ..read });
+        let ended_at = run.now();
+        for (item, listed) in lookup.items(&response) {
+            let read = Read {
+                listed,
+                started_at,
+                ended_at,
+                member: ports.member,
+            };
+            run.record_read(&item, read);
         }
     }
 }
