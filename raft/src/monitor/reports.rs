@@ -8,7 +8,8 @@
 //! Members that have applied the same entries must have the same registry. Otherwise the result of a lookup would
 //! depend on the member that serves it, and nothing else would reveal that. The same goes for timeouts, which apply at
 //! the member that serves a lookup. Of two members with different registries, at least one stops serving linearizable
-//! reads: see [`is_diverged`].
+//! reads: see [`is_diverged`]. Hashes are also compared across versions, so a release that applies an event differently
+//! is fenced at the first member that is upgraded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +28,6 @@ use crate::health::{Alarm, CommonSetting, PEER_SILENCE_TIMEOUT, RaisedAlarm, Set
 use crate::membership_change::ReplicationProgress;
 use crate::peer::client::{PeerClient, RPC_TIMEOUT};
 use crate::peer::message::{ReportRequest, StateHashResponse};
-use crate::peer::verifier::SoftwareVersion;
 use crate::types::PeerNode;
 use crate::write::resource_limits::ResourceLimits;
 
@@ -295,20 +295,9 @@ impl ReportCollector {
         {
             *self.reports.leader_progress.lock() = Some((Instant::now(), progress));
         }
-        if let Some(theirs) = report.state
-            && !self.has_other_version(id)
-        {
+        if let Some(theirs) = report.state {
             self.compare(id, node, theirs, APPLY_TIMEOUT).await;
         }
-    }
-
-    /// Whether a peer runs another version, which may encode rows differently and so have another hash. The version of
-    /// each peer that has responded is known.
-    pub(super) fn has_other_version(&self, id: MemberId) -> bool {
-        self.feature_levels
-            .software_versions()
-            .get(&id)
-            .is_some_and(|version| *version != SoftwareVersion::own())
     }
 
     /// Compares the registry with a peer's, and records the result. Returns whether they are known to be the same.

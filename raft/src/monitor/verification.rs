@@ -12,8 +12,7 @@
 //! | the leader has the same registry there, and provides a read index | verified: the member need not reach the others |
 //! | the leader's read index is before an entry that the member has applied | the histories have forked |
 //!
-//! A peer of another version counts as having the same registry, since the hashes cannot be compared. The periodic
-//! [comparisons](crate::monitor::reports) find the differences that arise later.
+//! The periodic [comparisons](crate::monitor::reports) find the differences that arise later.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -95,9 +94,6 @@ impl<R: FetchReadIndex> StateVerification<R> {
                 .call(id, &node, StateHashRequest, RPC_TIMEOUT)
                 .await
             {
-                if collector.has_other_version(id) {
-                    return Some(id);
-                }
                 let is_match = collector.compare(id, &node, theirs, APPLY_TIMEOUT).await;
                 collector.fence_if_diverged();
                 // Histories are equal up to their fork. Entries that a leader has replaced no longer count.
