@@ -14,12 +14,14 @@
 //!
 //! The periodic [comparisons](crate::monitor::reports) find the differences that arise later.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::monitor::reports::ReportCollector;
 use crate::peer::client::RPC_TIMEOUT;
@@ -34,6 +36,15 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// How long a comparison waits for entries that the peer has applied. It delays no other comparison.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A verification that takes longer than this logs what it waits for.
+const WAITING_LOG_DELAY: Duration = Duration::from_secs(10);
+
+/// Interval between further log lines.
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why the registry of each peer, by name, is not known to match.
+type Obstacles = Arc<Mutex<BTreeMap<String, String>>>;
 
 /// Verifies the registry of one member.
 pub(crate) struct StateVerification<R> {
@@ -54,10 +65,19 @@ impl<R: FetchReadIndex> StateVerification<R> {
         let view = &this.collector.feature_levels.view;
         let (mut comparisons, mut compared_peers) = (JoinSet::new(), BTreeSet::new());
         let mut matching = BTreeSet::from([view.own_id()]);
+        let (obstacles, mut log_at) = (Obstacles::default(), Instant::now() + WAITING_LOG_DELAY);
         while !view.is_quorum(&matching) {
+            if Instant::now() >= log_at {
+                log_at = Instant::now() + WAITING_LOG_INTERVAL;
+                log_waiting(&obstacles);
+            }
             for (id, _) in view.other_voters() {
                 if compared_peers.insert(id) {
-                    comparisons.spawn(this.clone().wait_for_match(id, initial_last_index));
+                    comparisons.spawn(this.clone().wait_for_match(
+                        id,
+                        initial_last_index,
+                        obstacles.clone(),
+                    ));
                 }
             }
             // Raft publishes the voters only once it runs.
@@ -83,26 +103,42 @@ impl<R: FetchReadIndex> StateVerification<R> {
         self: Arc<Self>,
         id: MemberId,
         initial_last_index: u64,
+        obstacles: Obstacles,
     ) -> Option<MemberId> {
         let collector = &self.collector;
         let view = &collector.feature_levels.view;
         let mut backoff = MIN_BACKOFF;
         loop {
             let (node, leader) = (view.node(id)?, view.leader());
-            if let Ok(theirs) = collector
+            let response = collector
                 .peers
-                .call(id, &node, StateHashRequest, RPC_TIMEOUT)
-                .await
-            {
-                let is_match = collector.compare(id, &node, theirs, APPLY_TIMEOUT).await;
-                collector.fence_if_diverged();
-                // Histories are equal up to their fork. Entries that a leader has replaced no longer count.
-                if is_match && theirs.index >= initial_last_index.min((self.last_index)()) {
-                    return Some(id);
+                .call(id, &node, StateHashRequest, RPC_TIMEOUT);
+            let obstacle = match response.await {
+                Ok(theirs) => {
+                    let is_match = collector.compare(id, &node, theirs, APPLY_TIMEOUT).await;
+                    collector.fence_if_diverged();
+                    // Histories are equal up to their fork. Entries that a leader has replaced no longer count.
+                    let needed = initial_last_index.min((self.last_index)());
+                    if is_match && theirs.index >= needed {
+                        obstacles.lock().remove(&node.name);
+                        return Some(id);
+                    }
+                    if collector.reports.comparisons.differs(id) {
+                        "its registry differs".into()
+                    } else {
+                        format!(
+                            "it has applied entry {}, this member entry {}, and both must reach entry {needed}",
+                            theirs.index,
+                            collector.state.applied_index()
+                        )
+                    }
                 }
-            } else {
-                backoff = MAX_BACKOFF;
-            }
+                Err(error) => {
+                    backoff = MAX_BACKOFF;
+                    error.to_string()
+                }
+            };
+            obstacles.lock().insert(node.name, obstacle);
             if view.leader() == leader {
                 view.wait_for_leader_change(backoff).await;
             }
@@ -132,6 +168,18 @@ impl<R: FetchReadIndex> StateVerification<R> {
         }
         Some(leader)
     }
+}
+
+fn log_waiting(obstacles: &Obstacles) {
+    let peers: Vec<String> = obstacles
+        .lock()
+        .iter()
+        .map(|(name, obstacle)| format!("{name}: {obstacle}"))
+        .collect();
+    tracing::warn!(
+        peers = peers.join("; "),
+        "responses are stale until a quorum is known to have this member's registry"
+    );
 }
 
 #[cfg(test)]
