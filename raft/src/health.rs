@@ -45,6 +45,13 @@ fn human_size(bytes: u64) -> String {
     }
 }
 
+/// Says that a member's data path does not cover the record that a witness has of it.
+pub(crate) fn describe_rollback(restored: &str, witness: &str) -> String {
+    format!(
+        "{restored} was restored from an older copy, and lacks votes or log entries that {witness} remembers"
+    )
+}
+
 /// The role of a member in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
@@ -143,11 +150,19 @@ pub enum Alarm {
         /// Why.
         reason: String,
     },
+    /// This member was restored from an older copy, and has continued from there.
+    RolledBack {
+        /// The name of a peer that remembers what this member lacks.
+        witness: String,
+    },
+    /// This member lacks nothing, but has no quorum, because these members were restored and the cluster has continued
+    /// from their copies.
+    Forked(Vec<String>),
 }
 
 impl Alarm {
     /// The labels of all alarms.
-    pub const KINDS: [&str; 9] = [
+    pub const KINDS: [&str; 11] = [
         NO_SPACE_KIND,
         NO_MEMORY_KIND,
         "leader_no_space",
@@ -157,6 +172,8 @@ impl Alarm {
         "writes_slow",
         "backups_fail",
         "file_unusable",
+        "rolled_back",
+        "forked",
     ];
 
     /// Its label value in metrics.
@@ -171,6 +188,8 @@ impl Alarm {
             Alarm::WritesSlow { .. } => "writes_slow",
             Alarm::BackupsFail(_) => "backups_fail",
             Alarm::FileUnusable { .. } => "file_unusable",
+            Alarm::RolledBack { .. } => "rolled_back",
+            Alarm::Forked(_) => "forked",
         }
     }
 
@@ -221,6 +240,17 @@ impl Alarm {
             }
             Alarm::FileUnusable { flag, reason } => format!(
                 "{member} cannot load the changed file for --{flag}, so its next start would fail: {reason}"
+            ),
+            Alarm::RolledBack { witness } => format!(
+                "{}: {member} rejoins as a new member as soon as the cluster has a quorum without it",
+                describe_rollback(member, witness)
+            ),
+            Alarm::Forked(restored) => format!(
+                "the cluster has continued from an older copy of {}: {member} keeps its data, and marks its \
+                 responses as stale. To give up the changes that only {member} has, stop {member}, run `raftlookupd \
+                 recover --set-aside` there, and start it again. To give up the changes since the restore instead, \
+                 stop all members, and run `raftlookupd recover --force-new-cluster` at {member}",
+                restored.join(", ")
             ),
         };
         RaisedAlarm {

@@ -50,6 +50,8 @@ use crate::types::Raft;
 use crate::write::batcher::{Batcher, LeaderClient};
 use crate::write::proposer::Proposer;
 use crate::write::resource_limits::ResourceLimits;
+use fencing::forks::ForkMonitor;
+use fencing::quorum_confirmation::QuorumConfirmer;
 use pending_disconnects::PendingDisconnects;
 
 /// A running member of a cluster.
@@ -94,6 +96,7 @@ pub(crate) struct Node {
     pub(crate) elections: Arc<ElectionDriver<RaftCore>>,
     pub(crate) leader_contact: Arc<LeaderContact>,
     pub(crate) reports: Arc<Reports>,
+    pub(crate) quorum_confirmer: QuorumConfirmer,
 
     // Startup and shutdown.
     /// Becomes true when this member has the data of its cluster.
@@ -111,6 +114,19 @@ impl Node {
             membership: self.membership.clone(),
             peers: self.peers.clone(),
             clock: self.clock.clone(),
+        }
+    }
+
+    /// Watches the conflicts with restored peers.
+    fn fork_monitor(&self) -> ForkMonitor {
+        ForkMonitor {
+            config: self.config.clone(),
+            hello: self.hello.clone(),
+            peers: self.peers.clone(),
+            verifier: self.verifier.clone(),
+            view: self.view.clone(),
+            state: self.state.clone(),
+            reports: self.reports.clone(),
         }
     }
 

@@ -252,6 +252,8 @@ impl Network {
                 let sent = Instant::now();
                 let leader = request.vote.leader_id;
                 let last = last_log_id(&request);
+                let me = client.local_identity();
+                me.raise_watermark(announced_watermark(&request));
                 let response = call(&client, target, &node, request, timeout).await;
                 let contacts = client.contacts();
                 let response = response.inspect_err(|_| contacts.record_missed_append(target))?;
@@ -297,8 +299,17 @@ fn adoptable_vote(theirs: Vote, sender: LeaderId, peer: MemberId) -> Vote {
     }
 }
 
+/// The watermark of the leader that sends this request. A leader has everything on disk that it announces as committed.
+pub(crate) fn announced_watermark(request: &AppendRequest) -> AckWatermark {
+    let committed_end = request.leader_commit.map_or(0, |last| last.index + 1);
+    AckWatermark::new(request.vote.leader_id, committed_end)
+}
+
 /// The index after the last entry that a follower has acknowledged; 0 if it acknowledged none.
-fn acknowledged_end(response: &AppendEntriesResponse<MemberId>, sent: Option<LogId>) -> u64 {
+pub(crate) fn acknowledged_end(
+    response: &AppendEntriesResponse<MemberId>,
+    sent: Option<LogId>,
+) -> u64 {
     let last = match response {
         AppendEntriesResponse::Success => sent,
         AppendEntriesResponse::PartialSuccess(last) => *last,
@@ -308,7 +319,7 @@ fn acknowledged_end(response: &AppendEntriesResponse<MemberId>, sent: Option<Log
 }
 
 /// The entry up to which a follower has the leader's log after it has accepted this request.
-fn last_log_id(request: &AppendRequest) -> Option<LogId> {
+pub(crate) fn last_log_id(request: &AppendRequest) -> Option<LogId> {
     request
         .entries
         .last()
@@ -430,10 +441,12 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
                 std::io::Error::other("this member lacks entries that it may have acknowledged");
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
+        // The voter records that this member has voted for itself.
+        let watermark = AckWatermark::new(candidate, 0);
+        self.client.local_identity().raise_watermark(watermark);
         let timeout = option.hard_ttl().saturating_sub(TIMEOUT_MARGIN);
         let mut response = self.call(rpc, timeout).await?;
         if response.vote_granted {
-            let watermark = AckWatermark::new(candidate, 0);
             self.verifier.raise_watermark(self.target, watermark);
         } else {
             response.vote = adoptable_vote(response.vote, candidate, self.target);

@@ -52,6 +52,8 @@ pub(crate) struct Reports {
     /// Why scheduled backups fail.
     backup_error: Mutex<Option<String>>,
     unusable_files: UnusableFiles,
+    /// Raised while this member or a peer runs on restored data.
+    fork_alarm: Mutex<Option<Alarm>>,
     pub(crate) comparisons: Arc<ComparisonTracker>,
     pub(crate) settings: SettingsComparison,
     /// Members that do not respond have no entry.
@@ -79,6 +81,7 @@ impl Reports {
             slow_writes,
             backup_error: Mutex::default(),
             unusable_files,
+            fork_alarm: Mutex::default(),
             comparisons: Arc::default(),
             settings,
             peer_alarms: Mutex::default(),
@@ -122,6 +125,7 @@ impl Reports {
         if !differing.is_empty() {
             raised.push(Alarm::StateDiffers(differing.into_values().collect()));
         }
+        raised.extend(self.fork_alarm.lock().clone());
         let settings = self.settings.all_differences();
         if !settings.is_empty() {
             raised.push(Alarm::SettingsDiffer(settings));
@@ -130,6 +134,11 @@ impl Reports {
         raised.extend(self.backup_error().clone().map(Alarm::BackupsFail));
         raised.extend(self.unusable_files.alarms());
         raised
+    }
+
+    /// Raises the alarm about restored data, or clears it.
+    pub(crate) fn set_fork_alarm(&self, alarm: Option<Alarm>) {
+        *self.fork_alarm.lock() = alarm;
     }
 
     /// Why scheduled backups fail; `None` if they do not.
@@ -418,7 +427,7 @@ impl ComparisonTracker {
         if diverged {
             tracing::error!(
                 "this member's registry has diverged from the cluster's: the member marks its responses as \
-                 stale and refuses changes. Stop it, run raftlookupd recover --set-aside, and start it again"
+                 stale and refuses changes"
             );
         } else {
             tracing::info!("this member's registry matches the cluster's again");
@@ -450,8 +459,7 @@ fn record_comparison(
         tracing::error!(
             peer,
             index,
-            "the registry of a peer differs from this member's: compare state_hash in /cluster/status of \
-             all members, and replace the member that differs from the others"
+            "the registry of a peer differs from this member's"
         );
     }
     is_match

@@ -1,22 +1,25 @@
 //! Fences a process whose data path is a copy: either a duplicate of a running member's data path, or a rolled-back
 //! version of its own.
 //!
-//! A rolled-back member normally sets its data aside and rejoins as a new member. But if all members are restored at
-//! once, each lacks something that the newer copies have recorded, and none can lead without the others. So if no
-//! leader is known and all other voters respond, a member collects their records of it, and relearns its history from
-//! them.
+//! No member gives up its data on a peer's word. A member sets its data aside, and rejoins as a new member, only if it
+//! has found that its own data path does not cover a peer's record of it, and the leader has then
+//! [confirmed](quorum_confirmation) a quorum without it.
 //!
-//! Restored members that are a majority may also continue without the other members. The history has then forked, and
-//! one side rejoins as new members: see [`forks`].
+//! If all members are restored at once, each lacks something that the newer copies have recorded, and none can lead
+//! without the others. So if there is no leader and all other voters respond, a member collects their records of it, and
+//! relearns its history from them.
+//!
+//! A restored member may also continue before it meets a peer with such a record. The history has then forked: see
+//! [`forks`].
 
 pub(super) mod forks;
+pub(super) mod quorum_confirmation;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftlookupd_storage::data_dir::{Store, set_aside};
+use raftlookupd_storage::data_dir::{Store, begin_setting_aside};
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 
@@ -25,6 +28,7 @@ use crate::cluster_state::view::ClusterView;
 use crate::config::{BootstrapMode, MemberConfig};
 use crate::consensus::log_store::log_info;
 use crate::error::{Error, FatalError, FatalSender, Result};
+use crate::health::describe_rollback;
 use crate::node::startup::OpenedMember;
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::identity::boot_history::PeerRecord;
@@ -32,6 +36,7 @@ use crate::peer::identity::handshake::{FenceReason, LocalIdentity};
 use crate::peer::message::{Hello, LogInfo, LogInfoRequest, PromoteRequest};
 use crate::peer::verifier::PeerVerifier;
 use crate::runtime::run_blocking;
+use quorum_confirmation::{Unconfirmed, request_confirmation};
 
 /// Interval between attempts to find a cluster with a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -73,7 +78,6 @@ pub(super) async fn open_and_join(
             Some(FenceReason::RolledBack { reported_by }) => {
                 recover_from_rollback(opened, &reported_by).await?;
             }
-            Some(FenceReason::Forked { from }) => forks::rejoin(opened, &from).await?,
         }
     }
 }
@@ -86,32 +90,17 @@ impl OpenedMember {
         self.store
     }
 
-    /// Sets the data aside, so that the member rejoins as a new one. Returns the directory that has the data.
-    async fn set_aside(self) -> Result<PathBuf> {
-        let data_path = self.config.data_path.clone();
-        let store = self.close().await;
-        run_blocking(move || {
-            store.close()?;
-            Ok(set_aside(&data_path)?)
-        })
-        .await
-    }
-
     /// Performs a handshake with every known address, including this member's own, to find out whether this process is
     /// fenced. Slow peers are not waited for, because every later connection begins with the same check.
     async fn check_fencing(&self) -> Option<FenceReason> {
         self.identity.membership.as_ref()?;
-        let mut addresses = vec![self.config.peer_broadcast_address.clone()];
+        let mut addresses = peer_addresses(&self.hello, &self.verifier);
+        addresses.insert(self.config.peer_broadcast_address.clone());
         let known_addresses = self.verifier.known_addresses();
-        addresses.extend(known_addresses.keys().cloned());
-        let listed = self.hello.initial_cluster.iter();
-        addresses.extend(listed.map(|(_, address)| address.clone()));
-        addresses.sort();
-        addresses.dedup();
         let mut handshakes = tokio::task::JoinSet::new();
         for address in addresses {
             let verifier = self.verifier.clone();
-            // A peer that does not cover this record reports whether a majority has continued after its rollback.
+            // A peer that does not cover this record says so, before any leader can send this member a snapshot.
             let known = known_addresses
                 .get(&address)
                 .and_then(|id| verifier.peer_record(*id));
@@ -123,69 +112,98 @@ impl OpenedMember {
             });
         }
         handshakes.join_all().await;
-        forks::fence_if_forked_from_leader(&self.hello, &self.peers).await;
         self.local_identity.fence_reason().borrow().clone()
     }
 }
 
-/// Recovers from a rollback. If there is a leader that can readmit this member, sets the data aside. If instead all
-/// other voters respond but have no leader, as when all data paths were restored, relearns the history from them.
-async fn recover_from_rollback(opened: OpenedMember, reported_by: &str) -> Result<()> {
-    let display_path = opened.config.data_path.display().to_string();
-    if opened.config.bootstrap_mode == BootstrapMode::SingleMember {
-        return Err(Error::Membership(format!(
-            "{display_path} was restored from an older copy: member {reported_by} remembers votes or log entries that this data \
-             path does not have. Start this member with an empty --data-path and the --initial-cluster of the \
-             other members: it then rejoins as a new member"
-        )));
-    }
+/// The addresses at which other members were reached or are listed.
+fn peer_addresses(hello: &Hello, verifier: &PeerVerifier) -> BTreeSet<String> {
+    let listed = hello.initial_cluster.iter();
+    let listed = listed.map(|(_, address)| address.clone());
+    listed
+        .chain(verifier.known_addresses().into_keys())
+        .collect()
+}
+
+/// Recovers from a rollback after which this member has not continued. `witness` remembers what the member lacks.
+async fn recover_from_rollback(opened: OpenedMember, witness: &str) -> Result<()> {
+    let (config, hello) = (&opened.config, &opened.hello);
     let started_at = Instant::now();
     let mut last_logged: Option<Instant> = None;
-    let evidence = loop {
-        if cluster_has_leader(&opened.hello, &opened.peers).await {
-            break None;
-        }
-        if started_at.elapsed() > RELEARN_DELAY
+    loop {
+        let addresses = peer_addresses(hello, &opened.verifier);
+        let reason = match request_confirmation(&opened.peers, hello, addresses).await {
+            Ok(leader) => {
+                set_aside_at_next_start(config, witness, &leader).await?;
+                let store = opened.close().await;
+                return run_blocking(move || Ok(store.close()?)).await;
+            }
+            Err(reason) => reason,
+        };
+        if matches!(reason, Unconfirmed::NoLeader)
+            && started_at.elapsed() > RELEARN_DELAY
             && let Some(evidence) = collect_evidence(&opened).await
         {
-            break Some(evidence);
+            return relearn_from(opened, evidence, witness).await;
         }
         if last_logged.is_none_or(|at| at.elapsed() > WAITING_LOG_INTERVAL) {
             last_logged = Some(Instant::now());
+            let problem = format!(
+                "{}, but {reason}. Start the members that are down. If they are lost for good, stop all members, and \
+                 run raftlookupd recover at the member with the newest data",
+                describe_rollback(&hello.name, witness)
+            );
             tracing::warn!(
-                data_path = display_path,
-                remembered_by = reported_by,
-                "the data path was restored from an older copy: waiting for a leader, to rejoin as a new \
-                 member, or for all other members. If the quorum is lost for good, run raftlookupd recover on the \
-                 member with the newest data"
+                data_path = %config.data_path.display(),
+                remembered_by = witness,
+                problem,
+                "waiting for a quorum without this member, or for all other members"
             );
-            opened.config.startup.set_waiting(
-                "the data path was restored from an older copy, so this member waits for a leader or for all other \
-                 members. If the quorum is lost for good, run raftlookupd recover on the member with the newest data"
-            );
+            config.startup.set_waiting(&problem);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
-    };
-    let own = opened
-        .local_identity
-        .cluster_node_id()
-        .map_or(0, |node_id| node_id.id);
-    let Some(mut evidence) = evidence else {
-        let set_aside_dir = opened.set_aside().await?;
-        tracing::warn!(
-            data_path = display_path,
-            remembered_by = reported_by,
-            kept = %set_aside_dir.display(),
-            "the data path was restored from an older copy: it was set aside, and this member rejoins \
-             as a new one"
-        );
-        return Ok(());
-    };
-    // Ignore members of a history from which this member has forked. They rejoin once this member has a leader.
+    }
+}
+
+/// Makes the next start move the data aside and rejoin. Call this only after `leader` has confirmed a quorum without this
+/// member, which lacks something that `witness` remembers.
+async fn set_aside_at_next_start(config: &MemberConfig, witness: &str, leader: &str) -> Result<()> {
+    let display_path = config.data_path.display();
+    if config.bootstrap_mode == BootstrapMode::SingleMember {
+        // With an empty data path, this member would bootstrap a second cluster.
+        return Err(Error::Membership(format!(
+            "{}, and {leader} leads a quorum without it. Run raftlookupd recover --set-aside --data-path \
+             {display_path}, and start this member with the --initial-cluster of the other members: it then rejoins \
+             as a new member",
+            describe_rollback(&config.name, witness)
+        )));
+    }
+    let data_path = config.data_path.clone();
+    let set_aside_dir = run_blocking(move || Ok(begin_setting_aside(&data_path)?)).await?;
+    tracing::warn!(
+        data_path = %display_path,
+        remembered_by = witness,
+        leader,
+        kept = %set_aside_dir.display(),
+        "the data path was restored from an older copy: it was set aside, and this member rejoins as a new one"
+    );
+    Ok(())
+}
+
+/// Repairs the boot history with the evidence of all other voters.
+async fn relearn_from(
+    opened: OpenedMember,
+    mut evidence: BTreeMap<MemberId, PeerEvidence>,
+    witness: &str,
+) -> Result<()> {
+    let display_path = opened.config.data_path.display().to_string();
+    let me = &opened.local_identity;
+    let own = me.cluster_node_id().map_or(0, |node_id| node_id.id);
+    // The log of a history from which this member has forked must not be mixed with its own.
     evidence.retain(|_, other| {
         !other
             .record
-            .is_some_and(|known| opened.local_identity.has_forked(&known))
+            .is_some_and(|known| !me.covers_peer_record(&known) && me.has_forked(&known))
     });
     let store = opened.close().await;
     run_blocking(move || {
@@ -198,31 +216,11 @@ async fn recover_from_rollback(opened: OpenedMember, reported_by: &str) -> Resul
     .await?;
     tracing::warn!(
         data_path = display_path,
-        remembered_by = reported_by,
+        remembered_by = witness,
         "the data path was restored from an older copy, and the cluster has no leader: this member keeps its \
          data, and the members will elect a leader among those with the newest data"
     );
     Ok(())
-}
-
-/// Whether a member in `--initial-cluster` knows a leader.
-async fn cluster_has_leader(me: &Hello, peers: &PeerClient) -> bool {
-    for (name, address) in &me.initial_cluster {
-        if *name == me.name {
-            continue;
-        }
-        let response = peers
-            .call_address(address, me.clone(), CONNECT_AND_RPC_TIMEOUT)
-            .await
-            .ok();
-        if response
-            .and_then(|response| response.cluster?.leader)
-            .is_some()
-        {
-            return true;
-        }
-    }
-    false
 }
 
 /// Stops the member when this process is fenced.
@@ -235,9 +233,7 @@ pub(crate) async fn stop_when_fenced(me: Arc<LocalIdentity>, fatal_sender: Fatal
     {
         let reason = describe_fence_reason(&fence_reason);
         fatal_sender.send_replace(Some(match fence_reason {
-            FenceReason::RolledBack { .. } | FenceReason::Forked { .. } => {
-                FatalError::DataPathOutdated(reason)
-            }
+            FenceReason::RolledBack { .. } => FatalError::DataPathOutdated(reason),
             FenceReason::DuplicateNode { .. } => FatalError::Membership(reason),
         }));
     }
@@ -288,15 +284,7 @@ pub(crate) async fn persist_known_peers_periodically(verifier: Arc<PeerVerifier>
 
 fn describe_fence_reason(fence_reason: &FenceReason) -> String {
     match fence_reason {
-        FenceReason::RolledBack { reported_by } => format!(
-            "the data path was restored from an older copy: member {reported_by} remembers votes or log entries that \
-             this data path does not have. This member catches up when it starts again"
-        ),
-        FenceReason::Forked { from } => format!(
-            "the history of this member has forked from that of member {from}, because data paths were restored \
-             from older copies, and the cluster continues with the other history. This member rejoins as a new \
-             one when it starts again"
-        ),
+        FenceReason::RolledBack { reported_by } => describe_rollback("this member", reported_by),
         FenceReason::DuplicateNode {
             reported_by,
             address,
@@ -319,9 +307,7 @@ pub(crate) struct PeerEvidence {
 /// Queries the members at all known addresses. Returns the evidence of the other voters, by id; `None` if one of them
 /// is missing, or none has loaded.
 async fn collect_evidence(opened: &OpenedMember) -> Option<BTreeMap<MemberId, PeerEvidence>> {
-    let listed = opened.hello.initial_cluster.iter();
-    let mut addresses: BTreeSet<String> = listed.map(|(_, address)| address.clone()).collect();
-    addresses.extend(opened.verifier.known_addresses().into_keys());
+    let addresses = peer_addresses(&opened.hello, &opened.verifier);
     let mut evidence = collect_evidence_at(opened, &addresses).await;
     let voters = |evidence: &BTreeMap<MemberId, PeerEvidence>| {
         let loaded = evidence

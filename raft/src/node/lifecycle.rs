@@ -28,7 +28,6 @@ use crate::monitor::transitions::log_transitions;
 use crate::monitor::verification::StateVerification;
 use crate::node::Node;
 use crate::node::fencing;
-use crate::node::fencing::forks::monitor_forks;
 use crate::node::fencing::{
     persist_known_peers_periodically, report_address_periodically, stop_when_fenced,
 };
@@ -60,7 +59,7 @@ impl Node {
         }
         node.record_loaded_membership().await;
         node.spawn_background_tasks(&mut tasks);
-        tasks.spawn(monitor_forks(Arc::downgrade(&node)));
+        tasks.spawn(node.fork_monitor().run(node.fatal_sender.clone()));
         node.spawn_verification(&mut tasks);
         node.spawn_catch_up(&mut tasks);
         node.config.startup.set_waiting(

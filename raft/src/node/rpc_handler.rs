@@ -15,6 +15,7 @@ use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster_state::leader_contact::StepDown;
 use crate::consensus::durable_index::DurableIndex;
+use crate::consensus::network::{acknowledged_end, announced_watermark, last_log_id};
 use crate::consensus::validation::{InvalidMessage, check_entries, check_snapshot, check_vote};
 use crate::monitor::keep_alive::unrecorded_absence;
 use crate::node::Node;
@@ -24,9 +25,9 @@ use crate::peer::identity::handshake::{
     ClusterNodeId, ConnectionRefusal, HandshakeRequest, LocalIdentity, PeerIdentity, RemoteCaller,
 };
 use crate::peer::message::{
-    ClusterInfo, CommitProbeRequest, EarlyVoteRequest, Hello, HelloResponse, HoldVoteRequest,
-    KeepAliveResponse, LeaseRequest, LeaseResponse, LogInfo, MemberReport, PromoteRequest,
-    ReadIndexRequest, ReadIndexResponse, RemoteError, Request, Response, RpcResult,
+    ClusterInfo, CommitProbeRequest, ConfirmQuorumRequest, EarlyVoteRequest, Hello, HelloResponse,
+    HoldVoteRequest, KeepAliveResponse, LeaseRequest, LeaseResponse, LogInfo, MemberReport,
+    PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemoteError, Request, Response, RpcResult,
     StateHashResponse, StepDownRequest, SubmitBatchRequest, TimedChangeRequest,
 };
 use crate::peer::rate_limit::LogRateLimiter;
@@ -71,9 +72,6 @@ impl RpcHandler {
         self.verifier.set_incarnation_lookup(move |id| {
             state.read(|db| db.member(id).map_or(0, |row| row.incarnation))
         });
-        let read_state = node.read_index_source.read_state.clone();
-        self.local_identity
-            .set_vote_source(move || read_state.vote().map(|vote| vote.leader_id));
         let _ = self.node.set(node);
     }
 
@@ -172,6 +170,9 @@ impl RpcHandler {
             Request::InstallSnapshot(request) => {
                 node.validate_vote(from, &request.vote).map_err(reject)?;
                 node.check_space()?;
+                if request.offset == 0 {
+                    node.check_registry_is_replaceable().await?;
+                }
                 if !node.has_stale_term(&request.vote) {
                     let applied = node.state.applied_log_id();
                     check_snapshot(&request.meta, applied).map_err(reject)?;
@@ -181,7 +182,8 @@ impl RpcHandler {
             Request::Vote(request) => {
                 node.validate_vote(from, &request.vote).map_err(reject)?;
                 // The candidate has voted for itself.
-                self.record_watermark(from, &request.vote, 0);
+                let watermark = AckWatermark::new(request.vote.leader_id, 0);
+                self.verifier.raise_watermark(from, watermark);
                 Response::Vote(Ok(self.handle_vote(node, request).await?))
             }
             Request::PreVote(pre_vote) => {
@@ -263,7 +265,10 @@ impl RpcHandler {
                     "this request is no longer supported".into(),
                 ));
             }
-            Request::Hello(_) | Request::Join(_) | Request::LogInfo(_) => {
+            Request::Hello(_)
+            | Request::Join(_)
+            | Request::LogInfo(_)
+            | Request::ConfirmQuorum(_) => {
                 return self.handle_guest_request(request).await;
             }
         })
@@ -280,7 +285,12 @@ impl RpcHandler {
         } else if node.elections.outranks(request.vote.leader_id) {
             "this member is a candidate itself"
         } else {
-            return Ok(node.raft.vote(request).await?);
+            let watermark = AckWatermark::new(request.vote.leader_id, 0);
+            let response = node.raft.vote(request).await?;
+            if response.vote_granted {
+                self.local_identity.raise_watermark(watermark);
+            }
+            return Ok(response);
         };
         Err(RemoteError::Rejected(reason.into()))
     }
@@ -304,17 +314,19 @@ impl RpcHandler {
             // would depose the leader as soon as there is space again.
             request.entries.clear();
         }
-        // A leader has everything on disk that it announces as committed.
-        let committed = request.leader_commit.map_or(0, |last| last.index + 1);
-        self.record_watermark(from, &request.vote, committed);
+        self.verifier
+            .raise_watermark(from, announced_watermark(&request));
+        let (leader, last) = (request.vote.leader_id, last_log_id(&request));
         let durable = node.log_store.durable_index();
         let response = append_durably(&node.raft, &durable, node.view.contacts(), request).await?;
-        match space_error {
-            Some(space_error) if !matches!(response, AppendEntriesResponse::HigherVote(_)) => {
-                Err(space_error)
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            if let Some(space_error) = space_error {
+                return Err(space_error);
             }
-            _ => Ok(Response::AppendEntries(Ok(response))),
+            let watermark = AckWatermark::new(leader, acknowledged_end(&response, last));
+            self.local_identity.raise_watermark(watermark);
         }
+        Ok(Response::AppendEntries(Ok(response)))
     }
 
     async fn verify_move(&self, promote: &PromoteRequest) -> RpcResult<()> {
@@ -332,11 +344,6 @@ impl RpcHandler {
             .map_err(RemoteError::Rejected)
     }
 
-    fn record_watermark(&self, from: MemberId, vote: &Vote, next_index: u64) {
-        self.verifier
-            .raise_watermark(from, AckWatermark::new(vote.leader_id, next_index));
-    }
-
     async fn handle_guest_request(&self, request: Request) -> RpcResult<Response> {
         match request {
             Request::Hello(_) => Ok(Response::Hello(self.hello_response())),
@@ -344,6 +351,14 @@ impl RpcHandler {
             Request::Join(join) => {
                 let admitted = self.node()?.membership.admit_learner(join.node).await?;
                 Ok(Response::Join(admitted))
+            }
+            Request::ConfirmQuorum(ConfirmQuorumRequest { cluster, without }) => {
+                let node = self.node()?;
+                if cluster != node.own_membership.cluster {
+                    return Err(RemoteError::NotLeader);
+                }
+                node.quorum_confirmer.confirm_without(without).await?;
+                Ok(Response::ConfirmQuorum(()))
             }
             // Connections from a member at a new address are refused until the address is recorded.
             Request::Promote(promote) => {
@@ -376,16 +391,7 @@ impl RpcService for RpcHandler {
             return Err(self.duplicate_node_refusal(node_id.id));
         }
         let known = |id| self.peer_node(id).map(|member| member.instance);
-        let is_superseded = || {
-            self.node()
-                .is_ok_and(|node| node.wins_fork_against(handshake_request))
-        };
-        let sender = match self.local_identity.admit(handshake_request, known) {
-            Err(ConnectionRefusal::ReceiverRolledBack) if is_superseded() => {
-                Err(ConnectionRefusal::Forked)
-            }
-            admitted => admitted,
-        }?;
+        let sender = self.local_identity.admit(handshake_request, known)?;
         if let RemoteCaller::Member { id, .. } = sender {
             let recorded = self.peer_node(id).map(|member| member.address);
             self.verifier.verify(id, from, recorded).await?;
@@ -449,6 +455,17 @@ impl Node {
             SpaceLevel::Enough | SpaceLevel::Low => Ok(()),
             SpaceLevel::Exhausted => Err(RemoteError::DiskFull),
         }
+    }
+
+    /// Rejects a snapshot if this member may have the only copy of acknowledged writes. Unlike entries, a snapshot
+    /// replaces the registry without a check that it continues the same history.
+    async fn check_registry_is_replaceable(&self) -> RpcResult<()> {
+        let forked_peers = self.fork_monitor().check_conflicts().await.forked_peers;
+        if self.state.is_diverged() || !forked_peers.is_empty() {
+            let reason = "its registry may have changes that the snapshot lacks";
+            return Err(RemoteError::Rejected(reason.into()));
+        }
+        Ok(())
     }
 
     /// Proposes a member's batch, whose oldest write has waited there for this long.
@@ -611,11 +628,7 @@ async fn append_durably(
     contacts: &Contacts,
     request: AppendEntriesRequest<TypeConfig>,
 ) -> RpcResult<AppendEntriesResponse<MemberId>> {
-    let last = request
-        .entries
-        .last()
-        .map(|entry| entry.log_id)
-        .or(request.prev_log_id);
+    let last = last_log_id(&request);
     let response = raft.append_entries(request).await?;
     if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
         contacts.record_leader_contact();

@@ -34,6 +34,7 @@ use crate::membership::bootstrap;
 use crate::membership::changes::MembershipCoordinator;
 use crate::monitor::reports::{Reports, SettingsComparison, SlowWritesCheck};
 use crate::node::Node;
+use crate::node::fencing::quorum_confirmation::QuorumConfirmer;
 use crate::node::pending_disconnects::PendingDisconnects;
 use crate::node::rpc_handler::RpcHandler;
 use crate::offline::recovery::format_3::convert_if_single_member;
@@ -356,6 +357,7 @@ impl OpenedMember {
             hello: self.hello,
             local_identity: self.local_identity,
             verifier: self.verifier,
+            quorum_confirmer: QuorumConfirmer::new(read_index_source.clone(), peers.clone()),
             peers,
             denied_connections: self.server.denied().clone(),
             raft,

@@ -161,7 +161,7 @@ impl PeerClient {
             let deadline = deadline + transfer_time;
             let result = self
                 .pool
-                .send(to, node, Q::CLASS, Q::MIN_VERSION, &mut frame, deadline);
+                .send(to, node, Q::CLASS, Q::MIN_RELEASE, &mut frame, deadline);
             unwrap_response::<Q>(result.await?)
         };
         let response = response.await;
@@ -197,6 +197,9 @@ impl PeerClient {
             if let Some(refusal) = outcome.refusal {
                 let peer = outcome.identity.name;
                 return Err(DialError::Rejected { peer, refusal });
+            }
+            if connection.release < Q::MIN_RELEASE {
+                return Err(DialError::Unsupported);
             }
             Ok(connection.call(&mut frame).await?)
         };
@@ -246,7 +249,9 @@ impl PeerClient {
         let address = node.address.as_str();
         let failure =
             error.filter(|error| !matches!(error, CallError::Remote(_) | CallError::Unsupported));
+        let refusal = failure.and_then(|error| self.describe_refusal(error));
         let (earlier_failures, is_joining) = self.contacts.update(peer, |contact| {
+            contact.refusal = refusal;
             (record_call(contact, failure), is_joining(contact, failure))
         });
         match failure {
@@ -286,9 +291,20 @@ impl PeerClient {
                 wanted = name,
                 address,
                 found,
-                %refusal,
+                refusal = refusal.describe(&me, found),
                 "a peer refuses connections from this member"
             );
+        }
+    }
+
+    /// Why a running process has refused a connection; `None` after any other error.
+    fn describe_refusal(&self, error: &CallError) -> Option<String> {
+        match error {
+            CallError::Rejected { peer, refusal } => {
+                Some(refusal.describe(&self.local.identity().name, peer))
+            }
+            CallError::ProtocolMismatch(reason) => Some(reason.clone()),
+            _ => None,
         }
     }
 }
@@ -302,11 +318,6 @@ fn record_call(contact: &mut Contact, failure: Option<&CallError>) -> u64 {
             ..
         })
     );
-    contact.refusal = match failure {
-        Some(CallError::Rejected { refusal, .. }) => Some(refusal.to_string()),
-        Some(CallError::ProtocolMismatch(reason)) => Some(reason.clone()),
-        _ => None,
-    };
     let earlier_failures = contact.consecutive_failures;
     if failure.is_some() {
         contact.consecutive_failures += 1;

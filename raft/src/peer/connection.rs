@@ -25,10 +25,10 @@ use crate::peer::auth::{self, ClusterSecret};
 use crate::peer::frames::{FramedStream, set_request_id};
 use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{
-    self, ConnectionRefusal, FenceReason, ForkedPeer, HandshakeError, HandshakeRequest,
-    HandshakeResponse, LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient,
+    self, ConnectionRefusal, FenceReason, HandshakeError, HandshakeRequest, HandshakeResponse,
+    LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient,
 };
-use crate::peer::message::{ConnectionClass, Response};
+use crate::peer::message::{ConnectionClass, Release, Response};
 use resolver::Resolver;
 pub(crate) use tcp::TcpMss;
 pub use tcp::connect_to_any;
@@ -188,8 +188,8 @@ pub(crate) struct Connection {
     pub(super) address: String,
     /// The boot id of the process at the other end.
     pub(super) boot_id: u64,
-    /// The protocol version that both ends speak.
-    pub(super) version: u8,
+    /// The release of the process at the other end.
+    pub(super) release: Release,
     next_request_id: u32,
     /// The number of outstanding responses, including those that no caller waits for any more.
     pub(super) outstanding: u32,
@@ -249,6 +249,16 @@ pub(crate) struct HandshakeOutcome {
     pub(crate) refusal: Option<ConnectionRefusal>,
     /// Its record of this process's member.
     pub(crate) record: Option<PeerRecord>,
+    /// Whether this process has found that it does not cover that record.
+    pub(crate) is_caller_rolled_back: bool,
+}
+
+impl HandshakeOutcome {
+    /// Whether the peer has found that it does not cover the record that this process has sent.
+    pub(crate) fn is_peer_rolled_back(&self) -> bool {
+        let refusal = self.refusal.as_ref();
+        refusal.is_some_and(ConnectionRefusal::is_receiver_rolled_back)
+    }
 }
 
 /// Dials a peer and performs the handshake. `record` is what the peer's data path must cover.
@@ -285,25 +295,25 @@ pub(crate) async fn dial(
         (stream, _, handshake_response) =
             perform_handshake(connector, address, mss, &handshake_request, version).await?;
     }
-    if me.can_be_fenced_by(&handshake_response.from, address) {
-        fence_if_rejected(me, &handshake_response, address, to.is_some())?;
+    let outcome = evaluate_response(me, handshake_response, address);
+    // A rolled-back process may still request the identity of a peer.
+    if outcome.is_caller_rolled_back && to.is_some() {
+        return Err(DialError::Rejected {
+            peer: outcome.identity.name,
+            refusal: ConnectionRefusal::SenderRolledBack,
+        });
     }
     let connection = Connection {
         frames: FramedStream::new(stream, class.max_frame_bytes()),
         class,
         address: address.to_string(),
-        boot_id: handshake_response.from.boot_id,
-        version,
+        boot_id: outcome.identity.boot_id,
+        release: outcome.identity.release(),
         next_request_id: 0,
         outstanding: 0,
         outstanding_since: Instant::now(),
         is_broken: false,
         idle_since: Instant::now(),
-    };
-    let outcome = HandshakeOutcome {
-        identity: handshake_response.from,
-        refusal: handshake_response.refusal,
-        record: handshake_response.peer_record,
     };
     Ok((connection, outcome))
 }
@@ -330,60 +340,46 @@ async fn perform_handshake(
     Ok((stream, version, handshake_response))
 }
 
-/// Fences this process if the peer's response shows that it is rolled back, forked or a duplicate. A fenced process may
-/// still request the identity of a peer.
-fn fence_if_rejected(
+/// Checks this process against the peer's record of it, and fences the process if it is rolled back or a duplicate. A
+/// peer's claim that this process was rolled back or has forked is only a refusal, since the peer may be the restored one.
+fn evaluate_response(
     me: &LocalIdentity,
-    handshake_response: &HandshakeResponse,
+    response: HandshakeResponse,
     address: &str,
-    as_member: bool,
-) -> Result<(), DialError> {
-    let peer_name = || handshake_response.from.name.clone();
-    let ours = me.cluster_node_id().map(|node_id| node_id.cluster);
-    let theirs = handshake_response
-        .from
-        .cluster_node_id
-        .map(|node_id| node_id.cluster);
-    let is_rolled_back = ours.is_some()
-        && ours == theirs
-        && handshake_response
-            .peer_record
-            .is_some_and(|record| !me.covers_peer_record(&record));
-    match &handshake_response.refusal {
-        Some(ConnectionRefusal::Forked) => me.fence(FenceReason::Forked { from: peer_name() }),
-        Some(ConnectionRefusal::DuplicateNode { address, .. }) => {
-            me.fence(FenceReason::DuplicateNode {
-                reported_by: peer_name(),
-                address: address.clone(),
-            });
-        }
-        // One peer cannot decide which of the two histories continues.
-        _ if is_rolled_back
-            && handshake_response
-                .peer_record
-                .is_some_and(|record| me.has_forked(&record)) =>
-        {
-            me.record_forked_peer(ForkedPeer {
-                identity: handshake_response.from.clone(),
-                address: address.into(),
-            });
-        }
-        Some(ConnectionRefusal::SenderRolledBack) => me.fence(FenceReason::RolledBack {
-            reported_by: peer_name(),
-        }),
-        _ if is_rolled_back => me.fence(FenceReason::RolledBack {
-            reported_by: peer_name(),
-        }),
-        _ => {}
+) -> HandshakeOutcome {
+    let mut outcome = HandshakeOutcome {
+        identity: response.from,
+        refusal: response.refusal,
+        record: response.peer_record,
+        is_caller_rolled_back: false,
+    };
+    if !me.can_be_fenced_by(&outcome.identity, address) {
+        return outcome;
     }
-    if is_rolled_back && as_member {
-        Err(DialError::Rejected {
-            peer: peer_name(),
-            refusal: ConnectionRefusal::SenderRolledBack,
-        })
-    } else {
-        Ok(())
+    let reported_by = outcome.identity.name.clone();
+    if let Some(ConnectionRefusal::DuplicateNode { address, .. }) = &outcome.refusal {
+        me.fence(FenceReason::DuplicateNode {
+            reported_by,
+            address: address.clone(),
+        });
+        return outcome;
     }
+    let ids = me.cluster_node_id().zip(outcome.identity.cluster_node_id);
+    let Some((_, peer)) = ids.filter(|(ours, theirs)| ours.cluster == theirs.cluster) else {
+        return outcome;
+    };
+    let uncovered = outcome
+        .record
+        .filter(|record| !me.covers_peer_record(record));
+    outcome.is_caller_rolled_back = uncovered.is_some();
+    if outcome.is_caller_rolled_back || outcome.is_peer_rolled_back() {
+        me.record_conflict(peer.id, address);
+    }
+    // A member that has continued since the restore keeps running, because its side may have the only quorum.
+    if uncovered.is_some_and(|record| !me.has_forked(&record)) {
+        me.fence(FenceReason::RolledBack { reported_by });
+    }
+    outcome
 }
 
 /// Requests the identity of the process at an address.

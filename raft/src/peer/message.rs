@@ -1,8 +1,8 @@
 //! Defines the requests and responses between members, as one type each.
 //!
-//! Variants are only appended, and every change to a type in this file raises
-//! [`PROTOCOL_VERSION`](crate::peer::identity::handshake::PROTOCOL_VERSION). A request that the previous release does
-//! not know is marked with that version, as in `Name(Request) -> Response, Small since 10;`.
+//! Variants are only appended, and any other change to a type in this file raises
+//! [`PROTOCOL_VERSION`](crate::peer::identity::handshake::PROTOCOL_VERSION). A new request is marked with the release
+//! that introduces it, as in `Name(Request) -> Response, Small since RELEASE_0_4;`.
 
 use openraft::error::{Infallible, RaftError};
 use openraft::raft::{
@@ -41,14 +41,23 @@ impl ConnectionClass {
     }
 }
 
+/// A release of raftlookupd, without its patch number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Release {
+    pub(crate) major: u32,
+    pub(crate) minor: u32,
+}
+
+const RELEASE_0_4: Release = Release { major: 0, minor: 4 };
+
 /// A request, with the type of its response.
 pub(crate) trait Rpc: Send {
     /// The type of the response.
     type Response: Send;
     /// The kind of connection it is sent on.
     const CLASS: ConnectionClass;
-    /// The first protocol version that has the request, or 0 if all have it. It is not sent to older members.
-    const MIN_VERSION: u8 = 0;
+    /// The first release that knows the request. It is not sent to older members.
+    const MIN_RELEASE: Release = Release { major: 0, minor: 0 };
     /// Wraps the request for sending.
     fn into_request(self) -> Request;
     /// Unwraps the response; `None` if it belongs to another kind of request.
@@ -56,7 +65,7 @@ pub(crate) trait Rpc: Send {
 }
 
 macro_rules! rpcs {
-    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $class:ident $(since $since:literal)?;)*) => {
+    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $class:ident $(since $since:ident)?;)*) => {
         /// A request from one member to another. Every request may be repeated safely.
         #[derive(Debug, Serialize, Deserialize)]
         pub(crate) enum Request {
@@ -74,7 +83,7 @@ macro_rules! rpcs {
         $(impl Rpc for $request {
             type Response = $response;
             const CLASS: ConnectionClass = ConnectionClass::$class;
-            $(const MIN_VERSION: u8 = $since;)?
+            $(const MIN_RELEASE: Release = $since;)?
 
             fn into_request(self) -> Request {
                 Request::$name(self)
@@ -145,6 +154,8 @@ rpcs! {
     Lease(LeaseRequest) -> Option<LeaseResponse>, Small;
     /// A leader confirms its leadership for a read lease.
     HoldVote(HoldVoteRequest) -> bool, Small;
+    /// A member whose data may be unusable asks the leader whether the cluster works without it.
+    ConfirmQuorum(ConfirmQuorumRequest) -> (), Small since RELEASE_0_4;
 }
 
 /// A response of openraft, which is never an error. openraft's errors can be nested to any depth, so decoding one could
@@ -279,6 +290,16 @@ pub(crate) struct LeaseResponse {
 pub(crate) struct HoldVoteRequest {
     /// The vote by which the sender leads.
     pub(crate) leader: LeaderId,
+}
+
+/// Asks the leader to confirm, in a round that begins after this request, a quorum that leaves a member out. Any process
+/// may send it, because the leader may refuse the member's connections.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct ConfirmQuorumRequest {
+    /// The member's cluster.
+    pub(crate) cluster: u128,
+    /// The member that must not count.
+    pub(crate) without: MemberId,
 }
 
 /// Reports that the sender and its sessions are alive.

@@ -277,7 +277,9 @@ impl<S: RpcService> Server<S> {
                     (ConnectionRefusal::WrongMember { id }, Some(to)) if *id > to.id
                 );
                 if !replaced && !refusal.is_transient() {
-                    self.log_refusal(&handshake_request.from.name, remote, &refusal.to_string());
+                    let client = &handshake_request.from.name;
+                    let reason = refusal.describe(client, &self.service.identity().name);
+                    self.log_refusal(client, remote, &reason);
                 }
                 self.send_handshake_response(stream, version, record, Some(refusal))
                     .await?;
@@ -295,7 +297,7 @@ impl<S: RpcService> Server<S> {
     ) -> io::Result<()> {
         let handshake_response = HandshakeResponse {
             from: self.service.identity(),
-            refusal: rejection.map(|refusal| refusal.for_version(version).truncated()),
+            refusal: rejection.map(ConnectionRefusal::truncated),
             peer_record: record,
         };
         handshake::send(stream, version, &handshake_response).await

@@ -7,7 +7,7 @@
 //! | the client | result | decided by |
 //! |---|---|---|
 //! | is another process of the local member | refused: `DuplicateNode` | [`LocalIdentity::is_duplicate`] |
-//! | has a record that the local member does not cover | refused: `ReceiverRolledBack`, or `Forked` if a majority has continued after the rollback | [`LocalIdentity::admit`] |
+//! | has a record that the local member does not cover | refused: `ReceiverRolledBack` | [`LocalIdentity::admit`] |
 //! | names no recipient | a guest | |
 //! | is not of this cluster, or expects another member or data path here | refused | |
 //! | has another data path than its member | refused: `UnknownInstance` | |
@@ -312,7 +312,7 @@ impl PeerVerifier {
             .await
             .map_err(|error| format!("no response at {address}: {error}"))?;
         if let Some(refusal) = &peer.refusal {
-            return Err(refusal.to_string());
+            return Err(refusal.describe(&self.local.identity().name, &peer.identity.name));
         }
         if !is_member(&peer) {
             return Err(format!("{} responds at {address}", peer.identity.name));
@@ -414,7 +414,7 @@ impl PeerVerifier {
                 id,
                 address: address.into(),
             }),
-            Some(ConnectionRefusal::ReceiverRolledBack | ConnectionRefusal::Forked) => {
+            Some(refusal) if refusal.is_receiver_rolled_back() => {
                 Err(ConnectionRefusal::SenderRolledBack)
             }
             _ => self

@@ -271,8 +271,9 @@ impl Batcher {
                 FatalError::removed(&node.unwrap_or_default().name)
             }
             Err(_) => {
-                let reason = "this member was removed from the cluster, \
-                              or another process runs on a copy of its data";
+                let reason = "the cluster has later changes of this member than this process has made: the member \
+                              was removed, its machine was reverted to a snapshot, or another process runs on a copy \
+                              of its data";
                 FatalError::Membership(reason.into())
             }
         };

@@ -302,8 +302,9 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
             .or_insert((&reports.name, &reports.state_hash));
         if *hash != &reports.state_hash {
             let problem = format!("{name} and {} hold different data", reports.name);
-            let advice = "Compare state_hash in /cluster/status of all members, at the same applied_index. Stop the \
-                 member that differs from the majority, run raftlookupd recover --set-aside there, and start it again.";
+            let advice = "Compare state_hash in /cluster/status of all members, at the same applied_index. If a \
+                 majority agrees, stop each other member, run raftlookupd recover --set-aside there, and start it again. \
+                 Otherwise, choose the member with the best data, and see raftlookupd recover --help.";
             findings.push(Finding::new("members-differ", "cluster", problem, advice));
         }
     }

@@ -169,6 +169,8 @@ const ALARM_NAMES = {
   writes_slow: "slow writes",
   backups_fail: "scheduled backups fail",
   file_unusable: "changed file cannot be loaded",
+  rolled_back: "restored from an older copy",
+  forked: "the cluster has continued from older copies",
 };
 
 /** The members, the size of the registry, and the state of this member. */

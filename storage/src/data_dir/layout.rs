@@ -177,10 +177,20 @@ const UNFINISHED_SUFFIX: &str = ".unfinished";
 /// [`Error::Locked`] if a process uses the data path, [`Error::Io`] if files cannot be moved.
 pub fn set_aside(data_path: &Path) -> Result<PathBuf> {
     let _locked = lock(data_path)?;
+    let dir = begin_setting_aside(data_path)?;
+    finish_setting_aside(data_path)?;
+    Ok(dir)
+}
+
+/// Records, durably, that the member's data is to be [set aside](set_aside) when the data path is next opened. Returns
+/// the directory that will have the data. The caller must be the process that uses the data path.
+///
+/// # Errors
+/// [`Error::Io`] if the directory cannot be created.
+pub fn begin_setting_aside(data_path: &Path) -> Result<PathBuf> {
     let name = next_set_aside_name(data_path);
     create_private_dir(&data_path.join(name.clone() + UNFINISHED_SUFFIX))?;
     sync_dir(data_path)?;
-    finish_setting_aside(data_path)?;
     Ok(data_path.join(name))
 }
 

@@ -1,126 +1,180 @@
-//! Decides which side continues after the history of a cluster has forked. The other side rejoins as new members.
+//! Handles a fork of the cluster's history at a running member.
 //!
-//! Members that were restored from older copies may elect a leader while the members with newer records are down. From
-//! that election on, the two logs cannot be merged: see
-//! [`BootHistory::has_forked`](crate::peer::identity::boot_history::BootHistory::has_forked). A member that has forked
-//! and a peer with a record of its earlier history reject each other's connections. The first row that applies resolves
-//! the conflict:
+//! Members that were restored from older copies may continue before they meet a peer with newer records. From then on,
+//! the two logs cannot be merged: see
+//! [`BootHistory::has_forked`](crate::peer::identity::boot_history::BootHistory::has_forked). A restored member and such
+//! a peer refuse each other's connections, and neither tells the other what to do. The first row that applies decides:
 //!
-//! | the member that has forked | result |
+//! | this member | result |
 //! |---|---|
-//! | has a leader, and a majority of the voters accepts it | it tells the peer, which rejoins |
-//! | has no leader, and the peer leads | it rejoins |
-//! | otherwise | both wait: neither side may have a quorum yet |
+//! | lacks something, and the leader [confirms](super::quorum_confirmation) a quorum without it | it sets its data aside, and rejoins as a new member |
+//! | lacks something | it keeps running, because the cluster may depend on it |
+//! | lacks nothing, but cannot follow the leader of a restored peer | it keeps its data, serves stale responses, and tells the operator both ways out |
+//! | has a registry that has diverged for an unknown reason | it keeps its data. It advises to set the data aside only if a quorum without it agrees |
 //!
-//! A member that rejoins keeps its old data in a directory of the data path. A fork is not detected here if no member
-//! has a conflicting record of another. The [verification](crate::monitor::verification) after each start then keeps
-//! the side without a majority from serving linearizable reads, and an operator has to set its data aside.
+//! The last row also covers a fork of which no peer has a record: see [`verification`](crate::monitor::verification).
 
-use std::collections::BTreeSet;
-use std::sync::Weak;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use raftlookupd_storage::registry::values::MemberId;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use super::{RETRY_INTERVAL, WAITING_LOG_INTERVAL, cluster_has_leader};
-use crate::config::BootstrapMode;
-use crate::error::{Error, Result};
-use crate::node::Node;
-use crate::node::startup::OpenedMember;
-use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
-use crate::peer::identity::handshake::{FenceReason, ForkedPeer, HandshakeRequest};
+use super::quorum_confirmation::{leader_known_at, request_confirmation};
+use super::{peer_addresses, set_aside_at_next_start};
+use crate::cluster_state::view::ClusterView;
+use crate::config::MemberConfig;
+use crate::consensus::registry_state::RegistryState;
+use crate::error::{Error, FatalError, FatalSender};
+use crate::health::Alarm;
+use crate::monitor::reports::Reports;
+use crate::peer::client::PeerClient;
+use crate::peer::contacts::now;
 use crate::peer::message::Hello;
+use crate::peer::rate_limit::LogRateLimiter;
+use crate::peer::verifier::PeerVerifier;
 
-/// Interval at which a member without a leader checks whether the other side of a fork has one.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Node {
-    /// Whether the cluster continues with this member's history, and the client has the history from which this member
-    /// has forked. A client that is not in the local membership is never told so, because it may belong to a majority
-    /// that this member knows nothing of.
-    pub(in crate::node) fn wins_fork_against(&self, handshake_request: &HandshakeRequest) -> bool {
-        let (Some(client), Some(known)) = (
-            handshake_request.from.cluster_node_id,
-            &handshake_request.peer_record,
-        ) else {
-            return false;
-        };
-        let mut accepting: BTreeSet<MemberId> = self
-            .feature_levels
-            .software_versions()
-            .into_keys()
-            .collect();
-        accepting.remove(&client.id);
-        self.local_identity.has_forked(known)
-            && self.view.is_member(client.id)
-            && self
-                .view
-                .confirmed_leader()
-                .is_some_and(|leader| leader != client.id)
-            && self.view.is_quorum(&accepting)
-    }
+/// A member gives advice only after it has been without a quorum for this long, because the advice cannot be undone and
+/// the member may be about to catch up.
+const ADVICE_DELAY: Duration = Duration::from_secs(5);
+
+const MAJORITY_AGREES_ADVICE: &str = "a majority of the voters agrees on another registry than this member's: stop this \
+    member, run raftlookupd recover --set-aside, and start it again";
+
+const NO_MAJORITY_ADVICE: &str = "this member's registry has diverged, and no majority of the voters is known to agree \
+    on another one: keep the data of all members. Start the members that are down, and undo a recent upgrade. If no \
+    majority has the same state_hash in /cluster/status then, stop all members, and run raftlookupd recover \
+    --force-new-cluster at the member with the best data";
+
+/// What new handshakes with the conflicting peers have shown.
+#[derive(Default)]
+pub(crate) struct Conflicts {
+    /// A peer that remembers something that this member lacks.
+    witness: Option<String>,
+    /// The peers that lack something that this member remembers, and have a leader nevertheless.
+    pub(crate) forked_peers: Vec<String>,
 }
 
-/// Stops this member if it has forked and has no leader, while the other side has one. Runs as long as the member does.
-pub(in crate::node) async fn monitor_forks(node: Weak<Node>) {
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        if let Some(node) = node.upgrade()
-            && node.view.confirmed_leader().is_none()
-        {
-            fence_if_forked_from_leader(&node.hello, &node.peers).await;
+/// Watches one member's conflicts with its peers.
+pub(crate) struct ForkMonitor {
+    pub(crate) config: Arc<MemberConfig>,
+    pub(crate) hello: Hello,
+    pub(crate) peers: PeerClient,
+    pub(crate) verifier: Arc<PeerVerifier>,
+    pub(crate) view: ClusterView,
+    pub(crate) state: Arc<RegistryState>,
+    pub(crate) reports: Arc<Reports>,
+}
+
+impl ForkMonitor {
+    /// Runs until this member has to stop.
+    pub(crate) async fn run(self, fatal_sender: FatalSender) {
+        let log_limiter = LogRateLimiter::default();
+        let mut last_quorum = Instant::now();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if self.view.confirmed_leader().is_some() && !self.state.is_diverged() {
+                last_quorum = Instant::now();
+            }
+            let needs_advice = last_quorum.elapsed() > ADVICE_DELAY;
+            let conflicts = self.check_conflicts().await;
+            // The order matters: first this member finds what it lacks, then the leader runs its round.
+            if let Some(witness) = &conflicts.witness
+                && let Some(fatal_error) = self.leave_if_confirmed(witness).await
+            {
+                fatal_sender.send_replace(Some(fatal_error));
+                return;
+            }
+            let alarm = match conflicts.witness {
+                Some(witness) => Some(Alarm::RolledBack { witness }),
+                None => (needs_advice && !conflicts.forked_peers.is_empty())
+                    .then_some(Alarm::Forked(conflicts.forked_peers)),
+            };
+            self.reports.set_fork_alarm(alarm.clone());
+            if let Some(alarm) = alarm {
+                if log_limiter.allows(alarm.kind(), now()) {
+                    let problem = alarm.raised_by(&self.hello.name).summary;
+                    tracing::error!(problem, "the history of the cluster has forked");
+                }
+            } else if needs_advice && self.state.is_diverged() {
+                let advice = match self.confirm_quorum().await {
+                    Some(_) => MAJORITY_AGREES_ADVICE,
+                    None => NO_MAJORITY_ADVICE,
+                };
+                if log_limiter.allows(advice, now()) {
+                    tracing::error!("{advice}");
+                }
+            }
         }
     }
-}
 
-/// Fences this process if it has forked from a peer that leads.
-pub(super) async fn fence_if_forked_from_leader(hello: &Hello, peers: &PeerClient) {
-    for ForkedPeer { identity, address } in peers.local_identity().take_forked_peers() {
-        let response = peers
-            .call_address(&address, hello.clone(), CONNECT_AND_RPC_TIMEOUT)
-            .await
-            .ok();
-        let leader = response.and_then(|response| response.cluster?.leader);
-        if identity
-            .cluster_node_id
-            .is_some_and(|node_id| Some(node_id.id) == leader)
-        {
-            peers.local_identity().fence(FenceReason::Forked {
-                from: identity.name,
+    /// Repeats the handshake with each peer with which a conflict is recorded. An old conflict proves nothing: the
+    /// operator may have replaced the peer since.
+    pub(crate) async fn check_conflicts(&self) -> Conflicts {
+        let me = self.peers.local_identity();
+        let mut handshakes = JoinSet::new();
+        for (id, address) in me.conflicts() {
+            let verifier = self.verifier.clone();
+            handshakes.spawn(async move {
+                let outcome = verifier.identify(&address, verifier.peer_record(id)).await;
+                (id, address, outcome)
             });
         }
-    }
-}
-
-/// Waits until there is a leader that can readmit this member, and sets its data aside.
-pub(super) async fn rejoin(opened: OpenedMember, forked_from: &str) -> Result<()> {
-    let data_path = opened.config.data_path.display().to_string();
-    let problem = format!(
-        "the history in {data_path} has forked from that of member {forked_from}, because data paths were \
-         restored from older copies, and the cluster continues with the other history"
-    );
-    if opened.config.bootstrap_mode == BootstrapMode::SingleMember {
-        return Err(Error::Membership(format!(
-            "{problem}. Run raftlookupd recover --set-aside --data-path {data_path}, and start this member with \
-             the --initial-cluster of the other members: it then rejoins as a new member"
-        )));
-    }
-    let mut last_logged = Instant::now();
-    while !cluster_has_leader(&opened.hello, &opened.peers).await {
-        opened.config.startup.set_waiting(&format!(
-            "{problem}, but it has no leader that could readmit this member"
-        ));
-        if last_logged.elapsed() > WAITING_LOG_INTERVAL {
-            last_logged = Instant::now();
-            tracing::warn!(problem, "waiting for a leader, to rejoin as a new member");
+        let mut conflicts = Conflicts::default();
+        for (id, address, outcome) in handshakes.join_all().await {
+            match outcome {
+                Ok(outcome) if outcome.is_caller_rolled_back => {
+                    conflicts.witness = Some(outcome.identity.name);
+                }
+                Ok(outcome) if outcome.is_peer_rolled_back() => {
+                    if self.has_leader_at(address).await {
+                        conflicts.forked_peers.push(outcome.identity.name);
+                    }
+                }
+                Ok(_) | Err(_) => me.forget_conflict(id),
+            }
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        conflicts.forked_peers.sort();
+        conflicts
     }
-    let set_aside_dir = opened.set_aside().await?;
-    tracing::warn!(
-        problem,
-        kept = %set_aside_dir.display(),
-        "the data path was set aside, and this member rejoins as a new one"
-    );
-    Ok(())
+
+    async fn has_leader_at(&self, address: String) -> bool {
+        let Some(own) = self.peers.local_identity().cluster_node_id() else {
+            return false;
+        };
+        let leader = leader_known_at(&self.peers, self.hello.clone(), address, own.cluster);
+        leader.await.is_some()
+    }
+
+    /// Gives up the data if the leader confirms a quorum without this member. Returns the error that stops the member
+    /// then.
+    async fn leave_if_confirmed(&self, witness: &str) -> Option<FatalError> {
+        let term = self.view.term();
+        let leader = self.confirm_quorum().await?;
+        // A leader that was elected meanwhile does not know that this member leaves, and may be counting on it.
+        if self.view.term() != term {
+            return None;
+        }
+        let reason = "this member rejoins as a new one when it starts again";
+        Some(
+            match set_aside_at_next_start(&self.config, witness, &leader).await {
+                Ok(()) => FatalError::DataPathOutdated(reason.into()),
+                Err(Error::Membership(advice)) => FatalError::Membership(advice),
+                Err(error) => FatalError::Storage(error.to_string()),
+            },
+        )
+    }
+
+    /// Returns the name of a leader that has just confirmed a quorum without this member.
+    async fn confirm_quorum(&self) -> Option<String> {
+        let mut addresses = peer_addresses(&self.hello, &self.verifier);
+        addresses.extend(self.view.nodes().into_values().map(|node| node.address));
+        request_confirmation(&self.peers, &self.hello, addresses)
+            .await
+            .inspect_err(|reason| tracing::debug!(%reason, "no quorum without this member"))
+            .ok()
+    }
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::peer::connection::{Connection, Connector, DialError, HandshakeOutcome, TcpMss, dial};
 use crate::peer::identity::handshake::{LocalIdentity, Recipient};
-use crate::peer::message::{ConnectionClass, Response};
+use crate::peer::message::{ConnectionClass, Release, Response};
 use crate::peer::verifier::PeerVerifier;
 use crate::types::PeerNode;
 
@@ -57,10 +57,10 @@ struct PooledConnection<'a> {
 }
 
 impl PooledConnection<'_> {
-    /// Checks that the peer supports a request that was introduced in this protocol version.
-    fn check_supported(&self, min_version: u8) -> Result<(), DialError> {
+    /// Checks that the peer supports a request that was introduced in this release.
+    fn check_supported(&self, min_release: Release) -> Result<(), DialError> {
         match &self.connection {
-            Some(connection) if connection.version < min_version => Err(DialError::Unsupported),
+            Some(connection) if connection.release < min_release => Err(DialError::Unsupported),
             _ => Ok(()),
         }
     }
@@ -155,7 +155,7 @@ impl Pool {
     }
 
     /// Sends a request to a member, and waits until the deadline, or a little longer if the member has to be dialled
-    /// first. `min_version` is the first protocol version that has the request.
+    /// first. `min_release` is the first release that knows the request.
     ///
     /// All requests are safe to retry, so a connection that turns out to be broken is replaced once. After an error,
     /// the request may have had an effect, unless the peer refused the connection.
@@ -164,12 +164,12 @@ impl Pool {
         id: MemberId,
         node: &PeerNode,
         class: ConnectionClass,
-        min_version: u8,
+        min_release: Release,
         frame: &mut [u8],
         deadline: Instant,
     ) -> Result<Response, DialError> {
         if let Some(mut pooled) = self.check_out(id, class, node) {
-            pooled.check_supported(min_version)?;
+            pooled.check_supported(min_release)?;
             match tokio::time::timeout_at(deadline, pooled.send(frame)).await {
                 Ok(Ok(response)) => return Ok(response),
                 // The connection was closed or broke just now: retry on a new one.
@@ -189,7 +189,7 @@ impl Pool {
             let deadline = deadline.max(Instant::now() + started_at.elapsed());
             // Another caller may have taken the connection.
             if let Some(mut pooled) = self.check_out(id, class, node) {
-                pooled.check_supported(min_version)?;
+                pooled.check_supported(min_release)?;
                 let response = tokio::time::timeout_at(deadline, pooled.send(frame)).await;
                 if response.is_err() {
                     // Dialling took most of the time. Without this connection, the next call would have

@@ -4,10 +4,12 @@
 //! 3.8). A data path that was restored from an older copy has lost some of them, but looks intact. So every boot
 //! chooses a unique id, and records the id with the [watermark](AckWatermark) that it finds on disk. Peers record the
 //! boot id of the process that they last talked to, and what that process acknowledged. A data path that does not cover
-//! such a record was rolled back.
+//! such a record was rolled back. A process that was restored with its memory, from a snapshot of a virtual machine, may
+//! still have the recorded boot id. So a process also remembers the highest watermark that it has acknowledged itself.
 //!
-//! Two cases go undetected: acknowledgements in the last two seconds before their only witness crashed, and
-//! acknowledgements made only to members that are lost.
+//! Three cases go undetected: acknowledgements in the last two seconds before their only witness crashed,
+//! acknowledgements made only to members that are lost, and a process that was restored with its memory, keeps its boot
+//! id, and follows a newer leader before it meets a witness.
 //!
 //! A rolled-back data path can recover if all other voters are reachable: see [`BootHistory::relearn`]. That is safe
 //! only while its log is a part of their logs, which is no longer true after its first election: see
@@ -55,6 +57,10 @@ impl AckWatermark {
             candidate: candidate.node_id,
             next_index,
         }
+    }
+
+    fn vote(self) -> LeaderId {
+        LeaderId::new(self.term, self.candidate)
     }
 }
 
@@ -119,9 +125,17 @@ impl BootHistory {
         self.boots.last().map(|boot| boot.id)
     }
 
+    /// The watermark that this process found on disk.
+    pub(crate) fn initial_watermark(&self) -> AckWatermark {
+        self.boots
+            .last()
+            .map(|boot| boot.on_disk)
+            .unwrap_or_default()
+    }
+
     /// Whether the data path has everything that a peer has recorded of it. What one boot has acknowledged must be on
-    /// disk when the next boot begins.
-    pub(crate) fn covers(&self, record: &PeerRecord) -> bool {
+    /// disk when the next boot begins. `acknowledged` is the watermark that this process has reached.
+    pub(crate) fn covers(&self, record: &PeerRecord, acknowledged: AckWatermark) -> bool {
         // Search from the end: relearning appends a boot id a second time.
         let position = self
             .boots
@@ -130,26 +144,28 @@ impl BootHistory {
         let Some(position) = position else {
             return false;
         };
-        self.boots
-            .iter()
-            .skip(position + 1)
-            .take(1)
-            .all(|next| next.on_disk >= record.watermark)
+        let next_boot = self.boots.get(position + 1);
+        next_boot.map_or(acknowledged, |next| next.on_disk) >= record.watermark
     }
 
-    /// Whether this data path, which does not cover a peer's record, has voted since it was restored. `vote` is the
-    /// vote of the running member, or `None` while the member loads.
+    /// Whether this data path, which does not cover a peer's record, may have continued since it was restored.
+    /// `acknowledged` is as for [`covers`](Self::covers).
     ///
     /// Every history that continues from a copy begins with an election, since a restart ends any leadership. That
     /// election may repeat a term of the lost history, with the same leader. The two logs then have different entries
     /// with equal log ids, which Raft can neither detect nor repair.
-    pub(crate) fn has_forked(&self, record: &PeerRecord, vote: Option<LeaderId>) -> bool {
+    pub(crate) fn has_forked(&self, record: &PeerRecord, acknowledged: AckWatermark) -> bool {
         let Some(current) = self.boots.last() else {
             return false;
         };
+        if record.boot_id == current.id && acknowledged < record.watermark {
+            // The process was restored with its memory, and cannot tell when. As the leader, it continues without an
+            // election. Only a follower of the recorded leader is sure to have a prefix of the lost log.
+            let vote = acknowledged.vote();
+            return vote != record.watermark.vote() || vote.node_id == record.id;
+        }
         let restored = self.first_boot_after_restore(record).unwrap_or(current);
-        let voted = vote.map_or(current.on_disk, |vote| AckWatermark::new(vote, 0));
-        (voted.term, voted.candidate) > (restored.on_disk.term, restored.on_disk.candidate)
+        acknowledged.vote() > restored.on_disk.vote()
     }
 
     /// The earliest boot that is known not to cover a peer's record. `None` if the history does not show it, for
@@ -218,6 +234,11 @@ mod tests {
         }
     }
 
+    /// Whether a process that has acknowledged nothing since its start covers the record.
+    fn covers(boot_history: &BootHistory, record: &PeerRecord) -> bool {
+        boot_history.covers(record, boot_history.initial_watermark())
+    }
+
     #[test]
     fn the_next_boot_must_find_everything_acknowledged() {
         let mut boot_history = BootHistory::default();
@@ -235,12 +256,14 @@ mod tests {
             (11, watermark_at(3, 3, 1), false),
             (12, watermark_at(3, 2, 500), true),
             (12, watermark_at(4, 2, 91), false),
-            // The running process is always up to date.
-            (13, watermark_at(9, 2, 900), true),
+            // The running process.
+            (13, watermark_at(5, 2, 120), true),
+            (13, watermark_at(5, 2, 121), false),
             (14, AckWatermark::default(), false),
         ] {
             let record = peer_record(boot, watermark);
-            assert_eq!(boot_history.covers(&record), remembered, "{record:?}");
+            let is_covered = boot_history.covers(&record, watermark_at(5, 2, 120));
+            assert_eq!(is_covered, remembered, "{record:?}");
         }
     }
 
@@ -251,13 +274,13 @@ mod tests {
         let mut original = copy.clone();
         original.record_boot(12, watermark_at(1, 1, 5));
         copy.record_boot(13, watermark_at(1, 1, 5));
-        assert!(!copy.covers(&peer_record(12, AckWatermark::default())));
-        assert!(original.covers(&peer_record(12, AckWatermark::default())));
+        assert!(!covers(&copy, &peer_record(12, AckWatermark::default())));
+        assert!(covers(&original, &peer_record(12, AckWatermark::default())));
     }
 
     #[test]
     fn a_history_forks_with_the_first_vote_after_a_restore() {
-        let vote = |term| Some(LeaderId::new(term, 1));
+        let vote = |term| watermark_at(term, 1, 0);
         let id = |time| new_boot_id(time, u64::MAX - time);
         let mut copy = BootHistory::default();
         copy.record_boot(id(10), AckWatermark::default());
@@ -270,21 +293,32 @@ mod tests {
             let mut boot_history = copy.clone();
             for time in [40, 50] {
                 boot_history.record_boot(id(time), watermark_at(2, 1, 7));
-                assert!(!boot_history.covers(&record));
-                assert!(
-                    !boot_history.has_forked(&record, None)
-                        && !boot_history.has_forked(&record, vote(2))
-                );
+                assert!(!covers(&boot_history, &record));
+                assert!(!boot_history.has_forked(&record, vote(2)));
                 assert!(boot_history.has_forked(&record, vote(3)));
             }
             boot_history.record_boot(id(60), watermark_at(3, 1, 8));
-            assert!(
-                boot_history.has_forked(&record, None) && boot_history.has_forked(&record, vote(3))
-            );
+            assert!(boot_history.has_forked(&record, boot_history.initial_watermark()));
         }
         // The clock was set back together with the data path.
         copy.record_boot(id(21), watermark_at(2, 1, 7));
         assert!(copy.has_forked(&peer_record(id(30), watermark_at(3, 1, 9)), vote(3)));
+    }
+
+    #[test]
+    fn a_process_restored_with_its_memory_has_forked_unless_it_follows_the_recorded_leader() {
+        let mut boot_history = BootHistory::default();
+        boot_history.record_boot(11, watermark_at(1, 2, 5));
+        for (acknowledged, recorded, has_forked) in [
+            (watermark_at(3, 2, 10), watermark_at(3, 2, 20), false),
+            (watermark_at(3, 2, 10), watermark_at(4, 2, 20), true),
+            // The member itself leads.
+            (watermark_at(3, 1, 10), watermark_at(3, 1, 20), true),
+        ] {
+            let record = peer_record(11, recorded);
+            assert!(!boot_history.covers(&record, acknowledged));
+            assert_eq!(boot_history.has_forked(&record, acknowledged), has_forked);
+        }
     }
 
     #[test]
@@ -302,14 +336,14 @@ mod tests {
         assert!(
             !forgotten
                 .iter()
-                .any(|peer_record| boot_history.covers(peer_record))
+                .any(|peer_record| covers(&boot_history, peer_record))
         );
         boot_history.relearn([11, 17], watermark_at(8, 1, 0), id(7, 94));
         boot_history.record_boot(18, watermark_at(8, 1, 5));
         assert!(
             forgotten
                 .iter()
-                .all(|peer_record| boot_history.covers(peer_record))
+                .all(|peer_record| covers(&boot_history, peer_record))
         );
         assert!(!boot_history.may_vote_for(id(1, 4)) && !boot_history.may_vote_for(id(7, 93)));
         assert!(boot_history.may_vote_for(id(7, 94)) && boot_history.may_vote_for(id(8, 3)));
@@ -325,7 +359,13 @@ mod tests {
             boot_history.record_boot(id, AckWatermark::default());
         }
         assert_eq!(boot_history.boots.len(), MAX_BOOT_RECORDS);
-        assert!(!boot_history.covers(&peer_record(0, AckWatermark::default())));
-        assert!(boot_history.covers(&peer_record(1, AckWatermark::default())));
+        assert!(!covers(
+            &boot_history,
+            &peer_record(0, AckWatermark::default())
+        ));
+        assert!(covers(
+            &boot_history,
+            &peer_record(1, AckWatermark::default())
+        ));
     }
 }

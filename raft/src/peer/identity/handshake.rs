@@ -17,21 +17,18 @@ use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
+use crate::health::describe_rollback;
 use crate::peer::identity::boot_history::PeerRecord;
-use crate::peer::message::ConnectionClass;
+use crate::peer::message::{ConnectionClass, Release};
 
-pub(crate) use admission::{FenceReason, ForkedPeer, LocalIdentity, RemoteCaller};
+pub(crate) use admission::{FenceReason, LocalIdentity, RemoteCaller};
 pub(crate) use wire::{HandshakeError, receive, receive_prelude, send, send_bytes, skip_body};
 
 /// Version of the handshake, the frames and the messages.
 pub(crate) const PROTOCOL_VERSION: u8 = 10;
 
-/// The oldest version that is still supported: that of the previous release, 0.2.0. Members that support no common
-/// version are refused.
+/// The oldest version that is still supported: that of 0.2.0. Members that support no common version are refused.
 pub(crate) const MIN_PROTOCOL_VERSION: u8 = 9;
-
-/// The first version that has [`ConnectionRefusal::Forked`].
-const FORKED_REFUSAL_MIN_VERSION: u8 = 10;
 
 /// What to do about members that support no common version.
 const UPGRADE_ADVICE: &str = "Upgrade a cluster one release at a time: all members must run 0.2.0 before one of them \
@@ -81,6 +78,18 @@ pub(crate) struct PeerIdentity {
     pub(crate) cluster_node_id: Option<ClusterNodeId>,
     /// The version of its software.
     pub(crate) software_version: String,
+}
+
+impl PeerIdentity {
+    /// The release of its software; the oldest one if the version cannot be parsed.
+    pub(crate) fn release(&self) -> Release {
+        let mut numbers = self.software_version.split('.');
+        let mut next = || numbers.next()?.parse().ok();
+        Release {
+            major: next().unwrap_or(0),
+            minor: next().unwrap_or(0),
+        }
+    }
 }
 
 /// The member that the client intends to reach.
@@ -152,14 +161,10 @@ pub(crate) enum ConnectionRefusal {
         id: MemberId,
     },
     /// The client's data path was rolled back: it does not cover the server's record of it.
-    #[error(
-        "its data path is an older copy: it lacks votes or log entries that this member remembers"
-    )]
+    #[error("the member that connects was restored from an older copy")]
     SenderRolledBack,
     /// The server's data path was rolled back: it does not cover the client's record of it.
-    #[error(
-        "the data path there is an older copy: it lacks votes or log entries that its peers remember"
-    )]
+    #[error("the member that was dialled was restored from an older copy")]
     ReceiverRolledBack,
     /// Another process with the client's node id and instance responds at the member's address.
     #[error(
@@ -190,11 +195,8 @@ pub(crate) enum ConnectionRefusal {
         "only one of the two members has a cluster secret: start all members with the same --cluster-secret-file"
     )]
     SecretOnOneSide,
-    /// The server does not cover the client's record of it, but continues with a majority that has no such record.
-    #[error(
-        "the histories of the two members have forked: a majority was restored from older copies and has \
-         continued from there. The member that was not restored rejoins as a new one"
-    )]
+    /// Means the same as [`ReceiverRolledBack`](Self::ReceiverRolledBack). Only release 0.3.0 sends it.
+    #[error("{}", ConnectionRefusal::ReceiverRolledBack)]
     Forked,
 }
 
@@ -204,13 +206,18 @@ impl ConnectionRefusal {
         matches!(self, ConnectionRefusal::NoCluster)
     }
 
-    /// The closest refusal that a peer of this protocol version knows.
-    pub(crate) fn for_version(self, version: u8) -> Self {
+    /// Whether the server reports that it does not cover the client's record of it.
+    pub(crate) fn is_receiver_rolled_back(&self) -> bool {
+        matches!(self, Self::ReceiverRolledBack | Self::Forked)
+    }
+
+    /// Describes the refusal of a connection between these members. Both ends show this text, so it names the member
+    /// that was restored.
+    pub(crate) fn describe(&self, client: &str, server: &str) -> String {
         match self {
-            ConnectionRefusal::Forked if version < FORKED_REFUSAL_MIN_VERSION => {
-                ConnectionRefusal::ReceiverRolledBack
-            }
-            known => known,
+            Self::SenderRolledBack => describe_rollback(client, server),
+            Self::ReceiverRolledBack | Self::Forked => describe_rollback(server, client),
+            _ => self.to_string(),
         }
     }
 

@@ -11,21 +11,16 @@ use tokio::sync::watch;
 
 use super::{ClusterNodeId, ConnectionRefusal, HandshakeRequest, MAX_NAME_BYTES, PeerIdentity};
 use crate::error::{Error, Result};
-use crate::peer::identity::boot_history::{BootHistory, PeerRecord};
-use crate::types::{LeaderId, LogId};
+use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord};
+use crate::types::LogId;
 
 /// The reason why this process is fenced, and must not act for its member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FenceReason {
-    /// Its data path was rolled back: it does not cover a peer's record of it.
+    /// Its data path was rolled back: it does not cover a peer's record of it, and has not continued since.
     RolledBack {
         /// The name of that peer.
         reported_by: String,
-    },
-    /// Its history has forked from a peer's, and the cluster continues with the peer's.
-    Forked {
-        /// The name of that peer.
-        from: String,
     },
     /// Another process responds at the member's address.
     DuplicateNode {
@@ -52,18 +47,6 @@ pub(crate) enum RemoteCaller {
     Guest,
 }
 
-/// A peer whose record of this member belongs to a history from which this member [has
-/// forked](BootHistory::has_forked).
-#[derive(Debug, Clone)]
-pub(crate) struct ForkedPeer {
-    pub(crate) identity: PeerIdentity,
-    /// Where it was reached.
-    pub(crate) address: String,
-}
-
-/// Returns the vote of the running member.
-type CurrentVote = dyn Fn() -> Option<LeaderId> + Send + Sync;
-
 /// The identity of this process, and whether it is fenced.
 pub(crate) struct LocalIdentity {
     name: String,
@@ -75,9 +58,10 @@ pub(crate) struct LocalIdentity {
     /// The addresses at which peers look for this member.
     own_addresses: OnceLock<Vec<String>>,
     fence_reason: watch::Sender<Option<FenceReason>>,
-    vote_source: OnceLock<Box<CurrentVote>>,
-    /// By instance. Each attempt to dial such a peer adds it again.
-    forked_peers: Mutex<BTreeMap<u128, ForkedPeer>>,
+    /// The highest watermark that a peer can have recorded of this process.
+    acknowledged: Mutex<AckWatermark>,
+    /// The peers whose last handshake showed that they or this member were rolled back, with their addresses.
+    conflicts: Mutex<BTreeMap<MemberId, String>>,
 }
 
 impl LocalIdentity {
@@ -104,13 +88,13 @@ impl LocalIdentity {
         Ok(LocalIdentity {
             name: name.to_string(),
             instance,
+            acknowledged: Mutex::new(boot_history.initial_watermark()),
             boot_history,
             incarnation: AtomicU64::new(0),
             cluster_node_id: OnceLock::new(),
             own_addresses: OnceLock::new(),
             fence_reason: watch::Sender::new(None),
-            vote_source: OnceLock::new(),
-            forked_peers: Mutex::default(),
+            conflicts: Mutex::default(),
         })
     }
 
@@ -119,41 +103,43 @@ impl LocalIdentity {
         self.incarnation.fetch_max(incarnation, Ordering::AcqRel);
     }
 
+    /// Records a watermark of this process. Call this before sending any message from which a peer can derive the
+    /// watermark, or this process may mistake itself for a restored one.
+    pub(crate) fn raise_watermark(&self, watermark: AckWatermark) {
+        let mut acknowledged = self.acknowledged.lock();
+        *acknowledged = watermark.max(*acknowledged);
+    }
+
     /// Whether the data path has everything that a peer has recorded of this member.
     pub(crate) fn covers_peer_record(&self, record: &PeerRecord) -> bool {
         let is_other_member = self
             .cluster_node_id()
             .is_none_or(|node_id| node_id.id != record.id);
         is_other_member
-            || (self.boot_history.covers(record)
+            || (self.boot_history.covers(record, *self.acknowledged.lock())
                 && record.incarnation <= self.incarnation.load(Ordering::Acquire))
     }
 
-    /// Reads the member's vote with this function from now on. Only the first call has an effect.
-    pub(crate) fn set_vote_source(
-        &self,
-        vote: impl Fn() -> Option<LeaderId> + Send + Sync + 'static,
-    ) {
-        let _ = self.vote_source.set(Box::new(vote));
-    }
-
-    /// Whether the data path lacks something that a peer has recorded, and has continued without it: see
+    /// Whether the data path, which does not cover this record, may have continued without what it lacks: see
     /// [`BootHistory::has_forked`].
     pub(crate) fn has_forked(&self, record: &PeerRecord) -> bool {
-        let vote = self.vote_source.get().and_then(|vote| vote());
-        !self.covers_peer_record(record) && self.boot_history.has_forked(record, vote)
+        self.boot_history
+            .has_forked(record, *self.acknowledged.lock())
     }
 
-    /// Records a peer from whose history this member's has forked.
-    pub(crate) fn record_forked_peer(&self, peer: ForkedPeer) {
-        let mut peers = self.forked_peers.lock();
-        peers.insert(peer.identity.instance, peer);
+    /// Records that this member or the peer at this address does not cover the other's record.
+    pub(crate) fn record_conflict(&self, peer: MemberId, address: &str) {
+        self.conflicts.lock().insert(peer, address.into());
     }
 
-    /// Returns the peers that were recorded since the last call.
-    pub(crate) fn take_forked_peers(&self) -> Vec<ForkedPeer> {
-        let mut peers = self.forked_peers.lock();
-        std::mem::take(&mut *peers).into_values().collect()
+    /// Forgets a conflict that a new handshake did not confirm.
+    pub(crate) fn forget_conflict(&self, peer: MemberId) {
+        self.conflicts.lock().remove(&peer);
+    }
+
+    /// The peers with which a conflict is recorded, and their addresses.
+    pub(crate) fn conflicts(&self) -> BTreeMap<MemberId, String> {
+        self.conflicts.lock().clone()
     }
 
     /// Whether this member may vote for a candidate whose log ends at `last`: see [`BootHistory::may_vote_for`].
@@ -161,13 +147,12 @@ impl LocalIdentity {
         self.boot_history.may_vote_for(last)
     }
 
-    /// Fences this process. The first reason is kept, except that a duplicate node takes precedence over the other
-    /// reasons.
+    /// Fences this process. The first reason is kept, except that a duplicate node takes precedence over a rollback.
     pub(crate) fn fence(&self, fence_reason: FenceReason) {
         self.fence_reason.send_if_modified(|current| {
             let replaces = match current {
                 None => true,
-                Some(FenceReason::RolledBack { .. } | FenceReason::Forked { .. }) => {
+                Some(FenceReason::RolledBack { .. }) => {
                     matches!(fence_reason, FenceReason::DuplicateNode { .. })
                 }
                 Some(FenceReason::DuplicateNode { .. }) => false,

@@ -8,7 +8,7 @@
 //! acknowledgement of its node.
 //!
 //! If several members are restored at once and meet before one of them leads, all of them serve again, and no entry
-//! that a majority has is lost. [`forks`] models restored members that do not meet first.
+//! that a majority has is lost. [`forks`] models restored members that do not meet first, and who gives up data.
 
 mod forks;
 
@@ -196,8 +196,9 @@ impl World {
     fn covers_peer_record(&self, peer: usize, subject: usize) -> bool {
         let (peer, subject) = (&self.processes[peer], &self.processes[subject]);
         let record = peer.peers.peer_record(subject.node as u64, 0);
+        let disk = &subject.disk;
         self.flaw == Flaw::NoRollbackCheck
-            || record.is_none_or(|record| subject.disk.boot_history.covers(&record))
+            || record.is_none_or(|record| disk.boot_history.covers(&record, disk.watermark()))
     }
 
     fn boot_id(&self, process: usize) -> u64 {
