@@ -23,7 +23,7 @@ use crate::membership::quorum_check::{self, MembershipStep, ProbedMember, Unsafe
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient, RPC_TIMEOUT};
 use crate::peer::message::{
-    Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult,
+    Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult, StateHashRequest,
 };
 use crate::read::barrier::ReadIndexClient;
 use crate::types::{PeerNode, Raft, TypeConfig};
@@ -106,7 +106,10 @@ impl MembershipCoordinator {
             self.set_node(*id, node).await?;
             return Ok(JoinResponse { cluster, id: *id });
         }
-        self.check_name_is_free(&node, &members).await?;
+        let same_name = members
+            .values()
+            .filter(|existing| existing.name == node.name);
+        self.check_instances_are_gone(same_name.collect()).await?;
         let old = existing.address.as_str();
         tracing::info!(
             id,
@@ -137,26 +140,11 @@ impl MembershipCoordinator {
             .await
     }
 
-    /// Checks that a member may be replaced by another of its name. If the old instance still
-    /// responds, it has not lost its disk: the new member was started with the wrong name.
-    async fn check_name_is_free(
-        &self,
-        node: &PeerNode,
-        members: &BTreeMap<MemberId, PeerNode>,
-    ) -> RpcResult<()> {
-        for existing in members
-            .values()
-            .filter(|existing| existing.name == node.name)
-        {
-            let response = self
-                .peers
-                .call_address(
-                    &existing.address,
-                    self.hello.clone(),
-                    CONNECT_AND_RPC_TIMEOUT,
-                )
-                .await;
-            if response.is_ok_and(|response| response.identity.instance == existing.instance) {
+    /// Checks that these members may be replaced by another of their name. If an old instance still responds, it has not
+    /// lost its disk: the new member was started with the wrong name.
+    async fn check_instances_are_gone(&self, members: Vec<&PeerNode>) -> RpcResult<()> {
+        for existing in members {
+            if self.instance_at(&existing.address).await == Some(existing.instance) {
                 return Err(RemoteError::NameTaken {
                     name: existing.name.clone(),
                     address: existing.address.clone(),
@@ -223,6 +211,15 @@ impl MembershipCoordinator {
         if lag.is_none() {
             return Err(RemoteError::Rejected("it has not caught up yet".into()));
         }
+        // The replacement cannot be undone, and the learner may have taken long to catch up. So the evidence with which
+        // it was admitted is collected again.
+        if !self.read_index_client.confirm_leadership().await {
+            return Err(RemoteError::NotLeader);
+        }
+        let mut leaving = self.view.nodes();
+        leaving.retain(|id, _| replaced.contains(id));
+        self.check_instances_are_gone(leaving.values().collect())
+            .await?;
         let steps = match replaced.first() {
             None => vec![None],
             Some(_) => replaced.iter().copied().map(Some).collect(),
@@ -491,20 +488,17 @@ impl MembershipCoordinator {
         })
     }
 
-    /// Finds out which members respond with the instance that is recorded in the membership.
+    /// Finds out which members take part in the cluster now. A process that only responds at a member's address may be
+    /// loading, or may have been restored from an older copy.
     async fn probe_members(&self, members: &Members) -> Vec<ProbedMember> {
         let voters = self.view.voters();
         let mut probes = JoinSet::new();
         for (id, node) in members.clone() {
-            let (peers, hello) = (self.peers.clone(), self.hello.clone());
+            let peers = self.peers.clone();
             let (is_self, voter) = (id == self.view.own_id(), voters.contains(&id));
             probes.spawn(async move {
-                let response = peers
-                    .call_address(&node.address, hello, CONNECT_AND_RPC_TIMEOUT)
-                    .await;
-                let is_recorded_instance =
-                    response.is_ok_and(|response| response.identity.instance == node.instance);
-                let is_reachable = is_self || is_recorded_instance;
+                let ping = || peers.call(id, &node, StateHashRequest, CONNECT_AND_RPC_TIMEOUT);
+                let is_reachable = is_self || ping().await.is_ok();
                 let name = node.name;
                 ProbedMember {
                     id,

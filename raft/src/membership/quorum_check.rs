@@ -16,7 +16,7 @@ pub(crate) struct ProbedMember {
     pub(crate) name: String,
     /// Whether it votes.
     pub(crate) is_voter: bool,
-    /// Whether it has just responded, with the instance that is recorded in the membership.
+    /// Whether it has just responded as a member.
     pub(crate) is_reachable: bool,
 }
 

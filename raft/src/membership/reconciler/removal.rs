@@ -72,6 +72,10 @@ async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &Pe
     let voters = others.len();
     let mut confirmations = 0;
     for (id, node) in others {
+        // A peer that was restored from an older copy may only have forgotten this member.
+        if peers.local_identity().conflicts().contains_key(&id) {
+            continue;
+        }
         let response = peers
             .call_any_address(id, &node, hello.clone(), CONNECT_AND_RPC_TIMEOUT)
             .await;
