@@ -1,5 +1,5 @@
 //! Tests that data of earlier versions opens, that data of newer versions is refused, and that a
-//! cluster can be upgraded member by member.
+//! cluster can be upgraded and rolled back member by member.
 //!
 //! `PREVIOUS_RAFTLOOKUPD` is the program of an earlier version for the rolling upgrade, which is
 //! skipped without it.
@@ -320,9 +320,26 @@ fn restart(cluster: &mut Cluster, traffic: &mut Traffic, at: usize, change: impl
     });
 }
 
+/// Restarts one member after the other with this program.
+fn switch_program(cluster: &mut Cluster, traffic: &mut Traffic, stage: &str, program: &Path) {
+    for at in 0..3 {
+        restart(cluster, traffic, at, |member| {
+            member.program = program.into()
+        });
+        assert_all_accept_writes(cluster, &format!("{stage}-switched-{at}"));
+        // This version leads members of the other version, and replicates all data to one of them after a wipe.
+        transfer_leadership_to(cluster, &cluster.members[at].name);
+        assert_all_accept_writes(cluster, &format!("{stage}-led-{at}"));
+        if at == 0 {
+            restart(cluster, traffic, 1, Member::wipe);
+            assert_all_accept_writes(cluster, &format!("{stage}-refilled"));
+        }
+    }
+}
+
 /// Run by `tests/rolling-upgrade`.
 #[test]
-fn a_cluster_is_upgraded_one_member_after_the_other() {
+fn a_cluster_is_upgraded_and_rolled_back_member_by_member() {
     let Some(previous) = std::env::var_os("PREVIOUS_RAFTLOOKUPD") else {
         skip("run tests/rolling-upgrade, which builds the previous release");
         return;
@@ -335,16 +352,9 @@ fn a_cluster_is_upgraded_one_member_after_the_other() {
     cluster.wait_ready();
     let mut traffic = Traffic::start(&cluster.members);
     assert_all_accept_writes(&cluster, "before");
-    for at in 0..3 {
-        let upgrade = |member: &mut Member| member.program = Member::current_binary();
-        restart(&mut cluster, &mut traffic, at, upgrade);
-        assert_all_accept_writes(&cluster, &format!("upgraded-{}", at + 1));
-        // The new version leads older members, and replicates all data to one of them after a wipe.
-        let name = cluster.members[at].name.clone();
-        transfer_leadership_to(&cluster, &name);
-        assert_all_accept_writes(&cluster, &format!("led-{}", at + 1));
-        restart(&mut cluster, &mut traffic, (at + 1) % 3, Member::wipe);
-        assert_all_accept_writes(&cluster, &format!("refilled-{}", at + 1));
+    let (current, previous) = (Member::current_binary(), PathBuf::from(previous));
+    for (stage, program) in [("up", &current), ("back", &previous), ("again", &current)] {
+        switch_program(&mut cluster, &mut traffic, stage, program);
     }
     for member in &cluster.members {
         wait_until("the level of all is known", || {
@@ -367,4 +377,7 @@ fn a_cluster_is_upgraded_one_member_after_the_other() {
     println!("of {writes} acknowledged writes 0 missing");
     println!("false alarms about differing members: {alarms}");
     assert_eq!(alarms, 0);
+    for member in &cluster.members {
+        assert!(!member.log().contains("older copy"), "{}", member.log());
+    }
 }
