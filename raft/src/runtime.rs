@@ -2,6 +2,7 @@
 //! heartbeats, and applying entries delays no client.
 
 use std::num::NonZero;
+use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -10,6 +11,14 @@ use crate::error::{Error, Result};
 /// More threads than this are of no use: one drives Raft and its sockets while another applies
 /// entries.
 const MAX_THREADS: usize = 2;
+
+/// Limits the threads for disk access and name resolution. It leaves room for each task that a hanging disk or name
+/// server can block, so that heartbeats continue.
+const MAX_BLOCKING_THREADS: usize = 32;
+
+/// Such a thread ends after being idle for this long. Periodic jobs take turns among the idle threads, so with tokio's
+/// ten seconds the threads of a burst would stay, each with its own cache in the allocator.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 const THREAD_NAME: &str = "raft";
 
@@ -34,6 +43,8 @@ impl RaftRuntime {
     pub(crate) fn start() -> Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(worker_threads())
+            .max_blocking_threads(MAX_BLOCKING_THREADS)
+            .thread_keep_alive(IDLE_THREAD_TIMEOUT)
             .thread_name(THREAD_NAME)
             .enable_all()
             .build()
@@ -85,4 +96,31 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work)
         .await
         .unwrap_or_else(|error| Err(Error::Fatal(error.to_string())))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+    use std::sync::{Arc, mpsc};
+
+    use parking_lot::RwLock;
+
+    use super::*;
+
+    #[test]
+    fn a_burst_of_blocking_work_shares_a_limited_number_of_threads() {
+        let runtime = RaftRuntime::start().unwrap();
+        let gate = Arc::new(RwLock::new(()));
+        let closed = gate.write();
+        let (sender, threads) = mpsc::channel();
+        for _ in 0..4 * MAX_BLOCKING_THREADS {
+            let (gate, sender) = (gate.clone(), sender.clone());
+            runtime.handle().unwrap().spawn_blocking(move || {
+                drop(gate.read());
+                sender.send(std::thread::current().id()).unwrap();
+            });
+        }
+        drop((closed, sender));
+        assert!(HashSet::<_>::from_iter(threads).len() <= MAX_BLOCKING_THREADS);
+    }
 }
