@@ -2,6 +2,9 @@
 //!
 //! The log is purged only up to the second newest snapshot. A member that was down briefly then needs no snapshot, and
 //! the registry survives damage to the newest file.
+//!
+//! Backups take snapshots too, but purge nothing. So entries are counted from the last compaction, and not from the
+//! newest snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,10 +41,15 @@ pub(crate) struct Compaction {
     pub(crate) scrub_report: Arc<ScrubReport>,
 }
 
-/// The number of entries applied since the last snapshot.
-fn applied_since_snapshot(metrics: &RaftMetrics) -> u64 {
-    let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-    index(metrics.last_applied).saturating_sub(index(metrics.snapshot))
+fn index(id: Option<LogId>) -> u64 {
+    id.map_or(0, |id| id.index)
+}
+
+/// The index at which an earlier process has last compacted the log. It is not stored, but a compaction keeps about
+/// `entries_per_snapshot` entries before its snapshot.
+fn estimate_last_compaction(metrics: &RaftMetrics, entries_per_snapshot: u64) -> u64 {
+    let kept_up_to = index(metrics.purged).saturating_add(entries_per_snapshot);
+    index(metrics.snapshot).min(kept_up_to)
 }
 
 impl Compaction {
@@ -49,6 +57,7 @@ impl Compaction {
     pub(crate) async fn run(self) {
         // Size of the log that is kept after the newest snapshot.
         let mut retained_bytes = 0;
+        let mut last_compaction = None;
         loop {
             tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
             if self.purge_damaged().await.is_none() {
@@ -57,20 +66,26 @@ impl Compaction {
             let bytes = self.log.live_bytes();
             retained_bytes = bytes.min(retained_bytes);
             let metrics = self.raft.metrics().borrow().clone();
+            let compacted = last_compaction
+                .unwrap_or_else(|| estimate_last_compaction(&metrics, self.entries_per_snapshot));
+            // Installing a snapshot purges the log as well.
+            let compacted = compacted.max(index(metrics.purged));
+            let entries = index(metrics.last_applied).saturating_sub(compacted);
             if !self.needs_repair_snapshot(&metrics)
-                && !self.is_due(&metrics, bytes - retained_bytes)
+                && !self.is_due(entries, bytes - retained_bytes)
             {
                 continue;
             }
-            if self.compact(&metrics).await.is_none() {
-                return;
+            match self.compact(&metrics).await {
+                Some(true) => last_compaction = Some(index(metrics.last_applied)),
+                Some(false) => {}
+                None => return,
             }
             retained_bytes = self.log.live_bytes();
         }
     }
 
-    fn is_due(&self, metrics: &RaftMetrics, new_log_bytes: u64) -> bool {
-        let entries = applied_since_snapshot(metrics);
+    fn is_due(&self, entries: u64, new_log_bytes: u64) -> bool {
         if entries == 0 {
             return false;
         }
@@ -89,7 +104,7 @@ impl Compaction {
     fn needs_repair_snapshot(&self, metrics: &RaftMetrics) -> bool {
         let applied = metrics.last_applied.map(|id| id.index);
         let frees_log = |up_to| applied >= Some(up_to) && !self.snapshots.covers(up_to);
-        applied_since_snapshot(metrics) > 0
+        index(metrics.last_applied) > index(metrics.snapshot)
             && (self.scrub_report.wants_snapshot()
                 || self.scrub_report.pending_purge().is_some_and(frees_log))
     }
@@ -106,8 +121,9 @@ impl Compaction {
         Some(())
     }
 
-    /// Takes a snapshot, and purges the log up to the previous one. `None` if Raft has stopped.
-    async fn compact(&self, metrics: &RaftMetrics) -> Option<()> {
+    /// Takes a snapshot, and purges the log up to the previous one. Returns whether the snapshot was taken, or `None`
+    /// if Raft has stopped.
+    async fn compact(&self, metrics: &RaftMetrics) -> Option<bool> {
         self.raft.trigger().snapshot().await.ok()?;
         let waiting = self.raft.wait(Some(SNAPSHOT_TIMEOUT));
         let applied = metrics.last_applied;
@@ -116,12 +132,12 @@ impl Compaction {
             "the snapshot that shortens the log",
         );
         if taken.await.is_err() {
-            return Some(());
+            return Some(false);
         }
         self.scrub_report.record_snapshot_taken();
         if let Some(up_to) = self.snapshots.second_newest() {
             self.raft.trigger().purge_log(up_to).await.ok()?;
         }
-        Some(())
+        Some(true)
     }
 }
