@@ -41,6 +41,19 @@ const LEGACY_TABLE_NUMBER_KEY: &[u8] = b"generation";
 
 const REASON_HASH_MISMATCH: &str = "registry rows are missing or changed";
 
+/// Tables up to this size are never rebuilt because of their size.
+const MIN_SHRINKABLE_TABLES_BYTES: u64 = 8 << 20;
+
+/// Tables are rebuilt if they are this many times as large as their contents. Up to two thirds of the topic blocks are
+/// garbage, and sled takes up to twice their size.
+const MAX_SPACE_AMPLIFICATION: u64 = 8;
+
+/// Whether tables of this size should be rebuilt. sled's file never shrinks, and keeps growing while names come and go.
+pub(crate) fn is_mostly_unused(disk_bytes: u64, content_bytes: u64) -> bool {
+    let limit = content_bytes.saturating_mul(MAX_SPACE_AMPLIFICATION);
+    disk_bytes > limit.max(MIN_SHRINKABLE_TABLES_BYTES)
+}
+
 /// The registry on disk. Clones share it.
 #[derive(Clone)]
 pub struct CheckpointStore(Arc<Inner>);
@@ -63,6 +76,8 @@ struct CheckpointState {
     is_frozen: bool,
     /// Whether a pending write holds changes that are not in the table yet.
     is_writing: bool,
+    /// Whether the last snapshot has found the files [mostly unused](is_mostly_unused).
+    should_shrink: bool,
 }
 
 /// A registry that was loaded from disk.
@@ -89,6 +104,7 @@ impl CheckpointState {
             dirty: DirtySet::default(),
             is_frozen: false,
             is_writing: false,
+            should_shrink: false,
         })
     }
 }
@@ -236,6 +252,30 @@ impl CheckpointStore {
     pub fn install(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         self.reset(expendable::discard)?;
         self.write_all(db, applied_state)
+    }
+
+    /// Rebuilds the tables if the last snapshot has found them mostly unused. After a crash during this call, that
+    /// snapshot and the log restore them. `db` is as for [`replace_damaged`](Self::replace_damaged).
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the new tables cannot be written. The next start rebuilds them.
+    pub fn shrink_if_due(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        let state = self.0.state.lock();
+        if !state.should_shrink || state.is_frozen {
+            return Ok(());
+        }
+        drop(state);
+        match self.reset(expendable::discard) {
+            // The old tables are still open, and serve until the next call.
+            Err(error) if error.is_shortage() => {
+                tracing::warn!(%error, "cannot rebuild the registry's tables now");
+                return Ok(());
+            }
+            reset => reset?,
+        }
+        self.write_all(db, applied_state)?;
+        tracing::info!("rebuilt the registry's tables, which were mostly unused space");
+        Ok(())
     }
 
     /// Writes the whole registry to an empty table, durably.
@@ -438,7 +478,13 @@ impl FrozenCheckpoint {
             })
         });
         // Encoding errors and hash mismatches mean that the tables are damaged.
-        written.map_err(|error| to_corruption(data_path, error))
+        let length = written.map_err(|error| to_corruption(data_path, error))?;
+        // Only now is the size of the contents known, and a file certain to have them.
+        let disk_bytes = self.engine.size_on_disk();
+        if disk_bytes.is_ok_and(|bytes| is_mostly_unused(bytes, length)) {
+            self.store.0.state.lock().should_shrink = true;
+        }
+        Ok(length)
     }
 }
 

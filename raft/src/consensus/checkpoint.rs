@@ -1,4 +1,5 @@
-//! Writes the registry to its tables in sled, together with the applied position, and rewrites damaged tables.
+//! Writes the registry to its tables in sled, together with the applied position, and rewrites tables that are
+//! damaged or mostly unused.
 //!
 //! The registry is also in memory, so damaged tables cost nothing while the member runs. Damage surfaces
 //! when a write needs a page that cannot be read, or when the tables are copied for a snapshot.
@@ -107,6 +108,7 @@ impl CheckpointWriter {
             if !self.store.is_frozen() && self.scrub_report.take_tables_damaged() {
                 self.rewrite_damaged(db, applied_state)?;
             }
+            self.store.shrink_if_due(db, applied_state)?;
             call(db).or_else(|error| {
                 record_table_damage(&self.scrub_report, error)?;
                 self.rewrite_damaged(db, applied_state)?;

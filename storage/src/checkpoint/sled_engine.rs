@@ -37,7 +37,7 @@ use parking_lot::Mutex;
 
 use crate::checkpoint::expendable::{DIR, close_if_failed, remove_leftovers};
 use crate::error::{Error, Result};
-use crate::fs::durable::{parent_dir, sync_dir};
+use crate::fs::durable::{create_private_dir, parent_dir, sync_dir};
 use crate::fs::write_gate::WriteGate;
 
 /// Values of up to this many bytes are never moved to a blob file, whatever their neighbours are.
@@ -67,6 +67,7 @@ impl Engine {
         let data_path = gate.data_path();
         let dir = data_path.join(DIR);
         remove_leftovers(&dir)?;
+        create_private_dir(&dir)?;
         let db = catch_corruption(data_path, || open_db(data_path, &dir))?;
         let engine = Engine(Arc::new(Inner {
             db,

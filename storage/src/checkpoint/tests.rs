@@ -300,3 +300,45 @@ fn damage_detected_by_a_write_affects_only_the_tables() {
         assert_eq!(loaded.db.state_hash(), state_hash, "{name}");
     }
 }
+
+#[test]
+fn tables_that_are_mostly_unused_are_rebuilt_after_a_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    let store = data_dir.checkpoint();
+    install(&store, 3);
+    let (db, applied_state) = (registry(3), 3_u64.to_be_bytes());
+    let engine = store.0.state.lock().engine.clone();
+    let garbage = engine.table("garbage").unwrap();
+    for key in 0..MIN_SHRINKABLE_TABLES_BYTES / 4000 + 1 {
+        garbage.insert(&key.to_be_bytes(), vec![1; 4000]).unwrap();
+    }
+    engine.sync().unwrap();
+    let is_small_after_shrinking = || {
+        store.shrink_if_due(&db, &applied_state).unwrap();
+        store.disk_bytes().unwrap() <= MIN_SHRINKABLE_TABLES_BYTES
+    };
+    assert!(!is_small_after_shrinking(), "without a snapshot");
+    let freeze = || store.freeze(&db, &applied_state).unwrap().unwrap();
+    freeze().write_snapshot(&data_dir.snapshots(), 1).unwrap();
+    let frozen = freeze();
+    assert!(!is_small_after_shrinking(), "while they are frozen");
+    drop(frozen);
+    assert!(is_small_after_shrinking());
+    assert_topic_count(&store, 3);
+}
+
+#[test]
+fn only_the_owner_can_read_the_tables() {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = tempfile::tempdir().unwrap();
+    let _store = Store::open(dir.path()).unwrap();
+    let mode = dir
+        .path()
+        .join(DIR)
+        .metadata()
+        .unwrap()
+        .permissions()
+        .mode();
+    assert_eq!(mode & 0o777, 0o700);
+}

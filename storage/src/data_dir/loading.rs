@@ -7,19 +7,12 @@
 use std::path::{Path, PathBuf};
 
 use super::{FORMAT_VERSION, Store, layout};
-use crate::checkpoint::Checkpoint;
 use crate::checkpoint::expendable::{discard, set_aside};
+use crate::checkpoint::{Checkpoint, is_mostly_unused};
 use crate::error::{Error, Result};
 use crate::registry::db::RegistrationDb;
 use crate::snapshot::SnapshotFiles;
 use crate::wal::RaftLog;
-
-/// Tables up to this size are never rebuilt because of their size.
-const MIN_SHRINKABLE_TABLES_BYTES: u64 = 64 << 20;
-
-/// Tables are rebuilt if they are this many times as large as their contents. Up to two thirds of the topic blocks are
-/// garbage, and sled takes up to twice their size.
-const MAX_SPACE_AMPLIFICATION: u64 = 8;
 
 /// Since this format, topics that are written together share values. Earlier tables are replaced.
 const TOPIC_BLOCKS_FORMAT_VERSION: u32 = 8;
@@ -258,8 +251,7 @@ impl Store {
             return Ok(());
         };
         let bytes = self.checkpoint.disk_bytes()?;
-        let limit = contents.saturating_mul(MAX_SPACE_AMPLIFICATION);
-        if bytes <= limit.max(MIN_SHRINKABLE_TABLES_BYTES) || !self.can_rebuild_tables()? {
+        if !is_mostly_unused(bytes, contents) || !self.can_rebuild_tables()? {
             return Ok(());
         }
         self.checkpoint.install(&registry.db, applied_state)?;
