@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
@@ -143,11 +143,24 @@ impl LogStore {
     }
 
     /// The log id at this index; `None` if there is no such entry, or it cannot be read.
-    pub(crate) fn log_id_at(&self, index: u64) -> Option<LogId> {
+    fn log_id_at(&self, index: u64) -> Option<LogId> {
         self.read_entries(index, index.saturating_add(1), usize::MAX)
             .ok()?
             .first()
             .map(|entry| entry.log_id)
+    }
+
+    /// The log ids in this range, by index, except those that are purged or cannot be read. They are read together,
+    /// because each read from the disk may start a thread.
+    pub(crate) fn log_ids(&self, range: Range<u64>) -> BTreeMap<u64, LogId> {
+        if range.is_empty() {
+            return BTreeMap::new();
+        }
+        let purged = self.purge_point().ok().flatten();
+        let start = range.start.max(purged.map_or(0, |purged| purged.index + 1));
+        let entries = self.read_entries(start, range.end.max(start), usize::MAX);
+        let ids = entries.into_iter().flatten().map(|entry| entry.log_id);
+        ids.map(|id| (id.index, id)).collect()
     }
 
     /// Skips entries that are purged, and truncates those that are replaced. openraft itself never

@@ -5,6 +5,8 @@
 //! this member, and every member to which it replicates its log. So such messages are rejected before openraft sees
 //! them.
 
+use std::ops::Range;
+
 use openraft::raft::AppendEntriesRequest;
 use raftlookupd_storage::registry::values::MemberId;
 
@@ -72,6 +74,16 @@ pub(crate) fn check_vote(
     } else {
         Ok(())
     }
+}
+
+/// The indexes for which [`check_entries`] needs this member's log ids.
+pub(crate) fn applied_range(
+    request: &AppendEntriesRequest<TypeConfig>,
+    applied: Option<LogId>,
+) -> Range<u64> {
+    let start = request.prev_log_id.map_or(0, |id| id.index);
+    let end = start.saturating_add(request.entries.len() as u64 + 1);
+    start..end.min(applied.map_or(0, |id| id.index))
 }
 
 /// Checks that the entries are consecutive, and consistent with the applied log. `log_id_at` returns the log id at an
@@ -239,5 +251,14 @@ mod tests {
         };
         assert!(check(id(3, 7)) && check(id(3, 9)) && check(id(4, 9)) && check(id(1, 5)));
         assert!(!check(id(2, 7)) && !check(id(2, 9)) && !check(id(4, 5)));
+    }
+
+    #[test]
+    fn only_the_applied_part_of_a_request_is_read_from_the_log() {
+        let resent = request(Some(id(1, 4)), &[id(1, 5), id(1, 6)]);
+        assert_eq!(applied_range(&resent, Some(id(1, 9))), 4..7);
+        assert_eq!(applied_range(&resent, Some(id(1, 6))), 4..6);
+        assert!(applied_range(&resent, Some(id(1, 4))).is_empty());
+        assert!(applied_range(&resent, None).is_empty());
     }
 }

@@ -16,7 +16,9 @@ use raftlookupd_storage::registry::values::MemberId;
 use crate::cluster_state::leader_contact::StepDown;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::network::{acknowledged_end, announced_watermark, last_log_id};
-use crate::consensus::validation::{InvalidMessage, check_entries, check_snapshot, check_vote};
+use crate::consensus::validation::{
+    InvalidMessage, applied_range, check_entries, check_snapshot, check_vote,
+};
 use crate::monitor::keep_alive::unrecorded_absence;
 use crate::node::Node;
 use crate::peer::contacts::Contacts;
@@ -516,8 +518,9 @@ impl Node {
         from: MemberId,
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<(), InvalidMessage> {
-        let log_id_at = |index| self.log_store.log_id_at(index);
-        let Err(invalid) = check_entries(request, self.state.applied_log_id(), log_id_at) else {
+        let applied = self.state.applied_log_id();
+        let own = self.log_store.log_ids(applied_range(request, applied));
+        let Err(invalid) = check_entries(request, applied, |index| own.get(&index).copied()) else {
             return Ok(());
         };
         match request.leader_commit {
