@@ -18,6 +18,7 @@ use raftlookupd::version;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    system_limits::disable_huge_pages();
     let mut args = std::env::args_os();
     let program = args.next().unwrap_or_default();
     match parse_args(&program, args) {

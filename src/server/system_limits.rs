@@ -63,6 +63,14 @@ fn spawn_waiting_thread(receiver: Arc<Mutex<Receiver<()>>>) -> io::Result<JoinHa
     })
 }
 
+/// Turns off transparent huge pages for this process. Where they are always on, each thread's first allocations take
+/// megabytes, so that an empty member needs seven times as much memory, and is read-only in a small container.
+pub fn disable_huge_pages() {
+    // A sandbox may refuse the call, which only costs memory.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+}
+
 /// At this limit, the client with the most connections loses one.
 const MAX_CONNECTIONS_PER_INTERFACE: u64 = 16_384;
 
