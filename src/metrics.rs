@@ -12,6 +12,7 @@ mod http;
 mod process;
 mod sessions;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -125,6 +126,11 @@ impl Metrics {
     /// Records when the certificate in a file expires, in seconds. The flag names the file.
     pub(crate) fn set_certificate_expiry(&self, flag: &'static str, seconds: u64) {
         self.certificates.set_expiry(flag, seconds);
+    }
+
+    /// The recorded expiries of certificates, by flag.
+    pub(crate) fn certificate_expiries(&self) -> BTreeMap<&'static str, u64> {
+        self.certificates.expiries()
     }
 
     /// Waits until no other scrape is in progress. Returns `None` if that takes too long.

@@ -2,21 +2,29 @@
 //! their files change.
 //!
 //! - `reload`: values that are read from files, and reloaded when the files change.
-//! - `tls`: parses certificates and keys, and builds rustls configurations from them. `x509` reads their expiry.
-//! - `handshake`: accepts TLS handshakes, and explains their errors.
+//! - `tls`: builds rustls configurations, and checks the member's own certificate. `pem` parses the files, and
+//!   `verifiers` has the rules that rustls lacks.
+//! - `x509` reads the validity of a certificate, `chain` finds the expiries that matter, and `expiry` warns about them.
+//! - `handshake`: accepts TLS handshakes. `describe` explains their errors.
 //! - `socket`: the connections of clients and members.
 //! - `settings_exchange`: reports this member's security settings to the other members.
 
+mod chain;
+pub(crate) mod describe;
+pub(crate) mod expiry;
 mod handshake;
+mod pem;
 mod reload;
 pub(crate) mod settings_exchange;
 pub(crate) mod socket;
 pub(crate) mod tls;
+mod verifiers;
 mod x509;
 
 use std::sync::Arc;
 
 use raftlookupd_raft::{ClusterSecret, Security as PeerSecurity, UnusableFiles};
+use rustls::pki_types::UnixTime;
 
 use crate::auth::{AccessRules, AuthFile, Scope};
 use crate::config::{Config, TlsFiles};
@@ -52,7 +60,7 @@ impl InterfaceSecurity {
         if let Some(file) = &config.cluster_secret_file {
             let files = vec![("cluster-secret-file", file.clone())];
             let reloadable =
-                Reloadable::load(files, metrics, &security.unusable_files, |contents| {
+                Reloadable::load(files, metrics, &security.unusable_files, |contents, _| {
                     Ok(Loaded::new(ClusterSecret::parse(first_file_text(
                         contents,
                     )?)?))
@@ -62,8 +70,17 @@ impl InterfaceSecurity {
         }
         if let Some(files) = &config.peer_tls_files() {
             let flagged = flagged_files(files, PEER_TLS_FLAGS);
-            let reloadable =
-                Reloadable::load(flagged, metrics, &security.unusable_files, tls::peer_config)?;
+            // Only the host matters, and the port may not be known yet.
+            let host = socket::server_name(&config.peer_broadcast_address(0)).ok();
+            let reloadable = Reloadable::load(
+                flagged,
+                metrics,
+                &security.unusable_files,
+                move |files, previous| {
+                    let host = host.as_ref().ok_or("the host in this member's peer address cannot be the name in a certificate")?;
+                    tls::peer_config(files, host, previous, UnixTime::now())
+                },
+            )?;
             security.peers.transport =
                 Some(Arc::new(PeerTlsTransport::new(reloadable.subscribe())));
             security.reloadables.push(Box::new(reloadable));
@@ -74,7 +91,7 @@ impl InterfaceSecurity {
                 flagged,
                 metrics,
                 &security.unusable_files,
-                tls::server_config,
+                |files, previous| tls::server_config(files, previous, UnixTime::now()),
             )?;
             security.client_tls = Some(ClientTlsAcceptor::new(reloadable.subscribe()));
             security.reloadables.push(Box::new(reloadable));
@@ -96,11 +113,14 @@ impl InterfaceSecurity {
     }
 }
 
-fn parse_access_rules(contents: &[Vec<u8>]) -> std::result::Result<Loaded<AccessRules>, String> {
+fn parse_access_rules(
+    contents: &[Vec<u8>],
+    _previous: Option<&AccessRules>,
+) -> std::result::Result<Loaded<AccessRules>, String> {
     let rules = AccessRules::parse(first_file_text(contents)?)?;
     let warning = "nsqds send no token, so they cannot read the channels of new topics, and can lose the \
                    first messages; add \"nsqd\" to anonymous in the auth file";
-    let warning = (!rules.allows_anonymous(Scope::Nsqd)).then_some(warning);
+    let warning = (!rules.allows_anonymous(Scope::Nsqd)).then(|| warning.into());
     Ok(Loaded {
         warning,
         ..Loaded::new(rules)

@@ -130,7 +130,8 @@ async fn run_with(
         tasks.spawn(reload_task);
     }
     let notifier = spawn_systemd_notifier(&mut tasks, owner.clone(), loaded.subscribe());
-    let security_settings = LocalSecuritySettings::new(&config, security.auth.clone());
+    let security_settings =
+        LocalSecuritySettings::new(&config, security.auth.clone(), metrics.clone());
     let (mut started, mut service_lock) = (None, None);
     let start = async {
         let config = |data_path| node_config(&config, &peers, peer_port, data_path);

@@ -9,7 +9,7 @@ use rustls::ClientConfig;
 use crate::cli::address::Address;
 use crate::config::TOKEN_VAR;
 use crate::error::{CliError, FailureKind};
-use crate::security::tls;
+use crate::security::tls::{self, IdentityFiles};
 use crate::text::user_file;
 
 /// How to give a token, for the errors of commands.
@@ -50,6 +50,9 @@ fn bearer_header(token: &str) -> Option<HeaderValue> {
     Some(value)
 }
 
+/// Replaces the system's bundle of trusted CAs, as in OpenSSL and Go.
+const CA_BUNDLE_VAR: &str = "SSL_CERT_FILE";
+
 /// The system's bundle of trusted CAs: on Debian and Alpine, and on Fedora.
 const SYSTEM_CA_BUNDLES: [&str; 2] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -59,7 +62,7 @@ const SYSTEM_CA_BUNDLES: [&str; 2] = [
 /// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct TlsArgs {
-    /// CA certificate file for verifying members at https:// addresses [default: the system's CAs]
+    /// CA certificate file for verifying members at https:// addresses [default: SSL_CERT_FILE, or the system's CAs]
     #[arg(long, global = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Client certificate file, if the members require one
@@ -76,31 +79,32 @@ impl TlsArgs {
         if !addresses.iter().any(Address::is_https) {
             return tls::cli_client_config(None, None);
         }
-        let ca = match &self.ca_file {
-            Some(file) => read_flag_file("--ca-file", file)?,
-            None => SYSTEM_CA_BUNDLES
+        let variable = std::env::var_os(CA_BUNDLE_VAR).filter(|file| !file.is_empty());
+        let ca = match (&self.ca_file, variable) {
+            (Some(file), _) => read_flag_file("--ca-file", file)?,
+            (None, Some(file)) => read_flag_file(CA_BUNDLE_VAR, Path::new(&file))?,
+            (None, None) => SYSTEM_CA_BUNDLES
                 .iter()
                 .find_map(|file| std::fs::read(file).ok())
                 .ok_or("https requires --ca-file: the system has no list of trusted CAs")?,
         };
-        let identity = match &self.cert_file {
-            Some(file) => {
-                let key = self.key_file.as_ref().unwrap_or(file);
-                Some((
-                    read_flag_file("--cert-file", file)?,
-                    read_flag_file("--key-file", key)?,
-                ))
-            }
-            None => None,
+        tls::cli_client_config(Some(&ca), self.identity()?)
+    }
+
+    /// Reads the client certificate and its key; `None` without `--cert-file`.
+    pub(super) fn identity(&self) -> Result<Option<IdentityFiles>, String> {
+        let Some(file) = &self.cert_file else {
+            return Ok(None);
         };
-        let identity = identity
-            .as_ref()
-            .map(|(certificate, key)| (&**certificate, &**key));
-        tls::cli_client_config(Some(&ca), identity)
+        let key = self.key_file.as_ref().unwrap_or(file);
+        Ok(Some((
+            read_flag_file("--cert-file", file)?,
+            read_flag_file("--key-file", key)?,
+        )))
     }
 }
 
-fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
+pub(super) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
     user_file::read(file)
         .map_err(|error| format!("{flag}: cannot read {}: {error}", file.display()))
 }

@@ -4,7 +4,7 @@
 
 mod findings;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +27,10 @@ use crate::cli::nsqd_client::{
 };
 use crate::cli::output::{pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
+use crate::config::security::DIFFERENCE_PREFIX;
 use crate::error::{CliError, FailureKind};
 use crate::net::address::{join_host_port, split_host_port};
+use crate::text::escape::escape;
 use findings::{
     ChannelsError, Finding, MemberReport, ProbeResult, Survey, SurveyedMember, SurveyedNsqd,
     diagnose,
@@ -56,11 +58,16 @@ pub(super) struct DoctorCommand {
 /// Checks everything, and prints what was found.
 pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliError> {
     let mut survey = survey_cluster(&doctor.client_args, doctor.topic.as_deref()).await?;
+    let warnings = take_advance_warnings(&mut survey);
     probe_all(&mut survey.nsqds).await;
     let findings = diagnose(&survey);
     let checked = describe_checked(&survey);
-    let json_result = json!({ "checked": checked, "findings": findings });
-    let text = if findings.is_empty() {
+    let json_result = json!({ "checked": checked, "findings": findings, "warnings": warnings });
+    let mut text: String = warnings
+        .iter()
+        .map(|warning| format!("warning: {}\n", escape(warning)))
+        .collect();
+    text += &if findings.is_empty() {
         format!("nothing is wrong: {checked}\n")
     } else {
         findings.iter().map(Finding::to_text).collect()
@@ -81,6 +88,22 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
         count => format!("{count} findings"),
     };
     Err(CliError::new(FailureKind::Other, count))
+}
+
+/// Removes the members' warnings that are not findings, such as a certificate that expires soon. They do not change the
+/// exit status.
+fn take_advance_warnings(survey: &mut Survey) -> BTreeSet<String> {
+    let reports = survey
+        .members
+        .iter_mut()
+        .flat_map(|member| &mut member.report);
+    reports
+        .flat_map(|report| {
+            report
+                .warnings
+                .extract_if(.., |warning| !warning.starts_with(DIFFERENCE_PREFIX))
+        })
+        .collect()
 }
 
 fn describe_checked(survey: &Survey) -> String {

@@ -16,7 +16,7 @@ use rustls::ClientConfig;
 
 use crate::cli::address::Address;
 use crate::cli::client::endpoints_from_environment;
-use crate::cli::credentials::TlsArgs;
+use crate::cli::credentials::{TlsArgs, read_flag_file};
 use crate::cli::http_client::HttpClient;
 use crate::cli::output::{print_note, print_text};
 use crate::cli::{CliAction, parse_args};
@@ -26,7 +26,6 @@ use crate::error::{CliError, FailureKind};
 use crate::net::address::split_host_port;
 use crate::security::tls;
 use crate::text::escape::escape;
-use crate::text::user_file;
 
 /// Timeout for the whole request. A member responds to a probe within 100 ms in every state.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,7 +82,7 @@ pub(super) async fn run(health: HealthCommand) -> std::result::Result<(), CliErr
         }
         None => {
             let member = find_local_member(flags.unwrap_or_default())?;
-            let tls = member.client_tls();
+            let tls = member.client_tls(&health.tls_args);
             (member.address, tls)
         }
     };
@@ -148,23 +147,18 @@ struct LocalMember {
 }
 
 impl LocalMember {
-    /// Returns the TLS settings for requests to this member.
-    fn client_tls(&self) -> Result<ClientConfig, String> {
-        let Some(files) = &self.tls else {
-            return tls::cli_client_config(None, None);
+    /// Returns the TLS settings for requests to this member. If the member requires a client certificate and the flags
+    /// name none, its own is presented.
+    fn client_tls(&self, tls_args: &TlsArgs) -> Result<ClientConfig, String> {
+        let identity = match (tls_args.identity()?, &self.tls) {
+            (None, Some(files)) if files.ca_file.is_some() => Some((
+                read_flag_file("--tls-cert", &files.certificate)?,
+                read_flag_file("--tls-key", &files.key)?,
+            )),
+            (identity, _) => identity,
         };
-        let certificate = read_file(&files.certificate)?;
-        let key = files
-            .ca_file
-            .as_ref()
-            .map(|_| read_file(&files.key))
-            .transpose()?;
-        tls::local_member_client_config(&certificate, key.as_deref())
+        tls::local_probe_config(identity)
     }
-}
-
-fn read_file(file: &Path) -> Result<Vec<u8>, String> {
-    user_file::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
 }
 
 /// Finds the member's address from its flags and this process's environment.

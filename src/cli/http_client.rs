@@ -13,8 +13,7 @@ use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rustls::AlertDescription;
-use rustls::ClientConfig;
+use rustls::{AlertDescription, CertificateError, ClientConfig};
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, LocalSet};
 use tower::BoxError;
@@ -24,6 +23,7 @@ use tower::util::BoxCloneSyncService;
 
 use crate::cli::dial::Dialer;
 use crate::error::CliError;
+use crate::security::describe::describe_tls_error;
 use crate::text::durations::format_duration;
 
 /// Connects to the host of a URL.
@@ -251,20 +251,21 @@ async fn with_timeout<T>(
 
 fn describe_error(error: &(dyn Error + 'static)) -> String {
     let cause = root_cause(error);
-    let advice = if cause
+    if let Some(error) = find_tls_error(cause) {
+        tls_advice(error).map_or_else(|| describe_tls_error(error), String::from)
+    } else if cause
         .downcast_ref::<hyper::Error>()
         .is_some_and(hyper::Error::is_parse)
     {
-        Some("the response is not HTTP; if the port is for HTTPS, use https://")
+        "the response is not HTTP; if the port is for HTTPS, use https://".into()
     } else if cause
         .downcast_ref::<std::io::Error>()
         .is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof)
     {
-        Some("the connection was lost")
+        "the connection was lost".into()
     } else {
-        find_tls_error(cause).and_then(tls_advice)
-    };
-    advice.map_or_else(|| cause.to_string(), String::from)
+        cause.to_string()
+    }
 }
 
 /// Finds the TLS error within an I/O error. `source` does not return it, and libraries nest I/O errors.
@@ -281,12 +282,12 @@ fn tls_advice(error: &rustls::Error) -> Option<&'static str> {
         rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
             Some("the response is not TLS; if the port is for plain HTTP, use http://")
         }
-        rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer) => Some(
-            "its certificate is from an unknown CA (UnknownIssuer): specify the CA with --ca-file",
-        ),
-        rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => Some(
-            "it requires a certificate (CertificateRequired): provide one with --cert-file and --key-file",
-        ),
+        rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        ) => Some("its certificate is from an unknown CA: specify the CA with --ca-file"),
+        rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => {
+            Some("it requires a client certificate: provide one with --cert-file and --key-file")
+        }
         rustls::Error::AlertReceived(
             AlertDescription::UnknownCA | AlertDescription::DecryptError,
         ) => Some(

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::http::HttpInterface;
 use crate::metrics::Metrics;
 use crate::net::accept::ConnectionPermit;
-use crate::security::socket::ClientTlsAcceptor;
+use crate::security::socket::{ClientTlsAcceptor, is_from_this_machine};
 use client::ClientSocket;
 use uri_escape::{EscapingStream, UnreadBodyLen};
 
@@ -61,6 +61,7 @@ pub(super) async fn serve(
 ) {
     // A child token has its own lock, so connections do not contend when they poll it.
     let stop = stop.child_token();
+    let is_local = tls.is_some() && is_from_this_machine(&socket);
     let socket = Arc::new(socket);
     let metrics = interface.state.metrics.clone();
     let client = ClientSocket::new(&socket, remote, stop.clone());
@@ -87,7 +88,7 @@ pub(super) async fn serve(
         None => serve_stream(EscapingStream::new(stream, unread), service, &permit, stop).await,
         Some(acceptor) => {
             let accepted = tokio::select! {
-                accepted = acceptor.accept(stream) => accepted,
+                accepted = acceptor.accept(stream, is_local) => accepted,
                 () = permit.evicted() => return,
                 () = stop.cancelled() => return,
             };

@@ -231,6 +231,10 @@ impl CertificateMetrics {
         self.expiries.lock().insert(flag, seconds);
     }
 
+    pub(super) fn expiries(&self) -> BTreeMap<&'static str, u64> {
+        self.expiries.lock().clone()
+    }
+
     pub(super) fn encode(&self, encoder: &mut Encoder) {
         let expiries = self.expiries.lock();
         encoder.gauge(

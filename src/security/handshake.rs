@@ -1,13 +1,15 @@
-//! Accepts TLS handshakes, and explains TLS errors to operators: what is wrong at which end, and what to do.
+//! Accepts TLS handshakes, and turns TLS errors into I/O errors that operators understand.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::{AlertDescription, CertificateError, Error, ServerConfig};
+use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+
+use crate::security::describe::describe_tls_error;
 
 /// How long a rejected client may take to close the connection.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -57,56 +59,4 @@ pub(super) fn explain_tls_error(error: io::Error) -> io::Error {
         Some(reason) => io::Error::new(io::ErrorKind::PermissionDenied, reason),
         None => error,
     }
-}
-
-fn describe_tls_error(error: &Error) -> String {
-    match error {
-        Error::InvalidMessage(_) => {
-            "the other end does not use TLS: configure TLS at both ends, or at neither; between members, the \
-             same applies to --cluster-secret-file"
-                .into()
-        }
-        Error::NoCertificatesPresented => "the other end has no client certificate".into(),
-        Error::InvalidCertificate(error) => describe_certificate_error(error),
-        Error::AlertReceived(alert) => describe_alert(*alert),
-        other => format!("TLS handshake: {other}"),
-    }
-}
-
-fn describe_certificate_error(error: &CertificateError) -> String {
-    use CertificateError as E;
-    match error {
-        E::Expired | E::ExpiredContext { .. } => "its certificate has expired: renew it".into(),
-        E::NotValidYet | E::NotValidYetContext { .. } => {
-            "its certificate is not valid yet: check the clocks".into()
-        }
-        E::UnknownIssuer | E::BadSignature => {
-            "its certificate was issued by a CA that is not trusted here: check the CA files".into()
-        }
-        E::NotValidForNameContext { presented, .. } => format!(
-            "its certificate is not valid for the requested address, only for: {}",
-            presented.join(", ")
-        ),
-        E::InvalidPurpose | E::InvalidPurposeContext { .. } => {
-            "its certificate must be valid for servers and for clients".into()
-        }
-        other => format!("its certificate is invalid: {other}"),
-    }
-}
-
-/// Describes why the other end has rejected this end.
-fn describe_alert(alert: AlertDescription) -> String {
-    use AlertDescription as A;
-    let why = match alert {
-        A::CertificateRequired => "the other end requires a client certificate",
-        A::CertificateExpired => "the other end refuses the local certificate, which has expired",
-        A::UnknownCA | A::DecryptError => {
-            "the other end refuses the local certificate, whose CA it does not trust"
-        }
-        A::BadCertificate | A::UnsupportedCertificate | A::CertificateUnknown => {
-            "the other end refuses the local certificate; see its log"
-        }
-        other => return format!("the other end refuses the TLS handshake: {other:?}"),
-    };
-    why.into()
 }

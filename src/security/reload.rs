@@ -25,7 +25,7 @@ pub(super) struct Loaded<T> {
     /// The index of each file with a certificate, and its expiry in seconds since the Unix epoch.
     pub(super) expiries: Vec<(usize, u64)>,
     /// A warning about a possibly unintended setting, for the log.
-    pub(super) warning: Option<&'static str>,
+    pub(super) warning: Option<String>,
 }
 
 impl<T> Loaded<T> {
@@ -39,26 +39,29 @@ impl<T> Loaded<T> {
     }
 }
 
-/// Parses a value from the contents of its files.
-type ParseFn<T> = fn(&[Vec<u8>]) -> std::result::Result<Loaded<T>, String>;
+/// Parses a value from the contents of its files. At a reload, it also gets the value that would be replaced.
+type ParseFn<T> = dyn Fn(&[Vec<u8>], Option<&T>) -> std::result::Result<Loaded<T>, String> + Send;
 
 /// A value read from files.
 pub(super) struct Reloadable<T> {
     files: Vec<FlaggedFile>,
-    parse: ParseFn<T>,
+    parse: Box<ParseFn<T>>,
     metrics: Arc<Metrics>,
     unusable_files: UnusableFiles,
     current: watch::Sender<T>,
-    /// The contents that were last parsed, whether they were valid or not.
-    parsed_fingerprint: u128,
-    /// Different contents that the last poll found, and that the next poll must confirm.
-    candidate_fingerprint: Option<u128>,
+    /// The contents from which the current value was parsed.
+    used: Fingerprints,
+    /// The contents that the last poll found.
+    polled: Fingerprints,
+    /// The contents that were last refused, and why.
+    refusal: Option<(Fingerprints, String)>,
 }
 
 pub(super) trait Reload: Send {
     /// Reads the files again, and replaces the value if they have changed. A half-written file may still be valid, and
     /// a certificate and its key are replaced one after the other. So unless the operator forces the reload, a change
-    /// takes effect only after two consecutive polls have found the same contents.
+    /// takes effect only after two consecutive polls have found the same contents. Refused contents are checked again at
+    /// each poll, because a certificate may become valid.
     fn reload_if_changed(&mut self, is_forced: bool);
 }
 
@@ -68,7 +71,9 @@ impl<T: Send + Sync> Reloadable<T> {
         files: Vec<FlaggedFile>,
         metrics: &Arc<Metrics>,
         unusable_files: &UnusableFiles,
-        parse: ParseFn<T>,
+        parse: impl Fn(&[Vec<u8>], Option<&T>) -> std::result::Result<Loaded<T>, String>
+        + Send
+        + 'static,
     ) -> Result<Self> {
         let file_error = |index: usize, reason: String| {
             let (flag, file) = files.get(index).cloned().unwrap_or_default();
@@ -79,16 +84,17 @@ impl<T: Send + Sync> Reloadable<T> {
             }
         };
         let contents = read_files(&files).map_err(|(index, reason)| file_error(index, reason))?;
-        let loaded = parse(&contents).map_err(|reason| file_error(0, reason))?;
+        let loaded = parse(&contents, None).map_err(|reason| file_error(0, reason))?;
         let (expiries, warning) = (loaded.expiries, loaded.warning);
         let reloadable = Reloadable {
             files,
-            parse,
+            parse: Box::new(parse),
             metrics: metrics.clone(),
             unusable_files: unusable_files.clone(),
             current: watch::Sender::new(loaded.value),
-            parsed_fingerprint: fingerprint(&contents),
-            candidate_fingerprint: None,
+            used: fingerprints(&contents),
+            polled: fingerprints(&contents),
+            refusal: None,
         };
         reloadable.report(&expiries, warning);
         Ok(reloadable)
@@ -99,7 +105,7 @@ impl<T: Send + Sync> Reloadable<T> {
         self.current.subscribe()
     }
 
-    fn report(&self, expiries: &[(usize, u64)], warning: Option<&str>) {
+    fn report(&self, expiries: &[(usize, u64)], warning: Option<String>) {
         for (index, seconds) in expiries {
             if let Some((flag, _)) = self.files.get(*index) {
                 self.metrics.set_certificate_expiry(flag, *seconds);
@@ -110,49 +116,63 @@ impl<T: Send + Sync> Reloadable<T> {
         }
     }
 
-    /// Whether these contents are new, and either confirmed by a second poll or forced.
-    fn is_stable_change(&mut self, found: u128, is_forced: bool) -> bool {
-        if found == self.parsed_fingerprint {
-            self.candidate_fingerprint = None;
-            return false;
+    /// The flag and the path of each file that has changed, as fields for the log. If the files in use were put back,
+    /// they are compared with the refused ones.
+    fn changed_files(&self, found: &Fingerprints) -> (String, String) {
+        let before = self
+            .refusal
+            .as_ref()
+            .filter(|_| *found == self.used)
+            .map_or(&self.used, |(refused, _)| refused);
+        let is_changed = |(index, _): &(usize, _)| found.get(*index) != before.get(*index);
+        let changed = self.files.iter().enumerate().filter(is_changed);
+        let (flags, files): (Vec<_>, Vec<_>) = changed
+            .map(|(_, (flag, file))| (*flag, file.to_string_lossy()))
+            .unzip();
+        (flags.join(","), files.join(","))
+    }
+
+    fn set_refusal(&mut self, refusal: Option<(Fingerprints, String)>) {
+        if let Some((flag, _)) = self.files.first() {
+            let reason = refusal.as_ref().map(|(_, reason)| reason.clone());
+            self.unusable_files.set(flag, reason);
         }
-        if !is_forced && self.candidate_fingerprint != Some(found) {
-            self.candidate_fingerprint = Some(found);
-            return false;
-        }
-        (self.parsed_fingerprint, self.candidate_fingerprint) = (found, None);
-        true
+        self.refusal = refusal;
     }
 }
 
 impl<T: Send + Sync> Reload for Reloadable<T> {
     fn reload_if_changed(&mut self, is_forced: bool) {
         let contents = read_files(&self.files);
-        let found = contents
-            .as_ref()
-            .map_or(0, |contents| fingerprint(contents));
-        if !self.is_stable_change(found, is_forced) {
+        let found = contents.as_deref().map(fingerprints).unwrap_or_default();
+        let is_stable = std::mem::replace(&mut self.polled, found.clone()) == found;
+        if !(is_stable || is_forced) || (found == self.used && self.refusal.is_none()) {
             return;
         }
         let loaded = contents
             .map_err(|(_, reason)| reason)
-            .and_then(|contents| (self.parse)(&contents));
-        let (flag, file) = self.files.first().cloned().unwrap_or_default();
-        let file = file.display();
-        self.unusable_files
-            .set(flag, loaded.as_ref().err().cloned());
+            .and_then(|contents| (self.parse)(&contents, Some(&self.current.borrow())));
+        let (flag, file) = self.changed_files(&found);
         match loaded {
             Ok(loaded) => {
-                tracing::info!(flag, %file, "using the changed files");
+                tracing::info!(flag, file, "using the changed files");
                 self.report(&loaded.expiries, loaded.warning);
                 self.current.send_replace(loaded.value);
+                self.used = found;
+                self.set_refusal(None);
             }
-            Err(reason) => tracing::error!(
-                flag,
-                %file,
-                reason,
-                "cannot use the changed files, keeping the previous ones: correct them"
-            ),
+            Err(reason) => {
+                let refusal = Some((found, reason.clone()));
+                if refusal != self.refusal {
+                    tracing::error!(
+                        flag,
+                        file,
+                        reason,
+                        "cannot use the changed files, keeping the previous ones: correct them"
+                    );
+                    self.set_refusal(refusal);
+                }
+            }
         }
     }
 }
@@ -194,19 +214,23 @@ fn read_files(files: &[FlaggedFile]) -> std::result::Result<Vec<Vec<u8>>, (usize
     contents.collect()
 }
 
-/// Identifies the contents of files.
-fn fingerprint(contents: &[Vec<u8>]) -> u128 {
-    let hashes = contents
-        .iter()
-        .map(|content| xxh3_128(content).to_be_bytes());
-    xxh3_128(&hashes.collect::<Vec<_>>().concat())
+/// A hash of each file; empty if a file cannot be read.
+type Fingerprints = Vec<u128>;
+
+fn fingerprints(contents: &[Vec<u8>]) -> Fingerprints {
+    contents.iter().map(|content| xxh3_128(content)).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use super::*;
 
-    fn parse_number(contents: &[Vec<u8>]) -> std::result::Result<Loaded<i32>, String> {
+    fn parse_number(
+        contents: &[Vec<u8>],
+        _: Option<&i32>,
+    ) -> std::result::Result<Loaded<i32>, String> {
         let text = String::from_utf8_lossy(&contents[0]);
         let value = text.trim().parse().map_err(|_| "no number".to_string())?;
         Ok(Loaded {
@@ -254,6 +278,33 @@ mod tests {
             reloadable.reload_if_changed(is_forced);
             assert_eq!(*value.borrow(), expected, "{content:?}");
         }
+    }
+
+    #[test]
+    fn a_refused_file_is_used_as_soon_as_it_becomes_valid() {
+        let dir = tempfile::tempdir().unwrap();
+        let [key, ca] = ["key", "ca"].map(|name| dir.path().join(name));
+        for file in [&key, &ca] {
+            std::fs::write(file, "1").unwrap();
+        }
+        let is_time = Arc::new(AtomicBool::new(false));
+        let is_valid = is_time.clone();
+        let parse = move |contents: &[Vec<u8>], previous: Option<&i32>| match previous {
+            Some(_) if !is_valid.load(Ordering::Relaxed) => Err("too early".into()),
+            _ => parse_number(&contents[1..], previous),
+        };
+        let files = vec![("tls-key", key), ("tls-root-ca-file", ca.clone())];
+        let (metrics, unusable) = (Arc::new(Metrics::new()), UnusableFiles::default());
+        let mut reloadable = Reloadable::load(files, &metrics, &unusable, parse).unwrap();
+        let value = reloadable.subscribe();
+        std::fs::write(&ca, "2").unwrap();
+        reloadable.reload_if_changed(true);
+        assert_eq!((*value.borrow(), reloadable.refusal.is_some()), (1, true));
+        let (flag, _) = reloadable.changed_files(&reloadable.polled);
+        assert_eq!(flag, "tls-root-ca-file");
+        is_time.store(true, Ordering::Relaxed);
+        reloadable.reload_if_changed(false);
+        assert_eq!((*value.borrow(), reloadable.refusal), (2, None));
     }
 
     #[test]

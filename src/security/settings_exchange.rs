@@ -1,4 +1,5 @@
-//! Reports this member's security settings to the other members, and logs when theirs differ.
+//! Reports this member's security settings and the expiries of its certificates to the other members, and logs when
+//! their settings differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +10,8 @@ use raftlookupd_raft::health::CommonSetting;
 use crate::auth::AuthFile;
 use crate::config::Config;
 use crate::config::security::{compare, from_access_rules, from_config};
+use crate::metrics::Metrics;
+use crate::security::expiry::expiry_setting;
 
 /// Interval between comparisons. The auth file may change while the member runs.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,13 +21,20 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct LocalSecuritySettings {
     flags: Vec<CommonSetting>,
     auth: Option<Arc<AuthFile>>,
+    /// Has the expiries of the certificates in use.
+    metrics: Arc<Metrics>,
 }
 
 impl LocalSecuritySettings {
-    pub(crate) fn new(config: &Config, auth: Option<Arc<AuthFile>>) -> LocalSecuritySettings {
+    pub(crate) fn new(
+        config: &Config,
+        auth: Option<Arc<AuthFile>>,
+        metrics: Arc<Metrics>,
+    ) -> LocalSecuritySettings {
         LocalSecuritySettings {
             flags: from_config(config),
             auth,
+            metrics,
         }
     }
 
@@ -34,7 +44,10 @@ impl LocalSecuritySettings {
             .auth
             .iter()
             .flat_map(|auth| auth.inspect(from_access_rules));
-        registry.report_security_settings(self.flags.iter().cloned().chain(rules).collect());
+        let expiries = self.metrics.certificate_expiries().into_iter();
+        let expiries = expiries.map(|(flag, seconds)| expiry_setting(flag, seconds));
+        let settings = self.flags.iter().cloned().chain(rules).chain(expiries);
+        registry.report_security_settings(settings.collect());
     }
 
     /// Runs for as long as the member does.

@@ -3,12 +3,10 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use raftlookupd_raft::{ConnectFuture, Stream, Transport};
-use rustls::ServerConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -18,7 +16,7 @@ use tokio_rustls::server::TlsStream;
 
 use crate::net::address::split_host_port;
 use crate::security::handshake::{accept, explain_handshake_error, explain_tls_error};
-use crate::security::tls::PeerTlsConfig;
+use crate::security::tls::{PeerTlsConfig, ServerTlsConfig};
 
 /// The first byte of a TLS connection. No V1 client begins with it.
 const TLS_HANDSHAKE_RECORD_TYPE: u8 = 0x16;
@@ -42,7 +40,10 @@ impl Socket {
         stream.peek(&mut first).await?;
         match first {
             [TLS_HANDSHAKE_RECORD_TYPE] => {
-                Ok(Socket::Tls(Box::new(acceptor.accept(stream).await?)))
+                let is_local = is_from_this_machine(&stream);
+                Ok(Socket::Tls(Box::new(
+                    acceptor.accept(stream, is_local).await?,
+                )))
             }
             _ => Ok(Socket::Plain(stream)),
         }
@@ -93,21 +94,30 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Accepts TLS connections of clients, with the current certificate.
 #[derive(Debug, Clone)]
-pub(crate) struct ClientTlsAcceptor(watch::Receiver<Arc<ServerConfig>>);
+pub(crate) struct ClientTlsAcceptor(watch::Receiver<ServerTlsConfig>);
 
 impl ClientTlsAcceptor {
-    pub(super) fn new(current: watch::Receiver<Arc<ServerConfig>>) -> Self {
+    pub(super) fn new(current: watch::Receiver<ServerTlsConfig>) -> Self {
         ClientTlsAcceptor(current)
     }
 
-    /// Performs the handshake with a client.
-    pub(crate) async fn accept<S>(&self, stream: S) -> io::Result<TlsStream<S>>
+    /// Performs the handshake with a client. `is_local` tells whether it [is on this machine](is_from_this_machine).
+    pub(crate) async fn accept<S>(&self, stream: S, is_local: bool) -> io::Result<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let current = self.0.borrow().clone();
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(current, stream)).await?
+        let ServerTlsConfig { remote, local } = self.0.borrow().clone();
+        let config = if is_local { local } else { remote };
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(config, stream)).await?
     }
+}
+
+/// Whether an accepted connection comes from a loopback address, or from the address that it was made to.
+pub(crate) fn is_from_this_machine(stream: &TcpStream) -> bool {
+    let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
+        return false;
+    };
+    peer.ip().to_canonical().is_loopback() || peer.ip() == local.ip()
 }
 
 /// Mutual TLS between members, with the current certificate.
@@ -172,7 +182,7 @@ impl AsyncWrite for OutboundPeerStream {
 }
 
 /// The name or IP address that the certificate of a process at this address must have.
-fn server_name(address: &str) -> io::Result<ServerName<'static>> {
+pub(super) fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let invalid_input = |reason: String| io::Error::new(io::ErrorKind::InvalidInput, reason);
     let (host, _) = split_host_port(address).map_err(|reason| invalid_input(reason.into()))?;
     let name = ServerName::try_from(host.to_string());

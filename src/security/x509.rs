@@ -1,10 +1,38 @@
-//! Reads the expiry of an X.509 certificate from its DER encoding (RFC 5280, section 4.1). PURE.
+//! Reads the validity period of an X.509 certificate from its DER encoding (RFC 5280, section 4.1). PURE.
+
+use std::time::Duration;
 
 use chrono::{NaiveDate, NaiveDateTime};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::{CertificateError, Error};
 
-/// When a certificate expires, in seconds since the Unix epoch; `None` if it is invalid.
-pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
+/// The first and the last moment at which a certificate is valid.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Validity {
+    pub(super) not_before: UnixTime,
+    pub(super) not_after: UnixTime,
+}
+
+/// Checks that a certificate is valid at this time, with the errors of rustls.
+pub(super) fn check_validity(
+    certificate: &CertificateDer<'_>,
+    time: UnixTime,
+) -> Result<(), Error> {
+    let Validity {
+        not_before,
+        not_after,
+    } = validity(certificate).ok_or(CertificateError::BadEncoding)?;
+    if time < not_before {
+        Err(CertificateError::NotValidYetContext { time, not_before }.into())
+    } else if time > not_after {
+        Err(CertificateError::ExpiredContext { time, not_after }.into())
+    } else {
+        Ok(())
+    }
+}
+
+/// The validity period of a certificate; `None` if it cannot be parsed.
+pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
     // Certificate, then its signed part: version, serial number, algorithm, issuer, validity.
     let (_, signed, _) = split_der_value(certificate)?;
     let (_, mut fields, _) = split_der_value(signed)?;
@@ -15,10 +43,23 @@ pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
         (_, _, fields) = split_der_value(fields)?;
     }
     let (_, validity, _) = split_der_value(fields)?;
-    let (_, _, end) = split_der_value(validity)?;
-    let (tag, end, _) = split_der_value(end)?;
-    let time = parse_time(tag, str::from_utf8(end).ok()?)?;
-    u64::try_from(time.and_utc().timestamp()).ok()
+    let (not_before, rest) = split_time(validity)?;
+    let (not_after, _) = split_time(rest)?;
+    Some(Validity {
+        not_before,
+        not_after,
+    })
+}
+
+/// Splits DER into a time and the rest. Times before 1970 count as 1970.
+fn split_time(der: &[u8]) -> Option<(UnixTime, &[u8])> {
+    let (tag, text, rest) = split_der_value(der)?;
+    let time = parse_time(tag, str::from_utf8(text).ok()?)?;
+    let seconds = u64::try_from(time.and_utc().timestamp()).unwrap_or(0);
+    Some((
+        UnixTime::since_unix_epoch(Duration::from_secs(seconds)),
+        rest,
+    ))
 }
 
 const VERSION_TAG: u8 = 0xa0;
@@ -72,10 +113,11 @@ mod tests {
             let mut params = CertificateParams::new(vec!["a".into()]).unwrap();
             params.not_after = date_time_ymd(year, 1, 1);
             let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            assert_eq!(expiry(certificate.der()), Some(seconds), "{year}");
+            let found = validity(certificate.der()).unwrap();
+            assert_eq!(found.not_after.as_secs(), seconds, "{year}");
             for end in 0..100 {
                 let cut = CertificateDer::from_slice(&certificate.der()[..end]);
-                assert_eq!(expiry(&cut), None);
+                assert_eq!(validity(&cut), None);
             }
         }
     }

@@ -8,6 +8,7 @@ mod apply;
 mod away_members;
 mod backup;
 mod bootstrap;
+mod certificates;
 mod client_libraries;
 mod cluster_command;
 mod command_failures;

@@ -163,7 +163,7 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
     add_to_membership(&cluster, &outsider);
     outsider.args.extend(elsewhere);
     outsider.start();
-    wait_for_log_at_any_member(&cluster, "not valid for the requested address, only for");
+    wait_for_log_at_any_member(&cluster, "not valid for 127.0.0.1, only for h9.example");
 }
 
 /// Sends a request by HTTPS, and returns the status line.
@@ -444,11 +444,17 @@ fn commands_reach_a_cluster_over_https() {
         .output()
         .unwrap();
     assert!(found.status.success(), "{found:?}");
+    let by_variable = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
+        .args(["topics", &endpoints_flag])
+        .env("SSL_CERT_FILE", &secure.ca.file)
+        .output()
+        .unwrap();
+    assert!(by_variable.status.success(), "{by_variable:?}");
     let other = CertificateAuthority::new(secure.dir.path(), "other");
     let wrong = format!("--ca-file={}", other.file.display());
     let (code, text) = run(&["status", &endpoints_flag, &wrong]);
     assert_eq!(code, Some(3), "{text}");
-    assert!(text.contains("UnknownIssuer"), "{text}");
+    assert!(text.contains("from an unknown CA"), "{text}");
 
     let mut from = Member::new("old", secure.dir.path());
     from.peer_port = 0;

@@ -16,6 +16,8 @@ use crate::http::SharedState;
 use crate::http::error::HttpError;
 use crate::http::query::QueryParams;
 use crate::http::response::ApiResponse;
+use crate::security::expiry::expiry_warnings;
+use crate::text::durations::unix_millis;
 
 /// How long the leader may take to report the members' progress.
 const LEADER_REPORT_TIMEOUT: Duration = Duration::from_millis(75);
@@ -186,7 +188,7 @@ pub(in crate::http) async fn cluster_health(
         slowest_write_ms: writes.map(|writes| writes.slowest.as_millis() as u64),
         writes_slow: writes.is_some_and(|writes| writes.slow_for.is_some()),
         complaints: problems,
-        warnings: compare(&registry.settings_by_member()).warnings,
+        warnings: warnings(&registry),
         alarms: alarms
             .map(|alarm| MemberAlarm {
                 member: alarm.member,
@@ -197,6 +199,14 @@ pub(in crate::http) async fn cluster_health(
         members: members(health),
     };
     Ok(ApiResponse::json(&body)?.with_health(healthy))
+}
+
+/// What an operator should know, although it does not affect the cluster's health.
+fn warnings(registry: &NodeHandle) -> Vec<String> {
+    let settings = registry.settings_by_member();
+    let mut warnings = compare(&settings).warnings;
+    warnings.extend(expiry_warnings(&settings, unix_millis() / 1000));
+    warnings
 }
 
 fn members(health: Health) -> Vec<HealthMember> {

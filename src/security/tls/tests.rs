@@ -1,0 +1,272 @@
+//! Tests which certificates are loaded and accepted, and what is said about the others.
+
+use std::time::Duration;
+
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::*;
+use crate::security::handshake::explain_tls_error;
+
+type Ca = CertifiedIssuer<'static, KeyPair>;
+
+fn start_of(year: i32) -> u64 {
+    date_time_ymd(year, 1, 1).unix_timestamp().unsigned_abs()
+}
+
+fn time(year: i32) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_secs(start_of(year)))
+}
+
+/// The year in which the files are loaded.
+const NOW: i32 = 2030;
+
+fn ca_params(name: &str, expiry_year: i32) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.not_after = date_time_ymd(expiry_year, 1, 1);
+    params
+}
+
+/// All these CAs have the same name.
+fn ca(expiry_year: i32) -> Ca {
+    Ca::self_signed(ca_params("CA", expiry_year), KeyPair::generate().unwrap()).unwrap()
+}
+
+/// A change to the parameters of a good certificate for the host `a`.
+type Edit = fn(&mut CertificateParams);
+
+const GOOD: Edit = |_| {};
+const OTHER_HOST: Edit = |params| {
+    params.subject_alt_names = CertificateParams::new(["b".into()])
+        .unwrap()
+        .subject_alt_names
+};
+const EXPIRED: Edit = |params| params.not_after = date_time_ymd(2020, 1, 1);
+const EARLY: Edit = |params| params.not_before = date_time_ymd(2031, 1, 1);
+const MARKED_AS_CA: Edit = |params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+
+/// Without an issuer, the certificate is self-signed.
+fn issue(issuer: Option<&Ca>, edit: Edit) -> IdentityFiles {
+    let mut params = CertificateParams::new(["a".into()]).unwrap();
+    params.not_after = date_time_ymd(2100, 1, 1);
+    edit(&mut params);
+    let key = KeyPair::generate().unwrap();
+    let certificate = match issuer {
+        Some(issuer) => params.signed_by(&key, issuer),
+        None => params.self_signed(&key),
+    };
+    (
+        certificate.unwrap().pem().into(),
+        key.serialize_pem().into(),
+    )
+}
+
+fn files((certificate, key): IdentityFiles, cas: &[&Ca]) -> Vec<Vec<u8>> {
+    let cas: String = cas.iter().map(|ca| ca.pem()).collect();
+    let mut files = vec![certificate, key];
+    files.extend((!cas.is_empty()).then(|| cas.into()));
+    files
+}
+
+fn load_peer(
+    files: &[Vec<u8>],
+    previous: Option<&PeerTlsConfig>,
+) -> Result<Loaded<PeerTlsConfig>, String> {
+    peer_config(files, &"a".try_into().unwrap(), previous, time(NOW))
+}
+
+#[track_caller]
+fn assert_says(text: Option<String>, expected: &str) {
+    let text = text.unwrap_or_default();
+    assert!(text.contains(expected), "{expected:?} is not in {text:?}");
+}
+
+#[test]
+fn a_reload_refuses_what_the_peers_would_refuse() {
+    let ca = ca(2200);
+    let good = load_peer(&files(issue(Some(&ca), GOOD), &[&ca]), None).unwrap();
+    assert_eq!(good.warning, None);
+    let defects: [(Edit, bool, &str); 7] = [
+        (OTHER_HOST, true, "is not valid for a, only for b"),
+        (
+            |params| params.subject_alt_names.clear(),
+            true,
+            "it has no subjectAltName",
+        ),
+        (
+            EXPIRED,
+            true,
+            "has expired: renew it (it was valid until 2020-01-01 00:00:00 UTC)",
+        ),
+        (
+            EARLY,
+            true,
+            "is not valid yet: its validity begins at 2031-01-01",
+        ),
+        (
+            |params| params.extended_key_usages = vec![ClientAuth],
+            true,
+            "is not valid for server auth",
+        ),
+        (
+            |params| params.extended_key_usages = vec![ServerAuth],
+            false,
+            "is not valid for client auth",
+        ),
+        (MARKED_AS_CA, false, "is marked as a CA"),
+    ];
+    for (edit, can_start, reason) in defects {
+        let files = files(issue(Some(&ca), edit), &[&ca]);
+        assert_says(load_peer(&files, Some(&good.value)).err(), reason);
+        let at_start = load_peer(&files, None);
+        assert_eq!(at_start.is_ok(), can_start, "{reason}");
+        assert_says(at_start.map_or_else(Some, |loaded| loaded.warning), reason);
+    }
+    let renewed = files(issue(Some(&ca), GOOD), &[&ca]);
+    assert!(load_peer(&renewed, Some(&good.value)).is_ok());
+    let foreign = files(issue(Some(&self::ca(2200)), GOOD), &[&ca]);
+    assert_says(
+        load_peer(&foreign, None).err(),
+        "a CA that is not trusted here",
+    );
+}
+
+#[test]
+fn a_certificate_that_never_had_the_host_can_be_renewed() {
+    let ca = ca(2200);
+    let load = |edit, previous| load_peer(&files(issue(Some(&ca), edit), &[&ca]), previous);
+    let first = load(OTHER_HOST, None).unwrap().value;
+    assert!(load(OTHER_HOST, Some(&first)).is_ok());
+    assert_says(load(EXPIRED, Some(&first)).err(), "has expired");
+}
+
+#[test]
+fn a_certificate_for_clients_is_reloaded_only_during_its_validity() {
+    let early = files(issue(None, EARLY), &[]);
+    let started = server_config(&early, None, time(NOW)).unwrap();
+    assert_says(started.warning, "is not valid yet");
+    let reload = |year| server_config(&early, Some(&started.value), time(year));
+    assert_says(reload(NOW).err(), "is not valid yet");
+    assert_eq!(reload(2032).unwrap().warning, None);
+    assert_says(reload(2101).err(), "has expired");
+}
+
+#[test]
+fn the_expiries_are_those_of_the_chain_in_use() {
+    let (retired, old, new) = (ca(2020), ca(2031), ca(2200));
+    let all = [&retired, &old, &new];
+    let expiries = |identity| load_peer(&files(identity, &all), None).unwrap().expiries;
+    let years = |certificate, ca| [(0, start_of(certificate)), (2, start_of(ca))];
+    assert_eq!(expiries(issue(Some(&old), GOOD)), years(2100, 2031));
+    assert_eq!(expiries(issue(Some(&new), GOOD)), years(2100, 2200));
+
+    let intermediate = |name, year| {
+        Ca::signed_by(ca_params(name, year), KeyPair::generate().unwrap(), &new).unwrap()
+    };
+    let (used, unused) = (intermediate("used", 2040), intermediate("unused", 2035));
+    let (mut chain, key) = issue(Some(&used), GOOD);
+    chain.extend((unused.pem() + &used.pem()).bytes());
+    assert_eq!(expiries((chain, key)), years(2040, 2200));
+
+    let for_clients = server_config(&files(issue(None, GOOD), &all), None, time(NOW));
+    assert_eq!(for_clients.unwrap().expiries, years(2100, 2031));
+}
+
+#[test]
+fn files_of_the_wrong_kind_are_explained() {
+    let ((certificate, key), (_, other_key)) = (issue(None, GOOD), issue(None, GOOD));
+    let unknown_key = b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n".to_vec();
+    for (certificate, key, reason) in [
+        (&Vec::new(), &key, "it has no certificate"),
+        (&key, &key, "it has no certificate"),
+        (
+            &certificate[..100].to_vec(),
+            &key,
+            "it is not a valid PEM file",
+        ),
+        (
+            &certificate,
+            &certificate,
+            "the key file: it has no private key",
+        ),
+        (
+            &certificate,
+            &unknown_key,
+            "the key file: its key is damaged or of an unsupported type",
+        ),
+        (
+            &certificate,
+            &other_key,
+            "the key does not belong to the certificate",
+        ),
+    ] {
+        let files = [certificate.clone(), key.clone()];
+        assert_says(server_config(&files, None, time(NOW)).err(), reason);
+    }
+}
+
+#[test]
+fn byte_order_marks_hide_no_certificate() {
+    let (first, second) = (ca(2200), ca(2200));
+    let (certificate, key) = issue(Some(&second), GOOD);
+    let marked = |file: &[u8]| ["\u{feff}".as_bytes(), file].concat();
+    let cas = [&first, &second]
+        .map(|ca| marked(ca.pem().as_bytes()))
+        .concat();
+    let loaded = load_peer(&[marked(&certificate), marked(&key), cas], None);
+    assert_eq!(loaded.err(), None);
+}
+
+/// Performs a handshake with a server that the client knows as `a`. Returns the error of the end that refuses.
+async fn refusal(
+    client: Result<ClientConfig, String>,
+    server: &Arc<ServerConfig>,
+) -> Option<String> {
+    let (near, far) = tokio::io::duplex(64 * 1024);
+    let connector = TlsConnector::from(Arc::new(client.unwrap()));
+    let (connected, accepted) = tokio::join!(
+        connector.connect("a".try_into().unwrap(), near),
+        TlsAcceptor::from(server.clone()).accept(far)
+    );
+    let error = connected.err().or(accepted.err())?;
+    Some(explain_tls_error(error).to_string())
+}
+
+#[tokio::test]
+async fn a_command_trusts_a_self_signed_certificate_in_its_ca_file() {
+    let connect = async |edit, is_trusted| {
+        let files = files(issue(None, edit), &[]);
+        let server = server_config(&files, None, time(NOW)).unwrap().value;
+        let other = issue(None, edit).0;
+        let ca_file = if is_trusted { &files[0] } else { &other };
+        refusal(cli_client_config(Some(ca_file), None), &server.remote).await
+    };
+    assert_eq!(connect(MARKED_AS_CA, true).await, None);
+    assert_eq!(connect(GOOD, true).await, None);
+    assert_says(connect(MARKED_AS_CA, false).await, "is marked as a CA");
+    assert_says(connect(GOOD, false).await, "not trusted here");
+    assert_says(connect(EXPIRED, true).await, "has expired");
+    assert_says(connect(OTHER_HOST, true).await, "is not valid for a");
+}
+
+#[tokio::test]
+async fn only_a_local_client_may_present_the_members_own_certificate() {
+    let (servers, clients) = (ca(2200), ca(2200));
+    let own = issue(Some(&servers), GOOD);
+    let server = server_config(&files(own.clone(), &[&clients]), None, time(NOW));
+    let ServerTlsConfig { local, remote } = server.unwrap().value;
+    let probe = async |identity, server| refusal(local_probe_config(identity), server).await;
+    assert_eq!(probe(Some(own.clone()), &local).await, None);
+    assert_eq!(probe(Some(issue(Some(&clients), GOOD)), &local).await, None);
+    assert_says(probe(Some(own), &remote).await, "not trusted here");
+    assert_says(
+        probe(Some(issue(Some(&servers), GOOD)), &local).await,
+        "not trusted here",
+    );
+    assert_says(probe(None, &local).await, "has no client certificate");
+}
