@@ -427,7 +427,8 @@ pub struct ClusterHealth {
     pub writes_slow: bool,
     /// The cluster's problems, one sentence each.
     pub complaints: Vec<String>,
-    /// Differences between the members' security settings, one sentence each. Warnings do not affect `healthy`.
+    /// Differences between the members' security settings, certificates that expire within two weeks, and a clock that
+    /// differs from the cluster's time, one sentence each. Warnings do not affect `healthy`.
     #[serde(default)]
     pub warnings: Vec<String>,
     /// The problems that members have reported about themselves.

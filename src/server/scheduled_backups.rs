@@ -16,7 +16,7 @@ use raftlookupd_raft::{Error, NodeHandle};
 
 use crate::config::BackupSchedule;
 use crate::metrics::Metrics;
-use crate::text::durations::to_millis;
+use crate::text::durations::{to_millis, unix_millis};
 use crate::version;
 
 /// Interval between checks whether a backup is due.
@@ -104,9 +104,18 @@ impl ScheduledBackups {
             .and_then(|name| taken_at(name, prefix))
             .filter(|newest| *newest < max_plausible_time);
         if let Some(newest) = newest {
-            self.metrics.record_backup(newest / 1000);
+            self.record_backup(newest);
         }
         Ok(newest)
+    }
+
+    /// Records the time of the newest backup by the wall clock, with which Prometheus compares it. The cluster's time
+    /// can be days behind after a suspend.
+    fn record_backup(&self, cluster_time: u64) {
+        let wall_time = cluster_time
+            .saturating_add(unix_millis())
+            .saturating_sub(self.registry.now());
+        self.metrics.record_backup(wall_time / 1000);
     }
 
     async fn take_if_due(&self, prefix: &str, newest: Option<u64>) -> Result<(), String> {
@@ -127,7 +136,7 @@ impl ScheduledBackups {
             prune(dir, prefix, keep, max_plausible_time)
         })
         .await?;
-        self.metrics.record_backup(self.registry.now() / 1000);
+        self.record_backup(self.registry.now());
         tracing::info!(
             file = %path.display(),
             bytes,

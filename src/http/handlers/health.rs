@@ -206,7 +206,29 @@ fn warnings(registry: &NodeHandle) -> Vec<String> {
     let settings = registry.settings_by_member();
     let mut warnings = compare(&settings).warnings;
     warnings.extend(expiry_warnings(&settings, unix_millis() / 1000));
+    if let Some((name, _)) = settings.first() {
+        warnings.extend(clock_warning(name, unix_millis(), registry.now()));
+    }
     warnings
+}
+
+/// Clocks that are synchronized differ by much less than this.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(60);
+
+/// The cluster's time follows a jump of the wall clocks only slowly, so that nothing expires early.
+fn clock_warning(member: &str, wall_time: u64, cluster_time: u64) -> Option<String> {
+    let difference = Duration::from_millis(wall_time.abs_diff(cluster_time));
+    let direction = if cluster_time < wall_time {
+        "behind"
+    } else {
+        "ahead of"
+    };
+    (difference > MAX_CLOCK_DIFFERENCE).then(|| {
+        format!(
+            "the cluster's time is {} {direction} the clock of {member}: events and backups are dated by the cluster's time",
+            human_duration(difference)
+        )
+    })
 }
 
 fn members(health: Health) -> Vec<HealthMember> {
@@ -223,4 +245,23 @@ fn members(health: Health) -> Vec<HealthMember> {
         name: member.name,
     };
     health.members.into_iter().map(to_api).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_differs_from_the_clusters_time_is_reported() {
+        const HOUR: u64 = 3_600_000;
+        let warning = |wall_time| clock_warning("a", wall_time, 100 * HOUR).unwrap_or_default();
+        assert_eq!(warning(100 * HOUR + 59_000), "");
+        assert!(
+            warning(172 * HOUR).starts_with("the cluster's time is 3 days behind the clock of a:")
+        );
+        assert!(
+            warning(95 * HOUR)
+                .starts_with("the cluster's time is 5 hours ahead of the clock of a:")
+        );
+    }
 }
