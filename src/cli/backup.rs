@@ -10,10 +10,11 @@ use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use axum::body::Bytes;
 use clap::{Args, Subcommand};
 use raftlookupd_raft::offline::restore::{RestorePlan, RestoreSummary, restore};
 use raftlookupd_raft::storage::Error as StorageError;
-use raftlookupd_raft::storage::backup::BackupReader;
+use raftlookupd_raft::storage::backup::{BackupReader, MAX_HEADER_BYTES};
 use raftlookupd_raft::storage::fs::durable::AtomicFile;
 
 use crate::cli::address::Address;
@@ -237,12 +238,10 @@ async fn take_backup(args: BackupArgs) -> Result<(), CliError> {
     match destination {
         Destination::Stdout => {
             let mut out = io::stdout().lock();
-            copy_stream(stream, &mut out, "standard output").await?;
-            Ok(())
+            copy_stream(stream, &mut out, "standard output").await
         }
         Destination::SpecialFile(mut out) => {
-            copy_stream(stream, &mut out, &file.display().to_string()).await?;
-            Ok(())
+            copy_stream(stream, &mut out, &file.display().to_string()).await
         }
         Destination::RegularFile(new_file) => save_to_file(stream, new_file, &file).await,
     }
@@ -312,35 +311,59 @@ async fn save_to_file(
     print_text(&format!("{display_name}: {line}\n"))
 }
 
-/// Copies a stream, and returns its length.
+/// Copies a backup. Nothing is written unless the response begins with a backup's header, and never more than the length
+/// in that header, because a wrong server could otherwise fill the disk.
 async fn copy_stream(
     mut stream: ResponseStream,
     out: &mut impl Write,
     display_name: &str,
-) -> Result<u64, CliError> {
-    let total = stream.content_length();
+) -> Result<(), CliError> {
+    let mut first = Vec::new();
+    while first.len() < MAX_HEADER_BYTES
+        && let Some(chunk) = next_chunk(&mut stream, first.len() as u64).await?
+    {
+        first.extend_from_slice(&chunk);
+    }
+    let header = BackupReader::open(&first[..], Path::new(display_name));
+    let total = header.map_err(storage_error)?.total_bytes();
     let mut progress = Progress::new(total);
-    let mut done = 0;
-    loop {
-        let of = total.map_or_else(String::new, |total| format!(" of {total}"));
-        let chunk = stream.next_chunk().await.map_err(|reason| {
-            let reason = format!("the backup was interrupted after {done}{of} bytes: {reason}");
-            CliError::new(FailureKind::Other, reason)
-        })?;
-        let Some(chunk) = chunk else {
-            break;
-        };
-        out.write_all(&chunk).map_err(|error| {
-            let reason = format!("cannot write the backup to {display_name}: {error}");
-            CliError::new(FailureKind::Other, reason)
-        })?;
+    let (mut done, mut next) = (0, Some(Bytes::from(first)));
+    while let Some(chunk) = next {
         done += chunk.len() as u64;
+        if done > total {
+            let reason = format!(
+                "the response is longer than the backup of {total} bytes that it begins with"
+            );
+            return Err(CliError::other(reason));
+        }
+        out.write_all(&chunk).map_err(|error| {
+            CliError::other(format!(
+                "cannot write the backup to {display_name}: {error}"
+            ))
+        })?;
         progress.show(done);
+        next = next_chunk(&mut stream, done).await?;
+    }
+    if done < total {
+        return Err(CliError::other(format!(
+            "the backup was interrupted after {done} of {total} bytes"
+        )));
     }
     out.flush()
-        .map_err(|error| CliError::new(FailureKind::Other, error.to_string()))?;
+        .map_err(|error| CliError::other(error.to_string()))?;
     progress.finish();
-    Ok(done)
+    Ok(())
+}
+
+async fn next_chunk(stream: &mut ResponseStream, done: u64) -> Result<Option<Bytes>, CliError> {
+    let remaining = stream.content_length();
+    stream.next_chunk().await.map_err(|reason| {
+        let of =
+            remaining.map_or_else(String::new, |remaining| format!(" of {}", done + remaining));
+        CliError::other(format!(
+            "the backup was interrupted after {done}{of} bytes: {reason}"
+        ))
+    })
 }
 
 /// Adds a hint about `--stale` if there is no quorum.
@@ -357,14 +380,14 @@ fn add_stale_hint(error: CliError, stale: bool) -> CliError {
 
 /// Shows progress on standard error.
 struct Progress {
-    total: Option<u64>,
+    total: u64,
     is_terminal: bool,
     last_shown: Instant,
     has_shown: bool,
 }
 
 impl Progress {
-    fn new(total: Option<u64>) -> Progress {
+    fn new(total: u64) -> Progress {
         Progress {
             total,
             is_terminal: io::stderr().is_terminal(),
@@ -401,17 +424,10 @@ impl Progress {
     }
 }
 
-fn format_progress(done: u64, total: Option<u64>) -> String {
+fn format_progress(done: u64, total: u64) -> String {
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-    match total.filter(|total| *total > 0) {
-        Some(total) => format!(
-            "{:.1} of {:.1} MiB ({} %)",
-            mib(done),
-            mib(total),
-            done.saturating_mul(100) / total
-        ),
-        None => format!("{:.1} MiB", mib(done)),
-    }
+    let percent = done.saturating_mul(100) / total.max(1);
+    format!("{:.1} of {:.1} MiB ({percent} %)", mib(done), mib(total))
 }
 
 #[cfg(test)]
@@ -480,11 +496,6 @@ mod tests {
 
     #[test]
     fn progress_is_formatted_in_mib() {
-        assert_eq!(
-            format_progress(3 << 19, Some(3 << 20)),
-            "1.5 of 3.0 MiB (50 %)"
-        );
-        assert_eq!(format_progress(1 << 20, None), "1.0 MiB");
-        assert_eq!(format_progress(0, Some(0)), "0.0 MiB");
+        assert_eq!(format_progress(3 << 19, 3 << 20), "1.5 of 3.0 MiB (50 %)");
     }
 }

@@ -39,6 +39,9 @@ const MAX_ORIGIN_BYTES: u32 = 4096;
 /// Length of the magic, the version, and the length of the software's name.
 const SOFTWARE_OFFSET: usize = 10;
 
+/// No header is longer than this.
+pub const MAX_HEADER_BYTES: usize = SOFTWARE_OFFSET + 255 + 4 + MAX_ORIGIN_BYTES as usize + 8 + 4;
+
 /// Describes the origin of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupOrigin {

@@ -7,6 +7,7 @@ mod access_control;
 mod apply;
 mod away_members;
 mod backup;
+mod backup_limits;
 mod bootstrap;
 mod certificates;
 mod client_libraries;
