@@ -203,11 +203,10 @@ struct RecordSequence {
 
 impl RecordSequence {
     /// The digest of the next record.
-    fn digest(&mut self, record: &[u8]) -> digest::Digest {
+    fn digest(&self, record: &[u8]) -> digest::Digest {
         let mut context = digest::Context::new(&SHA256);
         context.update(&self.next_number.to_be_bytes());
         context.update(record);
-        self.next_number += 1;
         context.finish()
     }
 }
@@ -216,13 +215,17 @@ impl RecordAuthenticator {
     /// The tag of the next record to send.
     pub(crate) fn sign_next(&mut self, record: &[u8]) -> Tag {
         let digest = self.sent.digest(record);
+        self.sent.next_number += 1;
         sign(&self.sent.key, digest.as_ref())
     }
 
-    /// Verifies the tag of the next record from the other side.
+    /// Verifies the tag of the next record from the other side. A refused record does not advance the sequence, so
+    /// verifying it again fails again.
     pub(crate) fn verify_next(&mut self, record: &[u8], tag: &[u8]) -> bool {
         let digest = self.received.digest(record);
-        hmac::verify(&self.received.key, digest.as_ref(), tag).is_ok()
+        let is_valid = hmac::verify(&self.received.key, digest.as_ref(), tag).is_ok();
+        self.received.next_number += u64::from(is_valid);
+        is_valid
     }
 }
 
@@ -576,6 +579,18 @@ mod record_tests {
                 read.unwrap();
                 assert!(sent == received, "{length} bytes through {buffer}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_record_after_a_dropped_one_is_refused_at_every_read() {
+        let (mut client, mut server) = pair(1000);
+        client.authenticator.sign_next(b"dropped");
+        client.write_all(b"vote").await.unwrap();
+        client.flush().await.unwrap();
+        for _ in 0..3 {
+            let error = server.read_u8().await.unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         }
     }
 
