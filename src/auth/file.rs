@@ -12,6 +12,7 @@ use toml::de::{DeTable, DeValue};
 use toml::value::{Datetime, Offset};
 
 use crate::auth::rules::{AccessRules, Scope, Token, check_name, parse_hash};
+use crate::text::toml_file::explain_without_quoting;
 
 /// Each request is compared with all tokens, so their number is limited.
 const MAX_TOKENS: usize = 256;
@@ -58,9 +59,11 @@ impl AccessRules {
 /// Returns `None` if the document has neither tokens nor `anonymous`.
 fn parse_document(text: &str) -> Result<Option<AccessRules>, ParseError> {
     // The parser's syntax errors are fixed strings that do not quote the input.
-    let document = DeTable::parse(text).map_err(|error| ParseError {
-        offset: error.span().map_or(0, |span| span.start),
-        reason: error.message().replace('\n', " "),
+    let document = DeTable::parse(text).map_err(|error| {
+        let offset = error.span().map_or(0, |span| span.start);
+        let reason = explain_without_quoting(text, offset)
+            .unwrap_or_else(|| error.message().replace('\n', " "));
+        ParseError { offset, reason }
     })?;
     let (mut anonymous, mut tokens) = (None, Vec::new());
     for (key, value) in document.get_ref() {
@@ -194,6 +197,15 @@ mod tests {
             ("anonymous = []\nTOKEN", "line 2: "),
             ("anonymous = TOKEN", "line 1: "),
             ("anonymous = [] TOKEN", "line 1: "),
+            (
+                "anonymous = [TOKEN]",
+                "line 1: each string in a list must be in quotes",
+            ),
+            ("anonymous = [“TOKEN”]", "line 1: it has a curly quote"),
+            (
+                "\nanonymous =\u{a0}['TOKEN']",
+                "line 2: it has a no-break space",
+            ),
             ("TOKEN = 1\nTOKEN = 2", "line 2: duplicate key"),
             ("TOKEN = 1\nTOKEN.a = 2", "line 2: "),
             ("anonymous = 'TOKEN'", "line 1: anonymous must be a list"),

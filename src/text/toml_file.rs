@@ -38,13 +38,9 @@ pub(crate) fn explain_error(text: &str, error: &toml::de::Error) -> String {
         // Writing to a string does not fail.
         let _ = write!(message, ", {key}");
     }
-    let line_start = text
-        .get(..start)
-        .and_then(|before| before.rfind('\n'))
-        .map_or(0, |end| end + 1);
-    let hint = explain_non_ascii(line).or_else(|| {
-        if let Some(list_start) = find_unclosed_list(text.get(..start)?) {
-            return explain_list_error(text, list_start, line_start, start);
+    let hint = explain_without_quoting(text, start).or_else(|| {
+        if find_unclosed_list(text.get(..start)?).is_some() {
+            return None;
         }
         explain_bad_quotes(value)
             .or_else(|| explain_unquoted_value(key?, value))
@@ -52,6 +48,15 @@ pub(crate) fn explain_error(text: &str, error: &toml::de::Error) -> String {
     });
     let reason = hint.unwrap_or_else(|| error.message().replace('\n', " "));
     format!("{message}: {reason}")
+}
+
+/// Explains the mistakes at this position that can be named without quoting the text, which may contain a secret.
+pub(crate) fn explain_without_quoting(text: &str, position: usize) -> Option<String> {
+    let before = text.get(..position)?;
+    let line_start = before.rfind('\n').map_or(0, |end| end + 1);
+    let line = text.get(line_start..)?.lines().next().unwrap_or_default();
+    explain_non_ascii(line)
+        .or_else(|| explain_list_error(text, find_unclosed_list(before)?, line_start, position))
 }
 
 /// The number of the line that has this byte.
