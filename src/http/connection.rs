@@ -30,7 +30,7 @@ use crate::metrics::Metrics;
 use crate::net::accept::ConnectionPermit;
 use crate::security::socket::{ClientTlsAcceptor, is_from_this_machine};
 use client::ClientSocket;
-use uri_escape::{EscapingStream, UnreadBodyLen};
+use uri_escape::{EscapingStream, RequestLengths};
 
 /// How long a client may take to send a request's head. Idle connections are closed after the same time.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(120);
@@ -66,17 +66,18 @@ pub(super) async fn serve(
     let metrics = interface.state.metrics.clone();
     let client = ClientSocket::new(&socket, remote, stop.clone());
     let permit_ref = &permit;
-    let unread = UnreadBodyLen::default();
-    let service_unread = unread.clone();
+    let lengths = RequestLengths::default();
+    let service_lengths = lengths.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         permit_ref.mark_used();
-        let (unread, has_large_head) = (service_unread.clone(), has_large_head(&request));
-        let request = request.map(|body| unread.track(body));
+        let lengths = service_lengths.clone();
+        let has_large_head = lengths.head() > MAX_KEEP_ALIVE_HEAD_BYTES;
+        let request = request.map(|body| lengths.track(body));
         let response = interface.clone().handle_request(request, client.clone());
         async move {
             let mut response = response.await;
             // After a body that was not read, the start of the next request is unknown.
-            if has_large_head || !unread.is_empty() {
+            if has_large_head || !lengths.is_body_read() {
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
@@ -85,7 +86,7 @@ pub(super) async fn serve(
     });
     let stream = ClientStream::new(socket);
     let ended = match tls {
-        None => serve_stream(EscapingStream::new(stream, unread), service, &permit, stop).await,
+        None => serve_stream(EscapingStream::new(stream, lengths), service, &permit, stop).await,
         Some(acceptor) => {
             let accepted = tokio::select! {
                 accepted = acceptor.accept(stream, is_local) => accepted,
@@ -94,7 +95,7 @@ pub(super) async fn serve(
             };
             match accepted {
                 Ok(stream) => {
-                    let stream = EscapingStream::new(stream, unread);
+                    let stream = EscapingStream::new(stream, lengths);
                     serve_stream(stream, service, &permit, stop).await
                 }
                 Err(error) => {
@@ -154,23 +155,6 @@ where
     };
     connection.as_mut().graceful_shutdown();
     tokio::time::timeout(grace_period, connection).await.ok()
-}
-
-/// Whether the head of a request takes more memory than an idle connection may keep.
-fn has_large_head<B>(request: &Request<B>) -> bool {
-    let uri = request.uri();
-    let line = request.method().as_str().len()
-        + uri
-            .authority()
-            .map_or(0, |authority| authority.as_str().len())
-        + uri
-            .path_and_query()
-            .map_or(0, |target| target.as_str().len());
-    let fields = request
-        .headers()
-        .iter()
-        .map(|(name, value)| name.as_str().len() + value.len());
-    line + fields.sum::<usize>() > MAX_KEEP_ALIVE_HEAD_BYTES
 }
 
 fn is_write_timeout(error: &hyper::Error) -> bool {
@@ -403,21 +387,5 @@ mod tests {
         assert!(
             started_at.elapsed() >= LINGER_TIMEOUT && started_at.elapsed() < 2 * LINGER_TIMEOUT
         );
-    }
-
-    #[test]
-    fn all_parts_of_a_head_count_towards_its_size() {
-        let long = "x".repeat(MAX_KEEP_ALIVE_HEAD_BYTES);
-        let request = Request::builder;
-        for (head, expected) in [
-            (request().header("a", "b"), false),
-            (request().header("a", &long), true),
-            (request().header(&long, "b"), true),
-            (request().method(&*long), true),
-            (request().uri(format!("/?{long}")), true),
-            (request().uri(format!("http://{long}/")), true),
-        ] {
-            assert_eq!(has_large_head(&head.body(()).unwrap()), expected);
-        }
     }
 }

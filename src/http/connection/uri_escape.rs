@@ -4,12 +4,12 @@
 //! nsqlookupd treats `#` as data, and many HTTP clients send it unescaped.
 //!
 //! Only hyper knows where a body ends and the next request begins. So hyper receives at most one head at a time, and
-//! [`UnreadBodyLen`] holds what hyper found in that head: the length of the body that follows.
+//! [`RequestLengths`] holds the length of that head, and what hyper found in it: the length of the body that follows.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use axum::body::Bytes;
@@ -22,11 +22,17 @@ const UNKNOWN_LENGTH: u64 = u64::MAX;
 /// What hyper requires after a target. It rejects any other request.
 const HTTP_VERSION_PREFIX: &[u8] = b"HTTP/1.";
 
-/// How much of the current request's body has not been read.
+/// The lengths of the current request, which the stream and the service share.
 #[derive(Debug, Clone, Default)]
-pub(super) struct UnreadBodyLen(Arc<AtomicU64>);
+pub(super) struct RequestLengths(Arc<Lengths>);
 
-impl UnreadBodyLen {
+#[derive(Debug, Default)]
+struct Lengths {
+    head: AtomicUsize,
+    unread_body: AtomicU64,
+}
+
+impl RequestLengths {
     /// Records the length of a request's body as soon as hyper has parsed the head.
     pub(super) fn track(&self, body: Incoming) -> LengthTrackingBody {
         let length = if body.is_end_stream() {
@@ -34,29 +40,34 @@ impl UnreadBodyLen {
         } else {
             body.size_hint().exact().unwrap_or(UNKNOWN_LENGTH)
         };
-        self.set(length);
-        let unread = self.clone();
-        LengthTrackingBody { body, unread }
+        self.set_unread_body(length);
+        let lengths = self.clone();
+        LengthTrackingBody { body, lengths }
     }
 
     /// Whether the body has been read to its end.
-    pub(super) fn is_empty(&self) -> bool {
-        self.get() == 0
+    pub(super) fn is_body_read(&self) -> bool {
+        self.unread_body() == 0
     }
 
-    fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+    /// The bytes of the head that hyper has received, including the white space that it drops.
+    pub(super) fn head(&self) -> usize {
+        self.0.head.load(Ordering::Relaxed)
     }
 
-    fn set(&self, length: u64) {
-        self.0.store(length, Ordering::Relaxed);
+    fn unread_body(&self) -> u64 {
+        self.0.unread_body.load(Ordering::Relaxed)
+    }
+
+    fn set_unread_body(&self, length: u64) {
+        self.0.unread_body.store(length, Ordering::Relaxed);
     }
 }
 
 /// A request's body, which reports its end.
 pub(super) struct LengthTrackingBody {
     body: Incoming,
-    unread: UnreadBodyLen,
+    lengths: RequestLengths,
 }
 
 impl Body for LengthTrackingBody {
@@ -69,7 +80,7 @@ impl Body for LengthTrackingBody {
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if frame.is_none() {
-            self.unread.set(0);
+            self.lengths.set_unread_body(0);
         }
         Poll::Ready(frame)
     }
@@ -151,7 +162,7 @@ fn is_plain_head(received: &[u8]) -> bool {
 pub(super) struct EscapingStream<S> {
     stream: S,
     state: ParseState,
-    unread: UnreadBodyLen,
+    lengths: RequestLengths,
     /// Escaped bytes that hyper has not read yet.
     ready: Bytes,
     /// Bytes that were received after those, and are not examined yet.
@@ -166,11 +177,11 @@ struct Chunk {
 }
 
 impl<S> EscapingStream<S> {
-    pub(super) fn new(stream: S, unread: UnreadBodyLen) -> Self {
+    pub(super) fn new(stream: S, lengths: RequestLengths) -> Self {
         EscapingStream {
             stream,
             state: ParseState::default(),
-            unread,
+            lengths,
             ready: Bytes::new(),
             unparsed: Bytes::new(),
         }
@@ -178,9 +189,20 @@ impl<S> EscapingStream<S> {
 
     /// Returns the next chunk, which ends wherever the next head may begin.
     fn next_chunk(&mut self, received: &[u8]) -> Chunk {
-        let remaining = self.unread.get();
+        let remaining = self.lengths.unread_body();
         if self.state != ParseState::Body || remaining == 0 {
-            return self.next_head_chunk(received);
+            let earlier = if self.state == ParseState::Body {
+                0
+            } else {
+                self.lengths.head()
+            };
+            let chunk = self.next_head_chunk(received);
+            let length = chunk.escaped.as_ref().map_or(chunk.length, Vec::len);
+            self.lengths
+                .0
+                .head
+                .store(earlier + length, Ordering::Relaxed);
+            return chunk;
         }
         let length = if remaining == UNKNOWN_LENGTH {
             // A chunked body can end only at the end of a line.
@@ -188,7 +210,7 @@ impl<S> EscapingStream<S> {
             line.map_or(received.len(), |end| end + 1)
         } else {
             let length = (received.len() as u64).min(remaining);
-            self.unread.set(remaining - length);
+            self.lengths.set_unread_body(remaining - length);
             length as usize
         };
         Chunk {
@@ -310,11 +332,11 @@ mod tests {
     async fn requests(sent: &[u8], length: usize) -> Vec<String> {
         let (mut client, server) = duplex(length);
         let received = Arc::new(Mutex::new(Vec::new()));
-        let unread = UnreadBodyLen::default();
-        let stream = EscapingStream::new(server, unread.clone());
+        let lengths = RequestLengths::default();
+        let stream = EscapingStream::new(server, lengths.clone());
         let service = service_fn(|request: Request<Incoming>| {
             let (head, body) = request.into_parts();
-            let (body, received) = (unread.track(body), received.clone());
+            let (body, received) = (lengths.track(body), received.clone());
             async move {
                 let body = body.collect().await.unwrap().to_bytes();
                 let request = format!("{} {}", head.uri, body.escape_ascii());
@@ -384,5 +406,19 @@ mod tests {
                 "{sent}"
             );
         }
+    }
+
+    #[test]
+    fn every_byte_of_a_head_counts_towards_its_length() {
+        let lengths = RequestLengths::default();
+        let mut stream = EscapingStream::new((), lengths.clone());
+        let padded = format!("GET /# HTTP/1.1\r\na:{}b\r\n\r\n", " ".repeat(1000));
+        for piece in padded.as_bytes().chunks(100) {
+            stream.next_chunk(piece);
+        }
+        assert_eq!(lengths.head(), padded.replace('#', "%23").len());
+        let next = b"GET / HTTP/1.1\r\n\r\n";
+        stream.next_chunk(next);
+        assert_eq!(lengths.head(), next.len());
     }
 }
