@@ -74,6 +74,9 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
     };
     print_result(doctor.client_args.output, &json_result, &text)?;
     if findings.is_empty() {
+        tombstone_notes(&survey)
+            .iter()
+            .for_each(|note| print_note(&escape(note)));
         let unused = survey.unused_members().join(" or ");
         if !unused.is_empty() {
             print_note(&format!(
@@ -104,6 +107,23 @@ fn take_advance_warnings(survey: &mut Survey) -> BTreeSet<String> {
                 .extract_if(.., |warning| !warning.starts_with(DIFFERENCE_PREFIX))
         })
         .collect()
+}
+
+/// Names the nsqds that a tombstone hides. That is how a topic is drained, so it is not a finding while the topic has
+/// other nsqds.
+fn tombstone_notes(survey: &Survey) -> Vec<String> {
+    let is_checked = |topic: &String| survey.topic.as_ref().is_none_or(|wanted| wanted == topic);
+    let note = |nsqd: &SurveyedNsqd| {
+        let hidden = nsqd
+            .tombstones
+            .iter()
+            .filter(|(topic, is_hidden)| **is_hidden && is_checked(topic));
+        let topics = Vec::from_iter(hidden.map(|(topic, _)| topic.as_str())).join(", ");
+        let address = join_host_port(&nsqd.host, nsqd.tcp_port);
+        (!topics.is_empty())
+            .then(|| format!("note: a tombstone hides {address} from new consumers of {topics}"))
+    };
+    survey.nsqds.iter().filter_map(note).collect()
 }
 
 fn describe_checked(survey: &Survey) -> String {
@@ -386,5 +406,33 @@ async fn probe_nsqd(nsqd: &SurveyedNsqd) -> ProbeResult {
         }
         Ok(_) => ProbeResult::Verified,
         Err(reason) => ProbeResult::HttpUnreachable(reason),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn survey(topic: Option<&str>) -> Survey {
+        let nsqd = SurveyedNsqd {
+            host: "h1".into(),
+            tcp_port: 4150,
+            tombstones: [("mails".into(), false), ("orders".into(), true)].into(),
+            ..SurveyedNsqd::default()
+        };
+        Survey {
+            members: Vec::new(),
+            topic: topic.map(String::from),
+            topics: Vec::new(),
+            nsqds: vec![nsqd],
+        }
+    }
+
+    #[test]
+    fn an_nsqd_that_is_hidden_for_a_checked_topic_is_noted() {
+        let note = ["note: a tombstone hides h1:4150 from new consumers of orders"];
+        assert_eq!(tombstone_notes(&survey(None)), note);
+        assert_eq!(tombstone_notes(&survey(Some("orders"))), note);
+        assert_eq!(tombstone_notes(&survey(Some("mails"))), [""; 0]);
     }
 }
