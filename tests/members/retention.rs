@@ -139,6 +139,13 @@ fn pin_and_unpin_report_when_they_have_no_effect() {
     let mut nsqd = member.connect_nsqd("h1");
     nsqd.register_with_retry("live#ephemeral", "billing");
     nsqd.register_with_retry("orders", "billing");
+    for names in [
+        "topic=live%23ephemeral",
+        "topic=orders&channel=tail%23ephemeral",
+    ] {
+        let declared = member.post(&format!("/declare?set=shop&{names}")).unwrap();
+        assert_eq!(declared.status, 400, "{names}");
+    }
     let refused = run("channel pin live#ephemeral billing");
     assert!(
         refused.code != Some(0) && refused.stderr.contains("cannot be pinned"),

@@ -68,13 +68,9 @@ pub(in crate::http) fn pin_channel<const PINNED: bool>(query: &QueryParams) -> R
     pin(topic, Some(channel), PINNED)
 }
 
-/// An ephemeral name disappears with its last nsqd even if it is pinned, so such a pin is rejected.
 fn pin(topic: String, channel: Option<String>, pinned: bool) -> RequestedEvent {
-    if pinned && is_ephemeral(&topic) {
-        return Err(HttpError::InvalidArg("TOPIC"));
-    }
-    if pinned && channel.as_deref().is_some_and(is_ephemeral) {
-        return Err(HttpError::InvalidArg("CHANNEL"));
+    if pinned {
+        reject_ephemeral(&topic, channel.as_deref())?;
     }
     Ok(Some(Event::Pin {
         topic,
@@ -85,12 +81,29 @@ fn pin(topic: String, channel: Option<String>, pinned: bool) -> RequestedEvent {
 
 /// POST /declare, and /withdraw.
 pub(in crate::http) fn declare<const DECLARED: bool>(query: &QueryParams) -> RequestedEvent {
+    let set = query.require_name("set", "SET")?;
+    let topic = query.require_name("topic", "TOPIC")?;
+    let channel = query.optional_name("channel", "CHANNEL")?;
+    if DECLARED {
+        reject_ephemeral(&topic, channel.as_deref())?;
+    }
     Ok(Some(Event::Declare {
-        set: query.require_name("set", "SET")?,
-        topic: query.require_name("topic", "TOPIC")?,
-        channel: query.optional_name("channel", "CHANNEL")?,
+        set,
+        topic,
+        channel,
         declared: DECLARED,
     }))
+}
+
+/// An ephemeral name disappears with its last nsqd, so neither a pin nor a declaration could keep it.
+fn reject_ephemeral(topic: &str, channel: Option<&str>) -> Result<(), HttpError> {
+    if is_ephemeral(topic) {
+        Err(HttpError::InvalidArg("TOPIC"))
+    } else if channel.is_some_and(is_ephemeral) {
+        Err(HttpError::InvalidArg("CHANNEL"))
+    } else {
+        Ok(())
+    }
 }
 
 fn topic_and_channel(query: &QueryParams) -> Result<(String, String), HttpError> {
