@@ -279,8 +279,14 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
     let ago = |at| format_seconds(context.elapsed_ms(at));
     if attachments.is_empty() {
         clauses.push("is connected to no member".into());
-        if let Some(TopicLoss::Disconnected(at)) = explanation.loss {
-            clauses.push(format!("disconnected {} ago", ago(at)));
+        match explanation.loss {
+            Some(TopicLoss::Disconnected(at)) => {
+                clauses.push(format!("disconnected {} ago", ago(at)))
+            }
+            Some(TopicLoss::Unregistered(_)) => {}
+            // The history does not have the HTTP port, by which a connected nsqd can also be named.
+            None => clauses
+                .push("has no recent history at this port, which must be its TCP port".into()),
         }
     }
     let members_hidden_by = |hidden| {
@@ -637,7 +643,8 @@ mod tests {
             vec![],
             None,
             None,
-            "is not listed for orders: it is connected to no member",
+            "is not listed for orders: it is connected to no member; it has no recent history at this port, which \
+             must be its TCP port",
         );
         for (hidden, why) in [
             (
