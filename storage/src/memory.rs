@@ -4,13 +4,13 @@ use std::fs::read_to_string;
 use std::path::Path;
 
 /// The layouts of cgroup v2 and v1: the text before the group in `/proc/self/cgroup`, the root directory of all groups,
-/// and the file with a group's limit.
-const CGROUP_LAYOUTS: [(&str, &str, &str); 2] = [
-    ("0::/", "/sys/fs/cgroup", "memory.max"),
+/// and the files with a group's limits. Above `memory.high`, the kernel throttles a process so much that it seems to hang.
+const CGROUP_LAYOUTS: [(&str, &str, &[&str]); 2] = [
+    ("0::/", "/sys/fs/cgroup", &["memory.max", "memory.high"]),
     (
         ":memory:/",
         "/sys/fs/cgroup/memory",
-        "memory.limit_in_bytes",
+        &["memory.limit_in_bytes"],
     ),
 ];
 
@@ -31,18 +31,20 @@ fn cgroup_limit() -> Option<u64> {
     let cgroups = read_to_string("/proc/self/cgroup").ok()?;
     CGROUP_LAYOUTS
         .into_iter()
-        .filter_map(|(prefix, root, file)| {
+        .filter_map(|(prefix, root, files)| {
             let (_, group) = cgroups.lines().find_map(|line| line.split_once(prefix))?;
-            let group = Path::new(root).join(group);
-            group
-                .ancestors()
-                .take_while(|group| group.starts_with(root))
-                .filter_map(|group| {
-                    let limit = read_to_string(group.join(file)).ok()?;
-                    limit.trim().parse::<u64>().ok()
-                })
-                .min()
+            lowest_limit(Path::new(root), group, files)
         })
+        .min()
+}
+
+/// The lowest number in these files of a group and of its ancestors. A file without a limit contains `max`.
+fn lowest_limit(root: &Path, group: &str, files: &[&str]) -> Option<u64> {
+    root.join(group)
+        .ancestors()
+        .take_while(|group| group.starts_with(root))
+        .flat_map(|group| files.iter().map(|file| group.join(file)))
+        .filter_map(|file| read_to_string(file).ok()?.trim().parse().ok())
         .min()
 }
 
@@ -69,5 +71,20 @@ mod tests {
     fn used_memory_is_below_total_memory() {
         let (used, total) = (used_bytes().unwrap(), total_bytes().unwrap());
         assert!(0 < used && used < total, "{used} of {total}");
+    }
+
+    #[test]
+    fn the_lowest_limit_of_a_group_and_its_ancestors_counts() {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(root.path().join("slice/service")).unwrap();
+        let [(_, _, files), _] = CGROUP_LAYOUTS;
+        for (file, content, expected) in [
+            ("slice/service/memory.max", "max\n", None),
+            ("slice/memory.max", "300\n", Some(300)),
+            ("slice/service/memory.high", "200\n", Some(200)),
+        ] {
+            std::fs::write(root.path().join(file), content).unwrap();
+            assert_eq!(lowest_limit(root.path(), "slice/service", files), expected);
+        }
     }
 }
