@@ -32,8 +32,22 @@ spec:
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- with $lookupd.serviceAccountName }}
+      serviceAccountName: {{ . }}
+      {{- end }}
+      {{- with $lookupd.priorityClassName }}
+      priorityClassName: {{ . }}
+      {{- end }}
       securityContext:
         {{- toYaml $lookupd.podSecurityContext | nindent 8 }}
+      {{- with $lookupd.nodeSelector }}
+      nodeSelector:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with $lookupd.tolerations }}
+      tolerations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: apply
           image: {{ include "raftlookupd.image" . | quote }}
@@ -49,6 +63,8 @@ spec:
                   name: {{ . }}
                   key: token
             {{- end }}
+          resources:
+            {{- toYaml $lookupd.resources | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
