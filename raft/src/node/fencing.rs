@@ -27,6 +27,7 @@ use crate::cluster_state::identity::{OwnMembership, relearn};
 use crate::cluster_state::view::ClusterView;
 use crate::config::{BootstrapMode, MemberConfig};
 use crate::consensus::log_store::log_info;
+use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::health::describe_rollback;
 use crate::node::startup::OpenedMember;
@@ -270,10 +271,17 @@ pub(crate) async fn report_address_periodically(
     }
 }
 
-/// Stores the watermarks of the peers periodically, for as long as the member runs.
-pub(crate) async fn persist_known_peers_periodically(verifier: Arc<PeerVerifier>) {
+/// Stores the watermarks of the peers periodically, and forgets removed peers, for as long as the member runs.
+pub(crate) async fn persist_known_peers_periodically(
+    verifier: Arc<PeerVerifier>,
+    state: Arc<RegistryState>,
+) {
     loop {
         tokio::time::sleep(KNOWN_PEERS_PERSIST_INTERVAL).await;
+        // Unlike the membership, the registry has a removal only once it is committed.
+        state.read(|db| {
+            verifier.forget_removed(|id| db.member(id).is_some_and(|member| member.removed))
+        });
         let verifier = verifier.clone();
         let stored = run_blocking(move || Ok(verifier.persist()?)).await;
         if let Err(error) = stored {

@@ -216,7 +216,7 @@ impl Node {
         ));
         let (me, verifier) = (self.local_identity.clone(), self.verifier.clone());
         tasks.spawn(stop_when_fenced(me, fatal_sender.clone()));
-        tasks.spawn(persist_known_peers_periodically(verifier));
+        tasks.spawn(persist_known_peers_periodically(verifier, state.clone()));
         tasks.spawn(self.pending_disconnects.clone().persist_periodically());
         tasks.spawn(self.report_collector().run());
     }

@@ -232,6 +232,13 @@ impl PeerVerifier {
         Ok(())
     }
 
+    /// Forgets removed members, so that later starts do not dial addresses that may belong to strangers.
+    pub(crate) fn forget_removed(&self, is_removed: impl Fn(MemberId) -> bool) {
+        let mut state = self.state.lock();
+        let has_changed = state.known_peers.forget_removed(is_removed);
+        state.is_dirty |= has_changed;
+    }
+
     /// Stores pending changes.
     pub(crate) fn persist(&self) -> raftlookupd_storage::Result<()> {
         let Some(file) = &self.file else {

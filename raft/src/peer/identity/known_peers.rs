@@ -130,6 +130,14 @@ impl KnownPeers {
         true
     }
 
+    /// Forgets the records of removed members, whose node ids are never used again. Returns whether there were any. Their
+    /// processes stay verified, because a member may still have to be told of its removal.
+    pub(crate) fn forget_removed(&mut self, is_removed: impl Fn(MemberId) -> bool) -> bool {
+        let count = self.stored.0.len();
+        self.stored.0.retain(|id, _| !is_removed(*id));
+        self.stored.0.len() < count
+    }
+
     /// Marks a recorded process as verified. Its predecessor is no longer accepted.
     pub(crate) fn mark_verified(&mut self, id: MemberId, boot_id: u64) {
         self.verified.insert(id, boot_id);
@@ -156,6 +164,19 @@ mod tests {
             candidate: 1,
             next_index,
         }
+    }
+
+    #[test]
+    fn only_removed_members_are_forgotten() {
+        let mut peers = KnownPeers::default();
+        for (id, name) in [(2, "b"), (3, "c")] {
+            peers.record_process(id, 7, name, name);
+            peers.mark_verified(id, 7);
+        }
+        assert!(peers.forget_removed(|id| id == 3) && !peers.forget_removed(|id| id == 3));
+        assert!(peers.is_verified(3, 7));
+        let restarted = KnownPeers::from_stored(peers.to_stored());
+        assert_eq!(Vec::from_iter(restarted.iter().map(|(id, _)| id)), [2]);
     }
 
     #[test]
