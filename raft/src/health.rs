@@ -239,7 +239,7 @@ impl Alarm {
                 format!("{member} cannot write scheduled backups: {reason}")
             }
             Alarm::FileUnusable { flag, reason } => format!(
-                "{member} cannot load the changed file for --{flag}, so its next start would fail: {reason}"
+                "{member} cannot load the changed file for --{flag}, and keeps the previous one until it restarts: {reason}"
             ),
             Alarm::RolledBack { witness } => format!(
                 "{}: {member} rejoins as a new member as soon as the cluster has a quorum without it",
@@ -703,7 +703,7 @@ mod tests {
                 "writes at a take 2.3 s: check the disk of the leader, b, and its link to a",
                 "writes at b take 2.3 s: check the disk of the leader, b, and its links to the other members",
                 "c cannot write scheduled backups: no such directory",
-                "c cannot load the changed file for --tls-cert, so its next start would fail: it has no certificate",
+                "c cannot load the changed file for --tls-cert, and keeps the previous one until it restarts: it has no certificate",
             ]
         );
     }

@@ -78,7 +78,7 @@ fn tokens_decide_who_may_write() {
     let message = "cannot use the changed files, keeping the previous ones: correct them";
     wait_until("it is reported", || member.log().contains(message));
     let health = run_with_token(member, &reader, &["status"]).expect_code(1);
-    let alarm = "a cannot load the changed file for --auth-file, so its next start would fail";
+    let alarm = "a cannot load the changed file for --auth-file, and keeps the previous one until it restarts";
     assert!(health.stdout.contains(alarm), "{health:?}");
     run_with_token(member, &writer, &["topic", "create", "mails"]).expect_code(0);
     fs::write(
