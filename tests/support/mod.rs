@@ -30,8 +30,8 @@ pub mod unlist_deadline;
 pub mod watcher;
 pub mod workload;
 
-use std::collections::BTreeSet;
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
+use std::ops::Range;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -69,21 +69,34 @@ pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     wait_for(description, || condition().then_some(()));
 }
 
-/// Returns a free port that this test process has not used yet. It is below the ephemeral range, so that outgoing
-/// connections cannot take the port of a member that is being restarted.
+/// Pauses before a refused request is repeated, for longer each time. While commits are slow, a session that never
+/// pauses has no budget to wait for a commit, and is refused every time.
+pub fn back_off(first_attempt: Instant) {
+    std::thread::sleep(first_attempt.elapsed() / 4);
+}
+
+/// The ports of tests are below the ephemeral range, so that outgoing connections cannot take the port of a member that
+/// is being restarted.
+const PORTS: Range<u16> = 15_000..32_000;
+
+const PORTS_PER_BLOCK: u16 = 100;
+
+/// Returns a free port that no running test process has used.
+///
+/// The port of a stopped member looks free, and clients of that member would reach whoever takes it. So each process
+/// reserves blocks of TCP ports, by binding the UDP port with the first number of the block until it exits.
 pub fn free_port() -> u16 {
-    static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut used_ports = USED_PORTS.lock();
-    let mut candidate = 15_000 + (std::process::id() % 1_500) as u16 * 11;
+    static BLOCKS: Mutex<Vec<(UdpSocket, Range<u16>)>> = Mutex::new(Vec::new());
+    let mut blocks = BLOCKS.lock();
     loop {
-        candidate = if candidate >= 31_990 {
-            15_000
-        } else {
-            candidate + 1
-        };
-        if !used_ports.contains(&candidate) && TcpListener::bind(("127.0.0.1", candidate)).is_ok() {
-            used_ports.insert(candidate);
-            return candidate;
+        let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+        if let Some(port) = blocks.last_mut().and_then(|(_, ports)| ports.find(is_free)) {
+            return port;
         }
+        let block = PORTS.step_by(PORTS_PER_BLOCK.into()).find_map(|first| {
+            let reservation = UdpSocket::bind(("127.0.0.1", first)).ok()?;
+            Some((reservation, first..first + PORTS_PER_BLOCK))
+        });
+        blocks.push(block.expect("other tests have reserved all ports"));
     }
 }

@@ -2,9 +2,9 @@
 
 use std::io::{ErrorKind, Read, Result, Write};
 use std::net::{Shutdown, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use super::wait_until;
+use super::{back_off, wait_until};
 
 /// A session of a simulated nsqd.
 pub struct FakeNsqd {
@@ -64,11 +64,13 @@ impl FakeNsqd {
 
     /// Sends a command, and retries while the member has no quorum, which is not a failure on a busy machine.
     pub fn command_with_retry(&mut self, line: &str) {
+        let started = Instant::now();
         wait_until(&format!("{line} is committed"), || {
             match self.command(line).unwrap().as_str() {
                 "OK" => true,
                 response => {
                     assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+                    back_off(started);
                     false
                 }
             }
