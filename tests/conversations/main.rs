@@ -61,6 +61,7 @@ mod support;
 
 mod connection;
 mod json;
+mod retries;
 mod runner;
 mod script;
 mod servers;
@@ -69,10 +70,12 @@ mod text;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use retries::Retries;
 use runner::ConversationRunner;
 use script::Script;
-use servers::{ServerKind, Servers};
+use servers::{Ports, ServerKind, Servers};
 
 #[test]
 fn conversations_pass_with_one_member() {
@@ -91,6 +94,24 @@ fn conversations_pass_with_nsqlookupd() {
     }
 }
 
+#[test]
+fn a_server_that_refuses_every_second_request_fails() {
+    let refuses = AtomicBool::new(true);
+    let http = support::mock_http::serve(move |_, _| {
+        let is_refused = refuses.fetch_not(Ordering::Relaxed);
+        (if is_refused { 503 } else { 200 }, String::new())
+    });
+    let steps = "POST /topic/create?topic=orders\n200\n".repeat(10);
+    let script = Script::parse(&format!("## Writes\n{steps}")).unwrap();
+    let (retries, ports) = (Retries::default(), vec![Ports { tcp: 0, http }]);
+    let mut runner = ConversationRunner::new(&ServerKind::OneMember, ports, &retries, 0);
+    runner.run(&script.conversations[0]).unwrap();
+    assert_eq!(
+        retries.failures(),
+        ["10 of 10 POST requests were refused or stale"]
+    );
+}
+
 /// Runs all scripts. Scripts with the same flags share their servers.
 fn run_all_scripts(server_kind: &ServerKind) {
     let mut by_flags: BTreeMap<Vec<String>, Vec<(String, Script)>> = BTreeMap::new();
@@ -98,15 +119,16 @@ fn run_all_scripts(server_kind: &ServerKind) {
         let scripts = by_flags.entry(script.flags.clone()).or_default();
         scripts.push((name, script));
     }
-    let failures: Vec<String> = std::thread::scope(|scope| {
+    let retries = &Retries::default();
+    let mut failures: Vec<String> = std::thread::scope(|scope| {
         let threads: Vec<_> = by_flags
             .iter()
             .map(|(flags, scripts)| {
                 scope.spawn(move || {
                     let servers = Servers::start(server_kind, flags);
-                    let failures_of_thread = scripts
-                        .iter()
-                        .flat_map(|(name, script)| run_script(server_kind, &servers, name, script));
+                    let failures_of_thread = scripts.iter().flat_map(|(name, script)| {
+                        run_script(server_kind, &servers, retries, name, script)
+                    });
                     failures_of_thread.collect::<Vec<String>>()
                 })
             })
@@ -114,18 +136,16 @@ fn run_all_scripts(server_kind: &ServerKind) {
         let ended = threads.into_iter().map(|thread| thread.join());
         ended.flat_map(Result::unwrap).collect()
     });
+    failures.extend(retries.failures());
     let count = failures.len();
-    assert!(
-        count == 0,
-        "{count} conversations went otherwise:\n\n{}",
-        failures.join("\n\n")
-    );
+    assert!(count == 0, "{count} failures:\n\n{}", failures.join("\n\n"));
 }
 
 /// Runs a script, and returns its failures.
 fn run_script(
     server_kind: &ServerKind,
     servers: &Servers,
+    retries: &Retries,
     name: &str,
     script: &Script,
 ) -> Vec<String> {
@@ -139,7 +159,7 @@ fn run_script(
         if skipped {
             continue;
         }
-        let mut runner = ConversationRunner::new(server_kind, servers.ports(), number);
+        let mut runner = ConversationRunner::new(server_kind, servers.ports(), retries, number);
         let result = runner.run(conversation);
         // The next conversation needs an empty registry, even after a failure.
         let cleaned = runner.clean_up();

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use crate::connection::{Connection, HttpResponse};
 use crate::json::Json;
+use crate::retries::Retries;
 use crate::script::{
     BodyPattern, ConnectMode, Conversation, ExpectedResponse, ProgramStep, Request, SendAction,
     Step, Stream, When, encode_identify,
 };
 use crate::servers::{Ports, Process, ServerKind};
-use crate::support::WAIT_TIMEOUT;
+use crate::support::{WAIT_TIMEOUT, back_off};
 use crate::text::{RemoteAddresses, TextPattern};
 
 /// Interval between the attempts of an `eventually`.
@@ -19,6 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct ConversationRunner<'a> {
     kind: &'a ServerKind,
     ports: Vec<Ports>,
+    retries: &'a Retries,
     /// The member that the nsqds connect to, and the one that received the last HTTP request.
     tcp_member: usize,
     last_http_member: usize,
@@ -35,11 +37,13 @@ impl<'a> ConversationRunner<'a> {
     pub fn new(
         server_kind: &'a ServerKind,
         ports: Vec<Ports>,
+        retries: &'a Retries,
         number: usize,
     ) -> ConversationRunner<'a> {
         ConversationRunner {
             kind: server_kind,
             ports,
+            retries,
             tcp_member: number,
             last_http_member: number,
             connections: BTreeMap::new(),
@@ -183,19 +187,25 @@ impl<'a> ConversationRunner<'a> {
     }
 
     fn expect_v1_response(&mut self, name: &str, expected: &BodyPattern) -> Result<(), String> {
-        let started = Instant::now();
+        let (started, mut was_retried) = (Instant::now(), false);
         loop {
             let connection = self.connection(name)?;
             let response = connection
                 .read_v1_response()?
                 .ok_or("the connection is closed instead")?;
-            // Not a failure on a busy machine.
+            // On a busy machine, this happens now and then.
             if response.starts_with(b"E_UNAVAILABLE")
                 && started.elapsed() < WAIT_TIMEOUT
                 && let Some(command) = connection.last_command.clone()
             {
+                back_off(started);
                 connection.send(&command);
+                was_retried = true;
                 continue;
+            }
+            // Pipelined commands are not repeated, so they do not count.
+            if connection.last_command.is_some() {
+                self.retries.record("V1", was_retried);
             }
             return if self.matches(expected, &response) {
                 Ok(())
@@ -224,17 +234,20 @@ impl<'a> ConversationRunner<'a> {
         })
     }
 
-    /// Sends a request, and retries if the member has no quorum, which is not a failure on a busy
+    /// Sends a request, and retries if the member has no quorum, which happens now and then on a busy
     /// machine.
     fn request(&mut self, request: &Request) -> Result<HttpResponse, String> {
-        let started = Instant::now();
+        let (started, mut was_retried) = (Instant::now(), false);
         loop {
             let response = self.exchange(request)?;
             let stale = response.header("x-raftlookupd-consistency") == Some("stale");
             let should_retry = stale || matches!(response.status, 503 | 504);
             if !should_retry || started.elapsed() > WAIT_TIMEOUT {
+                self.retries.record(&request.method, was_retried);
                 return Ok(response);
             }
+            back_off(started);
+            was_retried = true;
         }
     }
 
