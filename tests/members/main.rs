@@ -60,6 +60,7 @@ mod startup_errors;
 mod stuck_disk;
 #[path = "../support/mod.rs"]
 mod support;
+mod sync_order;
 mod ui;
 mod upgrade;
 mod watch;

@@ -5,11 +5,11 @@
 //! permitted.
 
 use std::collections::BTreeMap;
-use std::process::Command;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::skip::skip;
+use crate::support::strace::{can_trace, read_trace, strace_prelude};
 use crate::support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, time_limit};
 use crate::support::wait_until;
 
@@ -22,30 +22,17 @@ const TEST_DURATION: Duration = Duration::from_secs(12);
 /// A slow leader steps down within about four seconds.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Returns a command prefix that delays the fsyncs of a program. The program keeps its process id.
-fn strace_args(fsync_delay: Duration) -> Vec<String> {
-    let delay = format!(
-        "inject=fsync,fdatasync:delay_exit={}",
-        fsync_delay.as_micros()
-    );
-    "strace -D -f --seccomp-bpf -qq -o /dev/null -e trace=fsync,fdatasync -e"
-        .split(' ')
-        .map(String::from)
-        .chain([delay])
-        .collect()
-}
-
-fn can_trace() -> bool {
-    let args = strace_args(FSYNC_DELAY);
-    let traced = Command::new(&args[0]).args(&args[1..]).arg("true").output();
-    traced.is_ok_and(|traced| traced.status.success() && traced.stderr.is_empty())
+/// Returns a shell prelude that delays the fsyncs of a member.
+fn slow_disk_prelude(fsync_delay: Duration) -> String {
+    let delay = fsync_delay.as_micros();
+    let options = format!("-e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_exit={delay}");
+    strace_prelude(Path::new("/dev/null"), &options)
 }
 
 /// After a failed fsync, the page cache has data that is not on the disk.
 #[test]
 fn a_start_drops_cached_data_before_it_reads_a_file() {
     if !can_trace() {
-        skip("install strace, and permit tracing");
         return;
     }
     let mut cluster = Cluster::start(1, &[]);
@@ -53,25 +40,18 @@ fn a_start_drops_cached_data_before_it_reads_a_file() {
     member.post("/topic/create?topic=orders").unwrap();
     member.kill();
     let trace = member.data_path.with_extension("trace");
-    let calls = "trace=openat,close,read,pread64,fadvise64";
-    member.shell_prelude = format!(
-        "exec strace -D -f --seccomp-bpf -qq -o {} -e {calls} \"$0\" \"$@\"",
-        trace.display()
-    );
+    member.shell_prelude = strace_prelude(&trace, "-e trace=openat,close,read,pread64,fadvise64");
     member.start();
     member.wait_ready();
     let data_path = format!("{}/", member.data_path.display());
     // The file of each descriptor, until its cached data is dropped.
     let mut cached: BTreeMap<&str, &str> = BTreeMap::new();
     let mut dropped = Vec::new();
-    let trace = std::fs::read_to_string(trace).unwrap();
-    let lines = complete_syscalls(&trace);
-    for line in &lines {
-        let Some((call, rest)) = line.split_once('(') else {
-            continue;
-        };
+    let calls = read_trace(&trace);
+    for call in &calls {
+        let rest = &call.text;
         let descriptor = rest.split([',', ')']).next().unwrap();
-        match call {
+        match call.name.as_str() {
             "openat" => {
                 let opened = rest.rsplit(' ').next().unwrap();
                 let path = rest.split('"').nth(1).unwrap_or_default();
@@ -85,30 +65,12 @@ fn a_start_drops_cached_data_before_it_reads_a_file() {
             }
             "fadvise64" => dropped.extend(cached.remove(descriptor)),
             "close" => drop(cached.remove(descriptor)),
-            _ => assert!(!cached.contains_key(descriptor), "{line}: {cached:?}"),
+            _ => assert!(!cached.contains_key(descriptor), "{call:?}: {cached:?}"),
         }
     }
     for file in ["log/0000000000000001.log", "mark", "identity", "starts"] {
         assert!(dropped.contains(&file), "{file}: {dropped:?}");
     }
-}
-
-/// Returns the traced system calls, in the order in which they returned. strace splits a call into two lines if another
-/// thread made a call in between.
-fn complete_syscalls(trace: &str) -> Vec<String> {
-    let mut unfinished = BTreeMap::new();
-    let calls = trace.lines().filter_map(|line| {
-        let (thread, call) = line.split_once(' ')?;
-        if let Some(begin) = call.strip_suffix("<unfinished ...>") {
-            unfinished.insert(thread, begin.trim());
-            return None;
-        }
-        Some(match call.split_once(" resumed>") {
-            Some((_, end)) => format!("{}{end}", unfinished.remove(thread)?),
-            None => call.trim().to_string(),
-        })
-    });
-    calls.collect()
 }
 
 fn term(cluster: &Cluster) -> u64 {
@@ -119,12 +81,11 @@ fn term(cluster: &Cluster) -> u64 {
 #[test]
 fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
     if !can_trace() {
-        skip("install strace, and permit tracing");
         return;
     }
     let mut cluster = Cluster::prepare(3, &[]);
     for member in &mut cluster.members {
-        member.shell_prelude = format!("exec {} \"$0\" \"$@\"", strace_args(FSYNC_DELAY).join(" "));
+        member.shell_prelude = slow_disk_prelude(FSYNC_DELAY);
         member.start();
     }
     cluster.wait_ready();
@@ -163,7 +124,6 @@ fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
 #[test]
 fn a_leader_with_a_slow_disk_steps_down_even_right_after_a_transfer() {
     if !can_trace() {
-        skip("install strace, and permit tracing");
         return;
     }
     // What counts as slow depends on the election timeout.
@@ -171,10 +131,7 @@ fn a_leader_with_a_slow_disk_steps_down_even_right_after_a_transfer() {
     let leader = cluster.leader();
     let slow = &mut cluster.members[(leader + 1) % 3];
     slow.kill();
-    slow.shell_prelude = format!(
-        "exec {} \"$0\" \"$@\"",
-        strace_args(2 * FSYNC_DELAY).join(" ")
-    );
+    slow.shell_prelude = slow_disk_prelude(2 * FSYNC_DELAY);
     slow.start();
     slow.wait_ready();
     let (fast, slow) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);

@@ -24,6 +24,7 @@ pub mod nsqd;
 pub mod proxy;
 pub mod short_lived_nsqds;
 pub mod skip;
+pub mod strace;
 pub mod timing;
 pub mod traffic;
 pub mod unlist_deadline;
