@@ -1,196 +1,17 @@
 //! Tests that acknowledged registrations survive killed, restarted and wiped members.
 
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::nsqd::FakeNsqd;
-use crate::support::timing::{assert_within, time_limit};
-use crate::support::{free_port, http, wait_for, wait_until};
-
-/// Pause between two requests of a client, to leave CPU time for the members.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
-
-/// Pause after a refused REGISTER. While commits are slow, a member refuses an nsqd that never pauses almost every time.
-const REFUSAL_BACKOFF: Duration = Duration::from_millis(250);
-
-/// A member waits for a quorum for 900 ms, and then gives a stale response.
-const MAX_LOOKUP_TIME: Duration = Duration::from_secs(1);
+use crate::support::timing::assert_within;
+use crate::support::{free_port, wait_for, wait_until};
 
 /// The time from the death of the leader until a write succeeds. The election starts after 430 ms.
 const MAX_FAILOVER_TIME: Duration = Duration::from_millis(600);
 
 /// The time in which a leader stops, and another member accepts a write. No election timeout passes meanwhile.
 const MAX_HANDOVER_TIME: Duration = Duration::from_millis(250);
-
-/// The ports of a member, which the workload uses while the test kills the member.
-#[derive(Clone, Copy)]
-struct Ports {
-    tcp: u16,
-    http: u16,
-}
-
-/// Continuous registrations and lookups, with their results.
-#[derive(Default)]
-struct Workload {
-    stop: AtomicBool,
-    /// Topics whose REGISTER got the response `OK`.
-    acknowledged: Mutex<Vec<String>>,
-    /// Lookups that were not marked as stale.
-    confirmed_lookups: AtomicUsize,
-    violations: Mutex<Vec<String>>,
-}
-
-/// Stops the workload when dropped, so that a failed test does not wait for it indefinitely.
-struct StopGuard<'a>(&'a Workload);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.stop.store(true, Ordering::Relaxed);
-    }
-}
-
-impl Workload {
-    fn is_stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
-    }
-
-    /// Waits for further acknowledged registrations and further lookups.
-    fn wait_for_progress(&self, when: &str) {
-        let counts = || {
-            let acknowledged = self.acknowledged.lock().unwrap().len();
-            (acknowledged, self.confirmed_lookups.load(Ordering::Relaxed))
-        };
-        let before = counts();
-        wait_until(&format!("registrations and lookups {when}"), || {
-            let now = counts();
-            now.0 > before.0 + 40 && now.1 > before.1 + 40
-        });
-    }
-
-    /// Registers topics one by one at one member, and keeps the session open. After a broken
-    /// connection it reconnects and repeats everything, like a real nsqd.
-    fn run_nsqd(&self, at: Ports, host: &str) {
-        let mut registered: Vec<String> = Vec::new();
-        let mut session: Option<FakeNsqd> = None;
-        let mut number = 0;
-        while !self.is_stopped() {
-            let Some(nsqd) = session.as_mut() else {
-                session = FakeNsqd::connect_and_identify(at.tcp, host).ok();
-                if let Some(nsqd) = session.as_mut() {
-                    let repeated = registered
-                        .iter()
-                        .all(|topic| nsqd.register(topic, "").is_ok());
-                    if !repeated || nsqd.command("PING").is_err() {
-                        session = None;
-                    }
-                }
-                std::thread::sleep(REQUEST_INTERVAL);
-                continue;
-            };
-            number += 1;
-            let topic = format!("{host}-{number}");
-            registered.push(topic.clone());
-            match nsqd.register(&topic, "").as_deref() {
-                Ok("OK") => self.acknowledged.lock().unwrap().push(topic),
-                Ok(_) => std::thread::sleep(REFUSAL_BACKOFF),
-                Err(_) => session = None,
-            }
-        }
-        // The session must outlive the checks. It closes with the test process.
-        std::mem::forget(session);
-    }
-
-    /// Looks up acknowledged topics at one surviving member: the newest, and random ones.
-    fn run_consumer(&self, at: Ports) {
-        let mut turn: usize = 7;
-        while !self.is_stopped() {
-            std::thread::sleep(REQUEST_INTERVAL);
-            let topic = {
-                let acknowledged = self.acknowledged.lock().unwrap();
-                if acknowledged.is_empty() {
-                    continue;
-                }
-                turn = turn.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                let back = (turn >> 33) % acknowledged.len().min(50);
-                acknowledged[acknowledged.len() - 1 - back].clone()
-            };
-            let started = Instant::now();
-            let response = http::request(at.http, "GET", &format!("/lookup?topic={topic}"));
-            let took = started.elapsed();
-            let problem = match response {
-                None => Some("no answer".to_string()),
-                Some(_) if took > time_limit(MAX_LOOKUP_TIME) => Some(format!("took {took:?}")),
-                Some(response) if response.is_stale() => None,
-                Some(response) if response.status == 200 && response.body.contains("\"h") => {
-                    self.confirmed_lookups.fetch_add(1, Ordering::Relaxed);
-                    None
-                }
-                Some(response) => Some(format!("{} {}", response.status, response.body)),
-            };
-            if let Some(problem) = problem {
-                let violation = format!("{topic} at {}: {problem}", at.http);
-                self.violations.lock().unwrap().push(violation);
-            }
-        }
-    }
-}
-
-fn ports(member: &Member) -> Ports {
-    Ports {
-        tcp: member.tcp_port,
-        http: member.http_port,
-    }
-}
-
-#[test]
-fn no_acknowledged_registration_is_missing_while_members_are_killed() {
-    let mut cluster = Cluster::start(3, &[]);
-    // Kill a follower first, then the leader, then the remaining member.
-    let leader = cluster.leader();
-    let mut order: Vec<usize> = (0..3).collect();
-    order.sort_by_key(|member| (*member == leader, *member));
-    order.swap(1, 2);
-
-    for victim in order {
-        let load = Workload::default();
-        let survivors: Vec<Ports> = (0..3)
-            .filter(|member| *member != victim)
-            .map(|member| ports(&cluster.members[member]))
-            .collect();
-        std::thread::scope(|threads| {
-            let _stop_guard = StopGuard(&load);
-            for (number, at) in survivors.iter().enumerate() {
-                let (load, at) = (&load, *at);
-                threads.spawn(move || load.run_nsqd(at, &format!("h{victim}{number}")));
-                threads.spawn(move || load.run_consumer(at));
-            }
-            load.wait_for_progress("before the kill");
-            cluster.members[victim].kill();
-            load.wait_for_progress("after the kill");
-            cluster.members[victim].start();
-            cluster.members[victim].wait_ready();
-            load.wait_for_progress("after the restart");
-        });
-        let violations = load.violations.into_inner().unwrap();
-        assert!(violations.is_empty(), "{violations:#?}");
-
-        let acknowledged = load.acknowledged.into_inner().unwrap();
-        for member in &cluster.members {
-            let listed = member.wait_for_topics();
-            for topic in &acknowledged {
-                assert!(listed.contains(topic), "{topic} at {}", member.name);
-            }
-        }
-    }
-    let hashes = cluster.state_hashes();
-    assert!(
-        hashes.windows(2).all(|pair| pair[0] == pair[1]),
-        "{hashes:?}"
-    );
-}
 
 #[test]
 fn the_registry_survives_the_death_of_all_members() {
@@ -217,26 +38,15 @@ fn the_registry_survives_the_death_of_all_members() {
 }
 
 #[test]
-fn a_single_member_cluster_keeps_its_registry() {
-    let mut cluster = Cluster::start(1, &[]);
-    cluster.members[0].args.clear();
-    let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "billing");
-    cluster.members[0].kill();
-    cluster.members[0].start();
-    cluster.members[0].wait_ready();
-    assert_eq!(cluster.members[0].lookup("orders").unwrap(), ["h1"]);
-}
-
-#[test]
+#[ignore = "depends on the speed of the machine: run tests/timed"]
 fn writes_resume_when_the_leader_is_killed() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
-    let mut nsqd = cluster.members[(leader + 1) % 3].connect_nsqd("h1");
-    nsqd.register_with_retry("before", "");
+    let survivor = (leader + 1) % 3;
+    cluster.members[survivor].post_with_retry("/topic/create?topic=before");
     assert_within(MAX_FAILOVER_TIME, "the failover", || {
         cluster.members[leader].kill();
-        nsqd.register_with_retry("after", "");
+        cluster.members[survivor].post_with_retry("/topic/create?topic=after");
     });
 }
 

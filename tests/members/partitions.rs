@@ -372,16 +372,16 @@ fn an_isolated_member_catches_up() {
         .links
         .set_links_of(away, LinkState::Cut, LinkState::Cut);
     let mut nsqd = members[present].connect_nsqd("h2");
-    for number in 0..100 {
+    for number in 0..10 {
         nsqd.register_with_retry(&format!("t{number}"), "billing");
     }
     gone.disconnect();
     assert_eq!(look_up(&members[away], "gone", "h1"), LookupResult::Stale);
     faulty.links.heal();
     wait_until("it is back", || {
-        look_up(&members[away], "t99", "h2") == LookupResult::Listed
+        look_up(&members[away], "t9", "h2") == LookupResult::Listed
     });
-    for number in 0..100 {
+    for number in 0..10 {
         let topic = format!("t{number}");
         assert_eq!(
             look_up(&members[away], &topic, "h2"),

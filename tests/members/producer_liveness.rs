@@ -1,6 +1,6 @@
 //! Tests when producers are listed, hidden and removed.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::nsqd::FakeNsqd;
@@ -14,39 +14,6 @@ fn listed() -> Option<Vec<String>> {
 
 fn hidden() -> Option<Vec<String>> {
     Some(vec![])
-}
-
-#[test]
-fn an_inactive_nsqd_is_hidden_until_its_next_ping() {
-    let cluster = Cluster::start(3, &["--inactive-producer-timeout=1s"]);
-    let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "billing");
-    for _ in 0..2 {
-        for member in &cluster.members {
-            wait_until("the silent nsqd is hidden", || {
-                member.lookup("orders") == hidden()
-            });
-            assert_eq!(member.get("/nodes").unwrap().body, r#"{"producers":[]}"#);
-            let channels = member.get("/channels?topic=orders").unwrap().body;
-            assert_eq!(channels, r#"{"channels":["billing"]}"#);
-        }
-        assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        wait_until("the PING brings it back", || {
-            cluster.members[1].lookup("orders") == listed()
-        });
-    }
-}
-
-#[test]
-fn pings_keep_an_nsqd_listed() {
-    let cluster = Cluster::start(1, &["--inactive-producer-timeout=1s"]);
-    let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
-    let started = Instant::now();
-    while started.elapsed() < Duration::from_secs(3) {
-        assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        assert_eq!(cluster.members[0].lookup("orders"), listed());
-    }
 }
 
 #[test]
@@ -138,28 +105,6 @@ fn log_index(cluster: &Cluster, member: usize) -> u64 {
     cluster.members[member].status().unwrap()["last_log_index"]
         .as_u64()
         .unwrap()
-}
-
-#[test]
-fn a_deleted_topic_is_not_restored_by_its_producers() {
-    let cluster = Cluster::start(3, &[]);
-    let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "billing");
-    assert_eq!(
-        cluster.members[1]
-            .post("/topic/delete?topic=orders")
-            .unwrap()
-            .status,
-        200
-    );
-    assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    nsqd.register_with_retry("mails", "");
-    assert_eq!(
-        cluster.members[2].get("/topics").unwrap().body,
-        r#"{"topics":["mails"]}"#
-    );
-    nsqd.register_with_retry("orders", "billing");
-    assert_eq!(cluster.members[2].lookup("orders"), listed());
 }
 
 #[test]

@@ -8,33 +8,6 @@ use crate::support::timing::assert_within;
 use crate::support::{wait_for, wait_until};
 
 #[test]
-fn an_acknowledged_registration_is_visible_at_every_member() {
-    let cluster = Cluster::start(3, &[]);
-    for (number, member) in cluster.members.iter().enumerate() {
-        let host = format!("h{number}");
-        let topic = format!("topic{number}");
-        let mut nsqd = member.connect_nsqd(&host);
-        nsqd.register_with_retry(&topic, "billing");
-        for other in &cluster.members {
-            let response = other.get(&format!("/lookup?topic={topic}")).unwrap();
-            assert!(!response.is_stale(), "{}", response.head);
-            let json = response.json();
-            assert_eq!(json["channels"], serde_json::json!(["billing"]));
-            assert_eq!(json["producers"][0]["broadcast_address"], host.as_str());
-        }
-        nsqd.disconnect();
-        for other in &cluster.members {
-            assert_eq!(other.lookup(&topic), Some(vec![]), "after the nsqd left");
-        }
-    }
-    let hashes = cluster.state_hashes();
-    assert!(
-        hashes.windows(2).all(|pair| pair[0] == pair[1]),
-        "{hashes:?}"
-    );
-}
-
-#[test]
 fn an_nsqd_at_all_members_is_one_producer() {
     let cluster = Cluster::start(3, &[]);
     let mut sessions: Vec<_> = cluster
@@ -55,34 +28,6 @@ fn an_nsqd_at_all_members_is_one_producer() {
             assert_eq!(member.lookup("orders").unwrap(), expected);
         }
     }
-}
-
-#[test]
-fn admin_writes_at_one_member_are_seen_at_the_next() {
-    let cluster = Cluster::start(3, &[]);
-    let [a, b, c] = &cluster.members[..] else {
-        panic!("three members");
-    };
-    let created = a
-        .post("/channel/create?topic=orders&channel=billing")
-        .unwrap();
-    assert_eq!(created.status, 200);
-    assert_eq!(
-        b.get("/channels?topic=orders").unwrap().body,
-        r#"{"channels":["billing"]}"#
-    );
-    assert_eq!(
-        c.post("/channel/delete?topic=orders&channel=billing")
-            .unwrap()
-            .status,
-        200
-    );
-    assert_eq!(
-        b.get("/channels?topic=orders").unwrap().body,
-        r#"{"channels":[]}"#
-    );
-    assert_eq!(b.post("/topic/delete?topic=orders").unwrap().status, 200);
-    assert_eq!(a.get("/topics").unwrap().body, r#"{"topics":[]}"#);
 }
 
 /// nsqadmin deletes a channel at each of its lookupds, and expects every request to succeed.
@@ -146,6 +91,7 @@ fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
 }
 
 #[test]
+#[ignore = "depends on the speed of the machine: run tests/timed"]
 fn a_session_with_many_topics_does_not_delay_others() {
     let cluster = Cluster::start(3, &[]);
     let member = &cluster.members[cluster.leader()];

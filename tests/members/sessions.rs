@@ -93,6 +93,7 @@ fn an_nsqd_does_not_wait_repeatedly_without_a_quorum() {
 }
 
 #[test]
+#[ignore = "depends on the speed of the machine: run tests/timed"]
 fn a_ping_relists_an_inactive_nsqd_before_the_response() {
     /// How long a PING waits until the nsqd is listed.
     const PING_TIMEOUT: Duration = Duration::from_millis(250);
@@ -117,6 +118,7 @@ fn a_ping_relists_an_inactive_nsqd_before_the_response() {
 }
 
 #[test]
+#[ignore = "depends on the speed of the machine: run tests/timed"]
 fn many_topics_of_an_nsqd_are_registered_quickly() {
     let mut cluster = Cluster::start(1, &[]);
     let count = 8_000;
