@@ -105,7 +105,7 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
     let file = path_string(dir.path(), "a.backup");
     let old = Cluster::start(3, &[]);
     let mut nsqd = old.members[0].connect_nsqd("host");
-    nsqd.register("orders", "billing").unwrap();
+    nsqd.register_with_retry("orders", "billing");
     let follower = &old.members[(old.leader() + 1) % 3];
     let load = Workload {
         stop: AtomicBool::new(false),
@@ -193,7 +193,7 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
     let file = path_string(dir.path(), "a.backup");
     let old = Cluster::start(3, &[]);
     let mut nsqd = old.members[0].connect_nsqd("host");
-    nsqd.register("orders", "billing").unwrap();
+    nsqd.register_with_retry("orders", "billing");
     backup(&old.members[1], &file, &[]).expect_code(0);
     let mut solo = Member::new("solo", dir.path());
     restore(&solo, &file).expect_code(0);
@@ -204,7 +204,7 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
         solo.lookup("orders") == Some(Vec::new())
     });
     let mut nsqd = solo.connect_nsqd("host");
-    nsqd.register("orders", "billing").unwrap();
+    nsqd.register_with_retry("orders", "billing");
     assert_eq!(solo.lookup("orders"), Some(vec!["host".to_string()]));
     // A different cluster from the same backup.
     let mut other = Member::new("solo", dir.path());

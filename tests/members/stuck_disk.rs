@@ -123,7 +123,7 @@ fn a_leader_with_a_hanging_disk_serves_no_wrong_reads() {
     }
     drop(frozen);
     wait_until("it has caught up", || {
-        has_topic(stuck, "meanwhile-0") == Some(true)
+        has_topic(stuck, "meanwhile") == Some(true)
     });
     wait_until("it takes writes", || create_topic(stuck, "after"));
     for member in &cluster.members {

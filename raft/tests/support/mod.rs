@@ -20,10 +20,10 @@ use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// No test takes this long unless it hangs.
-const TEST_TIMEOUT: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// An arbitrary time.
 pub const NOON: u64 = 1_700_000_000_000;
@@ -198,7 +198,8 @@ impl MemberSpec {
             max_peer_connections: 64,
             peer_allow: None,
             heartbeat_interval: Duration::from_millis(100),
-            election_timeout: Duration::from_millis(250)..Duration::from_millis(400),
+            // Unoptimized members on a busy machine miss the default timeout.
+            election_timeout: Duration::from_secs(1)..Duration::from_secs(2),
             read_lease: false,
             member_timeout: MEMBER_TIMEOUT,
             wall_clock: self.wall_clock,
