@@ -211,7 +211,13 @@ begin() {
 }
 
 gone() { # GROUP
-  while kill -0 -- "-$1" 2>/dev/null; do pause; done
+  while is_running "$1"; do pause; done
+}
+
+# In a container without an init process, killed orphans stay zombies, which `kill -0` still finds. In its own PID
+# namespace, this shell is the init process and reaps them, but /proc shows other numbers.
+is_running() { # GROUP
+  kill -0 -- "-$1" 2>/dev/null && { [ $$ = 1 ] || grep -qsE "\) [^ZX] [0-9]+ $1 " /proc/[0-9]*/task/*/stat; }
 }
 
 # The page and line of the current block.
