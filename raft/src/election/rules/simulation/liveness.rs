@@ -194,7 +194,7 @@ impl World {
 
 #[test]
 fn a_healthy_majority_accepts_writes_after_any_history() {
-    check(0.0, |seed| {
+    check(|seed| {
         let (mut world, _) = World::with_stable_leader([3, 3, 4, 5][seed as usize % 4], seed);
         let length = world.random.random_range(0..7);
         let steps: Vec<Step> = (0..length).map(|_| world.choose(&STEPS)).collect();

@@ -155,32 +155,22 @@ impl World {
     }
 }
 
-/// Fails if more than this share of the runs does, and names them.
-pub(super) fn check(allowed: f64, run: impl Fn(u64) -> Option<String>) {
-    check_seeds(seeds(), allowed, run);
+/// Fails if any run does, and names the seeds that failed.
+pub(super) fn check(run: impl Fn(u64) -> Option<String>) {
+    check_seeds(seeds(), run);
 }
 
-pub(super) fn check_seeds(
-    seeds: std::ops::Range<u64>,
-    allowed: f64,
-    run: impl Fn(u64) -> Option<String>,
-) {
-    let failed: Vec<(u64, String)> = seeds
-        .clone()
-        .filter_map(|seed| Some((seed, run(seed)?)))
+pub(super) fn check_seeds(seeds: std::ops::Range<u64>, run: impl Fn(u64) -> Option<String>) {
+    let failures: Vec<String> = seeds
+        .filter_map(|seed| Some(format!("seed {seed}: {}", run(seed)?)))
         .collect();
-    let count = seeds.count();
-    for (seed, reason) in &failed {
-        println!("seed {seed}: {reason}");
-    }
-    println!("{} of {count} runs failed", failed.len());
-    assert!(failed.len() as f64 <= allowed * count as f64);
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 /// Most members and their links are good; the others, often the leader, have lasting trouble.
 #[test]
 fn a_good_majority_writes_again_in_seconds_and_keeps_its_leader() {
-    check(0.08, |seed| {
+    check(|seed| {
         let mut world = World::new([3, 3, 5][seed as usize % 3], seed, 1.0, 0.3);
         let (disk, delay) = (
             world.choose(&[0.1, 1.0, 10.0, 40.0]),
@@ -239,7 +229,7 @@ fn a_good_majority_writes_again_in_seconds_and_keeps_its_leader() {
 /// A disk, or a link, that is slow at every member.
 #[test]
 fn slow_members_elect_a_leader_that_stays() {
-    check(0.0, |seed| {
+    check(|seed| {
         let mut world = World::new([3, 5][seed as usize % 2], seed, 1.0, 0.3);
         let (slow_disks, slow_links) = world.choose(&[(true, false), (false, true), (true, true)]);
         let count = world.members.len();
@@ -284,7 +274,7 @@ fn follower_returns(seed: u64, uses_pre_vote: bool) -> Option<String> {
 
 #[test]
 fn a_follower_that_returns_does_not_depose_the_leader() {
-    check(0.0, |seed| follower_returns(seed, true));
+    check(|seed| follower_returns(seed, true));
     let deposed = (0..100).filter(|seed| follower_returns(*seed, false).is_some());
     assert!(deposed.count() > 10, "without asking, it does");
 }
@@ -320,8 +310,8 @@ fn longest_write_gap(seed: u64, dies: bool) -> Time {
 
 #[test]
 fn a_dead_leader_is_replaced_after_its_lease_and_a_transferee_leads_at_once() {
-    for (dies, max_gap, allowed) in [(true, 460 * MS, 0.03), (false, 50 * MS, 0.0)] {
-        check(allowed, |seed| {
+    for (dies, max_gap) in [(true, 460 * MS), (false, 50 * MS)] {
+        check(|seed| {
             let pause = longest_write_gap(seed, dies);
             (pause > max_gap).then(|| format!("{} ms without writes", pause / MS))
         });
@@ -338,7 +328,7 @@ fn a_leader_that_cannot_commit_in_time_steps_down() {
         (SlowDisk, 250.0),
         (SlowDisk, 300.0),
     ] {
-        check(0.01, |seed| {
+        check(|seed| {
             let mut world = World::new(3, seed, 1.0, 0.3);
             world.run(5 * SECOND + seed % 150 * MS);
             let leader = world.leader()?;

@@ -14,7 +14,7 @@ const ELECTION_RECOVERY_TIMEOUT: Time = 2 * SECOND;
 fn play<const FOLLOWERS: usize>(
     script: impl Fn(&mut World, usize, [usize; FOLLOWERS]) -> Option<String>,
 ) {
-    check_seeds(0..5, 0.0, |seed| {
+    check_seeds(0..5, |seed| {
         let (mut world, leader) = World::with_stable_leader(FOLLOWERS + 1, seed);
         let followers: Vec<usize> = world.other_voters(leader).collect();
         script(&mut world, leader, followers.try_into().unwrap())
