@@ -131,21 +131,22 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
 /// Whether an accept error concerns only the new connection, so that the next one can be accepted at once.
 fn is_connection_error(error: &io::Error) -> bool {
     // accept(2) lists them.
-    matches!(
-        Errno::from_io_error(error),
+    match Errno::from_io_error(error) {
+        #[cfg(target_os = "linux")]
+        Some(Errno::NONET) => true,
         Some(
             Errno::CONNABORTED
-                | Errno::PROTO
-                | Errno::NOPROTOOPT
-                | Errno::OPNOTSUPP
-                | Errno::PERM
-                | Errno::NETDOWN
-                | Errno::NETUNREACH
-                | Errno::NONET
-                | Errno::HOSTDOWN
-                | Errno::HOSTUNREACH
-        )
-    )
+            | Errno::PROTO
+            | Errno::NOPROTOOPT
+            | Errno::OPNOTSUPP
+            | Errno::PERM
+            | Errno::NETDOWN
+            | Errno::NETUNREACH
+            | Errno::HOSTDOWN
+            | Errno::HOSTUNREACH,
+        ) => true,
+        _ => false,
+    }
 }
 
 /// Waits for a connection, then for its slot. Returns `None` if the connection was refused, which closes it.
