@@ -14,6 +14,10 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
+env:
+  # Each release of clippy has new lints, and warnings are errors. Raise this version together with the fixes.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
   # Installs everything that a test needs, so that a skipped test is a failure.
   gate:
@@ -27,8 +31,7 @@ jobs:
           # The previous release is built from the history.
           fetch-depth: 0
           persist-credentials: false
-      - run: rustup toolchain install stable --profile minimal --component rustfmt,clippy
-      - run: rustup default stable
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component rustfmt,clippy
 
       - name: Install NSQ
         env:
@@ -73,6 +76,34 @@ jobs:
 
       # As root, because the tests of full and frozen disks mount file systems.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+
+  # Enforces the times that the documentation promises.
+  timed:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends strace
+      - run: tests/timed
+
+  # The README's commands on the other supported systems.
+  portable:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo dev --help
+      - run: cargo test --workspace --locked --no-fail-fast
 
   # The image is built with the oldest supported Rust, so this job also checks that version.
   compose:

@@ -1,0 +1,48 @@
+# Searches for new failures. The tests of each change use fixed seeds, so that their verdict can be repeated.
+name: long
+
+on:
+  schedule:
+    - cron: 41 2 * * *
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  RUSTUP_TOOLCHAIN: 1.95.0
+
+jobs:
+  faults:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    env:
+      CHECK_TIMES: "1"
+      FAULT_SECONDS: "1800"
+      FAULT_SEED: ${{ github.run_id }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo test --release --locked --test faults -- --test-threads=1 --nocapture
+
+  simulations:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    env:
+      # The run number with five zeros, so that each run begins after the seeds of the previous one.
+      SIM_FIRST: ${{ github.run_number }}00000
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - name: Sessions
+        run: SIM_SEEDS=50000 cargo test --release --locked --test owner simulation
+      - name: Elections
+        if: ${{ !cancelled() }}
+        run: SIM_SEEDS=2000 cargo test --release --locked --package raftlookupd-raft --lib simulation
+      - name: Storage
+        if: ${{ !cancelled() }}
+        run: LOG_SEEDS=200 CRASH_SEEDS=20 DAMAGE_SEEDS=200 cargo test --release --locked --package raftlookupd-storage
