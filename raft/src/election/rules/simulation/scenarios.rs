@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
+use super::liveness::RECOVERY_TIMEOUT;
 use super::{Disk, MS, SECOND, Time, World, millis};
 
 /// A lasting fault of one member.
@@ -41,6 +42,10 @@ const LASTING_FAULTS: [Fault; 9] = [
     Pauses,
     Restarts,
 ];
+
+/// A leader with one of these faults may work well most of the time. It then stays in office, and writes fail for a
+/// moment whenever the fault strikes.
+const INTERMITTENT_FAULTS: [Fault; 3] = [Flaps, PacketLoss, Stalls];
 
 const TRANSIENT_FAULTS: [Fault; 6] = [Flaps, Pauses, Restarts, Cut, Stalls, InstallsSnapshot];
 
@@ -218,10 +223,20 @@ fn a_good_majority_writes_again_in_seconds_and_keeps_its_leader() {
                 .range((second, 0)..(second + 1, 0))
                 .any(|(_, balance)| *balance > 0)
         };
-        let without = (5..45).filter(|second| !is_good(*second)).count();
+        let seconds: Vec<bool> = (0..45).map(is_good).collect();
+        let longest_outage = seconds.split(|is_good| *is_good).map(<[bool]>::len).max()?;
+        let without = seconds[5..].iter().filter(|is_good| !**is_good).count();
         let changes = world.elected_after(started_at + 5 * SECOND);
-        (without > 2 || changes > 2).then(|| {
-            format!("{faults:?} of {count}: {without} seconds without writes, {changes} changes")
+        let is_intermittent = faults
+            .iter()
+            .any(|fault| INTERMITTENT_FAULTS.contains(fault));
+        let has_failed = longest_outage as Time * SECOND >= RECOVERY_TIMEOUT
+            || changes > 2
+            || (without > 2 && !is_intermittent);
+        has_failed.then(|| {
+            format!(
+                "{faults:?} of {count}: {without} seconds without writes, {longest_outage} in a row, {changes} changes"
+            )
         })
     });
 }
@@ -310,12 +325,18 @@ fn longest_write_gap(seed: u64, dies: bool) -> Time {
 
 #[test]
 fn a_dead_leader_is_replaced_after_its_lease_and_a_transferee_leads_at_once() {
-    for (dies, max_gap) in [(true, 460 * MS), (false, 50 * MS)] {
+    // If the first candidate does not win, the second one campaigns 120 ms later.
+    for (dies, max_gap) in [(true, 580 * MS), (false, 50 * MS)] {
         check(|seed| {
             let pause = longest_write_gap(seed, dies);
             (pause > max_gap).then(|| format!("{} ms without writes", pause / MS))
         });
     }
+    let mut gaps: Vec<Time> = (0..SEEDS)
+        .map(|seed| longest_write_gap(seed, true))
+        .collect();
+    gaps.sort_unstable();
+    assert!(gaps[gaps.len() / 2] <= 460 * MS, "{gaps:?}");
 }
 
 /// Only the leader is slow, so another one must lead.
