@@ -375,9 +375,12 @@ fn evaluate_response(
     if outcome.is_caller_rolled_back || outcome.is_peer_rolled_back() {
         me.record_conflict(peer.id, address);
     }
-    // A member that has continued since the restore keeps running, because its side may have the only quorum.
-    if uncovered.is_some_and(|record| !me.has_forked(&record)) {
-        me.fence(FenceReason::RolledBack { reported_by });
+    if let Some(record) = uncovered {
+        me.record_uncovered(&record);
+        // A member that has continued since the restore keeps running, because its side may have the only quorum.
+        if !me.has_forked(&record) {
+            me.fence(FenceReason::RolledBack { reported_by });
+        }
     }
     outcome
 }

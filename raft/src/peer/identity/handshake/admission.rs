@@ -1,6 +1,6 @@
 //! Holds the identity of this process, and decides which connections it accepts and whether it is fenced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -60,6 +60,9 @@ pub(crate) struct LocalIdentity {
     fence_reason: watch::Sender<Option<FenceReason>>,
     /// The highest watermark that a peer can have recorded of this process.
     acknowledged: Mutex<AckWatermark>,
+    /// The recorded watermarks that this process was found to lack. It may pass them later under another leader, but
+    /// that does not bring back what it has forgotten.
+    forgotten: Mutex<BTreeSet<AckWatermark>>,
     /// The peers whose last handshake showed that they or this member were rolled back, with their addresses.
     conflicts: Mutex<BTreeMap<MemberId, String>>,
 }
@@ -94,6 +97,7 @@ impl LocalIdentity {
             cluster_node_id: OnceLock::new(),
             own_addresses: OnceLock::new(),
             fence_reason: watch::Sender::new(None),
+            forgotten: Mutex::default(),
             conflicts: Mutex::default(),
         })
     }
@@ -117,6 +121,7 @@ impl LocalIdentity {
             .is_none_or(|node_id| node_id.id != record.id);
         is_other_member
             || (self.boot_history.covers(record, *self.acknowledged.lock())
+                && !self.forgotten.lock().contains(&record.watermark)
                 && record.incarnation <= self.incarnation.load(Ordering::Acquire))
     }
 
@@ -127,12 +132,20 @@ impl LocalIdentity {
             .has_forked(record, *self.acknowledged.lock())
     }
 
+    /// Remembers that this process does not cover this record.
+    pub(crate) fn record_uncovered(&self, record: &PeerRecord) {
+        let is_own_boot = self.boot_history.current_boot_id() == Some(record.boot_id);
+        if is_own_boot && *self.acknowledged.lock() < record.watermark {
+            self.forgotten.lock().insert(record.watermark);
+        }
+    }
+
     /// Records that this member or the peer at this address does not cover the other's record.
     pub(crate) fn record_conflict(&self, peer: MemberId, address: &str) {
         self.conflicts.lock().insert(peer, address.into());
     }
 
-    /// Forgets a conflict that a new handshake did not confirm.
+    /// Forgets a conflict that is resolved.
     pub(crate) fn forget_conflict(&self, peer: MemberId) {
         self.conflicts.lock().remove(&peer);
     }

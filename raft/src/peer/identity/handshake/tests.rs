@@ -103,6 +103,26 @@ fn a_duplicate_node_takes_precedence_over_a_rollback() {
 }
 
 #[test]
+fn a_later_leader_does_not_make_up_for_what_a_process_has_forgotten() {
+    let me = member("b", 20, 7, 2);
+    let record = |term, next_index| PeerRecord {
+        id: 2,
+        boot_id: me.identity().boot_id,
+        watermark: AckWatermark {
+            term,
+            candidate: 1,
+            next_index,
+        },
+        incarnation: 0,
+    };
+    me.raise_watermark(record(3, 10).watermark);
+    assert!(me.covers_peer_record(&record(3, 10)) && !me.covers_peer_record(&record(3, 11)));
+    me.record_uncovered(&record(3, 11));
+    me.raise_watermark(record(4, 20).watermark);
+    assert!(me.covers_peer_record(&record(4, 20)) && !me.covers_peer_record(&record(3, 11)));
+}
+
+#[test]
 fn a_rolled_back_process_is_refused() {
     let (a, b) = (member("a", 10, 7, 1), member("b", 20, 7, 2));
     let known = |id, boot_id, incarnation| PeerRecord {
