@@ -242,14 +242,16 @@ impl Alarm {
                 "{member} cannot load the changed file for --{flag}, and keeps the previous one until it restarts: {reason}"
             ),
             Alarm::RolledBack { witness } => format!(
-                "{}: {member} rejoins as a new member as soon as the cluster has a quorum without it",
+                "{}: keep its data, because the cluster has no quorum without it. Start the members that are down. \
+                 If none is down, the history has forked, and `raftlookupd status` at {witness} shows the ways out",
                 describe_rollback(member, witness)
             ),
             Alarm::Forked(restored) => format!(
                 "the cluster has continued from an older copy of {}: {member} keeps its data, and marks its \
                  responses as stale. To give up the changes that only {member} has, stop {member}, run `raftlookupd \
-                 recover --set-aside` there, and start it again. To give up the changes since the restore instead, \
-                 stop all members, and run `raftlookupd recover --force-new-cluster` at {member}",
+                 recover --set-aside --data-path=DIR` there, and start it again. To give up the changes since the \
+                 restore instead, stop all members, and run `raftlookupd recover --force-new-cluster \
+                 --data-path=DIR` at {member}",
                 restored.join(", ")
             ),
         };

@@ -149,11 +149,8 @@ async fn recover_from_rollback(opened: OpenedMember, witness: &str) -> Result<()
         }
         if last_logged.is_none_or(|at| at.elapsed() > WAITING_LOG_INTERVAL) {
             last_logged = Some(Instant::now());
-            let problem = format!(
-                "{}, but {reason}. Start the members that are down. If they are lost for good, stop all members, and \
-                 run raftlookupd recover at the member with the newest data",
-                describe_rollback(&hello.name, witness)
-            );
+            let rollback = describe_rollback(&hello.name, witness);
+            let problem = format!("{rollback}, but {reason}. {}", reason.advice());
             tracing::warn!(
                 data_path = %config.data_path.display(),
                 remembered_by = witness,

@@ -42,12 +42,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const ADVICE_DELAY: Duration = Duration::from_secs(5);
 
 const MAJORITY_AGREES_ADVICE: &str = "a majority of the voters agrees on another registry than this member's: stop this \
-    member, run raftlookupd recover --set-aside, and start it again";
+    member, run raftlookupd recover --set-aside --data-path=DIR, and start it again";
 
 const NO_MAJORITY_ADVICE: &str = "this member's registry has diverged, and no majority of the voters is known to agree \
     on another one: keep the data of all members. Start the members that are down, and undo a recent upgrade. If no \
     majority has the same state_hash in /cluster/status then, stop all members, and run raftlookupd recover \
-    --force-new-cluster at the member with the best data";
+    --force-new-cluster --data-path=DIR at the member with the best data";
 
 /// What new handshakes with the conflicting peers have shown.
 #[derive(Default)]

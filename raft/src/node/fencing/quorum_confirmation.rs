@@ -37,6 +37,25 @@ pub(super) enum Unconfirmed {
     Refused { leader: String, error: CallError },
 }
 
+impl Unconfirmed {
+    /// What the operator of a restored member that waits can do.
+    pub(super) fn advice(&self) -> &'static str {
+        match self {
+            Unconfirmed::Refused {
+                error: CallError::Unsupported,
+                ..
+            } => {
+                "If raftlookupd status shows that the other members have a leader, stop this member, run raftlookupd \
+                 recover --set-aside --data-path=DIR, and start it again"
+            }
+            _ => {
+                "Start the members that are down. If they are lost for good, stop all members, and run raftlookupd \
+                 recover at the member with the newest data"
+            }
+        }
+    }
+}
+
 /// Finds the leader through the members at these addresses, and asks it to confirm a quorum without this member. Returns
 /// the leader's name.
 pub(super) async fn request_confirmation(
