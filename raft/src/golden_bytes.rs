@@ -25,7 +25,7 @@ use crate::node::pending_disconnects;
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
 use crate::peer::identity::handshake::{ConnectionRefusal, HandshakeRequest, PeerIdentity, ClusterNodeId, Recipient, HandshakeResponse, send};
 use crate::peer::identity::boot_history::{PeerRecord, BootHistory, AckWatermark};
-use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, ConnectionClass, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ConfirmQuorumRequest, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest};
+use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, ConnectionClass, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ConfirmQuorumRequest, LinkReport, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 use lines::{GoldenCase, check, check_all_variants, line};
 
@@ -180,6 +180,7 @@ fn requests_are_unchanged() {
         line(Request::Lease(LeaseRequest { leader: log_id().leader_id }), b"\x02\x19\x02\x01"),
         line(Request::HoldVote(HoldVoteRequest { leader: log_id().leader_id }), b"\x02\x1a\x02\x01"),
         line(Request::ConfirmQuorum(ConfirmQuorumRequest { cluster: 8, without: 2 }), b"\x02\x1b\x08\x02"),
+        line(Request::Links(LinkReport([(2, "e".into())].into())), b"\x02\x1c\x01\x02\x01e"),
     ]);
     check_all_variants::<MembershipChange>(&[
         line(MembershipChange::Add { name: "b".into(), address: "h2:4162".into() }, b"\x02\x00\x01b\x07h2:4162"),
@@ -231,6 +232,7 @@ fn responses_are_unchanged() {
         line(Response::Lease(Some(LeaseResponse { read_index: ReadIndexResponse { index: 9, time: 7 }, is_lease_granted: true })), b"\x02\x1a\x01\t\x07\x01"),
         line(Response::HoldVote(true), b"\x02\x1b\x01"),
         line(Response::ConfirmQuorum(()), b"\x02\x1c"),
+        line(Response::Links(LinkReport::default()), b"\x02\x1d\x00"),
     ]);
     check_all_variants::<RemoteError>(&[
         line(RemoteError::Loading, b"\x02\x00"),

@@ -111,6 +111,15 @@ const NO_SPACE_KIND: &str = "no_space";
 /// The kind of [`Alarm::NoMemory`].
 const NO_MEMORY_KIND: &str = "no_memory";
 
+/// The kind of [`Alarm::ReadsFail`].
+const READS_FAIL_KIND: &str = "reads_fail";
+
+/// The kind of [`Alarm::WritesFail`].
+const WRITES_FAIL_KIND: &str = "writes_fail";
+
+/// The problem that stands for those of the members, if the leader's report is missing.
+pub const NO_PROGRESS_PROBLEM: &str = "the leader did not report the members' progress in time";
+
 /// A problem at a member that an operator has to fix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Alarm {
@@ -158,11 +167,22 @@ pub enum Alarm {
     /// This member lacks nothing, but has no quorum, because these members were restored and the cluster has continued
     /// from their copies.
     Forked(Vec<String>),
+    /// Linearizable reads fail at this member for this reason, although there is a leader.
+    ReadsFail(String),
+    /// This member's writes do not reach the leader, for this reason.
+    WritesFail(String),
+    /// The name of a peer no longer resolves. This member uses cached addresses, but could not rejoin after a restart.
+    NameUnresolved {
+        /// The peer's `host:port`.
+        address: String,
+        /// The resolver's error.
+        error: String,
+    },
 }
 
 impl Alarm {
     /// The labels of all alarms.
-    pub const KINDS: [&str; 11] = [
+    pub const KINDS: [&str; 14] = [
         NO_SPACE_KIND,
         NO_MEMORY_KIND,
         "leader_no_space",
@@ -174,6 +194,9 @@ impl Alarm {
         "file_unusable",
         "rolled_back",
         "forked",
+        READS_FAIL_KIND,
+        WRITES_FAIL_KIND,
+        "name_unresolved",
     ];
 
     /// Its label value in metrics.
@@ -190,6 +213,9 @@ impl Alarm {
             Alarm::FileUnusable { .. } => "file_unusable",
             Alarm::RolledBack { .. } => "rolled_back",
             Alarm::Forked(_) => "forked",
+            Alarm::ReadsFail(_) => READS_FAIL_KIND,
+            Alarm::WritesFail(_) => WRITES_FAIL_KIND,
+            Alarm::NameUnresolved { .. } => "name_unresolved",
         }
     }
 
@@ -228,13 +254,15 @@ impl Alarm {
             }
             Alarm::WritesSlow { slowest, leader } => {
                 let took = human_duration(*slowest);
-                let suspects = if leader == member {
-                    format!("the disk of the leader, {leader}, and its links to the other members")
-                } else {
-                    format!("the disk of the leader, {leader}, and its link to {member}")
-                };
-                format!("writes at {member} take {took}: check {suspects}")
+                format!("writes at {member} take {took}, with {leader} as the leader")
             }
+            Alarm::ReadsFail(reason) => {
+                format!("linearizable reads and writes fail at {member}: {reason}")
+            }
+            Alarm::WritesFail(reason) => format!("writes fail at {member}: {reason}"),
+            Alarm::NameUnresolved { address, error } => format!(
+                "{member} cannot resolve {address}, so it could not rejoin after a restart: {error}"
+            ),
             Alarm::BackupsFail(reason) => {
                 format!("{member} cannot write scheduled backups: {reason}")
             }
@@ -281,6 +309,22 @@ impl RaisedAlarm {
     pub(crate) fn is_read_only(&self) -> bool {
         self.kind == NO_SPACE_KIND || self.kind == NO_MEMORY_KIND
     }
+
+    /// Whether the member has found that its reads or writes fail.
+    pub(crate) fn is_from_self_check(&self) -> bool {
+        self.kind == READS_FAIL_KIND || self.kind == WRITES_FAIL_KIND
+    }
+}
+
+/// A member that cannot open new connections to another member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BrokenLink {
+    /// The member that dials.
+    pub from: MemberId,
+    /// The member that it dials.
+    pub to: MemberId,
+    /// The error of its last attempt.
+    pub error: String,
 }
 
 /// A member, as seen by the leader.
@@ -362,6 +406,8 @@ pub struct Health {
     pub id: MemberId,
     /// The leader, if one is known and has a quorum.
     pub leader: Option<MemberId>,
+    /// Whether the leadership is being transferred as planned. `leader` may then be the transferee.
+    pub is_handing_over: bool,
     /// Whether the leader has reported the members' progress.
     pub has_progress: bool,
     /// How many more voters may fail before the quorum is lost; 0 without a quorum, `None` if the
@@ -371,6 +417,8 @@ pub struct Health {
     pub voter_change: Option<VoterChange>,
     /// All members.
     pub members: Vec<MemberHealth>,
+    /// The broken links between the members.
+    pub broken_links: Vec<BrokenLink>,
     /// The problems that members have reported about themselves.
     pub alarms: Vec<RaisedAlarm>,
     /// How long the last writes of this member took; `None` if there was none since it started.
@@ -390,22 +438,54 @@ impl Health {
         let mut problems = Vec::new();
         match (self.leader, self.has_progress) {
             (None, _) => problems.push(self.describe_no_leader()),
-            (Some(_), false) => {
-                problems.push("the leader did not report the members' progress in time".into());
+            // The new leader has not heard from all members yet, so only what this member knows itself counts.
+            (Some(_), _) if self.is_handing_over => {
+                let members = self.members.iter();
+                let members =
+                    members.filter(|member| !member.is_reachable || member.role != Role::Voter);
+                problems.extend(members.filter_map(MemberHealth::problem));
             }
+            (Some(_), false) => problems.push(NO_PROGRESS_PROBLEM.into()),
             (Some(_), true) => {
                 // A member whose disk is full responds, but accepts no entries. Its own alarm explains that.
                 let has_own_alarm = |member: &MemberHealth| {
-                    let mut alarms = self.alarms.iter();
+                    let mut alarms = self
+                        .alarms
+                        .iter()
+                        .filter(|alarm| !alarm.is_from_self_check());
                     member.is_reachable && alarms.any(|alarm| alarm.member == member.name)
                 };
                 let members = self.members.iter().filter(|member| !has_own_alarm(member));
                 problems.extend(members.filter_map(MemberHealth::problem));
             }
         }
+        problems.extend(self.link_problems());
         problems.extend(self.voter_change.iter().map(VoterChange::problem));
         problems.extend(self.alarms.iter().map(|alarm| alarm.summary.clone()));
         problems
+    }
+
+    /// One problem for each running member and error with which new connections to that member fail. A member that is
+    /// down is reported as such.
+    fn link_problems(&self) -> Vec<String> {
+        let running = |id| {
+            let member = self.members.iter().find(|member| member.id == id)?;
+            (member.is_reachable || member.has_recent_ack()).then_some(member)
+        };
+        let mut dialling: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+        for link in &self.broken_links {
+            if let (Some(from), Some(to)) = (running(link.from), running(link.to)) {
+                let key = (to.name_and_address(), &link.error);
+                dialling.entry(key).or_default().push(&from.name);
+            }
+        }
+        let problems = dialling.into_iter().map(|((to, error), from)| {
+            format!(
+                "{} cannot open a new connection to {to}: {error}",
+                from.join(", ")
+            )
+        });
+        problems.collect()
     }
 
     /// Why there is no leader with a quorum; `None` if there is one.
@@ -465,7 +545,7 @@ impl MemberHealth {
                 "{name} has not joined yet: start {name_and_address} with an empty data path"
             )),
             (_, since_last_ack, _) if self.is_reachable && !self.has_recent_ack() => Some(format!(
-                "{name} responds, but has not accepted log entries{}: check its log, and its link to the leader",
+                "{name} responds, but has not accepted log entries{}",
                 since_last_ack.map_or(String::new(), |ago| format!(" for {}", human_duration(ago)))
             )),
             _ if !self.has_recent_ack() && self.refusal.is_some() => Some(format!(
@@ -515,10 +595,12 @@ mod tests {
         Health {
             id: 1,
             leader: Some(1),
+            is_handing_over: false,
             has_progress: true,
             failure_tolerance: Some(1),
             voter_change: None,
             members,
+            broken_links: Vec::new(),
             alarms: Vec::new(),
             write_times: None,
             staleness: Duration::ZERO,
@@ -601,9 +683,7 @@ mod tests {
         let mut health = health(vec![full]);
         assert_eq!(
             health.problems(),
-            [
-                "m2 responds, but has not accepted log entries for 12 s: check its log, and its link to the leader"
-            ]
+            ["m2 responds, but has not accepted log entries for 12 s"]
         );
         health.alarms = vec![Alarm::DiskHangs.raised_by("m2")];
         assert_eq!(
@@ -636,6 +716,47 @@ mod tests {
                  stopped, or check the network. m2 at host2:4162 refuses this member: they differ. Mend it. If the \
                  data of too many members is lost, see `raftlookupd recover --help`"
             ]
+        );
+    }
+
+    #[test]
+    fn broken_links_are_problems_unless_a_member_is_down() {
+        let mut health = health(
+            (1..=3)
+                .map(|id| member(id, Role::Voter, Some(0), 0))
+                .collect(),
+        );
+        let error = || "the certificate has expired".to_string();
+        let links = [(1, 3), (2, 3)].map(|(from, to)| BrokenLink {
+            from,
+            to,
+            error: error(),
+        });
+        health.broken_links = links.into();
+        assert_eq!(
+            health.problems(),
+            [
+                "m1, m2 cannot open a new connection to m3 at host3:4162: the certificate has expired"
+            ]
+        );
+        health.members[2] = member(3, Role::Voter, Some(12), 0);
+        let problems = health.problems();
+        assert!(problems.len() == 1 && problems[0].starts_with("m3 has not responded"));
+    }
+
+    #[test]
+    fn a_handover_is_no_problem_and_hides_none() {
+        let mut health = health((1..=3).map(|id| member(id, Role::Voter, None, 0)).collect());
+        (health.is_handing_over, health.has_progress) = (true, false);
+        health
+            .members
+            .iter_mut()
+            .for_each(|member| member.is_reachable = true);
+        assert!(health.is_healthy(), "{:?}", health.problems());
+        health.members[2].is_reachable = false;
+        assert_eq!(
+            health.problems(),
+            ["m3 does not respond to the leader: start m3 at host3:4162"]
         );
     }
 
@@ -686,7 +807,6 @@ mod tests {
             (Alarm::DiskHangs, "b"),
             (differs, "a"),
             (slow("b"), "a"),
-            (slow("b"), "b"),
             (Alarm::BackupsFail("no such directory".into()), "c"),
             (unusable, "c"),
         ];
@@ -702,8 +822,7 @@ mod tests {
                  there until there is space",
                 "a disk sync at b hangs: check its disk",
                 "the registry of a differs from that of b, c",
-                "writes at a take 2.3 s: check the disk of the leader, b, and its link to a",
-                "writes at b take 2.3 s: check the disk of the leader, b, and its links to the other members",
+                "writes at a take 2.3 s, with b as the leader",
                 "c cannot write scheduled backups: no such directory",
                 "c cannot load the changed file for --tls-cert, and keeps the previous one until it restarts: it has no certificate",
             ]

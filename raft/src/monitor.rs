@@ -2,12 +2,16 @@
 //!
 //! - `keep_alive`: sends keep-alives to the leader, which records silent members as away.
 //! - `failure_detector`: the rules for that; pure.
+//! - `link_probe`: opens new connections to the peers, and reports those that fail.
+//! - `self_check`: tries a read and the path of a write at this member.
 //! - `reports`: collects the alarms of all members, and compares their registries and settings.
 //! - `verification`: compares the registry with a quorum after a start, before any read is served as current.
 //! - `transitions`: logs one line for each change of the leader or the membership.
 
 pub(crate) mod failure_detector;
 pub(crate) mod keep_alive;
+pub(crate) mod link_probe;
 pub(crate) mod reports;
+pub(crate) mod self_check;
 pub(crate) mod transitions;
 pub(crate) mod verification;

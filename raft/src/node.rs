@@ -40,6 +40,7 @@ use crate::membership::changes::MembershipCoordinator;
 use crate::membership::forward::ChangeForwarder;
 use crate::monitor::reports::Reports;
 use crate::peer::client::PeerClient;
+use crate::peer::connection::Resolver;
 use crate::peer::identity::handshake::LocalIdentity;
 use crate::peer::message::Hello;
 use crate::peer::server::DeniedConnections;
@@ -64,6 +65,7 @@ pub(crate) struct Node {
     pub(crate) local_identity: Arc<LocalIdentity>,
     pub(crate) verifier: Arc<PeerVerifier>,
     pub(crate) peers: PeerClient,
+    pub(crate) resolver: Arc<Resolver>,
     pub(crate) denied_connections: Arc<DeniedConnections>,
 
     // Its data.
@@ -96,6 +98,7 @@ pub(crate) struct Node {
     pub(crate) elections: Arc<ElectionDriver<RaftCore>>,
     pub(crate) leader_contact: Arc<LeaderContact>,
     pub(crate) reports: Arc<Reports>,
+    pub(crate) fork_monitor: Arc<ForkMonitor>,
     pub(crate) quorum_confirmer: QuorumConfirmer,
 
     // Startup and shutdown.
@@ -114,19 +117,6 @@ impl Node {
             membership: self.membership.clone(),
             peers: self.peers.clone(),
             clock: self.clock.clone(),
-        }
-    }
-
-    /// Watches the conflicts with restored peers.
-    fn fork_monitor(&self) -> ForkMonitor {
-        ForkMonitor {
-            config: self.config.clone(),
-            hello: self.hello.clone(),
-            peers: self.peers.clone(),
-            verifier: self.verifier.clone(),
-            view: self.view.clone(),
-            state: self.state.clone(),
-            reports: self.reports.clone(),
         }
     }
 

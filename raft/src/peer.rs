@@ -7,6 +7,7 @@
 //! - `connection`: one outgoing connection, optionally with TLS.
 //! - `auth`: authenticates both ends, and all later bytes, with the cluster secret.
 //! - `client`: calls a peer, with a timeout, over a pool of connections.
+//! - `links`: which members cannot open new connections to each other; pure.
 //! - `contacts`: the last contact with each peer.
 //! - `server`: serves peers, and limits the number of connections.
 //!
@@ -24,6 +25,7 @@ pub(crate) mod connection;
 pub(crate) mod contacts;
 pub(crate) mod frames;
 pub(crate) mod identity;
+pub(crate) mod links;
 pub(crate) mod message;
 pub(crate) mod rate_limit;
 pub(crate) mod server;

@@ -164,6 +164,15 @@ pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &NodeMetrics) {
             "Calls to a peer that received no response",
         )
         .by_label("peer", peers().map(|peer| (&peer.name, peer.failed_calls)));
+    encoder
+        .gauge(
+            "nsqlookup_peer_link_broken",
+            "1 if this member's attempts to open a new connection to a peer fail",
+        )
+        .by_label(
+            "peer",
+            peers().map(|peer| (&peer.name, u8::from(peer.is_link_broken))),
+        );
     let comparisons = &node_metrics.state_comparisons;
     encoder.counter(
         "nsqlookup_state_comparisons_total",

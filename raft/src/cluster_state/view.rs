@@ -12,7 +12,10 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 
+use crate::health::BrokenLink;
 use crate::peer::contacts::Contacts;
+use crate::peer::links::{connected_to, largest_connected_group};
+use crate::peer::message::LinkReport;
 use crate::types::{PeerNode, ServerMetrics, StoredMembership};
 
 /// A leader counts as lost after this many minimum election timeouts without contact.
@@ -20,6 +23,9 @@ const LEADER_LOSS_TIMEOUT_FACTOR: u32 = 3;
 
 /// The lower bound of [`ClusterView::rpc_timeout`].
 const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// While a link is broken, a running member reports its links at least this often, even if its dials time out.
+const MAX_LINK_REPORT_AGE: Duration = Duration::from_secs(5);
 
 /// One member's view. Clones share it.
 #[derive(Clone)]
@@ -239,6 +245,33 @@ impl ClusterView {
         })
     }
 
+    /// The members to which this member cannot open a new connection.
+    pub(crate) fn link_report(&self) -> LinkReport {
+        self.contacts.link_report(&self.member_ids())
+    }
+
+    /// The broken links between all members, as far as they have reported them.
+    pub(crate) fn broken_links(&self) -> Vec<BrokenLink> {
+        self.contacts.broken_links(self.own_id, &self.member_ids())
+    }
+
+    /// Whether this member lacks working links with a quorum, while the other voters have such links among themselves.
+    pub(crate) fn are_others_better_connected(&self) -> bool {
+        let links = self.broken_links();
+        if self.is_quorum(&connected_to(self.own_id, &self.voters(), &links)) {
+            return false;
+        }
+        // A voter that has died also breaks its link, but no longer reports.
+        let reports = self.contacts.link_reports(MAX_LINK_REPORT_AGE);
+        let mut running = self.voters();
+        running.retain(|voter| reports.contains_key(voter));
+        self.is_quorum(&largest_connected_group(&running, &links))
+    }
+
+    fn member_ids(&self) -> BTreeSet<MemberId> {
+        self.with_membership(|membership| membership.nodes().map(|(id, _)| *id).collect())
+    }
+
     /// Log index of the current membership; 0 if there is none.
     pub(crate) fn membership_index(&self) -> u64 {
         self.with_membership(|membership| membership.log_id().map_or(0, |id| id.index))
@@ -319,6 +352,36 @@ mod tests {
         assert_eq!(tolerance(joint, &[1, 2, 3, 4]), 0);
         assert_eq!(tolerance(joint, &[1, 2, 3, 4, 5]), 1);
         assert_eq!(tolerance(&[], &[1]), 0);
+    }
+
+    #[test]
+    fn a_leader_yields_only_to_a_running_quorum_that_is_better_connected() {
+        // The members to which members 2 and 3 cannot connect, and whether they report that now.
+        let rows: [([&[MemberId]; 2], bool, bool); 5] = [
+            ([&[], &[]], true, false),
+            ([&[1], &[]], true, false),
+            ([&[1], &[1]], true, true),
+            ([&[1, 3], &[1]], true, false),
+            ([&[1], &[1]], false, false),
+        ];
+        run(async move {
+            for (unreachable, are_running, expected) in rows {
+                let view = view(&[&[1, 2, 3]], Some(1));
+                for (peer, ids) in (2..).zip(unreachable) {
+                    let errors = ids.iter().map(|id| (*id, "expired".into()));
+                    view.contacts()
+                        .record_link_report(peer, LinkReport(errors.collect()));
+                }
+                if !are_running {
+                    tokio::time::sleep(MAX_LINK_REPORT_AGE).await;
+                }
+                assert_eq!(
+                    view.are_others_better_connected(),
+                    expected,
+                    "{unreachable:?}"
+                );
+            }
+        });
     }
 
     #[test]

@@ -41,6 +41,10 @@ const MISSED_HEARTBEATS_BEFORE_PROBE: u32 = 3;
 /// Interval between checks of the leader's quorum and writes.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A leader steps down once the other voters have been better connected for this long. Until each of them has probed its
+/// links again, a fault that affects all members looks like a fault of the leader.
+const POOR_LINKS_TIMEOUT: Duration = Duration::from_secs(7);
+
 /// A probe entry is larger than a packet, since a network may drop only large packets.
 const PROBE_ENTRY_BYTES: usize = 2048;
 
@@ -500,13 +504,26 @@ impl LeaderMonitor {
         let mut check = LeaderCheck::new(now());
         // While the cluster has no quorum, its leader may step down every few seconds.
         let warnings = LogRateLimiter::default();
+        let mut last_well_connected = Instant::now();
         loop {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            // A leader with a low priority has stepped down recently, and no other voter could win.
+            if !view.is_leader()
+                || step_down.has_low_priority()
+                || !view.are_others_better_connected()
+            {
+                last_well_connected = Instant::now();
+            }
             if !view.is_leader() || step_down.is_stepping_down() {
                 check = LeaderCheck::new(now());
                 continue;
             }
             let reason = match check.next_action(self.policy, &self.state()) {
+                // Its old connections may still work, but none of them can be replaced.
+                LeaderAction::KeepLeading if last_well_connected.elapsed() > POOR_LINKS_TIMEOUT => {
+                    step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
+                    "new connections fail between this member and a quorum".into()
+                }
                 LeaderAction::KeepLeading => continue,
                 LeaderAction::StepDown => {
                     "no quorum is in contact with this member in both directions".into()

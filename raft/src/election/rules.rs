@@ -16,6 +16,7 @@
 //! | a voter that grants the pre-vote has a higher term | the member starts the election immediately. The election fails, and raises the member's term |
 //! | there has never been a leader, or there is only one voter | S is zero |
 //! | a leader lacks a quorum of voters that *each* acknowledge its messages and send it requests | it steps down (check-quorum; thesis, 6.2), but only while a voter still hears from it. Otherwise it blocks no election |
+//! | new connections fail between the leader and a quorum, but work within a quorum of the other voters | it steps down, and campaigns last for a minute: see [`ClusterView::are_others_better_connected`](crate::cluster_state::view::ClusterView::are_others_better_connected) |
 //! | writes are slow at the leader for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
 //! | a leader steps down | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it resumes and checks again, since it may have the longest log |
 //! | a leader transfers its leadership | the transferee campaigns first, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
@@ -65,7 +66,7 @@ const COMMIT_PROBE_BACKOFF: Duration = Duration::from_secs(3);
 /// commit none.
 const MIN_PROBE_COMMITS: u32 = 4;
 
-/// For this long, a leader that has stepped down because of slow writes campaigns last.
+/// For this long, a leader that has stepped down because of slow writes or broken links campaigns last.
 pub(crate) const LOW_PRIORITY_PERIOD: Duration = Duration::from_secs(60);
 
 /// A member's state at one moment. It must be read after all messages that openraft has queued. Otherwise, a busy
@@ -278,7 +279,7 @@ pub(crate) struct PriorityInputs {
     pub(crate) is_transferee: bool,
     /// Whether it is transferring its leadership, or stepping down.
     pub(crate) is_stepping_down: bool,
-    /// Whether it has stepped down because of slow writes within [`LOW_PRIORITY_PERIOD`].
+    /// Whether it has stepped down because of slow writes or broken links within [`LOW_PRIORITY_PERIOD`].
     pub(crate) was_slow: bool,
     /// Whether its disk and its memory have space, and its disk does not hang.
     pub(crate) accepts_writes: bool,

@@ -125,6 +125,7 @@ impl LeadershipTransfer {
             tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
         tracing::info!(heir = name, "transferring leadership");
+        self.view.contacts().record_transfer(transferee);
         self.step_down.begin();
         self.broadcast_step_down(Some(transferee)).await;
         let elected = self.view.wait_for_other_leader(Some(self.view.own_id()));

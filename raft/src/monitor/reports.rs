@@ -26,8 +26,10 @@ use crate::config::UnusableFiles;
 use crate::consensus::registry_state::RegistryState;
 use crate::health::{Alarm, CommonSetting, PEER_SILENCE_TIMEOUT, RaisedAlarm, SettingMismatch};
 use crate::membership_change::ReplicationProgress;
-use crate::peer::client::{PeerClient, RPC_TIMEOUT};
+use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
+use crate::peer::contacts::now;
 use crate::peer::message::{ReportRequest, StateHashResponse};
+use crate::peer::rate_limit::LogRateLimiter;
 use crate::types::PeerNode;
 use crate::write::resource_limits::ResourceLimits;
 
@@ -43,6 +45,14 @@ const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Reports whether this member's writes are slow.
 pub(crate) type SlowWritesCheck = Box<dyn Fn() -> Option<Alarm> + Send + Sync>;
 
+/// A background task that raises at most one alarm at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AlarmSource {
+    Forks,
+    SelfCheck,
+    LinkProbe,
+}
+
 /// What this member reports, and what the others have last reported.
 pub(crate) struct Reports {
     /// This member's name.
@@ -52,11 +62,12 @@ pub(crate) struct Reports {
     /// Why scheduled backups fail.
     backup_error: Mutex<Option<String>>,
     unusable_files: UnusableFiles,
-    /// Raised while this member or a peer runs on restored data.
-    fork_alarm: Mutex<Option<Alarm>>,
+    /// The alarms that background tasks have raised.
+    raised_alarms: Mutex<BTreeMap<AlarmSource, Alarm>>,
+    alarm_log_limiter: LogRateLimiter,
     pub(crate) comparisons: Arc<ComparisonTracker>,
     pub(crate) settings: SettingsComparison,
-    /// Members that do not respond have no entry.
+    /// Of a member that does not respond, only the result of its self-check is kept.
     peer_alarms: Mutex<BTreeMap<MemberId, Vec<RaisedAlarm>>>,
     /// The last grace cutoff of each member. The grace period has expired for every nsqd whose last session ended up to
     /// that time.
@@ -81,7 +92,8 @@ impl Reports {
             slow_writes,
             backup_error: Mutex::default(),
             unusable_files,
-            fork_alarm: Mutex::default(),
+            raised_alarms: Mutex::default(),
+            alarm_log_limiter: LogRateLimiter::default(),
             comparisons: Arc::default(),
             settings,
             peer_alarms: Mutex::default(),
@@ -96,6 +108,11 @@ impl Reports {
         let last = self.leader_progress.lock().clone();
         last.filter(|(at, _)| at.elapsed() < PEER_SILENCE_TIMEOUT)
             .map(|(_, progress)| progress)
+    }
+
+    /// Records the progress that the leader has just reported.
+    pub(crate) fn record_progress(&self, progress: Vec<ReplicationProgress>) {
+        *self.leader_progress.lock() = Some((Instant::now(), progress));
     }
 
     /// The problems of this member.
@@ -125,7 +142,7 @@ impl Reports {
         if !differing.is_empty() {
             raised.push(Alarm::StateDiffers(differing.into_values().collect()));
         }
-        raised.extend(self.fork_alarm.lock().clone());
+        raised.extend(self.raised_alarms.lock().values().cloned());
         let settings = self.settings.all_differences();
         if !settings.is_empty() {
             raised.push(Alarm::SettingsDiffer(settings));
@@ -136,9 +153,19 @@ impl Reports {
         raised
     }
 
-    /// Raises the alarm about restored data, or clears it.
-    pub(crate) fn set_fork_alarm(&self, alarm: Option<Alarm>) {
-        *self.fork_alarm.lock() = alarm;
+    /// Raises the alarm of a background task, or clears it. An alarm is logged regularly while the task repeats it.
+    pub(crate) fn set_alarm(&self, source: AlarmSource, alarm: Option<Alarm>) {
+        let Some(alarm) = alarm else {
+            if let Some(cleared) = self.raised_alarms.lock().remove(&source) {
+                tracing::info!(alarm = cleared.kind(), "an alarm is cleared");
+            }
+            return;
+        };
+        let problem = alarm.raised_by(&self.name).summary;
+        if self.alarm_log_limiter.allows(&problem, now()) {
+            tracing::error!(alarm = alarm.kind(), problem, "an alarm is raised");
+        }
+        self.raised_alarms.lock().insert(source, alarm);
     }
 
     /// Why scheduled backups fail; `None` if they do not.
@@ -286,10 +313,17 @@ impl ReportCollector {
     async fn fetch_report(&self, id: MemberId, node: &PeerNode) {
         // Members that this one has not met are polled too. The handshake reveals their version, or why they reject
         // this member.
-        let Ok(report) = self.peers.call(id, node, ReportRequest, RPC_TIMEOUT).await else {
-            self.reports.peer_alarms.lock().remove(&id);
-            self.reports.comparisons.lock().record_no_response(id);
-            return;
+        let report = match self.peers.call(id, node, ReportRequest, RPC_TIMEOUT).await {
+            Ok(report) => report,
+            Err(error) => {
+                // A member that is behind a saturated link fails its self-check, and is also slow to report that.
+                let is_slow = matches!(error, CallError::NoResponse(_));
+                if let Some(alarms) = self.reports.peer_alarms.lock().get_mut(&id) {
+                    alarms.retain(|alarm| is_slow && alarm.is_from_self_check());
+                }
+                self.reports.comparisons.lock().record_no_response(id);
+                return;
+            }
         };
         self.reports
             .settings
@@ -302,7 +336,7 @@ impl ReportCollector {
         if let Some(progress) = report.progress
             && leader.is_some_and(|(leader, _)| leader == id)
         {
-            *self.reports.leader_progress.lock() = Some((Instant::now(), progress));
+            self.reports.record_progress(progress);
         }
         if let Some(theirs) = report.state {
             self.compare(id, node, theirs, APPLY_TIMEOUT).await;

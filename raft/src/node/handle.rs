@@ -308,11 +308,24 @@ impl NodeHandle {
             self.progress().await
         };
         let progress = tokio::time::timeout(timeout, request).await.ok().flatten();
-        // A distant leader may not respond in time, so fall back to its last periodic report.
+        // A distant or busy leader may not respond in time, so fall back to its last report. That must not be older
+        // than what an earlier probe has seen.
+        if let Some(progress) = &progress {
+            self.node.reports.record_progress(progress.clone());
+        }
         let progress = progress.or_else(|| self.node.reports.progress());
         let status = self.status();
         let progress = progress.filter(|_| status.leader.is_some());
         let has_progress = progress.is_some();
+        let transferee = self.node.view.contacts().recent_transferee();
+        let failure_tolerance = match status.leader {
+            // The new leader has not heard from all members yet.
+            _ if transferee.is_some() => None,
+            Some(_) => progress
+                .as_deref()
+                .map(|progress| self.node.failure_tolerance(progress)),
+            None => Some(0),
+        };
         let progress: BTreeMap<MemberId, ReplicationProgress> = progress
             .into_iter()
             .flatten()
@@ -345,22 +358,15 @@ impl NodeHandle {
                 }
             })
             .collect();
-        let acked: BTreeSet<MemberId> = members
-            .iter()
-            .filter(|member| member.has_recent_ack())
-            .map(|member| member.id)
-            .collect();
         Health {
             id: status.id,
-            leader: status.leader,
+            leader: status.leader.or(transferee),
+            is_handing_over: transferee.is_some(),
             has_progress,
-            failure_tolerance: match (status.leader, has_progress) {
-                (None, _) => Some(0),
-                (Some(_), true) => Some(self.node.view.failure_tolerance(&acked)),
-                (Some(_), false) => None,
-            },
+            failure_tolerance,
             voter_change: self.voter_change(),
             members,
+            broken_links: self.node.view.broken_links(),
             alarms: self.node.reports.all_alarms(),
             write_times: self.write_times(),
             staleness: self.staleness(),

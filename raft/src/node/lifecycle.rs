@@ -23,7 +23,9 @@ use crate::membership::reconciler::{
     VoterReconciler, monitor_removal, warn_if_initial_cluster_differs,
 };
 use crate::monitor::keep_alive::KeepAliveTask;
+use crate::monitor::link_probe::LinkProbe;
 use crate::monitor::reports::ReportCollector;
+use crate::monitor::self_check::SelfCheck;
 use crate::monitor::transitions::log_transitions;
 use crate::monitor::verification::StateVerification;
 use crate::node::Node;
@@ -59,7 +61,8 @@ impl Node {
         }
         node.record_loaded_membership().await;
         node.spawn_background_tasks(&mut tasks);
-        tasks.spawn(node.fork_monitor().run(node.fatal_sender.clone()));
+        tasks.spawn(node.fork_monitor.clone().run(node.fatal_sender.clone()));
+        node.spawn_health_checks(&mut tasks);
         node.spawn_verification(&mut tasks);
         node.spawn_catch_up(&mut tasks);
         node.config.startup.set_waiting(
@@ -137,6 +140,26 @@ impl Node {
             ));
         }
         Ok(())
+    }
+
+    /// Starts to try what health claims: new connections, reads and writes.
+    fn spawn_health_checks(&self, tasks: &mut Tasks) {
+        let link_probe = LinkProbe {
+            view: self.view.clone(),
+            peers: self.peers.clone(),
+            resolver: self.resolver.clone(),
+            reports: self.reports.clone(),
+        };
+        tasks.spawn(link_probe.run());
+        let self_check = SelfCheck {
+            view: self.view.clone(),
+            peers: self.peers.clone(),
+            state: self.state.clone(),
+            barrier: self.barrier.clone(),
+            batcher: self.batcher.clone(),
+            reports: self.reports.clone(),
+        };
+        tasks.spawn(self_check.run());
     }
 
     /// Starts to compare the registry with those of the other members.

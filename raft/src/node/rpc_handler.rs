@@ -29,8 +29,9 @@ use crate::peer::identity::handshake::{
 use crate::peer::message::{
     ClusterInfo, CommitProbeRequest, ConfirmQuorumRequest, EarlyVoteRequest, Hello, HelloResponse,
     HoldVoteRequest, KeepAliveResponse, LeaseRequest, LeaseResponse, LogInfo, MemberReport,
-    PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemoteError, Request, Response, RpcResult,
-    StateHashResponse, StepDownRequest, SubmitBatchRequest, TimedChangeRequest,
+    ProbeEntryRequest, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemoteError, Request,
+    Response, RpcResult, StateHashResponse, StepDownRequest, SubmitBatchRequest,
+    TimedChangeRequest,
 };
 use crate::peer::rate_limit::LogRateLimiter;
 use crate::peer::server::RpcService;
@@ -172,8 +173,10 @@ impl RpcHandler {
             Request::InstallSnapshot(request) => {
                 node.validate_vote(from, &request.vote).map_err(reject)?;
                 node.check_space()?;
-                if request.offset == 0 {
-                    node.check_registry_is_replaceable().await?;
+                // Unlike entries, a snapshot replaces the registry without proof that it continues the same history.
+                if node.fork_monitor.may_have_only_copy() {
+                    let reason = "its registry may have changes that the snapshot lacks";
+                    return Err(RemoteError::Rejected(reason.into()));
                 }
                 if !node.has_stale_term(&request.vote) {
                     let applied = node.state.applied_log_id();
@@ -199,8 +202,11 @@ impl RpcHandler {
             Request::CommitProbe(CommitProbeRequest { duration }) => {
                 Response::CommitProbe(node.commit_probe().run(duration).await)
             }
-            Request::ProbeEntry(_) => {
-                node.commit_probe().acknowledge().await;
+            Request::ProbeEntry(ProbeEntryRequest(entry)) => {
+                // An empty entry only tests the connection, which a timeout would close.
+                if !entry.is_empty() {
+                    node.commit_probe().acknowledge().await;
+                }
                 Response::ProbeEntry(())
             }
             Request::ReadIndex(ReadIndexRequest { leader }) => {
@@ -236,6 +242,9 @@ impl RpcHandler {
             }
             Request::StepDown(StepDownRequest { transferee }) => {
                 let leader = from;
+                if let Some(transferee) = transferee {
+                    node.view.contacts().record_transfer(transferee);
+                }
                 node.leader_contact
                     .record_step_down(StepDown { leader, transferee });
                 Response::StepDown(())
@@ -257,6 +266,12 @@ impl RpcHandler {
             Request::DiskState(_) => Response::DiskState(node.resource_limits.disk_state()),
             Request::StateHash(_) => Response::StateHash(node.state_hash_response()),
             Request::Report(_) => Response::Report(node.report()),
+            Request::Links(report) => {
+                if node.view.is_member(from) {
+                    node.view.contacts().record_link_report(from, report);
+                }
+                Response::Links(node.view.link_report())
+            }
             Request::Removed(_) => {
                 node.leader_contact.record_removal();
                 Response::Removed(())
@@ -457,17 +472,6 @@ impl Node {
             SpaceLevel::Enough | SpaceLevel::Low => Ok(()),
             SpaceLevel::Exhausted => Err(RemoteError::DiskFull),
         }
-    }
-
-    /// Rejects a snapshot if this member may have the only copy of acknowledged writes. Unlike entries, a snapshot
-    /// replaces the registry without a check that it continues the same history.
-    async fn check_registry_is_replaceable(&self) -> RpcResult<()> {
-        let forked_peers = self.fork_monitor().check_conflicts().await.forked_peers;
-        if self.state.is_diverged() || !forked_peers.is_empty() {
-            let reason = "its registry may have changes that the snapshot lacks";
-            return Err(RemoteError::Rejected(reason.into()));
-        }
-        Ok(())
     }
 
     /// Proposes a member's batch, whose oldest write has waited there for this long.

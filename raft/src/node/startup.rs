@@ -34,13 +34,14 @@ use crate::membership::bootstrap;
 use crate::membership::changes::MembershipCoordinator;
 use crate::monitor::reports::{Reports, SettingsComparison, SlowWritesCheck};
 use crate::node::Node;
+use crate::node::fencing::forks::ForkMonitor;
 use crate::node::fencing::quorum_confirmation::QuorumConfirmer;
 use crate::node::pending_disconnects::PendingDisconnects;
 use crate::node::rpc_handler::RpcHandler;
 use crate::offline::recovery::format_3::convert_if_single_member;
 use crate::owner::SharedOwner;
 use crate::peer::client::PeerClient;
-use crate::peer::connection::tcp_connector;
+use crate::peer::connection::{Resolver, tcp_connector};
 use crate::peer::identity::handshake::LocalIdentity;
 use crate::peer::message::Hello;
 use crate::peer::server::{ListenerConfig, Server};
@@ -75,6 +76,7 @@ pub(super) struct OpenedMember {
     pub(super) hello: Hello,
     pub(super) local_identity: Arc<LocalIdentity>,
     pub(super) peers: PeerClient,
+    resolver: Arc<Resolver>,
     pub(super) verifier: Arc<PeerVerifier>,
     pub(super) server: Arc<Server<RpcHandler>>,
     pub(super) tasks: Tasks,
@@ -143,7 +145,8 @@ impl OpenedMember {
             instance: identity.instance,
             initial_cluster: config.bootstrap_mode.initial_cluster(),
         };
-        let connector = tcp_connector(config.security.clone());
+        let resolver = Resolver::system();
+        let connector = tcp_connector(resolver.clone(), config.security.clone());
         let own = hello
             .initial_cluster
             .iter()
@@ -172,6 +175,7 @@ impl OpenedMember {
             resource_limits: Arc::new(resource_limits),
             hello,
             peers: PeerClient::new(me.clone(), connector, verifier.clone()),
+            resolver,
             local_identity: me,
             verifier,
             server,
@@ -351,6 +355,18 @@ impl OpenedMember {
             self.is_listening,
         );
 
+        let reports = Arc::new(reports);
+        let fork_monitor = ForkMonitor {
+            config: config.clone(),
+            hello: self.hello.clone(),
+            peers: peers.clone(),
+            verifier: self.verifier.clone(),
+            view: view.clone(),
+            state: state.clone(),
+            reports: reports.clone(),
+            harmless_since: Default::default(),
+        };
+
         let node = Arc::new(Node {
             config,
             own_membership: own,
@@ -359,6 +375,7 @@ impl OpenedMember {
             verifier: self.verifier,
             quorum_confirmer: QuorumConfirmer::new(read_index_source.clone(), peers.clone()),
             peers,
+            resolver: self.resolver,
             denied_connections: self.server.denied().clone(),
             raft,
             log_store: log,
@@ -382,7 +399,8 @@ impl OpenedMember {
             leadership_transfer,
             elections: Arc::new(elections),
             leader_contact,
-            reports: Arc::new(reports),
+            reports,
+            fork_monitor: Arc::new(fork_monitor),
             is_caught_up: watch::Sender::new(false),
             fatal_sender,
             stop: self.stop,

@@ -10,9 +10,11 @@ use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshot::SnapshotCounts;
 
 use crate::consensus::store_monitor::scrub::ScrubCounts;
-use crate::health::PEER_SILENCE_TIMEOUT;
+use crate::health::{MAX_HEALTHY_LAG_ENTRIES, PEER_SILENCE_TIMEOUT};
+use crate::membership_change::ReplicationProgress;
 use crate::monitor::reports::StateComparisons;
 use crate::node::Node;
+use crate::peer::links::largest_connected_group;
 use crate::write::proposer::ProposalCounts;
 
 /// A member's view of the cluster and of itself.
@@ -117,24 +119,47 @@ pub struct PeerMetrics {
     pub name: String,
     /// How many entries the peer is behind; `None` if this member does not lead, or never reached it.
     pub lag: Option<u64>,
+    /// Whether new connections to the peer fail.
+    pub is_link_broken: bool,
     /// The number of calls that got no response.
     pub failed_calls: u64,
     /// Round trips of heartbeats and keep-alives, in microseconds.
     pub round_trips: Option<HistogramSnapshot>,
 }
 
+impl Node {
+    /// How many voters may fail, given the leader's report of their progress. A voter counts only while it keeps up with
+    /// the log and passes its self-check. Of two voters with a broken link between them, only one counts.
+    pub(super) fn failure_tolerance(&self, progress: &[ReplicationProgress]) -> usize {
+        let (nodes, voters) = (self.view.nodes(), self.view.voters());
+        let alarms = self.reports.all_alarms();
+        let fails_self_check = |id| {
+            let name = nodes.get(&id).map(|node| &node.name);
+            let mut alarms = alarms.iter();
+            alarms.any(|alarm| alarm.is_from_self_check() && Some(&alarm.member) == name)
+        };
+        let working: BTreeSet<MemberId> = progress
+            .iter()
+            .filter(|member| {
+                member
+                    .since_last_ack
+                    .is_some_and(|ago| ago <= PEER_SILENCE_TIMEOUT)
+            })
+            .filter(|member| member.lag.is_some_and(|lag| lag <= MAX_HEALTHY_LAG_ENTRIES))
+            .map(|member| member.id)
+            .filter(|id| voters.contains(id) && !fails_self_check(*id))
+            .collect();
+        let connected = largest_connected_group(&working, &self.view.broken_links());
+        self.view.failure_tolerance(&connected)
+    }
+}
+
 impl NodeMetrics {
     pub(crate) fn collect(node: &Node) -> NodeMetrics {
         let progress = node.change_forwarder().local_progress();
-        let reachable = |ago: Option<Duration>| ago.is_some_and(|ago| ago <= PEER_SILENCE_TIMEOUT);
-        let failure_tolerance = progress.as_ref().map(|progress| {
-            let reachable: BTreeSet<MemberId> = progress
-                .iter()
-                .filter(|member| reachable(member.since_last_ack))
-                .map(|member| member.id)
-                .collect();
-            node.view.failure_tolerance(&reachable)
-        });
+        let failure_tolerance = progress
+            .as_deref()
+            .map(|progress| node.failure_tolerance(progress));
         let lag = |id| {
             let mut progress = progress.iter().flatten();
             progress.find(|member| member.id == id)?.lag
@@ -146,6 +171,9 @@ impl NodeMetrics {
             PeerMetrics {
                 name: node.name,
                 lag: lag(id),
+                is_link_broken: contact
+                    .as_ref()
+                    .is_some_and(|contact| contact.dials.error.is_some()),
                 failed_calls: contact.as_ref().map_or(0, |contact| contact.total_failures),
                 round_trips: contact.map(|contact| contact.round_trips.snapshot()),
             }

@@ -112,11 +112,12 @@ impl PeerClient {
         connector: Arc<Connector>,
         verifier: Arc<PeerVerifier>,
     ) -> Self {
+        let contacts = Arc::<Contacts>::default();
         PeerClient {
-            pool: Pool::new(me.clone(), connector.clone(), verifier),
+            pool: Pool::new(me.clone(), connector.clone(), verifier, contacts.clone()),
             local: me,
             connector,
-            contacts: Arc::default(),
+            contacts,
             refusal_log_limiter: Arc::default(),
             shutting_down: CancellationToken::new(),
         }
@@ -167,6 +168,12 @@ impl PeerClient {
         let response = response.await;
         self.record_outcome(to, node, response.as_ref().err());
         response
+    }
+
+    /// Opens a new connection to a member, for later calls. Returns whether that has worked.
+    pub(crate) async fn connect(&self, to: MemberId, node: &PeerNode) -> bool {
+        let dialled = self.pool.wait_for_dial(to, node, ConnectionClass::Small);
+        dialled.await.is_ok()
     }
 
     /// Calls the process at an address over a new connection. The process need not be a member of our cluster.
@@ -247,8 +254,11 @@ impl PeerClient {
     fn record_outcome(&self, peer: MemberId, node: &PeerNode, error: Option<&CallError>) {
         let name = node.name.as_str();
         let address = node.address.as_str();
-        let failure =
-            error.filter(|error| !matches!(error, CallError::Remote(_) | CallError::Unsupported));
+        if matches!(error, Some(CallError::Unsupported)) {
+            // Nothing was sent, so this says nothing about the peer.
+            return;
+        }
+        let failure = error.filter(|error| !matches!(error, CallError::Remote(_)));
         let refusal = failure.and_then(|error| self.describe_refusal(error));
         let (earlier_failures, is_joining) = self.contacts.update(peer, |contact| {
             contact.refusal = refusal;

@@ -29,7 +29,7 @@ use crate::peer::identity::handshake::{
     LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient,
 };
 use crate::peer::message::{ConnectionClass, Release, Response};
-use resolver::Resolver;
+pub(crate) use resolver::Resolver;
 pub(crate) use tcp::TcpMss;
 pub use tcp::connect_to_any;
 
@@ -119,8 +119,7 @@ pub trait Transport: Debug + Send + Sync {
 pub(crate) type Connector = dyn Fn(String, TcpMss) -> ConnectFuture + Send + Sync;
 
 /// Returns a connector that uses TCP with these security settings.
-pub(crate) fn tcp_connector(security: Security) -> Arc<Connector> {
-    let resolver = Resolver::system();
+pub(crate) fn tcp_connector(resolver: Arc<Resolver>, security: Security) -> Arc<Connector> {
     Arc::new(move |address, mss| {
         let (resolver, security) = (resolver.clone(), security.clone());
         Box::pin(async move {

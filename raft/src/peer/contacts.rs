@@ -13,7 +13,15 @@ use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::health::PEER_SILENCE_TIMEOUT;
+use crate::health::{BrokenLink, PEER_SILENCE_TIMEOUT};
+use crate::peer::links::DialHistory;
+use crate::peer::message::LinkReport;
+
+/// A peer's report of its broken links is used for this long. Peers repeat their reports more often.
+const LINK_REPORT_TTL: Duration = Duration::from_secs(10);
+
+/// A leadership transfer, and the new leader's first heartbeats, take less time than this.
+const HANDOVER_PERIOD: Duration = Duration::from_secs(1);
 
 /// When a peer was last in contact with this member.
 #[derive(Debug, Clone, Copy, Default)]
@@ -50,6 +58,10 @@ pub(crate) struct Contact {
     /// Why the process at the peer's address rejects this process, and what to do. `None` if it does not, or if no
     /// process runs there.
     pub(crate) refusal: Option<String>,
+    /// This member's attempts to open a connection to the peer.
+    pub(crate) dials: DialHistory,
+    /// The peer's last report of its broken links, and when it arrived.
+    pub(crate) link_report: Option<(LinkReport, Instant)>,
     /// Round trips of calls that do not wait for a disk, in microseconds.
     pub(crate) round_trips: Arc<Histogram>,
 }
@@ -64,6 +76,8 @@ impl Default for Contact {
             total_failures: 0,
             rejects_our_address: false,
             refusal: None,
+            dials: DialHistory::default(),
+            link_report: None,
             round_trips: Arc::new(Histogram::new(LATENCY_BUCKETS_MICROS)),
         }
     }
@@ -78,6 +92,8 @@ struct ContactTable {
     peers: BTreeMap<MemberId, Contact>,
     /// When this member last accepted a message from a leader, whichever peer that was.
     last_leader_contact: Option<Instant>,
+    /// The member to which a leader has last announced a transfer, and when.
+    last_transfer: Option<(MemberId, Instant)>,
 }
 
 impl Contacts {
@@ -121,6 +137,46 @@ impl Contacts {
         self.update(peer, |contact| contact.round_trips.observe_micros(elapsed));
     }
 
+    /// Records the broken links that a peer has just reported.
+    pub(crate) fn record_link_report(&self, peer: MemberId, report: LinkReport) {
+        self.update(peer, |contact| contact.link_report = Some((report, now())));
+    }
+
+    /// This member's broken links to these members.
+    pub(crate) fn link_report(&self, members: &BTreeSet<MemberId>) -> LinkReport {
+        let table = self.table();
+        let error = |id: &MemberId| Some((*id, table.peers.get(id)?.dials.error.clone()?));
+        LinkReport(members.iter().filter_map(error).collect())
+    }
+
+    /// The broken links between these members, as far as the member `me` knows.
+    pub(crate) fn broken_links(
+        &self,
+        me: MemberId,
+        members: &BTreeSet<MemberId>,
+    ) -> Vec<BrokenLink> {
+        let mut reports = self.link_reports(LINK_REPORT_TTL);
+        reports.insert(me, self.link_report(members));
+        let links = reports.into_iter().flat_map(|(from, LinkReport(errors))| {
+            let errors = errors.into_iter();
+            errors.map(move |(to, error)| BrokenLink { from, to, error })
+        });
+        links
+            .filter(|link| link.from != link.to)
+            .filter(|link| members.contains(&link.from) && members.contains(&link.to))
+            .collect()
+    }
+
+    /// The reports of broken links that have arrived within this time, by sender.
+    pub(crate) fn link_reports(&self, max_age: Duration) -> BTreeMap<MemberId, LinkReport> {
+        let (table, now) = (self.table(), now());
+        let recent = |(id, contact): (&MemberId, &Contact)| {
+            let (report, received_at) = contact.link_report.as_ref()?;
+            (now.duration_since(*received_at) < max_age).then(|| (*id, report.clone()))
+        };
+        table.peers.iter().filter_map(recent).collect()
+    }
+
     /// Records that this member has just accepted a message from the leader.
     pub(crate) fn record_leader_contact(&self) {
         self.table().last_leader_contact = Some(now());
@@ -129,6 +185,17 @@ impl Contacts {
     /// When this member last accepted a message from the leader.
     pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
         self.table().last_leader_contact
+    }
+
+    /// Records that the leader, which may be this member, has announced a transfer to this member or peer.
+    pub(crate) fn record_transfer(&self, transferee: MemberId) {
+        self.table().last_transfer = Some((transferee, now()));
+    }
+
+    /// The member that is taking over the leadership just now, as planned.
+    pub(crate) fn recent_transferee(&self) -> Option<MemberId> {
+        let (transferee, announced_at) = self.table().last_transfer?;
+        (now().duration_since(announced_at) < HANDOVER_PERIOD).then_some(transferee)
     }
 
     /// Forgets the peers that have left the cluster.

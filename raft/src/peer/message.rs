@@ -12,6 +12,7 @@ use openraft::raft::{
 use raftlookupd_storage::event::{BatchResult, MemberBatch};
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::health::{CommonSetting, RaisedAlarm};
@@ -146,7 +147,7 @@ rpcs! {
     EarlyVote(EarlyVoteRequest) -> VoteResponse<MemberId>, Small;
     /// A leader with slow writes asks the receiver to run a commit probe.
     CommitProbe(CommitProbeRequest) -> u32, Small;
-    /// A dummy entry of a commit probe.
+    /// A dummy entry of a commit probe, or a follower's check of its connection for writes.
     ProbeEntry(ProbeEntryRequest) -> (), Bulk;
     /// A member's batch with its age, for the leader to propose.
     SubmitBatch(SubmitBatchRequest) -> BatchResult, Bulk;
@@ -156,6 +157,8 @@ rpcs! {
     HoldVote(HoldVoteRequest) -> bool, Small;
     /// A member whose data may be unusable asks the leader whether the cluster works without it.
     ConfirmQuorum(ConfirmQuorumRequest) -> (), Small since RELEASE_0_4;
+    /// Two members tell each other to which members they cannot open a new connection.
+    Links(LinkReport) -> LinkReport, Small since RELEASE_0_4;
 }
 
 /// A response of openraft, which is never an error. openraft's errors can be nested to any depth, so decoding one could
@@ -301,6 +304,10 @@ pub(crate) struct ConfirmQuorumRequest {
     /// The member that must not count.
     pub(crate) without: MemberId,
 }
+
+/// The members to which the sender cannot open a new connection, each with the last error.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LinkReport(pub(crate) BTreeMap<MemberId, String>);
 
 /// Reports that the sender and its sessions are alive.
 #[derive(Debug, Serialize, Deserialize)]

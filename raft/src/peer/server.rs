@@ -32,9 +32,8 @@ use limiter::SlotGroup;
 pub(crate) use limiter::{ConnectionLimiter, Slot};
 
 /// Timeout for an idle connection, and for each of receiving a request, handling it and sending the response. It is
-/// longer than a peer keeps an idle connection, and longer than the slowest request takes: the last chunk of a
-/// snapshot.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// longer than the slowest request takes: the last chunk of a snapshot.
+pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Pause after a failed accept, which is most likely caused by a lack of file descriptors.
 const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(200);

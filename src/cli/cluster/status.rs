@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use raftlookupd_raft::health::NO_PROGRESS_PROBLEM;
 use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Members};
@@ -20,14 +21,14 @@ pub(in crate::cli) async fn status(
     let members = Members::parse(&response)?;
     let health: ClusterHealth = parse_response(&client.get("/cluster/health").await?)?;
     let registry: ClusterStatus = parse_response(&client.get("/cluster/status").await?)?;
-    let mut problems: Vec<String> = match (health.quorum, health.failure_tolerance) {
-        // A distant leader does not respond within the timeout of a probe.
-        (true, None) => {
-            let alarms = health.alarms.into_iter().map(|alarm| alarm.summary);
-            members.problems().into_iter().chain(alarms).collect()
-        }
-        _ => health.complaints,
-    };
+    let mut problems = health.complaints;
+    // A distant leader does not respond within the timeout of a probe.
+    if let Some(position) = problems
+        .iter()
+        .position(|problem| problem == NO_PROGRESS_PROBLEM)
+    {
+        problems.splice(position..=position, members.problems());
+    }
     // Each of the clusters may be healthy by itself.
     let foreign_endpoints = client
         .endpoints_in_other_clusters(&registry.cluster_id)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use raftlookupd_raft::NodeHandle;
-use raftlookupd_raft::health::{Health, MemberHealth, human_duration};
+use raftlookupd_raft::health::{Alarm, Health, MemberHealth, human_duration};
 
 use crate::api::{ChangingVoters, ClusterHealth, HealthMember, MemberAlarm};
 use crate::config::security::compare;
@@ -54,7 +54,8 @@ pub(in crate::http) async fn livez(query: QueryParams) -> ApiResponse {
 }
 
 /// GET /readyz: the member has loaded and serves lookups. With `?sync`, it must also know a leader with a quorum, have
-/// been up to date within the last few seconds, and have its writes committed in time. `?verbose` reports a lost quorum
+/// been up to date within the last few seconds, pass its self-check, and have its writes committed in time.
+/// `?verbose` reports a lost quorum
 /// even without `?sync`.
 pub(in crate::http) async fn readyz(
     State(state): State<SharedState>,
@@ -96,12 +97,20 @@ async fn quorum_failure(registry: Option<&NodeHandle>) -> Option<String> {
 }
 
 fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
+    let alarms = registry.map(NodeHandle::alarms).unwrap_or_default();
     let writes = registry.and_then(NodeHandle::write_times);
     let slow = writes
         .filter(|writes| writes.slow_for.is_some())
-        .map(|writes| writes.slowest);
-    let in_sync =
-        registry.is_some_and(|node| node.matches_cluster() && node.staleness() <= MAX_STALENESS);
+        .map(|writes| format!("they take {}", human_duration(writes.slowest)));
+    let write_failure = alarms.iter().find_map(|alarm| match alarm {
+        Alarm::WritesFail(reason) => Some(reason.clone()),
+        _ => None,
+    });
+    let in_sync = registry
+        .is_some_and(|node| node.matches_cluster() && node.staleness() <= MAX_STALENESS)
+        && !alarms
+            .iter()
+            .any(|alarm| matches!(alarm, Alarm::ReadsFail(_)));
     [
         ProbeCheck::new("sync", in_sync, || {
             registry.map_or(
@@ -109,9 +118,11 @@ fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
                 describe_staleness,
             )
         }),
-        ProbeCheck::new("writes", slow.is_none(), || {
-            format!("they take {}", human_duration(slow.unwrap_or_default()))
-        }),
+        ProbeCheck {
+            name: "writes",
+            failure: write_failure.or(slow),
+            is_required: true,
+        },
     ]
 }
 

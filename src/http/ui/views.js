@@ -134,7 +134,7 @@ function warningTitle(state) {
 }
 
 /** The alarms that affect neither lookups nor registrations. */
-const BACKGROUND_ALARMS = ["backups_fail", "file_unusable"];
+const BACKGROUND_ALARMS = ["backups_fail", "file_unusable", "name_unresolved"];
 
 function whatStillWorks(state) {
   const { health, status } = state;
@@ -169,6 +169,9 @@ const ALARM_NAMES = {
   writes_slow: "slow writes",
   backups_fail: "scheduled backups fail",
   file_unusable: "changed file cannot be loaded",
+  reads_fail: "reads and writes fail",
+  writes_fail: "writes do not reach the leader",
+  name_unresolved: "the name of a peer does not resolve",
   rolled_back: "restored from an older copy",
   forked: "the cluster has continued from older copies",
 };

@@ -14,9 +14,12 @@
 //!
 //! The last row also covers a fork of which no peer has a record: see [`verification`](crate::monitor::verification).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -27,7 +30,7 @@ use crate::config::MemberConfig;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, FatalError, FatalSender};
 use crate::health::Alarm;
-use crate::monitor::reports::Reports;
+use crate::monitor::reports::{AlarmSource, Reports};
 use crate::peer::client::PeerClient;
 use crate::peer::contacts::now;
 use crate::peer::message::Hello;
@@ -41,6 +44,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// the member may be about to catch up.
 const ADVICE_DELAY: Duration = Duration::from_secs(5);
 
+/// A restored peer that has had no leader for this long is not part of a cluster that continues from its copy. A restart
+/// or an election takes less time.
+const MIN_LEADERLESS_PERIOD: Duration = Duration::from_secs(30);
+
 const MAJORITY_AGREES_ADVICE: &str = "a majority of the voters agrees on another registry than this member's: stop this \
     member, run raftlookupd recover --set-aside --data-path=DIR, and start it again";
 
@@ -51,11 +58,11 @@ const NO_MAJORITY_ADVICE: &str = "this member's registry has diverged, and no ma
 
 /// What new handshakes with the conflicting peers have shown.
 #[derive(Default)]
-pub(crate) struct Conflicts {
+struct Conflicts {
     /// A peer that remembers something that this member lacks.
     witness: Option<String>,
     /// The peers that lack something that this member remembers, and have a leader nevertheless.
-    pub(crate) forked_peers: Vec<String>,
+    forked_peers: Vec<String>,
 }
 
 /// Watches one member's conflicts with its peers.
@@ -67,11 +74,13 @@ pub(crate) struct ForkMonitor {
     pub(crate) view: ClusterView,
     pub(crate) state: Arc<RegistryState>,
     pub(crate) reports: Arc<Reports>,
+    /// Since when each conflicting peer has been found not to continue from a copy.
+    pub(crate) harmless_since: Mutex<BTreeMap<MemberId, Instant>>,
 }
 
 impl ForkMonitor {
     /// Runs until this member has to stop.
-    pub(crate) async fn run(self, fatal_sender: FatalSender) {
+    pub(crate) async fn run(self: Arc<Self>, fatal_sender: FatalSender) {
         let log_limiter = LogRateLimiter::default();
         let mut last_quorum = Instant::now();
         loop {
@@ -93,13 +102,9 @@ impl ForkMonitor {
                 None => (needs_advice && !conflicts.forked_peers.is_empty())
                     .then_some(Alarm::Forked(conflicts.forked_peers)),
             };
-            self.reports.set_fork_alarm(alarm.clone());
-            if let Some(alarm) = alarm {
-                if log_limiter.allows(alarm.kind(), now()) {
-                    let problem = alarm.raised_by(&self.hello.name).summary;
-                    tracing::error!(problem, "the history of the cluster has forked");
-                }
-            } else if needs_advice && self.state.is_diverged() {
+            let has_alarm = alarm.is_some();
+            self.reports.set_alarm(AlarmSource::Forks, alarm);
+            if !has_alarm && needs_advice && self.state.is_diverged() {
                 let advice = match self.confirm_quorum().await {
                     Some(_) => MAJORITY_AGREES_ADVICE,
                     None => NO_MAJORITY_ADVICE,
@@ -111,9 +116,20 @@ impl ForkMonitor {
         }
     }
 
+    /// Whether this member may have the only copy of acknowledged writes. A conflict that could not be checked counts.
+    pub(crate) fn may_have_only_copy(&self) -> bool {
+        let conflicts = self.peers.local_identity().conflicts();
+        let harmless_since = self.harmless_since.lock();
+        let is_harmless = |id| {
+            let since = harmless_since.get(id);
+            since.is_some_and(|since| since.elapsed() > MIN_LEADERLESS_PERIOD)
+        };
+        self.state.is_diverged() || !conflicts.keys().all(is_harmless)
+    }
+
     /// Repeats the handshake with each peer with which a conflict is recorded. An old conflict proves nothing: the
     /// operator may have replaced the peer since.
-    pub(crate) async fn check_conflicts(&self) -> Conflicts {
+    async fn check_conflicts(&self) -> Conflicts {
         let me = self.peers.local_identity();
         let mut handshakes = JoinSet::new();
         for (id, address) in me.conflicts() {
@@ -125,16 +141,31 @@ impl ForkMonitor {
         }
         let mut conflicts = Conflicts::default();
         for (id, address, outcome) in handshakes.join_all().await {
-            match outcome {
+            let has_forked = match outcome {
                 Ok(outcome) if outcome.is_caller_rolled_back => {
                     conflicts.witness = Some(outcome.identity.name);
+                    false
                 }
                 Ok(outcome) if outcome.is_peer_rolled_back() => {
-                    if self.has_leader_at(address).await {
-                        conflicts.forked_peers.push(outcome.identity.name);
-                    }
+                    let has_leader = self.has_leader_at(address).await;
+                    conflicts
+                        .forked_peers
+                        .extend(has_leader.then_some(outcome.identity.name));
+                    has_leader
                 }
-                Ok(_) | Err(_) => me.forget_conflict(id),
+                // Silence resolves nothing.
+                Err(_) if self.view.is_member(id) => continue,
+                Ok(_) | Err(_) => {
+                    me.forget_conflict(id);
+                    self.harmless_since.lock().remove(&id);
+                    continue;
+                }
+            };
+            let mut harmless_since = self.harmless_since.lock();
+            if has_forked {
+                harmless_since.remove(&id);
+            } else {
+                harmless_since.entry(id).or_insert_with(Instant::now);
             }
         }
         conflicts.forked_peers.sort();

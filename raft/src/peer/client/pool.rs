@@ -11,13 +11,16 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::peer::connection::{Connection, Connector, DialError, HandshakeOutcome, TcpMss, dial};
+use crate::peer::contacts::{Contacts, now};
 use crate::peer::identity::handshake::{LocalIdentity, Recipient};
+use crate::peer::links::DialHistory;
 use crate::peer::message::{ConnectionClass, Release, Response};
+use crate::peer::server::CONNECTION_TIMEOUT;
 use crate::peer::verifier::PeerVerifier;
 use crate::types::PeerNode;
 
-/// A connection that was idle for longer may lead to a dead peer. It is replaced by a new connection, which also
-/// resolves the host name again. The server's timeout is longer.
+/// A connection that was idle for longer may have been dropped by a firewall. It is closed once a new connection to the
+/// peer has worked, but not earlier: if new connections fail, the old ones are all that this member has.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits the idle connections per peer and class.
@@ -46,6 +49,7 @@ pub(super) struct Pool {
     local: Arc<LocalIdentity>,
     connector: Arc<Connector>,
     verifier: Arc<PeerVerifier>,
+    contacts: Arc<Contacts>,
     state: Arc<Mutex<PoolState>>,
 }
 
@@ -95,22 +99,28 @@ impl PooledConnection<'_> {
         }
     }
 
-    /// Closes the connection of a peer that did not respond in time.
+    /// Closes the connection of a peer that did not respond in time. If new connections fail, it is kept instead, and
+    /// used again once the late response has arrived.
     fn discard(&mut self) {
-        if let Some(connection) = self.connection.take() {
-            self.pool.record_timeout(self.to, connection.class);
+        let Some(connection) = self.connection.take() else {
+            return;
+        };
+        self.pool.record_timeout(self.to, connection.class);
+        if connection.is_intact() && self.pool.dial_history(self.to).is_failing() {
+            self.pool.check_in(self.to, connection);
         }
     }
 }
 
 impl Drop for PooledConnection<'_> {
     fn drop(&mut self) {
-        match self.connection.take() {
-            Some(connection) if connection.is_reusable() => self.pool.check_in(self.to, connection),
-            Some(connection) if connection.is_intact() => {
-                self.pool.record_timeout(self.to, connection.class);
-            }
-            _ => {}
+        match self
+            .connection
+            .take_if(|connection| connection.is_reusable())
+        {
+            Some(connection) => self.pool.check_in(self.to, connection),
+            None if self.connection.as_ref().is_some_and(Connection::is_intact) => self.discard(),
+            None => {}
         }
     }
 }
@@ -133,11 +143,13 @@ impl Pool {
         me: Arc<LocalIdentity>,
         connector: Arc<Connector>,
         verifier: Arc<PeerVerifier>,
+        contacts: Arc<Contacts>,
     ) -> Self {
         Pool {
             local: me,
             connector,
             verifier,
+            contacts,
             state: Arc::default(),
         }
     }
@@ -202,7 +214,7 @@ impl Pool {
     }
 
     /// Dials a peer, or waits for the attempt in progress.
-    async fn wait_for_dial(
+    pub(super) async fn wait_for_dial(
         &self,
         id: MemberId,
         node: &PeerNode,
@@ -238,6 +250,7 @@ impl Pool {
                 .dial_member(id, &node, class)
                 .await
                 .map(|connection| guard.pool.check_in(id, connection));
+            guard.pool.record_dial(id, &result);
             drop(guard);
             done.send_replace(Some(result));
         });
@@ -315,6 +328,28 @@ impl Pool {
         Ok(connection)
     }
 
+    fn record_dial(&self, to: MemberId, result: &DialResult) {
+        let outcome = result.clone().map_err(|error| match error {
+            DialError::Rejected { peer, refusal } => {
+                refusal.describe(&self.local.identity().name, &peer)
+            }
+            error => error.to_string(),
+        });
+        self.contacts
+            .update(to, |contact| contact.dials.record(outcome, now()));
+    }
+
+    /// Whether a new connection to the peer has worked after this one had been idle for too long.
+    fn has_successor(&self, to: MemberId, connection: &Connection) -> bool {
+        let expired_at = (connection.idle_since + IDLE_TIMEOUT).into_std();
+        now() >= expired_at && self.dial_history(to).works_since(expired_at)
+    }
+
+    fn dial_history(&self, to: MemberId) -> DialHistory {
+        let contact = self.contacts.get(to);
+        contact.map(|contact| contact.dials).unwrap_or_default()
+    }
+
     /// Makes the next connection to this peer use a reduced MSS.
     fn record_timeout(&self, to: MemberId, class: ConnectionClass) {
         self.state.lock().timed_out.insert((to, class));
@@ -331,7 +366,7 @@ impl Pool {
         idle.retain_mut(|connection| {
             self.verifier.may_be_at(to, node, &connection.address)
                 && self.verifier.is_verified(to, connection.boot_id)
-                && connection.idle_since.elapsed() < IDLE_TIMEOUT
+                && !self.has_successor(to, connection)
                 && connection.frames.is_open(&mut connection.outstanding)
         });
         let free = idle
@@ -355,7 +390,8 @@ impl Pool {
         connection.idle_since = Instant::now();
         let mut state = self.state.lock();
         state.idle.retain(|_, idle| {
-            idle.retain(|connection| connection.idle_since.elapsed() < IDLE_TIMEOUT);
+            // The server has closed older connections.
+            idle.retain(|connection| connection.idle_since.elapsed() < CONNECTION_TIMEOUT);
             !idle.is_empty()
         });
         let idle = state.idle.entry((to, connection.class)).or_default();

@@ -17,6 +17,9 @@ const SLOW_QUERY_THRESHOLD: Duration = Duration::from_millis(100);
 /// Limits the cached host names, which are those of members and of processes that ask to join.
 const MAX_CACHED_NAMES: usize = 64;
 
+/// A single failed query may be a lost packet. This many in a row are reported.
+const MIN_FAILED_QUERIES: u32 = 2;
+
 /// Queries the name service.
 type QueryFn = dyn Fn(String) -> QueryFuture + Send + Sync;
 
@@ -33,18 +36,20 @@ struct CacheEntry {
     addresses: Vec<SocketAddr>,
     /// The query in progress. Each query occupies a thread until the system's resolver times out.
     pending_query: Option<QueryReceiver>,
+    /// The number of queries that have failed since the last success, and the last error.
+    failures: Option<(u32, String)>,
 }
 
 /// Resolves the host names of peers, with at most one query per name in progress. While DNS is slow or unavailable, the
 /// cached addresses are used.
-pub(super) struct Resolver {
+pub(crate) struct Resolver {
     query: Box<QueryFn>,
     cache: Mutex<HashMap<String, CacheEntry>>,
 }
 
 impl Resolver {
     /// Uses the operating system's resolver.
-    pub(super) fn system() -> Arc<Self> {
+    pub(crate) fn system() -> Arc<Self> {
         Resolver::with_query_fn(|address| {
             Box::pin(async move { Ok(tokio::net::lookup_host(address).await?.collect()) })
         })
@@ -81,6 +86,12 @@ impl Resolver {
             Some(Err((kind, text))) => Err(io::Error::new(kind, text)),
             None => Err(io::Error::other("the DNS query got no response")),
         }
+    }
+
+    /// Why the name no longer resolves. This process may still reach its cached addresses, but a new process could not.
+    pub(crate) fn error(&self, address: &str) -> Option<String> {
+        let (count, error) = self.cache.lock().get(address)?.failures.clone()?;
+        (count >= MIN_FAILED_QUERIES).then_some(error)
     }
 
     /// Starts a query unless one is in progress. Also returns the cached addresses.
@@ -120,6 +131,9 @@ impl Resolver {
             if let Ok(addresses) = resolved {
                 name.addresses.clone_from(addresses);
             }
+            let earlier = name.failures.take().map_or(0, |(count, _)| count);
+            let error = resolved.as_ref().err();
+            name.failures = error.map(|(_, error)| (earlier.saturating_add(1), error.clone()));
         }
     }
 }
@@ -224,5 +238,19 @@ mod tests {
             let _late = tokio::time::timeout(timeout, resolver.resolve(&name)).await;
         }
         assert_eq!(query_count.load(Ordering::Relaxed), MAX_CACHED_NAMES);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cached_name_that_no_longer_resolves_is_reported() {
+        let answers = Mutex::new([true, false, false, true].into_iter());
+        let resolver = Resolver::with_query_fn(move |_| {
+            let addresses = vec![SocketAddr::from(([127, 0, 0, 1], 1))];
+            let found = answers.lock().next().unwrap().then_some(addresses);
+            Box::pin(async { found.ok_or_else(|| io::Error::other("no such name")) })
+        });
+        for expected in [None, None, Some("no such name"), None] {
+            assert_eq!(resolver.resolve("b:1").await.unwrap().len(), 1);
+            assert_eq!(resolver.error("b:1").as_deref(), expected);
+        }
     }
 }

@@ -393,18 +393,15 @@ fn is_pending<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_connection_is_replaced() {
+async fn an_idle_connection_is_kept_until_the_server_closes_it() {
     let fixture = Fixture::new();
     let client = fixture.client(member("a", 1));
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    tokio::time::sleep(Duration::from_secs(30)).await;
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
     assert_eq!(fixture.dial_count(), 1);
-    tokio::time::sleep(Duration::from_secs(6)).await;
-    assert!(call(&client, CONFIRM_LEADER).await.unwrap());
-    assert_eq!(fixture.dial_count(), 2);
 
-    // The server waits longer, but not indefinitely.
+    // The server does not wait indefinitely.
     let (mut stream, ended) = fixture.connect();
     let handshake_request = HandshakeRequest {
         from: member("a", 1).identity(),

@@ -1,0 +1,110 @@
+//! Regularly opens a new connection to each peer, and tells the peers which of these attempts fail.
+//!
+//! A probe resolves the name, dials, authenticates and performs the handshake, as a restarted member would. Its
+//! connection then replaces the idle ones. Health and the leader use the results: see [`links`](crate::peer::links).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::cluster_state::view::ClusterView;
+use crate::health::Alarm;
+use crate::monitor::reports::{AlarmSource, Reports};
+use crate::peer::client::PeerClient;
+use crate::peer::connection::Resolver;
+use crate::peer::message::LinkReport;
+use crate::types::PeerNode;
+
+/// Interval between probes of a link that works.
+const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+
+/// Interval between probes that fail, and between reports while any link is broken.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Probes the links of one member.
+#[derive(Clone)]
+pub(crate) struct LinkProbe {
+    pub(crate) view: ClusterView,
+    pub(crate) peers: PeerClient,
+    pub(crate) resolver: Arc<Resolver>,
+    pub(crate) reports: Arc<Reports>,
+}
+
+impl LinkProbe {
+    /// Runs for as long as the member does. Each peer has its own task, so that a silent peer delays no other probe.
+    pub(crate) async fn run(self) {
+        let (mut tasks, mut probed) = (JoinSet::new(), BTreeSet::new());
+        loop {
+            for (id, node) in self.view.nodes() {
+                if id != self.view.own_id() && !node.is_announced() && probed.insert(id) {
+                    tasks.spawn(self.clone().probe_peer(id));
+                }
+            }
+            self.reports
+                .set_alarm(AlarmSource::LinkProbe, self.unresolved_name());
+            tokio::select! {
+                Some(Ok(id)) = tasks.join_next() => drop(probed.remove(&id)),
+                () = tokio::time::sleep(RETRY_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// The alarm about a peer that this member reaches only because it has cached the addresses of the peer's name.
+    fn unresolved_name(&self) -> Option<Alarm> {
+        let LinkReport(broken) = self.view.link_report();
+        let mut peers = self.view.nodes();
+        peers.retain(|id, _| *id != self.view.own_id() && !broken.contains_key(id));
+        peers.into_values().find_map(|PeerNode { address, .. }| {
+            let error = self.resolver.error(&address)?;
+            Some(Alarm::NameUnresolved { address, error })
+        })
+    }
+
+    /// Returns the id when the peer is no longer a member.
+    async fn probe_peer(self, id: MemberId) -> MemberId {
+        let mut next_probe = Instant::now();
+        let (mut last_report, mut is_logged) = (LinkReport::default(), false);
+        while let Some(node) = self.view.node(id) {
+            let is_due = Instant::now() >= next_probe;
+            if is_due && self.peers.connect(id, &node).await {
+                next_probe = Instant::now() + PROBE_INTERVAL;
+            }
+            let report = self.view.link_report();
+            if is_due || report != last_report || !report.0.is_empty() {
+                let timeout = self.view.rpc_timeout().max(RETRY_INTERVAL);
+                if let Ok(theirs) = self.peers.call(id, &node, report.clone(), timeout).await {
+                    self.view.contacts().record_link_report(id, theirs);
+                    // The call itself may have opened a connection.
+                    let error = self.view.link_report().0.remove(&id);
+                    is_logged = log_transition(&node, error.as_ref(), is_logged);
+                    last_report = report;
+                }
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        id
+    }
+}
+
+/// Logs one line when new connections to a peer that still responds begin to fail, and one when they work again. Returns
+/// whether they fail.
+fn log_transition(node: &PeerNode, error: Option<&String>, was_failing: bool) -> bool {
+    let (peer, address) = (&node.name, &node.address);
+    match (error, was_failing) {
+        (Some(error), false) => {
+            tracing::error!(
+                peer,
+                address,
+                error,
+                "cannot open a new connection to a peer"
+            );
+        }
+        (None, true) => tracing::info!(peer, address, "new connections to a peer work again"),
+        _ => {}
+    }
+    error.is_some()
+}

@@ -1,0 +1,94 @@
+//! Checks that reads and writes work at this member, even if no client tries them.
+//!
+//! Heartbeats show only that the leader reaches this member. So each voter regularly performs a linearizable read, and
+//! sends the leader an empty message on the connection that carries its writes. This also keeps both connections open.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::registry_state::RegistryState;
+use crate::health::{Alarm, human_duration};
+use crate::monitor::reports::{AlarmSource, Reports};
+use crate::peer::client::PeerClient;
+use crate::peer::message::ProbeEntryRequest;
+use crate::read::barrier::Barrier;
+use crate::write::batcher::Batcher;
+
+/// Interval between checks that succeed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Interval between checks that fail.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The alarm is raised once all checks under one leader have failed for this long, which is longer than a handover or a
+/// burst of registrations takes.
+const MIN_FAILURE_PERIOD: Duration = Duration::from_secs(3);
+
+/// The lower bound of the timeout of a check. It is about as long as clients wait.
+const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Checks one member.
+pub(crate) struct SelfCheck {
+    pub(crate) view: ClusterView,
+    pub(crate) peers: PeerClient,
+    pub(crate) state: Arc<RegistryState>,
+    pub(crate) barrier: Arc<Barrier>,
+    pub(crate) batcher: Arc<Batcher>,
+    pub(crate) reports: Arc<Reports>,
+}
+
+impl SelfCheck {
+    /// Runs for as long as the member does.
+    pub(crate) async fn run(self) {
+        let (mut first_failure, mut committed_events) = (None, 0);
+        loop {
+            // The lack of a leader, and a learner that catches up, are reported as problems of their own.
+            let is_voter = self.view.voters().contains(&self.view.own_id());
+            let leader = self.view.confirmed_leader().filter(|_| is_voter);
+            let failure = match leader {
+                Some(_) => self.check(&mut committed_events).await.err(),
+                None => None,
+            };
+            first_failure = failure.as_ref().map(|_| {
+                let earlier = first_failure.filter(|(under, _)| *under == leader);
+                earlier.unwrap_or((leader, Instant::now()))
+            });
+            let is_lasting =
+                first_failure.is_some_and(|(_, at)| at.elapsed() >= MIN_FAILURE_PERIOD);
+            self.reports
+                .set_alarm(AlarmSource::SelfCheck, failure.filter(|_| is_lasting));
+            let pause = first_failure.map_or(CHECK_INTERVAL, |_| RETRY_INTERVAL);
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// `committed_events` is the number of this member's events that were committed at the previous check.
+    async fn check(&self, committed_events: &mut u64) -> Result<(), Alarm> {
+        let timeout = self.view.leader_loss_timeout().max(MIN_CHECK_TIMEOUT);
+        if !self.barrier.is_verified() || self.state.is_diverged() {
+            let reason = "its registry is not known to match the cluster's";
+            return Err(Alarm::ReadsFail(reason.into()));
+        }
+        if self.barrier.wait_for_next_round(timeout).await.is_err() {
+            return Err(Alarm::ReadsFail(format!(
+                "it has not received the leader's confirmation and latest entries within {}",
+                human_duration(timeout)
+            )));
+        }
+        // A real write is the better proof, and may be using the only connection.
+        let (_, committed) = self.batcher.event_counts();
+        let has_written = std::mem::replace(committed_events, committed) != committed;
+        if !has_written && let Some((id, leader)) = self.view.remote_leader() {
+            let sent = self
+                .peers
+                .call(id, &leader, ProbeEntryRequest(Vec::new()), timeout);
+            sent.await.map_err(|error| {
+                Alarm::WritesFail(format!("it cannot send them to {}: {error}", leader.name))
+            })?;
+        }
+        Ok(())
+    }
+}
