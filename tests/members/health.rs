@@ -1,13 +1,16 @@
-//! Tests the probes and the cluster's health while three members load, run, and lose the leader and
-//! the quorum.
+//! Tests the probes and the cluster's health while three members load, run, and lose new connections, the leader and the
+//! quorum.
 
 use std::time::Duration;
 
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
+use crate::support::faults::FaultyCluster;
+use crate::support::health_claims::wait_for_complaint;
 use crate::support::http::Response;
 use crate::support::member::Member;
-use crate::support::timing::assert_within;
+use crate::support::proxy::LinkState;
+use crate::support::timing::{assert_within, is_timed_run};
 use crate::support::wait_for;
 use serde_json::{Value, json};
 
@@ -86,9 +89,10 @@ fn probes_reflect_each_state_from_loading_to_a_lost_quorum() {
     cluster.wait_ready();
     for member in &cluster.members {
         wait_for_probe_statuses(member, [200; 5]);
-        let health = health(member);
-        assert_eq!(health["healthy"], true, "{health}");
-        assert_eq!(health["failure_tolerance"], 1, "{health}");
+        let health = wait_for("good health", || {
+            Some(health(member))
+                .filter(|health| health["healthy"] == true && health["failure_tolerance"] == 1)
+        });
         assert_eq!(health["complaints"], json!([]), "{health}");
         let members = health["members"].as_array().unwrap();
         assert!(members.iter().all(|one| one["heard"] == true), "{health}");
@@ -160,4 +164,95 @@ fn check_leader_and_quorum_loss(cluster: &mut Cluster) {
         "ok\n"
     );
     run_health_command(member, "sync").expect_code(1);
+}
+
+#[test]
+fn a_link_between_two_followers_without_new_connections_costs_the_failure_tolerance() {
+    let faulty = FaultyCluster::start(&[]);
+    let (members, leader) = (&faulty.cluster.members, faulty.cluster.leader());
+    let [from, to] = [1, 2].map(|offset| (leader + offset) % 3);
+    faulty.cluster.wait_until_healthy();
+    faulty.links.set_link(from, to, LinkState::NoNewConnections);
+    let problem = format!(
+        "{} cannot open a new connection to {} at {}",
+        members[from].name,
+        members[to].name,
+        faulty.address(to)
+    );
+    for member in members {
+        wait_for_complaint(member, &problem);
+        assert_eq!(health(member)["failure_tolerance"], 0);
+        // Reads and writes still work here.
+        wait_for_probe_statuses(member, [200, 200, 200, 200, 503]);
+    }
+    assert_eq!(members[leader].metric("nsqlookup_failure_tolerance"), 0);
+    let metric = format!(
+        "nsqlookup_peer_link_broken{{peer=\"{}\"}}",
+        members[to].name
+    );
+    assert_eq!(members[from].metric(&metric), 1);
+    faulty.links.heal();
+    faulty.cluster.wait_until_healthy();
+}
+
+#[test]
+fn writes_go_on_over_the_old_connections_of_an_idle_cluster() {
+    let faulty = FaultyCluster::start(&[]);
+    let members = &faulty.cluster.members;
+    let write_at_all = |topic: &str| {
+        let target = format!("/topic/create?topic={topic}");
+        members
+            .iter()
+            .for_each(|member| member.post_with_retry(&target));
+    };
+    write_at_all("before");
+    for member in 0..3 {
+        let closed = LinkState::NoNewConnections;
+        faulty.links.set_links_of(member, closed, closed);
+    }
+    for member in members {
+        wait_for_complaint(member, "cannot open a new connection");
+    }
+    write_at_all("after");
+}
+
+#[test]
+fn a_member_whose_reads_fail_is_reported_without_any_client() {
+    let faulty = FaultyCluster::start(&[]);
+    let (members, leader) = (&faulty.cluster.members, faulty.cluster.leader());
+    let follower = (leader + 1) % 3;
+    // The leader's heartbeats still arrive, and are acknowledged.
+    faulty.links.set_link(follower, leader, LinkState::Cut);
+    let problem = format!("reads and writes fail at {}", members[follower].name);
+    wait_for_complaint(&members[leader], &problem);
+    assert_eq!(probe(&members[follower], "/readyz?sync").status, 503);
+}
+
+#[test]
+fn load_and_handovers_raise_no_false_alarm() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.wait_until_healthy();
+    // A starved machine really is slow, but its members can still connect to each other.
+    let is_false_alarm = |complaint: &Value| {
+        let text = complaint.as_str().unwrap();
+        is_timed_run() || text.contains("new connection")
+    };
+    std::thread::scope(|threads| {
+        let operator = threads.spawn(|| {
+            for (round, member) in cluster.members.iter().enumerate() {
+                let mut nsqd = member.connect_nsqd(&member.name);
+                for number in 0..30 {
+                    nsqd.register_with_retry(&format!("t{round}"), &format!("c{number}"));
+                }
+                member.post_with_retry("/cluster/transfer-leader");
+            }
+        });
+        while !operator.is_finished() {
+            for health in cluster.members.iter().map(health) {
+                let complaints = health["complaints"].as_array().unwrap();
+                assert!(!complaints.iter().any(is_false_alarm), "{health}");
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    });
 }

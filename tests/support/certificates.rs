@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -52,6 +52,17 @@ impl CertificateAuthority {
     pub fn issue_for(&self, name: &str, host: &str, expiry_year: i32) -> CertificateFiles {
         let mut params = CertificateParams::new(vec![host.to_string()]).unwrap();
         params.not_after = date_time_ymd(expiry_year, 1, 1);
+        self.sign(name, params)
+    }
+
+    /// Like [`issue`](Self::issue), but the certificate expires after this time.
+    pub fn issue_short_lived(&self, name: &str, lifetime: Duration) -> CertificateFiles {
+        let mut params = CertificateParams::new(vec!["127.0.0.1".to_string()]).unwrap();
+        params.not_after = date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap() + lifetime;
+        self.sign(name, params)
+    }
+
+    fn sign(&self, name: &str, mut params: CertificateParams) -> CertificateFiles {
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,

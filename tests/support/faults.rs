@@ -35,6 +35,10 @@ pub enum Fault {
     Slow,
     /// Requests of the member arrive after it has timed out and resent them.
     Delayed,
+    /// Only the connections to and from the member that are already open work.
+    NoNewConnections,
+    /// The links to and from the member carry 1 Mbit/s.
+    Narrow,
     RestartAll,
     Wipe,
     /// Down long enough to be recorded as away.
@@ -44,6 +48,9 @@ pub enum Fault {
     Membership(MembershipFault),
 }
 
+/// A link of 1 Mbit/s.
+pub const NARROW_LINK: LinkState = LinkState::Narrow(125_000);
+
 /// A member is recorded as away 3 s after its last keep-alive.
 const AWAY_FAULT_DURATION: Duration = Duration::from_secs(4);
 
@@ -51,7 +58,7 @@ const AWAY_FAULT_DURATION: Duration = Duration::from_secs(4);
 const ABSENT_FAULT_DURATION: Duration = Duration::from_secs(70);
 
 impl Fault {
-    pub const ALL: [Fault; 24] = [
+    pub const ALL: [Fault; 26] = [
         Fault::KillLeader,
         Fault::KillFollower,
         Fault::StopLeader,
@@ -64,6 +71,8 @@ impl Fault {
         Fault::Stall,
         Fault::Slow,
         Fault::Delayed,
+        Fault::NoNewConnections,
+        Fault::Narrow,
         Fault::RestartAll,
         Fault::Wipe,
         Fault::Away,
@@ -92,6 +101,8 @@ impl Fault {
             Fault::Stall => "stall",
             Fault::Slow => "slow",
             Fault::Delayed => "delayed",
+            Fault::NoNewConnections => "no new connections",
+            Fault::Narrow => "narrow link",
             Fault::RestartAll => "restart all",
             Fault::Wipe => "wipe",
             Fault::Away => "away",
@@ -132,6 +143,10 @@ impl Fault {
             Fault::CutInbound => Some((LinkState::Cut, LinkState::Pass)),
             Fault::CutOutbound => Some((LinkState::Pass, LinkState::Cut)),
             Fault::Stall => Some((LinkState::Stall, LinkState::Stall)),
+            Fault::NoNewConnections => {
+                Some((LinkState::NoNewConnections, LinkState::NoNewConnections))
+            }
+            Fault::Narrow => Some((NARROW_LINK, NARROW_LINK)),
             Fault::Slow => {
                 let slow = LinkState::Slow(Duration::from_millis(rng.random_range(20..40)));
                 Some((slow, slow))

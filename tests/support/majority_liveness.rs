@@ -1,4 +1,5 @@
-//! Checks liveness: a majority of healthy, connected members accepts writes, whatever the third member does.
+//! Checks liveness: a majority of healthy, connected members accepts writes, whatever the third member does. Health
+//! must be true meanwhile.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -7,7 +8,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-use super::faults::FaultyCluster;
+use super::faults::{FaultyCluster, NARROW_LINK};
 use super::member::Member;
 use super::proxy::LinkState;
 use super::timing::time_limit;
@@ -22,20 +23,24 @@ const STEADY_WRITE_PERIOD: Duration = Duration::from_secs(4);
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl FaultyCluster {
-    /// Breaks one member or its links, usually the leader, checks that the other two members accept writes, and heals
-    /// the fault.
+    /// Breaks one member or its links, usually the leader, checks that the other two members accept writes and
+    /// report the truth, and heals the fault.
     pub fn check_majority_liveness(&mut self, rng: &mut StdRng) {
         let leader = self.cluster.leader();
         let victim = *[leader, leader, (leader + 1) % 3].choose(rng).unwrap();
         let majority = [(victim + 1) % 3, (victim + 2) % 3];
-        let fault = match rng.random_range(0..6) {
+        let (fault, is_harmless) = match rng.random_range(0..6) {
             0 => {
                 self.kill(victim);
-                "dead".into()
+                ("dead".into(), false)
             }
             1 => {
                 self.pause(victim);
-                "paused".into()
+                ("paused".into(), false)
+            }
+            2 => {
+                self.links.set_links_of(victim, NARROW_LINK, NARROW_LINK);
+                ("behind a narrow link".into(), true)
             }
             _ => self.break_links(victim, majority, rng),
         };
@@ -43,15 +48,21 @@ impl FaultyCluster {
         let outcome = format!("leader {leader}, member {victim} {fault}: writes after {took:.1?}");
         println!("{outcome}");
         assert!(took.is_some(), "{outcome}");
+        if is_harmless {
+            self.cluster.check_health_is_good(rng);
+        } else {
+            self.cluster.check_health_is_true(&majority, rng);
+        }
         self.links.heal();
         self.kill(victim);
         self.start_member(victim);
         self.cluster.wait_ready();
     }
 
-    /// Randomly cuts, stalls or keeps each direction of each link of a member. Returns a description of the result.
-    fn break_links(&self, victim: usize, others: [usize; 2], rng: &mut StdRng) -> String {
-        let mut links = Vec::new();
+    /// Randomly breaks or keeps each direction of each link of a member. Returns a description of the result, and whether
+    /// all links were kept.
+    fn break_links(&self, victim: usize, others: [usize; 2], rng: &mut StdRng) -> (String, bool) {
+        let (mut links, mut is_intact) = (Vec::new(), true);
         for other in others {
             for (from, to) in [(victim, other), (other, victim)] {
                 let link = *[
@@ -59,14 +70,16 @@ impl FaultyCluster {
                     LinkState::Pass,
                     LinkState::Cut,
                     LinkState::Stall,
+                    LinkState::NoNewConnections,
                 ]
                 .choose(rng)
                 .unwrap();
                 self.links.set_link(from, to, link);
+                is_intact &= link == LinkState::Pass;
                 links.push(format!("{from} to {to}: {link:?}"));
             }
         }
-        format!("with links {}", links.join(", "))
+        (format!("with links {}", links.join(", ")), is_intact)
     }
 }
 

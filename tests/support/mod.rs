@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod consumer;
 pub mod fault_run;
 pub mod faults;
+pub mod health_claims;
 pub mod history;
 pub mod http;
 pub mod listing;

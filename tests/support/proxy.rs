@@ -27,6 +27,10 @@ pub enum LinkState {
     Stall,
     /// Data is delayed, in both directions of the connection.
     Slow(Duration),
+    /// Open connections go on, but new ones are closed, as by a firewall that keeps state and has lost a rule.
+    NoNewConnections,
+    /// Each connection carries this many bytes per second in each direction.
+    Narrow(u32),
 }
 
 /// The state that all proxies share.
@@ -180,7 +184,10 @@ impl Proxy {
         };
         let name = sender_name(&first[..count]).and_then(|name| std::str::from_utf8(name).ok());
         let from = name.and_then(|name| self.network.borrow().names.get(name).copied());
-        if self.link_state(from) == LinkState::Cut {
+        if matches!(
+            self.link_state(from),
+            LinkState::Cut | LinkState::NoNewConnections
+        ) {
             return;
         }
         let Ok(server) = TcpStream::connect(("127.0.0.1", self.member_port)).await else {
@@ -220,6 +227,9 @@ impl Proxy {
             while let Ok(count) = source.read(&mut bytes).await {
                 let link = self.link_state(from);
                 lost |= link == LinkState::Stall;
+                if let LinkState::Narrow(rate) = link {
+                    tokio::time::sleep(Duration::from_secs(count as u64) / rate).await;
+                }
                 delay = match link {
                     LinkState::Slow(delay) => delay,
                     // Delay the close like the data before it, so that the receiver can still act

@@ -35,15 +35,6 @@ fn has_set_data_aside(member: &Member) -> bool {
     member.data_path.join("set-aside-1").is_dir()
 }
 
-fn wait_until_healthy(cluster: &Cluster) {
-    for member in &cluster.members {
-        wait_until("the cluster is healthy", || {
-            let health = member.get("/cluster/health");
-            health.is_some_and(|health| health.status == 200)
-        });
-    }
-}
-
 /// Returns a cluster in which a and b are running, and have written the topic `restored` after they were restored. Member
 /// c is down, and has the topic `lost` instead. Both histories begin with an election between a and b, so their terms are
 /// equal.
@@ -93,7 +84,7 @@ fn a_member_that_returns_to_a_restored_majority_waits_for_the_operator() {
     cluster.members[2].kill();
     set_aside(&cluster.members[2].data_path).unwrap();
     cluster.members[2].start();
-    wait_until_healthy(&cluster);
+    cluster.wait_until_healthy();
     assert_eq!(cluster.members[2].wait_for_topics(), ["common", "restored"]);
     // The restored members no longer conflict with anybody.
     assert!(!cluster.members[..2].iter().any(has_set_data_aside));
@@ -165,7 +156,7 @@ fn revert_machine(is_leader: bool, later_life: impl Fn(&mut KnownPeer)) {
     others.iter().for_each(|other| members[*other].start());
 
     members[reverted].wait_for_log("it was set aside");
-    wait_until_healthy(&cluster);
+    cluster.wait_until_healthy();
     for (number, member) in cluster.members.iter().enumerate() {
         assert_eq!(has_set_data_aside(member), number == reverted);
         assert_eq!(member.wait_for_topics(), ["before"]);
