@@ -54,6 +54,42 @@ groups:
           summary: "{{ $labels.job }} will lose its quorum if one more member fails"
           runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdnofailuretolerance
 
+      - alert: RaftlookupdReadsDegraded
+        expr: sum by (job, instance) (rate(nsqlookup_reads_total{consistency="degraded"}[1m])) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} serves stale lookups because it reaches no quorum"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdreadsdegraded
+
+      - alert: RaftlookupdSelfCheckFails
+        expr: nsqlookup_alarm{type=~"reads_fail|writes_fail"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Reads or writes fail at {{ $labels.instance }}, although it has a leader"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdselfcheckfails
+
+      - alert: RaftlookupdLinkBroken
+        expr: nsqlookup_peer_link_broken == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot open a new connection to {{ $labels.peer }}"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdlinkbroken
+
+      - alert: RaftlookupdHistoryForked
+        expr: nsqlookup_alarm{type=~"forked|rolled_back"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} conflicts with a peer, because a member was restored from an older copy"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdhistoryforked
+
       - alert: RaftlookupdLeaderChanges
         expr: max by (job) (increase(nsqlookup_raft_leader_changes_total[15m])) > 3
         labels:

@@ -518,6 +518,89 @@ tests:
               runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdbackupsfail
 
   - interval: 30s
+    name: RaftlookupdReadsDegraded
+    input_series:
+      - series: 'nsqlookup_reads_total{job="raftlookupd",instance="a:4161",consistency="degraded"}'
+        values: '0x4 10+10x20'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: RaftlookupdReadsDegraded
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: RaftlookupdReadsDegraded
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: raftlookupd
+              instance: a:4161
+            exp_annotations:
+              summary: "a:4161 serves stale lookups because it reaches no quorum"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdreadsdegraded
+
+  - interval: 30s
+    name: RaftlookupdSelfCheckFails
+    input_series:
+      - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="reads_fail"}'
+        values: '0x4 1x20'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RaftlookupdSelfCheckFails
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: RaftlookupdSelfCheckFails
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: raftlookupd
+              instance: a:4161
+              type: reads_fail
+            exp_annotations:
+              summary: "Reads or writes fail at a:4161, although it has a leader"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdselfcheckfails
+
+  - interval: 30s
+    name: RaftlookupdLinkBroken
+    input_series:
+      - series: 'nsqlookup_peer_link_broken{job="raftlookupd",instance="a:4161",peer="b"}'
+        values: '0x4 1x20'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RaftlookupdLinkBroken
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: RaftlookupdLinkBroken
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+              instance: a:4161
+              peer: b
+            exp_annotations:
+              summary: "a:4161 cannot open a new connection to b"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdlinkbroken
+
+  - interval: 30s
+    name: RaftlookupdHistoryForked
+    input_series:
+      - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="forked"}'
+        values: '0x4 1x20'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RaftlookupdHistoryForked
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: RaftlookupdHistoryForked
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: raftlookupd
+              instance: a:4161
+              type: forked
+            exp_annotations:
+              summary: "a:4161 conflicts with a peer, because a member was restored from an older copy"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdhistoryforked
+
+  - interval: 30s
     name: RaftlookupdFileUnusable
     input_series:
       - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="file_unusable"}'
