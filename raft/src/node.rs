@@ -5,14 +5,18 @@
 //! - `startup`: opens the data path, and builds the components.
 //! - `lifecycle`: starts the member's tasks, and stops them.
 //! - `rpc_handler`: handles the requests of peers.
-//! - `fencing`: stops a process whose data was cloned, restored from an older copy or forked, and lets it rejoin.
+//! - `fencing`: stops a process whose data was cloned or restored from an older copy, and lets it rejoin.
+//! - `forks`: handles restored members that have continued from their copies.
+//! - `quorum_confirmation`: confirms that the cluster works without a member, before that member gives up its data.
 //! - `pending_disconnects`: disconnects of nsqds that could not be recorded before a restart.
 //! - `status`: this member's status and metrics.
 
 mod fencing;
+mod forks;
 pub(crate) mod handle;
 mod lifecycle;
 pub(crate) mod pending_disconnects;
+mod quorum_confirmation;
 mod rpc_handler;
 mod startup;
 pub(crate) mod status;
@@ -51,9 +55,9 @@ use crate::types::Raft;
 use crate::write::batcher::{Batcher, LeaderClient};
 use crate::write::proposer::Proposer;
 use crate::write::resource_limits::ResourceLimits;
-use fencing::forks::ForkMonitor;
-use fencing::quorum_confirmation::QuorumConfirmer;
+use forks::ForkMonitor;
 use pending_disconnects::PendingDisconnects;
+use quorum_confirmation::QuorumConfirmer;
 
 /// A running member of a cluster.
 pub(crate) struct Node {

@@ -3,41 +3,39 @@
 //!
 //! No member gives up its data on a peer's word. A member sets its data aside, and rejoins as a new member, only if it
 //! has found that its own data path does not cover a peer's record of it, and the leader has then
-//! [confirmed](quorum_confirmation) a quorum without it.
+//! [confirmed](super::quorum_confirmation) a quorum without it.
 //!
 //! If all members are restored at once, each lacks something that the newer copies have recorded, and none can lead
 //! without the others. So if there is no leader and all other voters respond, a member collects their records of it, and
 //! relearns its history from them.
 //!
 //! A restored member may also continue before it meets a peer with such a record. The history has then forked: see
-//! [`forks`].
-
-pub(super) mod forks;
-pub(super) mod quorum_confirmation;
+//! [`forks`](super::forks).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftlookupd_storage::data_dir::{Store, begin_setting_aside};
+use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 
 use crate::cluster_state::identity::{OwnMembership, relearn};
 use crate::cluster_state::view::ClusterView;
-use crate::config::{BootstrapMode, MemberConfig};
+use crate::config::MemberConfig;
 use crate::consensus::log_store::log_info;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::health::describe_rollback;
+use crate::node::forks::set_aside_at_next_start;
+use crate::node::quorum_confirmation::{Unconfirmed, peer_addresses, request_confirmation};
 use crate::node::startup::OpenedMember;
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{FenceReason, LocalIdentity};
-use crate::peer::message::{Hello, LogInfo, LogInfoRequest, PromoteRequest};
+use crate::peer::message::{LogInfo, LogInfoRequest, PromoteRequest};
 use crate::peer::verifier::PeerVerifier;
 use crate::runtime::run_blocking;
-use quorum_confirmation::{Unconfirmed, request_confirmation};
 
 /// Interval between attempts to find a cluster with a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -117,15 +115,6 @@ impl OpenedMember {
     }
 }
 
-/// The addresses at which other members were reached or are listed.
-fn peer_addresses(hello: &Hello, verifier: &PeerVerifier) -> BTreeSet<String> {
-    let listed = hello.initial_cluster.iter();
-    let listed = listed.map(|(_, address)| address.clone());
-    listed
-        .chain(verifier.known_addresses().into_keys())
-        .collect()
-}
-
 /// Recovers from a rollback after which this member has not continued. `witness` remembers what the member lacks.
 async fn recover_from_rollback(opened: OpenedMember, witness: &str) -> Result<()> {
     let (config, hello) = (&opened.config, &opened.hello);
@@ -161,31 +150,6 @@ async fn recover_from_rollback(opened: OpenedMember, witness: &str) -> Result<()
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// Makes the next start move the data aside and rejoin. Call this only after `leader` has confirmed a quorum without this
-/// member, which lacks something that `witness` remembers.
-async fn set_aside_at_next_start(config: &MemberConfig, witness: &str, leader: &str) -> Result<()> {
-    let display_path = config.data_path.display();
-    if config.bootstrap_mode == BootstrapMode::SingleMember {
-        // With an empty data path, this member would bootstrap a second cluster.
-        return Err(Error::Membership(format!(
-            "{}, and {leader} leads a quorum without it. Run raftlookupd recover --set-aside --data-path \
-             {display_path}, and start this member with the --initial-cluster of the other members: it then rejoins \
-             as a new member",
-            describe_rollback(&config.name, witness)
-        )));
-    }
-    let data_path = config.data_path.clone();
-    let set_aside_dir = run_blocking(move || Ok(begin_setting_aside(&data_path)?)).await?;
-    tracing::warn!(
-        data_path = %display_path,
-        remembered_by = witness,
-        leader,
-        kept = %set_aside_dir.display(),
-        "the data path was restored from an older copy: it was set aside, and this member rejoins as a new one"
-    );
-    Ok(())
 }
 
 /// Repairs the boot history with the evidence of all other voters.
@@ -277,7 +241,7 @@ pub(crate) async fn persist_known_peers_periodically(
         tokio::time::sleep(KNOWN_PEERS_PERSIST_INTERVAL).await;
         // Unlike the membership, the registry has a removal only once it is committed.
         state.read(|db| {
-            verifier.forget_removed(|id| db.member(id).is_some_and(|member| member.removed))
+            verifier.forget_removed(|id| db.member(id).is_some_and(|member| member.removed));
         });
         let verifier = verifier.clone();
         let stored = run_blocking(move || Ok(verifier.persist()?)).await;

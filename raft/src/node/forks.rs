@@ -19,23 +19,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftlookupd_storage::data_dir::begin_setting_aside;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::quorum_confirmation::{leader_known_at, request_confirmation};
-use super::{peer_addresses, set_aside_at_next_start};
 use crate::cluster_state::view::ClusterView;
-use crate::config::MemberConfig;
+use crate::config::{BootstrapMode, MemberConfig};
 use crate::consensus::registry_state::RegistryState;
-use crate::error::{Error, FatalError, FatalSender};
-use crate::health::Alarm;
+use crate::error::{Error, FatalError, FatalSender, Result};
+use crate::health::{Alarm, describe_rollback};
 use crate::monitor::reports::{AlarmSource, Reports};
+use crate::node::quorum_confirmation::{leader_known_at, peer_addresses, request_confirmation};
 use crate::peer::client::PeerClient;
 use crate::peer::contacts::now;
 use crate::peer::message::Hello;
 use crate::peer::rate_limit::LogRateLimiter;
 use crate::peer::verifier::PeerVerifier;
+use crate::runtime::run_blocking;
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -208,4 +209,33 @@ impl ForkMonitor {
             .inspect_err(|reason| tracing::debug!(%reason, "no quorum without this member"))
             .ok()
     }
+}
+
+/// Makes the next start move the data aside and rejoin. Call this only after `leader` has confirmed a quorum without this
+/// member, which lacks something that `witness` remembers.
+pub(super) async fn set_aside_at_next_start(
+    config: &MemberConfig,
+    witness: &str,
+    leader: &str,
+) -> Result<()> {
+    let display_path = config.data_path.display();
+    if config.bootstrap_mode == BootstrapMode::SingleMember {
+        // With an empty data path, this member would bootstrap a second cluster.
+        return Err(Error::Membership(format!(
+            "{}, and {leader} leads a quorum without it. Run raftlookupd recover --set-aside --data-path \
+             {display_path}, and start this member with the --initial-cluster of the other members: it then rejoins \
+             as a new member",
+            describe_rollback(&config.name, witness)
+        )));
+    }
+    let data_path = config.data_path.clone();
+    let set_aside_dir = run_blocking(move || Ok(begin_setting_aside(&data_path)?)).await?;
+    tracing::warn!(
+        data_path = %display_path,
+        remembered_by = witness,
+        leader,
+        kept = %set_aside_dir.display(),
+        "the data path was restored from an older copy: it was set aside, and this member rejoins as a new one"
+    );
+    Ok(())
 }

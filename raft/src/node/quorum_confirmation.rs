@@ -16,6 +16,7 @@ use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
 use crate::peer::message::{
     ConfirmLeaderRequest, ConfirmQuorumRequest, Hello, RemoteError, RpcResult, StateHashRequest,
 };
+use crate::peer::verifier::PeerVerifier;
 use crate::read::barrier::ReadIndexSource;
 use crate::types::{LeaderId, PeerNode};
 
@@ -54,6 +55,15 @@ impl Unconfirmed {
             }
         }
     }
+}
+
+/// The addresses at which other members were reached or are listed.
+pub(super) fn peer_addresses(hello: &Hello, verifier: &PeerVerifier) -> BTreeSet<String> {
+    let listed = hello.initial_cluster.iter();
+    let listed = listed.map(|(_, address)| address.clone());
+    listed
+        .chain(verifier.known_addresses().into_keys())
+        .collect()
 }
 
 /// Finds the leader through the members at these addresses, and asks it to confirm a quorum without this member. Returns
