@@ -281,7 +281,7 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
         clauses.push("is connected to no member".into());
         match explanation.loss {
             Some(TopicLoss::Disconnected(at)) => {
-                clauses.push(format!("disconnected {} ago", ago(at)))
+                clauses.push(format!("disconnected {} ago", ago(at)));
             }
             Some(TopicLoss::Unregistered(_)) => {}
             // The history does not have the HTTP port, by which a connected nsqd can also be named.

@@ -44,7 +44,7 @@ const GOOD: Edit = |_| {};
 const OTHER_HOST: Edit = |params| {
     params.subject_alt_names = CertificateParams::new(["b".into()])
         .unwrap()
-        .subject_alt_names
+        .subject_alt_names;
 };
 const EXPIRED: Edit = |params| params.not_after = date_time_ymd(2020, 1, 1);
 const EARLY: Edit = |params| params.not_before = date_time_ymd(2031, 1, 1);
