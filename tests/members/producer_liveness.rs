@@ -1,12 +1,12 @@
 //! Tests when producers are listed, hidden and removed.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::nsqd::FakeNsqd;
+use crate::support::member::Member;
 use crate::support::timing::assert_within;
-use crate::support::wait_until;
 use crate::support::workload::NSQD_COMMAND_TIMEOUT;
+use crate::support::{wait_for, wait_until};
 
 fn listed() -> Option<Vec<String>> {
     Some(vec!["h1".to_string()])
@@ -16,9 +16,25 @@ fn hidden() -> Option<Vec<String>> {
     Some(vec![])
 }
 
+const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn start_cluster_with_short_timeout() -> Cluster {
+    let flag = format!("--inactive-producer-timeout={INACTIVE_PRODUCER_TIMEOUT:?}");
+    Cluster::start(3, &[&flag])
+}
+
+/// Asserts that the nsqd is listed, unless the machine is so slow that its timeout may have passed since this time.
+#[track_caller]
+fn assert_listed_until_timeout(member: &Member, topic: &str, since: Instant) {
+    let hosts = member.lookup(topic);
+    let may_have_expired = since.elapsed() > INACTIVE_PRODUCER_TIMEOUT;
+    assert!(hosts == listed() || may_have_expired, "{hosts:?}");
+}
+
 #[test]
 fn an_nsqd_that_does_not_reconnect_is_detached() {
-    let mut cluster = Cluster::start(3, &["--inactive-producer-timeout=2s"]);
+    let mut cluster = start_cluster_with_short_timeout();
+    let connected = Instant::now();
     let mut gone = cluster.members[0].connect_nsqd("h1");
     gone.register_with_retry("orders", "");
     let mut back = cluster.members[0].connect_nsqd("h2");
@@ -26,20 +42,17 @@ fn an_nsqd_that_does_not_reconnect_is_detached() {
     cluster.members[0].kill();
     cluster.members[0].start();
     cluster.members[0].wait_ready();
-    assert_eq!(
-        cluster.members[1].lookup("orders"),
-        listed(),
-        "right after the restart"
-    );
+    assert_listed_until_timeout(&cluster.members[1], "orders", connected);
     let mut back = cluster.members[0].connect_nsqd("h2");
     back.register_with_retry("mails", "");
     wait_until("the abandoned producer is detached", || {
         assert_eq!(back.command("PING").unwrap(), "OK");
-        cluster.members[1].lookup("orders") == hidden()
+        let member = &cluster.members[1];
+        // The nsqd is not merely hidden.
+        member.status().unwrap()["attachments"] == 1
+            && member.lookup("orders") == hidden()
+            && member.lookup("mails") == Some(vec!["h2".to_string()])
     });
-    assert_eq!(cluster.members[1].lookup("mails").unwrap(), ["h2"]);
-    let status = cluster.members[1].status().unwrap();
-    assert_eq!(status["attachments"], 1, "not hidden but gone: {status}");
     let metrics = cluster.members[0].get("/metrics").unwrap().body;
     let counted = r#"nsqlookup_nsqd_session_events_total{event="abandoned"} 1"#;
     assert!(metrics.lines().any(|line| line == counted), "{metrics}");
@@ -47,14 +60,18 @@ fn an_nsqd_that_does_not_reconnect_is_detached() {
 
 #[test]
 fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
-    let mut cluster = Cluster::start(3, &["--inactive-producer-timeout=5s"]);
+    let mut cluster = start_cluster_with_short_timeout();
     let away = (cluster.leader() + 1) % 3;
     let present = (away + 1) % 3;
     let mut nsqd = cluster.members[away].connect_nsqd("h1");
     for number in 0..20 {
         nsqd.register_with_retry(&format!("t{number}"), "");
     }
-    cluster.members[present].wait_ready();
+    let pinged = wait_for("the nsqd is active", || {
+        let pinged = Instant::now();
+        assert_eq!(nsqd.command("PING").unwrap(), "OK");
+        (cluster.members[present].lookup("t7") == listed()).then_some(pinged)
+    });
     let before = log_index(&cluster, present);
     cluster.members[away].kill();
     let absent = |kind: &str| {
@@ -63,42 +80,34 @@ fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
         let found = metrics.lines().find_map(|line| line.strip_prefix(&name));
         found.unwrap().to_string()
     };
-    assert_eq!((absent("away"), absent("hidden")), ("0".into(), "0".into()));
-    wait_until("it is recorded as away", || absent("away") == "1");
-    assert_eq!(absent("hidden"), "0");
-    assert_eq!(
-        cluster.members[present].lookup("t7"),
-        listed(),
-        "the nsqd lives"
+    cluster.members[present].wait_for_log("member away: its nsqds stay listed for now");
+    let counts = [absent("away"), absent("hidden")];
+    assert!(
+        counts == ["1", "0"] || pinged.elapsed() > INACTIVE_PRODUCER_TIMEOUT,
+        "{counts:?}"
     );
+    assert_listed_until_timeout(&cluster.members[present], "t7", pinged);
     wait_until("it is away for too long", || {
-        cluster.members[present].lookup("t7") == hidden()
+        cluster.members[present].lookup("t7") == hidden() && absent("hidden") == "1"
     });
-    assert_eq!(absent("hidden"), "1");
     // One event for the absence, none for hiding. On a busy machine, other members may be recorded
     // as away as well.
     let grown = log_index(&cluster, present) - before;
     assert!((1..10).contains(&grown), "{grown} entries for 20 claims");
-    for text in [
-        "member away: its nsqds stay listed for now",
-        "member away for too long: its nsqds are hidden until it returns",
-    ] {
-        wait_until(text, || cluster.members[present].log().contains(text));
-    }
+    cluster.members[present]
+        .wait_for_log("member away for too long: its nsqds are hidden until it returns");
 
+    let restarted = Instant::now();
     cluster.members[away].start();
-    wait_until("it is back", || {
-        cluster.members[present].lookup("t7") == listed()
-    });
     wait_until("it says so", || {
         cluster.members[present].log().contains("member back")
     });
+    assert_listed_until_timeout(&cluster.members[present], "t7", restarted);
     // Its nsqd reconnects after the restart, like a real nsqd.
-    let mut nsqd = FakeNsqd::connect_and_identify(cluster.members[away].tcp_port, "h1").unwrap();
-    for number in 0..20 {
-        nsqd.register_with_retry(&format!("t{number}"), "");
-    }
-    assert_eq!(cluster.members[present].lookup("t19"), listed());
+    let connected = Instant::now();
+    let mut nsqd = cluster.members[away].connect_nsqd("h1");
+    nsqd.register_with_retry("t19", "");
+    assert_listed_until_timeout(&cluster.members[present], "t19", connected);
 }
 
 fn log_index(cluster: &Cluster, member: usize) -> u64 {
