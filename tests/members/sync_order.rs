@@ -76,11 +76,11 @@ impl Operation {
     }
 }
 
-/// The operations of a process that has ended, each with its thread.
+/// The operations of a process, each with its thread.
 struct Trace(Vec<(u32, Operation)>);
 
 impl Trace {
-    /// Reads the trace of a directory, and asserts that it follows the rules for files and directories.
+    /// Reads the trace so far, and asserts that it follows the rules for files and directories.
     fn read_and_check(dir: &Path) -> Trace {
         let calls = read_trace(&dir.join("trace"));
         let parse = |call: &Syscall| Some((call.thread, Operation::parse(call, dir)?));
@@ -88,7 +88,7 @@ impl Trace {
         let is_data = |(_, operation): &(u32, Operation)| operation.path() != Path::new("a.log");
         let trace = Trace(calls.iter().filter_map(parse).filter(is_data).collect());
         trace.assert_files_are_synced();
-        trace.assert_directories_are_synced();
+        trace.check_directories();
         trace
     }
 
@@ -115,8 +115,9 @@ impl Trace {
         }
     }
 
-    /// Each thread is checked by itself, so that a later sync for another purpose does not hide a missing one.
-    fn assert_directories_are_synced(&self) {
+    /// Asserts that no thread skips the sync of a directory, and returns whether all such syncs have completed. Each
+    /// thread is checked by itself, so that a later sync for another purpose does not hide a missing one.
+    fn check_directories(&self) -> bool {
         let mut unsynced: BTreeMap<(u32, &Path), &Operation> = BTreeMap::new();
         for (thread, operation) in self.outside_sled() {
             match operation {
@@ -132,10 +133,7 @@ impl Trace {
                 }
             }
         }
-        assert!(
-            unsynced.is_empty(),
-            "no sync of the directory after {unsynced:?}"
-        );
+        unsynced.is_empty()
     }
 
     /// Returns the writes and syncs of a file, as the letters `w` and `s`.
@@ -188,6 +186,10 @@ fn trace_member(dir: &Path, args: &[&str], work: impl FnOnce(&Member)) -> Trace 
     member.start();
     member.wait_ready();
     work(&member);
+    // The member may exit in the middle of a snapshot or a backup.
+    wait_until("all changed directories are synced", || {
+        Trace::read_and_check(dir).check_directories()
+    });
     assert_eq!(member.terminate(), Some(0));
     Trace::read_and_check(dir)
 }
@@ -271,7 +273,9 @@ fn a_backup_is_synced_before_it_gets_its_name() {
             .arg(format!("--endpoints=127.0.0.1:{}", member.http_port))
             .output();
         assert!(output.as_ref().unwrap().status.success(), "{output:?}");
-        Trace::read_and_check(&dir).assert_renamed_to("manual.backup");
+        let manual = Trace::read_and_check(&dir);
+        manual.assert_renamed_to("manual.backup");
+        assert!(manual.check_directories(), "no sync of the directory");
         wait_until("a scheduled backup is written", || {
             let mut files = std::fs::read_dir(&backups).unwrap();
             files.any(|file| file.unwrap().path().to_str().unwrap().ends_with(".backup"))
