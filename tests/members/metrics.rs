@@ -64,6 +64,7 @@ fn assert_passed(output: &Output) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 fn alerts_and_dashboards_use_metrics_that_exist() {
     let dir = tempfile::tempdir().unwrap();
     let issued = CertificateAuthority::new(dir.path(), "ca").issue("members");
