@@ -157,7 +157,22 @@ impl MemberConfig {
 
 /// What a starting member is waiting for. Clones share the state.
 #[derive(Debug, Clone, Default)]
-pub struct StartupStatus(Arc<Mutex<Option<StartupWait>>>);
+pub struct StartupStatus(Arc<Mutex<StartupState>>);
+
+#[derive(Debug)]
+struct StartupState {
+    wait: Option<StartupWait>,
+    last_progress: Instant,
+}
+
+impl Default for StartupState {
+    fn default() -> Self {
+        StartupState {
+            wait: None,
+            last_progress: Instant::now(),
+        }
+    }
+}
 
 #[derive(Debug)]
 struct StartupWait {
@@ -167,8 +182,8 @@ struct StartupWait {
 
 impl StartupStatus {
     /// Records why the member is waiting, in one sentence that includes what the operator can do.
-    pub(crate) fn set_waiting(&self, reason: &str) {
-        let mut wait = self.0.lock();
+    pub fn set_waiting(&self, reason: &str) {
+        let wait = &mut self.0.lock().wait;
         let since = wait.as_ref().map_or_else(Instant::now, |wait| wait.since);
         let reason = reason.into();
         *wait = Some(StartupWait { reason, since });
@@ -176,13 +191,23 @@ impl StartupStatus {
 
     /// Returns why the member is waiting and for how long; `None` if it is not waiting.
     pub fn wait_reason(&self) -> Option<(String, Duration)> {
-        let wait = self.0.lock();
-        let wait = wait.as_ref()?;
+        let state = self.0.lock();
+        let wait = state.wait.as_ref()?;
         Some((wait.reason.clone(), wait.since.elapsed()))
     }
 
     /// Records that the member is no longer waiting.
     pub(crate) fn clear(&self) {
-        *self.0.lock() = None;
+        self.0.lock().wait = None;
+    }
+
+    /// Records that the member has received or applied some of the cluster's data.
+    pub(crate) fn record_progress(&self) {
+        self.0.lock().last_progress = Instant::now();
+    }
+
+    /// When the member last received or applied some of the cluster's data, or else when it started.
+    pub fn last_progress(&self) -> Instant {
+        self.0.lock().last_progress
     }
 }

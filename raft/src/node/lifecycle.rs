@@ -182,6 +182,7 @@ impl Node {
             read_index_client: self.read_index_client(),
             view: self.view.clone(),
             state: self.state.clone(),
+            startup: self.config.startup.clone(),
             leader_timeout: 3 * self.config.election_timeout.end,
         };
         let is_caught_up = self.is_caught_up.clone();

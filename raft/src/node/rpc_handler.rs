@@ -561,6 +561,7 @@ impl Node {
         // The response to a rejected snapshot has a different vote.
         if response.vote == vote {
             self.view.contacts().record_leader_contact();
+            self.config.startup.record_progress();
         }
         Ok(response)
     }

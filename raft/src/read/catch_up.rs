@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | new, or with an empty data path | any | once it has caught up |
 //! | voter with older data | reached | once it has caught up |
+//! | voter with older data that makes no progress, as on a full or hung disk | reached | from the older data, marked stale |
 //! | voter with older data | none, or none with a quorum | from the older data, marked stale |
 //! | voter whose registry has diverged | any | from its own data, marked stale |
 //!
@@ -19,6 +20,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
+use crate::config::StartupStatus;
 use crate::consensus::registry_state::RegistryState;
 use crate::read::barrier::FetchReadIndex;
 
@@ -31,6 +33,9 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A leader that provides no read index for this long has no quorum.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A voter that has neither received nor applied anything for this long will not catch up soon.
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Interval between log lines.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -39,6 +44,8 @@ pub(crate) struct CatchUp<R> {
     pub(crate) read_index_client: R,
     pub(crate) view: ClusterView,
     pub(crate) state: Arc<RegistryState>,
+    /// Learns of applied entries here, and knows when a part of a snapshot last arrived.
+    pub(crate) startup: StartupStatus,
     /// A voter stops waiting after this long without contact with a leader.
     pub(crate) leader_timeout: Duration,
 }
@@ -49,6 +56,7 @@ impl<R: FetchReadIndex> CatchUp<R> {
         let started_at = Instant::now();
         let (mut confirmed, mut last_logged) = (started_at, started_at);
         let mut target_index = None;
+        let (mut applied, mut applied_at) = (self.state.applied_index(), started_at);
         loop {
             let index = self.read_index_client.fetch_read_index().await;
             if index.is_some() {
@@ -72,9 +80,21 @@ impl<R: FetchReadIndex> CatchUp<R> {
                 tracing::warn!("no leader yet: serving reads from local state, which may be stale");
                 return;
             }
+            if self.state.applied_index() != applied {
+                (applied, applied_at) = (self.state.applied_index(), Instant::now());
+                self.startup.record_progress();
+            }
+            let last_progress = applied_at.max(Instant::from_std(self.startup.last_progress()));
+            // A founding member is a voter before it has applied anything.
+            let has_data = is_voter && self.state.applied_log_id().is_some();
+            if has_data && last_progress.elapsed() >= NO_PROGRESS_TIMEOUT {
+                tracing::warn!(
+                    "not catching up with the leader: serving reads from local state, which may be stale"
+                );
+                return;
+            }
             if last_logged.elapsed() >= WAITING_LOG_INTERVAL {
                 last_logged = Instant::now();
-                let applied = self.state.applied_index();
                 tracing::info!(
                     applied,
                     wanted = target_index,
@@ -147,6 +167,7 @@ mod tests {
                 read_index_client: leader.clone(),
                 view: view.clone(),
                 state: state.clone(),
+                startup: StartupStatus::default(),
                 leader_timeout: LEADER_TIMEOUT,
             };
             Fixture {
@@ -174,16 +195,15 @@ mod tests {
         run(async {
             for voters in [&[1, 2, 3][..], &[2, 3]] {
                 let fixture = Fixture::new(voters);
-                fixture.set_read_index(Some(10));
+                fixture.set_read_index(Some(30));
                 assert!(!fixture.is_ready_after(LEADER_CHECK_INTERVAL).await);
                 // Others write faster than this member applies.
                 fixture.set_read_index(Some(1_000));
-                fixture.applied.send_replace(applied_point(9));
-                assert!(
-                    !fixture.is_ready_after(60 * LEADER_TIMEOUT).await,
-                    "however long"
-                );
-                fixture.applied.send_replace(applied_point(10));
+                for index in 1..30 {
+                    fixture.applied.send_replace(applied_point(index));
+                    assert!(!fixture.is_ready_after(NO_PROGRESS_TIMEOUT / 2).await);
+                }
+                fixture.applied.send_replace(applied_point(30));
                 assert!(fixture.is_ready_after(Duration::from_millis(1)).await);
             }
         });
@@ -209,6 +229,27 @@ mod tests {
                     .is_ready_after(LEADER_TIMEOUT + 2 * LEADER_CHECK_INTERVAL)
                     .await
             );
+        });
+    }
+
+    #[test]
+    fn without_progress_only_a_voter_with_data_stops_waiting() {
+        run(async {
+            for (voters, has_data, expected) in [
+                (&[1, 2, 3][..], true, true),
+                (&[1, 2, 3], false, false),
+                (&[2, 3], true, false),
+            ] {
+                let fixture = Fixture::new(voters);
+                fixture.set_read_index(Some(10));
+                if has_data {
+                    fixture.applied.send_replace(applied_point(5));
+                }
+                assert!(!fixture.is_ready_after(NO_PROGRESS_TIMEOUT / 2).await);
+                let is_ready = fixture.is_ready_after(100 * NO_PROGRESS_TIMEOUT).await;
+                assert_eq!(is_ready, expected, "{voters:?}, data: {has_data}");
+                fixture.running.abort();
+            }
         });
     }
 
