@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use raftlookupd_raft::health::CommonSetting;
 use raftlookupd_raft::storage::data_dir::is_in_use;
+use raftlookupd_raft::storage::fs::durable::disk_space;
 use raftlookupd_raft::{
     BootstrapMode, MemberConfig, Networks, NodeHandle, StartupStatus, Tasks, UnusableFiles,
     registration_timeout,
@@ -43,7 +44,9 @@ use crate::server::system_limits::raise_open_file_limit;
 use crate::server::systemd::SystemdNotifier;
 use crate::text::durations::{format_duration, unix_millis};
 use crate::{http, version};
-use data_path::{DataPathCandidates, ServiceLock, explain_permission_error, is_locked_error};
+use data_path::{
+    DataPathCandidates, ServiceLock, disk_full_error, explain_permission_error, is_locked_error,
+};
 use panics::PanicMonitor;
 use scheduled_backups::ScheduledBackups;
 
@@ -135,7 +138,7 @@ async fn run_with(
     let (mut started, mut service_lock) = (None, None);
     let start = async {
         let config = |data_path| node_config(&config, &peers, peer_port, data_path);
-        let (registry, lock) = start_node(data_path, config, &owner).await?;
+        let (registry, lock) = start_node(data_path, config, &owner, &peers.startup).await?;
         service_lock = lock;
         security_settings.publish(&registry);
         started = Some(registry.clone());
@@ -342,16 +345,26 @@ const DATA_PATH_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const DATA_PATH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A start reads the whole log, so it is not repeated while the disk has less free space than this.
+const MIN_RETRY_FREE_BYTES: u64 = 1 << 20;
+
 /// Starts the Raft node on the preferred data path, or on the fallback if another process holds that path. Waits for a
-/// former process of this member to release its path.
+/// former process of this member to release its path, and for space on a full disk.
 async fn start_node(
     data_path: DataPathCandidates,
     config: impl Fn(PathBuf) -> Result<MemberConfig>,
     owner: &OwnerHandle,
+    startup: &StartupStatus,
 ) -> Result<(NodeHandle, Option<ServiceLock>)> {
-    let start = async |dir: &Path| {
+    let start = async |dir: &Path| loop {
         let started = NodeHandle::start(config(dir.into())?, owner.shared_owner());
-        started.await.map_err(Error::Start)
+        let started = started.await.map_err(Error::Start);
+        match disk_full_error(&started) {
+            Some(error) => wait_for_space(dir, &error.to_string(), startup).await,
+            None => return started,
+        }
     };
     let mut dir = &data_path.preferred;
     let mut started = start(dir).await;
@@ -385,6 +398,27 @@ async fn start_node(
         .as_ref()
         .and_then(|_| ServiceLock::acquire(dir));
     Ok((registry, lock))
+}
+
+/// Waits until another start is worth trying. The member keeps running, because it can list its nsqds without a disk.
+async fn wait_for_space(dir: &Path, error: &str, startup: &StartupStatus) {
+    let reason = format!("{error}. Free some disk space");
+    if startup
+        .wait_reason()
+        .is_none_or(|(known, _)| known != reason)
+    {
+        tracing::error!(
+            error,
+            "disk full: the registry is not loaded until space is freed, so only connected nsqds are listed"
+        );
+        startup.set_waiting(&reason);
+    }
+    loop {
+        tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
+        if !disk_space(dir).is_ok_and(|space| space.free_bytes < MIN_RETRY_FREE_BYTES) {
+            return;
+        }
+    }
 }
 
 /// Settings that all members should share. If they differ, the response to a lookup depends on the member, or the

@@ -98,6 +98,18 @@ pub(super) fn is_locked_error<T>(started: &Result<T>) -> bool {
     )
 }
 
+/// Returns the error of a start that has failed because the disk is full.
+pub(super) fn disk_full_error<T>(started: &Result<T>) -> Option<&storage::Error> {
+    match started {
+        Err(Error::Start(raft::Error::Storage(error @ storage::Error::Io { source, .. })))
+            if source.kind() == ErrorKind::StorageFull =>
+        {
+            Some(error)
+        }
+        _ => None,
+    }
+}
+
 /// Adds a remedy to an error about access to the data path. Returns other errors unchanged.
 pub(super) fn explain_permission_error(error: Error, data_path: &Path) -> Error {
     let Error::Start(raft::Error::Storage(cause @ storage::Error::Io { path, source, .. })) =

@@ -204,6 +204,9 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 departed.is_some(),
                 candidacy.priority(),
             );
+            // A new leader appends an entry. Without room for it, the member would stop instead of serving reads.
+            let election_timeout =
+                election_timeout.filter(|_| resource_limits.has_room_to_append());
             let remaining = election_timeout.map(|election_timeout| {
                 election_timeout.saturating_sub(election_state.since_leader_contact)
             });

@@ -33,6 +33,9 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 /// The default memory limit, in quarters of the available memory. The rest is for responses and snapshots.
 const DEFAULT_MAX_MEMORY_QUARTERS: u64 = 3;
 
+/// The log grows by a mebibyte at a time. Less free space than this may not be enough for the next append.
+const MIN_APPEND_BYTES: u64 = 2 << 20;
+
 /// Tracks this member's free disk space and memory use against their limits.
 pub(crate) struct ResourceLimits {
     data_path: PathBuf,
@@ -157,6 +160,11 @@ impl ResourceLimits {
             SpaceLevel::Enough | SpaceLevel::Low => events.into_iter().all(is_removal),
             SpaceLevel::Exhausted => false,
         }
+    }
+
+    /// Whether the log can certainly grow. A failed append stops the member.
+    pub(crate) fn has_room_to_append(&self) -> bool {
+        self.disk_level() < SpaceLevel::Exhausted || self.free_bytes() >= MIN_APPEND_BYTES
     }
 
     /// The free bytes at the last measurement.

@@ -4,12 +4,13 @@
 //! the tail of the last segment may be torn, by a crash in the middle of a write, and only if no later record says that
 //! the tail was durable.
 //!
-//! A torn tail is truncated last, after all other checks have passed and the caller has decoded the log's values. So a
+//! A torn tail is erased last, after all other checks have passed and the caller has decoded the log's values. So a
 //! log that this version cannot use remains unchanged for the version that wrote it. A log with other damage is
 //! refused, unless an intact snapshot covers everything that may be missing: see `replay`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,10 +21,13 @@ use super::replay::{ReplayResult, replay};
 use super::segments::Segments;
 use super::state::{EntryLocation, LogState, SegmentLocation};
 use crate::error::{Error, Result};
-use crate::fs::durable::{read_uncached, sync_dir};
+use crate::fs::durable::{disk_space, read_uncached, sync_dir};
 use crate::fs::write_gate::WriteGate;
 use crate::wal::segments;
 use crate::wal::shared::writer::{ActiveSegment, Writer};
+
+/// With less free space than this, the rest of a start may fail: it rewrites small files, and sled writes its page table.
+const MIN_START_BYTES: u64 = 1 << 20;
 
 /// Finds the newest intact snapshot that has the entries up to this index. Returns the index of its last
 /// entry, and the matching purge point.
@@ -135,7 +139,7 @@ impl ScannedLog {
     }
 }
 
-/// Opens the segments of a scanned log, and truncates the torn tail of the last one.
+/// Opens the segments of a scanned log, and erases the torn tail of the last one.
 pub(super) fn open(gate: &WriteGate, log: ScannedLog) -> Result<RecoveredLog> {
     let data_path = gate.data_path();
     let dir = segments::log_dir(data_path);
@@ -154,7 +158,7 @@ pub(super) fn open(gate: &WriteGate, log: ScannedLog) -> Result<RecoveredLog> {
     let Some((number, file)) = files.pop_last() else {
         return Err(Error::corrupt(data_path, "the log has no segments"));
     };
-    let tail = truncate_tail(&dir, number, file, replayed)?;
+    let tail = erase_tail(&dir, number, file, replayed)?;
     let segments = Segments::new(gate, dir, files, number, tail.file.clone());
     let (purged, committed) = (state.purged.clone(), state.committed.clone());
     let writer = Writer::new(tail, state.last_or_purged_index(), purged, committed);
@@ -249,12 +253,14 @@ fn read_segment(dir: &Path, number: u64) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Truncates the last segment after its last record, and syncs it: data written by a killed process may be in the page
-/// cache only.
+/// Overwrites everything after the last record of the last segment with zeros, and syncs the segment: data written by a
+/// killed process may be in the page cache only.
 ///
-/// The file is truncated even if zeros follow. After a lost record there may be intact ones, which must never be
-/// replayed after the records that are written in its place.
-fn truncate_tail(
+/// After a lost record there may be intact ones, which must never be replayed after the records that are written in its
+/// place. So the whole tail is erased, durably, before the first append. The file keeps its preallocated space,
+/// because another program could take it. On a disk that is full already, half of that space is released for the rest of
+/// the start.
+fn erase_tail(
     dir: &Path,
     number: u64,
     file: Arc<File>,
@@ -273,17 +279,36 @@ fn truncate_tail(
             "the last write to the log was interrupted; its incomplete record was cut off"
         );
     }
-    file.set_len(end)
-        .and_then(|()| file.sync_all())
-        .map_err(Error::io("cut off the end of", &path))?;
+    let is_disk_full = disk_space(dir).is_ok_and(|space| space.free_bytes < MIN_START_BYTES);
+    let file_len =
+        erase_from(&file, end, is_disk_full).map_err(Error::io("erase the end of", &path))?;
     sync_dir(dir)?;
     Ok(ActiveSegment {
         number,
         end,
         synced_offset: end,
-        file_len: end,
+        file_len,
         file,
     })
+}
+
+/// Erases a file from this offset on, durably. Returns its new length.
+fn erase_from(file: &File, offset: u64, release_half: bool) -> std::io::Result<u64> {
+    let mut length = file.metadata()?.len();
+    if release_half {
+        length = offset.midpoint(length);
+        file.set_len(length)?;
+    }
+    match segments::write_zeros(file, offset..length) {
+        // On a file system that copies on write, even overwriting needs space.
+        Err(error) if error.kind() == ErrorKind::StorageFull => {
+            file.set_len(offset)?;
+            length = offset;
+        }
+        written => written?,
+    }
+    file.sync_all()?;
+    Ok(length)
 }
 
 fn segment_error(data_path: &Path, number: u64, what: &str) -> Error {
@@ -326,7 +351,21 @@ fn check_reaches_durable_index(
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
+
+    #[test]
+    fn an_erased_tail_keeps_its_space_but_none_of_its_bytes() {
+        let file = tempfile::tempfile().unwrap();
+        let mut contents = vec![7; 50_000];
+        file.write_all_at(&contents, 0).unwrap();
+        assert_eq!(erase_from(&file, 100, false).unwrap(), 50_000);
+        file.read_exact_at(&mut contents, 0).unwrap();
+        assert_eq!(contents, [vec![7; 100], vec![0; 49_900]].concat());
+        assert_eq!(erase_from(&file, 100, true).unwrap(), 25_050);
+        assert_eq!(file.metadata().unwrap().len(), 25_050);
+    }
 
     #[test]
     fn the_log_may_end_after_the_durable_index_but_not_before() {

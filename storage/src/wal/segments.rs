@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Result as IoResult};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -239,12 +240,18 @@ pub(super) fn write_padded(
     let end = offset + bytes.len() as u64;
     if end > *length {
         let padded = end.next_multiple_of(PREALLOCATION_BYTES);
-        for at in (end..padded).step_by(ZEROS.len()) {
-            file.write_all_at(&ZEROS[..ZEROS.len().min((padded - at) as usize)], at)?;
-        }
+        write_zeros(file, end..padded)?;
         *length = padded;
     }
     Ok(())
+}
+
+/// Fills a range of a file with zeros.
+pub(super) fn write_zeros(file: &File, range: Range<u64>) -> IoResult<()> {
+    let end = range.end;
+    range
+        .step_by(ZEROS.len())
+        .try_for_each(|at| file.write_all_at(&ZEROS[..ZEROS.len().min((end - at) as usize)], at))
 }
 
 /// Removes the oldest segment, durably.
