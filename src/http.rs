@@ -44,6 +44,7 @@ use axum::http::header::ACCEPT;
 use axum::response::{IntoResponse, Response};
 use raftlookupd_raft::health::human_duration;
 use raftlookupd_raft::storage::registry::db::QueryContext;
+use raftlookupd_raft::storage::registry::values::UnixMillis;
 use raftlookupd_raft::{NodeHandle, StartupStatus};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -218,6 +219,8 @@ pub(crate) type SharedState = Arc<AppState>;
 /// The state that all requests share.
 #[derive(Debug)]
 pub(crate) struct AppState {
+    /// The name that this member was started with.
+    pub(crate) member_name: String,
     /// The `host:port` of this interface that nsqds learn from the response to IDENTIFY.
     pub(crate) announced_address: String,
     /// A session that has sent no PING for this long is hidden from lookups.
@@ -277,10 +280,10 @@ impl AppState {
         }))
     }
 
-    /// Returns the current time and the timeouts that queries about producers need.
-    pub(crate) fn query_context(&self, registry: &NodeHandle) -> QueryContext {
+    /// Returns the timeouts that queries about producers need, together with the cluster's time.
+    pub(crate) fn query_context(&self, now: UnixMillis) -> QueryContext {
         QueryContext {
-            now: registry.now(),
+            now,
             tombstone_lifetime_ms: to_millis(self.tombstone_lifetime),
             away_timeout_ms: to_millis(self.inactive_producer_timeout),
         }

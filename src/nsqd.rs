@@ -4,6 +4,7 @@
 //!   connections share.
 //! - [`protocol`] is the decoder: bytes in, actions out. PURE.
 //! - `handle` shares the owner between the connections and the Raft node, and waits for verdicts.
+//! - `shared_scans` shares the search for pending registrations between HTTP requests.
 //! - [`owner`] tracks what the sessions of this member have registered, compares that with what the registry records,
 //!   and proposes the difference. PURE.
 
@@ -20,6 +21,7 @@ pub(crate) mod connection;
 pub(crate) mod handle;
 pub mod owner;
 pub mod protocol;
+pub(crate) mod shared_scans;
 
 /// The state that all V1 connections of a member share.
 #[derive(Debug)]

@@ -211,6 +211,7 @@ impl ServerDeps {
     ) -> AppState {
         let (_, election_timeout) = config.raft_timing();
         AppState {
+            member_name: config.name().into(),
             announced_address: join_host_port(&identity.broadcast_address, identity.http_port),
             inactive_producer_timeout: config.inactive_producer_timeout,
             tombstone_lifetime: config.tombstone_lifetime,

@@ -8,22 +8,21 @@
 //! |---|---|
 //! | was started at that revision or later | miss a change that was acknowledged before the request |
 //! | is valid at the time of the request | hide an nsqd after its tombstone has expired |
-//! | has the same pending registrations | miss one, or show one to a linearizable read |
+//! | has the same pending registrations, or newer ones | miss one |
+//! | has pending registrations only if the request has found some | show one in a response that is not marked |
 //!
 //! Requests that wait while a response is being built can therefore share the next response, however often the topic
 //! changes meanwhile.
 
 use std::collections::HashMap;
-use std::hash::Hash;
 
 use parking_lot::Mutex;
 use raftlookupd_raft::storage::registry::db::Revision;
 use raftlookupd_raft::storage::registry::values::UnixMillis;
-use xxhash_rust::xxh3::Xxh3;
 
 use crate::http::listing::{Listing, RegistrySource, Validity};
 use crate::http::response_pool::{BuiltBody, CHUNK_BYTES, MAX_CACHED_CHUNKS};
-use crate::nsqd::owner::PendingRegistrations;
+use crate::nsqd::shared_scans::SharedPending;
 
 /// Enough for about ten thousand topics with a few producers each.
 const MAX_SMALL_CACHE_BYTES: usize = 4 * 1024 * 1024;
@@ -40,8 +39,8 @@ pub(super) struct CacheQuery<'a> {
     pub(super) listing: &'a Listing,
     revision: Revision,
     now: UnixMillis,
-    /// A hash of the pending registrations, if there are any.
-    pending_hash: Option<u128>,
+    /// The generation of the pending registrations, if there are any.
+    pending: Option<u64>,
 }
 
 impl<'a> CacheQuery<'a> {
@@ -49,25 +48,28 @@ impl<'a> CacheQuery<'a> {
     pub(super) fn new(
         listing: &'a Listing,
         source: &impl RegistrySource,
-        pending: &PendingRegistrations,
+        pending: &SharedPending,
         now: UnixMillis,
     ) -> Self {
-        let hash = || {
-            let mut hasher = Xxh3::new();
-            pending.hash(&mut hasher);
-            hasher.digest128()
-        };
         CacheQuery {
             listing,
             revision: source.read(|db| listing.revision(db)),
             now,
-            pending_hash: (!pending.is_empty()).then(hash),
+            pending: pending.generation(),
+        }
+    }
+
+    /// The same query with newer pending registrations.
+    pub(super) fn with_pending(&self, pending: &SharedPending) -> Self {
+        CacheQuery {
+            pending: pending.generation(),
+            ..*self
         }
     }
 
     /// Whether the response contains pending registrations.
     pub(super) fn has_pending(&self) -> bool {
-        self.pending_hash.is_some()
+        self.pending.is_some()
     }
 }
 
@@ -130,7 +132,7 @@ struct BoundedMap {
 struct Entry {
     body: BuiltBody,
     validity: Validity,
-    pending_hash: Option<u128>,
+    pending: Option<u64>,
     bytes: usize,
 }
 
@@ -139,7 +141,7 @@ impl Entry {
         Entry {
             body: body.clone(),
             validity,
-            pending_hash: query.pending_hash,
+            pending: query.pending,
             bytes: bytes + query.listing.topic().map_or(0, str::len) + ENTRY_OVERHEAD_BYTES,
         }
     }
@@ -150,11 +152,11 @@ impl BoundedMap {
         let entry = self.by_listing.get(query.listing)?;
         let is_valid = entry.validity.revision >= query.revision
             && entry.validity.time_range.contains(&query.now)
-            && entry.pending_hash == query.pending_hash;
+            && entry.pending.is_some() == query.has_pending()
+            && entry.pending >= query.pending;
         is_valid.then(|| entry.body.clone())
     }
 
-    /// Clears the map when the limit is reached, which also removes outdated responses.
     fn insert(&mut self, listing: &Listing, entry: Entry, limit: usize) {
         if let Some(old) = self.by_listing.remove(listing) {
             self.bytes -= old.bytes;

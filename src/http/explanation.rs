@@ -132,6 +132,27 @@ impl ExplainedProducer {
         }
     }
 
+    /// Corrects the explanation if this member omits the nsqd, because the removal of its topic is pending.
+    pub(super) fn hide_if(self, is_hidden: bool, topic: &str, context: &ExplainContext) -> Self {
+        if !is_hidden {
+            return self;
+        }
+        let address = address_of(&ProducerId {
+            broadcast_address: self.broadcast_address.clone(),
+            tcp_port: self.tcp_port,
+        });
+        let member = context.member_name(context.local_member);
+        ExplainedProducer {
+            listed: false,
+            pending: true,
+            summary: format!(
+                "{address} is not listed for {topic}: {member} knows that it no longer has the topic, but could not \
+                 commit that yet, so other members may still list it"
+            ),
+            ..self
+        }
+    }
+
     /// An nsqd that only this member lists, because its registration is pending.
     pub(super) fn pending(
         topic: &str,

@@ -26,7 +26,7 @@ use crate::api::{
 };
 use crate::http::error::HttpError;
 use crate::http::explanation::{ExplainContext, topic_summary};
-use crate::http::response_pool::{BodyWriter, BuildError};
+use crate::http::response_pool::{BodyWriter, BuildError, PoolKind};
 use crate::net::address::join_host_port;
 use crate::nsqd::owner::{PendingNsqd, PendingRegistrations, PendingScope};
 
@@ -66,6 +66,11 @@ impl Listing {
         }
     }
 
+    /// The pool that builds the response if it is large.
+    pub(super) fn pool(&self) -> PoolKind {
+        self.topic().map_or(PoolKind::Registry, |_| PoolKind::Topic)
+    }
+
     /// Selects the pending registrations to include; `None` if the listing shows committed state only.
     pub(super) fn pending_scope(&self) -> Option<PendingScope> {
         match self {
@@ -85,20 +90,22 @@ impl Listing {
 
     /// Whether the response is small enough to be written under one lock, on a thread that also serves sockets.
     pub(super) fn is_small(&self, db: &RegistrationDb, pending: &PendingRegistrations) -> bool {
-        match self {
-            Listing::Lookup(topic) => {
-                db.topic_size(topic) + pending.nsqds.len() <= MAX_SMALL_RESPONSE_ITEMS
+        let (committed, limit) = match self {
+            Listing::Lookup(topic) => (db.topic_size(topic), MAX_SMALL_RESPONSE_ITEMS),
+            Listing::Channels(topic) => {
+                let channels = db.channels(topic).map_or(0, |all| all.len());
+                (channels, MAX_SMALL_LIST_NAMES)
             }
-            Listing::Channels(topic) => db
-                .channels(topic)
-                .is_none_or(|all| all.len() <= MAX_SMALL_LIST_NAMES),
-            Listing::Topics => db.topics().len() <= MAX_SMALL_LIST_NAMES,
+            Listing::Topics => (db.topics().len(), MAX_SMALL_LIST_NAMES),
             Listing::Nodes | Listing::Debug => {
                 let totals = db.totals();
-                totals.topics + totals.channels + totals.producers + totals.claims
-                    <= MAX_SMALL_RESPONSE_ITEMS
+                let items = totals.topics + totals.channels + totals.producers + totals.claims;
+                (items, MAX_SMALL_RESPONSE_ITEMS)
             }
-        }
+        };
+        let items = committed + pending.additions();
+        let pending_topics = pending.nsqds.values().map(|nsqd| nsqd.topics.len());
+        items <= limit && items + pending_topics.sum::<usize>() <= limit
     }
 
     /// Returns the whole body, and the conditions for reusing it. Returns `None` if the topic is not listed.
@@ -291,7 +298,7 @@ fn write_lookup(
         db.listed_producers_after(topic, cursor, query_context, sizes.names)
     };
     let numbers = collect_all_pages(source, listed, writer)?;
-    if numbers.is_none() && pending.is_empty() {
+    if numbers.is_none() && pending.additions() == 0 {
         return Err(HttpError::TopicNotFound);
     }
     writer.write_raw(b"{\"channels\":");
@@ -305,21 +312,27 @@ fn write_lookup(
     let mut unlisted = unlisted_nsqds(pending);
     // The writer may wait for memory, which it must not do while the registry is locked.
     let mut written = Vec::new();
+    let mut doubtful: BTreeMap<_, Vec<OwnedProducer>> = BTreeMap::new();
     for items in numbers.unwrap_or_default().chunks(sizes.producers) {
         written.clear();
         source.read(|db| {
             for view in db.listed_producers_among(topic, items, query_context) {
                 unlisted.remove(view.id);
-                write_separator(&mut is_first, &mut written);
-                write_producer(view, &mut written);
+                if let Some(doubt) = pending.doubtful.get(view.id) {
+                    doubtful.entry(doubt).or_default().push(view.into());
+                } else if !pending.hidden.contains_key(view.id) {
+                    write_separator(&mut is_first, &mut written);
+                    write_producer(view, &mut written);
+                }
             }
         });
         writer.write_raw(&written);
         writer.end_page()?;
     }
-    for nsqd in unlisted.values() {
+    let added = unlisted.values().map(|nsqd| &nsqd.producer);
+    for nsqd in added.chain(doubtful.values().flatten()) {
         write_separator(&mut is_first, writer);
-        write_producer(nsqd.producer.view(), writer);
+        write_producer(nsqd.view(), writer);
     }
     writer.write_raw(b"]}");
     Ok(())
@@ -393,6 +406,10 @@ fn write_nodes(
             .topics_with_tombstones
             .iter()
             .any(|(_, tombstoned)| *tombstoned);
+        if let Some(hidden) = pending.hidden.get(&node.producer.id) {
+            node.topics_with_tombstones
+                .retain(|(topic, _)| !hidden.contains(topic));
+        }
         if let Some(nsqd) = unlisted.remove(&node.producer.id) {
             let mut topics = nsqd.topics.clone();
             topics.extend(node.topics_with_tombstones);
@@ -790,7 +807,7 @@ pub(in crate::http) fn write_explanation(
     let sizes = PageSizes::default();
     let claims = |db: &RegistrationDb, cursor| db.claimants_after(topic, None, cursor, sizes.names);
     let numbers = collect_all_pages(source, claims, writer)?;
-    if numbers.is_none() && pending.is_empty() {
+    if numbers.is_none() && pending.topics.is_empty() && pending.nsqds.is_empty() {
         return Ok(None);
     }
     let explanation = source.read(|db| db.explain_topic(topic));
@@ -809,10 +826,10 @@ pub(in crate::http) fn write_explanation(
         for explanation in source.read(|db| db.explain_claimants(topic, items, query_context)) {
             if !pending.nsqds.contains_key(&explanation.producer) {
                 let since_last_ping = since_last_ping(&explanation.producer);
-                write(
-                    ExplainedProducer::new(topic, explanation, since_last_ping, explain_context),
-                    writer,
-                );
+                let is_hidden = pending.hidden.contains_key(&explanation.producer);
+                let explained =
+                    ExplainedProducer::new(topic, explanation, since_last_ping, explain_context);
+                write(explained.hide_if(is_hidden, topic, explain_context), writer);
             }
         }
         writer.end_page()?;

@@ -5,23 +5,29 @@ use std::time::{Duration, Instant};
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use raftlookupd_raft::storage::registry::db::QueryContext;
+use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_raft::{NodeHandle, TopicWatch};
 
 use crate::http::AppState;
 use crate::http::cache::CacheQuery;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::listing::{Listing, PageSizes, Validity};
+use crate::http::listing::{Listing, PageSizes, RegistrySource};
 use crate::http::query::QueryParams;
 use crate::http::response::{ApiResponse, StaleReason};
-use crate::http::response_pool::{BodyWriter, BuildError, BuiltBody, PoolKind, PooledWriter};
+use crate::http::response_pool::{BuiltBody, PoolKind, PooledWriter};
 use crate::metrics::ReadKind;
-use crate::nsqd::handle::OwnerHandle;
-use crate::nsqd::owner::{PendingRegistrations, PendingScan, PendingScope};
+use crate::nsqd::handle::read_or_empty;
+use crate::nsqd::owner::{PendingRegistrations, PendingScope};
+use crate::nsqd::shared_scans::{RegistryState, SharedPending};
+use crate::text::durations::unix_millis;
 
 /// Longer than an election, and short enough to respond within a second.
 pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_millis(900);
+
+/// A member without a registry responds from its sessions once it has received no data for this long. Until then,
+/// consumers are better served by a member that has the whole list.
+const NO_REGISTRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The consistency that a client requests with the query parameter `consistency`.
 ///
@@ -46,6 +52,15 @@ impl Consistency {
             Some(_) => Err(HttpError::InvalidArg("CONSISTENCY")),
         }
     }
+
+    /// How the metrics count a read with this consistency.
+    fn read_kind(self, is_stale: bool) -> ReadKind {
+        match (is_stale, self) {
+            (false, _) => ReadKind::Linearizable,
+            (true, Consistency::Stale) => ReadKind::Stale,
+            (true, _) => ReadKind::Degraded,
+        }
+    }
 }
 
 impl<S: Sync> FromRequestParts<S> for Consistency {
@@ -63,8 +78,9 @@ impl<S: Sync> FromRequestParts<S> for Consistency {
 }
 
 /// The registry, with its staleness for one read.
-pub(super) struct RegistryRead {
-    registry: NodeHandle,
+pub(super) struct RegistryRead<S = NodeHandle> {
+    registry: S,
+    registry_state: RegistryState,
     query_context: QueryContext,
     consistency: Consistency,
     /// Set if the registry may miss changes from up to this long ago.
@@ -94,20 +110,42 @@ pub(super) async fn begin_read(
             false
         }
     };
-    state.metrics.record_read(match (is_stale, consistency) {
-        (false, _) => ReadKind::Linearizable,
-        (true, Consistency::Stale) => ReadKind::Stale,
-        (true, _) => ReadKind::Degraded,
-    });
-    Ok(RegistryRead {
-        staleness: is_stale.then(|| registry.staleness()),
-        query_context: state.query_context(&registry),
-        consistency,
-        registry,
+    state.metrics.record_read(consistency.read_kind(is_stale));
+    Ok(RegistryRead::new(state, registry, consistency, is_stale))
+}
+
+/// The empty registry of a member that has none to serve.
+#[derive(Clone)]
+pub(super) struct NoRegistry;
+
+impl RegistrySource for NoRegistry {
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
+        read_or_empty(None, query)
+    }
+}
+
+/// Begins a read of this member's sessions alone, if the member has no registry and is not receiving one.
+pub(super) fn begin_read_without_registry(
+    state: &AppState,
+    consistency: Consistency,
+) -> Option<RegistryRead<NoRegistry>> {
+    if state.registry.borrow().is_some() || consistency == Consistency::Linearizable {
+        return None;
+    }
+    let waited = state.startup.last_progress().elapsed();
+    (waited >= NO_REGISTRY_DELAY).then(|| {
+        state.metrics.record_read(consistency.read_kind(true));
+        RegistryRead {
+            registry: NoRegistry,
+            registry_state: RegistryState::Missing,
+            query_context: state.query_context(unix_millis()),
+            consistency,
+            staleness: Some(waited),
+        }
     })
 }
 
-impl RegistryRead {
+impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
     /// Serves a listing from the cache if possible. Otherwise a small response is written under one lock, and a large
     /// response page by page.
     pub(super) async fn serve_listing(
@@ -116,48 +154,22 @@ impl RegistryRead {
         client: &ClientSocket,
         listing: &Listing,
     ) -> ApiResponse {
-        let mut search = self.search_pending(state, || listing.pending_scope());
-        // The result for one topic is small, and nsqds must not wait for the thread that builds large responses.
-        while listing.topic().is_some() && search.step(&self.registry).is_none() {
-            tokio::task::yield_now().await;
-        }
-        // Until the search is complete, it is unknown which cached response would match.
-        let mut query = None;
-        if let Some(pending) = search.step(&self.registry) {
-            let query = query.insert(CacheQuery::new(
-                listing,
-                &self.registry,
-                pending,
-                self.query_context.now,
-            ));
-            let cached = state.cache.get(query).map(Ok);
-            if let Some(body) = cached.or_else(|| self.build_small_listing(state, query, pending)) {
-                return self
-                    .mark_if_stale(body.map(ApiResponse::from_json_body), query.has_pending());
+        let pending = match self.find_pending(state, || listing.pending_scope()).await {
+            Ok(pending) => pending,
+            Err(error) => return error.into(),
+        };
+        let query = CacheQuery::new(listing, &self.registry, &pending, self.query_context.now);
+        let cached = state.cache.get(&query).map(Ok);
+        let body = match cached.or_else(|| self.build_small_listing(state, &query, &pending)) {
+            Some(body) => body,
+            None => {
+                // Under churn, each waiting request would keep another result in memory.
+                drop(pending);
+                // Boxed, because this future would enlarge the future of every read, and slow down the small ones.
+                Box::pin(self.build_large_listing(state, client, &query)).await
             }
-        }
-        let pool = listing
-            .topic()
-            .map_or(PoolKind::Registry, |_| PoolKind::Topic);
-        let listing = listing.clone();
-        let future = self.build_in_pool(
-            state,
-            client,
-            pool,
-            search,
-            query,
-            move |registry, pending, writer, query_context| {
-                listing.write(
-                    registry,
-                    pending,
-                    PageSizes::default(),
-                    query_context,
-                    writer,
-                )
-            },
-        );
-        // Boxed, because this future would enlarge the future of every read, and slow down the small ones.
-        Box::pin(future).await
+        };
+        self.mark_if_stale(body.map(ApiResponse::from_json_body), query.has_pending())
     }
 
     /// Returns `None` if the response is too large to be written under one lock.
@@ -184,65 +196,127 @@ impl RegistryRead {
         Some(Ok(body))
     }
 
-    /// Builds a response on the thread of a pool. If there is a `query`, the response is shared with other requests
-    /// through the cache.
-    async fn build_in_pool(
+    /// Builds a response on the thread of a pool, and shares it with other requests through the cache.
+    async fn build_large_listing(
         &self,
         state: &AppState,
         client: &ClientSocket,
+        query: &CacheQuery<'_>,
+    ) -> Result<BuiltBody, HttpError> {
+        let listing = query.listing.clone();
+        let permit = state.response_pools.acquire(listing.pool(), client).await?;
+        if let Some(body) = state.cache.get(query) {
+            return Ok(body);
+        }
+        // The newest result also serves the requests that have queued up behind this one. A request that has found
+        // nothing pending gets an unmarked response, which must not contain anything pending.
+        let scope = || listing.pending_scope().filter(|_| query.has_pending());
+        let pending = self.find_pending(state, scope).await?;
+        let query = query.with_pending(&pending);
+        let (registry, query_context) = (self.registry.clone(), self.query_context);
+        let build = move |writer: &mut PooledWriter| {
+            let sizes = PageSizes::default();
+            listing.write(&registry, &pending, sizes, query_context, writer)
+        };
+        let (validity, body) = permit.build(build).await?;
+        // Insert before the permit is released, so that the next request finds the response.
+        if let Some(validity) = validity {
+            state.cache.insert_large(&query, validity, &body);
+        }
+        Ok(body)
+    }
+
+    /// Finds the pending registrations in a scope. Fails if the member has no registry and they list nothing, because
+    /// clients would take an empty response for the truth.
+    pub(super) async fn find_pending(
+        &self,
+        state: &AppState,
+        scope: impl FnOnce() -> Option<PendingScope>,
+    ) -> Result<SharedPending, HttpError> {
+        let is_needed =
+            self.includes_pending() && state.owner.may_have_pending(self.registry_state);
+        let mut pending = SharedPending::default();
+        if let Some(scope) = is_needed.then(scope).flatten() {
+            let (registry_state, context) = (self.registry_state, self.query_context);
+            // Boxed, so that the futures of reads without pending registrations stay small.
+            pending = Box::pin(state.owner.find_pending(&scope, registry_state, context)).await;
+        }
+        if self.registry_state == RegistryState::Missing && pending.additions() == 0 {
+            return Err(state.loading_error());
+        }
+        Ok(pending)
+    }
+
+    /// Whether the response may contain pending registrations. A linearizable read shows committed state only.
+    pub(super) fn includes_pending(&self) -> bool {
+        self.consistency != Consistency::Linearizable
+    }
+
+    /// Builds a large response from many short reads of the registry, with the pending registrations in a scope.
+    /// `build` returns whether they have changed the response.
+    pub(super) async fn respond_large_with_pending(
+        self,
+        state: &AppState,
+        client: &ClientSocket,
         pool: PoolKind,
-        search: PendingSearch,
-        query: Option<CacheQuery<'_>>,
+        scope: Option<PendingScope>,
         build: impl FnOnce(
-            &NodeHandle,
-            &mut PendingRegistrations,
+            &S,
+            &PendingRegistrations,
             &mut PooledWriter,
             QueryContext,
-        ) -> Result<Option<Validity>, HttpError>
+        ) -> Result<bool, HttpError>
         + Send
         + 'static,
     ) -> ApiResponse {
         let (registry, query_context) = (self.registry.clone(), self.query_context);
-        let build = move |writer: &mut PooledWriter| {
-            let mut pending = search.finish(&registry, writer)?;
-            let validity = build(&registry, &mut pending, writer, query_context)?;
-            Ok::<_, HttpError>((validity, !pending.is_empty()))
-        };
         let built = async {
             let permit = state.response_pools.acquire(pool, client).await?;
-            if let Some(query) = &query
-                && let Some(body) = state.cache.get(query)
-            {
-                return Ok((body, query.has_pending()));
-            }
-            let ((validity, has_pending), body) = permit.build(build).await?;
-            // Insert before the permit is released, so that the next request finds the response.
-            if let Some((query, validity)) = query.as_ref().zip(validity) {
-                state.cache.insert_large(query, validity, &body);
-            }
-            Ok((body, has_pending))
+            let pending = self.find_pending(state, || scope).await?;
+            permit
+                .build(move |writer| build(&registry, &pending, writer, query_context))
+                .await
         };
         match built.await {
-            Ok((body, has_pending)) => {
+            Ok((has_pending, body)) => {
                 self.mark_if_stale(Ok(ApiResponse::from_json_body(body)), has_pending)
             }
             Err(error) => self.mark_if_stale(Err(error), false),
         }
     }
 
-    /// Starts the search for the pending registrations in a scope.
-    fn search_pending(
+    /// Marks the response if it is stale or has pending registrations. Error responses can be stale as well.
+    pub(super) fn mark_if_stale(
         &self,
-        state: &AppState,
-        scope: impl FnOnce() -> Option<PendingScope>,
-    ) -> PendingSearch {
-        let is_needed = state.owner.may_have_pending() && self.includes_pending();
-        match is_needed.then(scope).flatten() {
-            Some(scope) => {
-                let scan = PendingScan::new(scope, self.query_context);
-                PendingSearch::Running(Box::new((state.owner.clone(), scan)))
+        response: Result<ApiResponse, HttpError>,
+        has_pending: bool,
+    ) -> ApiResponse {
+        let response = response.unwrap_or_else(ApiResponse::from);
+        match (self.staleness, self.consistency) {
+            (Some(staleness), Consistency::Stale) => {
+                response.mark_stale(StaleReason::Requested, staleness)
             }
-            None => PendingSearch::Done(PendingRegistrations::default()),
+            (Some(staleness), _) => response.mark_stale(StaleReason::NoQuorum, staleness),
+            (None, _) if has_pending => response.mark_stale(StaleReason::Pending, Duration::ZERO),
+            (None, _) => response,
+        }
+    }
+}
+
+impl RegistryRead {
+    fn new(
+        state: &AppState,
+        registry: NodeHandle,
+        consistency: Consistency,
+        is_stale: bool,
+    ) -> Self {
+        let staleness = is_stale.then(|| registry.staleness());
+        RegistryRead {
+            registry_state: RegistryState::with_staleness(staleness.unwrap_or_default()),
+            query_context: state.query_context(registry.now()),
+            registry,
+            consistency,
+            staleness,
         }
     }
 
@@ -252,11 +326,6 @@ impl RegistryRead {
         query: impl FnOnce(&NodeHandle, QueryContext) -> Result<ApiResponse, HttpError>,
     ) -> ApiResponse {
         self.mark_if_stale(query(&self.registry, self.query_context), false)
-    }
-
-    /// Whether the response may contain pending registrations. A linearizable read shows committed state only.
-    pub(super) fn includes_pending(&self) -> bool {
-        self.consistency != Consistency::Linearizable
     }
 
     /// Whether no quorum has confirmed this read.
@@ -271,12 +340,8 @@ impl RegistryRead {
 
     /// Returns a read of the registry's current state that relies on the barrier of this read.
     pub(super) fn without_new_barrier(&self, state: &AppState) -> RegistryRead {
-        RegistryRead {
-            registry: self.registry.clone(),
-            query_context: state.query_context(&self.registry),
-            consistency: self.consistency,
-            staleness: self.staleness.map(|_| self.registry.staleness()),
-        }
+        let registry = self.registry.clone();
+        RegistryRead::new(state, registry, self.consistency, self.is_stale())
     }
 
     /// Repeats this read with a new barrier.
@@ -320,91 +385,10 @@ impl RegistryRead {
             client,
             pool,
             None,
-            move |registry, _, writer, query_context| build(registry, writer, query_context),
+            move |registry, _, writer, query_context| {
+                build(registry, writer, query_context).map(|()| false)
+            },
         )
         .await
-    }
-
-    /// Builds a large response that includes the pending registrations in a scope. `build` must remove those
-    /// registrations that it does not put into the response.
-    pub(super) async fn respond_large_with_pending(
-        self,
-        state: &AppState,
-        client: &ClientSocket,
-        pool: PoolKind,
-        scope: Option<PendingScope>,
-        build: impl FnOnce(
-            &NodeHandle,
-            &mut PendingRegistrations,
-            &mut PooledWriter,
-            QueryContext,
-        ) -> Result<(), HttpError>
-        + Send
-        + 'static,
-    ) -> ApiResponse {
-        let search = self.search_pending(state, || scope);
-        let future = self.build_in_pool(
-            state,
-            client,
-            pool,
-            search,
-            None,
-            move |registry, pending, writer, query_context| {
-                build(registry, pending, writer, query_context).map(|()| None)
-            },
-        );
-        future.await
-    }
-
-    /// Marks the response if it is stale or has pending registrations. Error responses can be stale as well.
-    pub(super) fn mark_if_stale(
-        &self,
-        response: Result<ApiResponse, HttpError>,
-        has_pending: bool,
-    ) -> ApiResponse {
-        let response = response.unwrap_or_else(ApiResponse::from);
-        match (self.staleness, self.consistency) {
-            (Some(staleness), Consistency::Stale) => {
-                response.mark_stale(StaleReason::Requested, staleness)
-            }
-            (Some(staleness), _) => response.mark_stale(StaleReason::NoQuorum, staleness),
-            (None, _) if has_pending => response.mark_stale(StaleReason::Pending, Duration::ZERO),
-            (None, _) => response,
-        }
-    }
-}
-
-/// The search for the pending registrations of one response.
-enum PendingSearch {
-    Running(Box<(OwnerHandle, PendingScan)>),
-    Done(PendingRegistrations),
-}
-
-impl PendingSearch {
-    /// Does one step, which is enough unless many nsqds or names are overdue. Returns the result once it is complete.
-    fn step(&mut self, registry: &NodeHandle) -> Option<&PendingRegistrations> {
-        if let PendingSearch::Running(running) = self {
-            let (owner, scan) = &mut **running;
-            *self = PendingSearch::Done(owner.scan_pending(scan, registry)?);
-        }
-        match self {
-            PendingSearch::Running(_) => None,
-            PendingSearch::Done(pending) => Some(pending),
-        }
-    }
-
-    /// Runs the remaining steps, on the thread that builds a large response.
-    fn finish(
-        mut self,
-        registry: &NodeHandle,
-        writer: &mut PooledWriter,
-    ) -> Result<PendingRegistrations, BuildError> {
-        loop {
-            self.step(registry);
-            if let PendingSearch::Done(pending) = self {
-                return Ok(pending);
-            }
-            writer.end_page()?;
-        }
     }
 }

@@ -47,6 +47,7 @@ impl TestMember {
         let metrics = Arc::new(Metrics::new());
         let timeout = Duration::from_secs(300);
         let context = AppState {
+            member_name: "a".into(),
             announced_address: "here:4161".into(),
             inactive_producer_timeout: timeout,
             tombstone_lifetime: Duration::from_secs(45),

@@ -71,6 +71,11 @@ impl LongPoll {
         })
     }
 
+    /// Whether the client waits for a change.
+    pub(super) fn waits(self) -> bool {
+        self.wait.is_some()
+    }
+
     /// Responds to a plain read immediately, and to a long poll once the response differs from the client's.
     pub(super) async fn respond(
         self,
@@ -128,7 +133,9 @@ pub(super) struct Watcher {
     client: ClientSocket,
     listing: Listing,
     watch: TopicWatch,
-    pending_changes: watch::Receiver<()>,
+    pending_changes: watch::Receiver<u64>,
+    /// The generation of the pending registrations when the response was last read.
+    pending_generation: Option<u64>,
     base_read: RegistryRead,
     /// When the last response may change without an event.
     expires_at: Option<Instant>,
@@ -148,6 +155,7 @@ impl Watcher {
             client: client.clone(),
             watch: read.watch(listing.topic()),
             pending_changes: state.owner.watch_pending(),
+            pending_generation: None,
             listing,
             base_read: read,
             expires_at: None,
@@ -187,6 +195,7 @@ impl Watcher {
             .topic()
             .and_then(|topic| read.time_until_expiry(topic))
             .map(|remaining| Instant::now() + remaining);
+        self.pending_generation = find_pending_generation(state, &read, &self.listing).await;
         let response = read.serve_listing(state, &self.client, &self.listing).await;
         response.into_buffered().await
     }
@@ -204,9 +213,19 @@ impl Watcher {
         self.acquire_slot(state)?;
         let expires_at = self.expires_at.filter(|expires_at| *expires_at < deadline);
         let cancelled = cancelled(&self.client, &self.slot);
+        // A change of any topic is signalled to all watchers, and most of them can go on waiting.
+        let pending_changed = async {
+            while self.pending_changes.changed().await.is_ok() {
+                let read = self.base_read.without_new_barrier(state);
+                let generation = find_pending_generation(state, &read, &self.listing).await;
+                if generation != self.pending_generation {
+                    break;
+                }
+            }
+        };
         tokio::select! {
             () = self.watch.changed() => Ok(WakeReason::Changed),
-            Ok(()) = self.pending_changes.changed(), if self.base_read.includes_pending() => Ok(WakeReason::Changed),
+            () = pending_changed, if self.base_read.includes_pending() => Ok(WakeReason::Changed),
             () = cancelled => Ok(WakeReason::Cancelled),
             () = tokio::time::sleep_until(expires_at.unwrap_or(deadline)) => match expires_at {
                 Some(_) => Ok(WakeReason::Changed),
@@ -214,6 +233,15 @@ impl Watcher {
             },
         }
     }
+}
+
+async fn find_pending_generation(
+    state: &AppState,
+    read: &RegistryRead,
+    listing: &Listing,
+) -> Option<u64> {
+    let pending = read.find_pending(state, || listing.pending_scope()).await;
+    pending.ok()?.generation()
 }
 
 /// Resolves when the client has disconnected, the watcher is evicted, or the member is stopping.

@@ -55,6 +55,8 @@ pub(crate) struct SessionCounts {
     pub(crate) repairs: u64,
     /// Attachments, topics and channels that could not be committed in time.
     pub(crate) pending: usize,
+    /// Kinds of responses whose pending registrations are cached.
+    pub(crate) cached_scans: usize,
 }
 
 #[derive(Debug, Default)]
@@ -106,6 +108,12 @@ impl SessionMetrics {
             "nsqds, topics and channels that this member serves although it could not commit them",
         )
         .write_value(counts.pending);
+        encoder
+            .gauge(
+                "nsqlookup_pending_cache_entries",
+                "Kinds of responses for which the search for pending registrations is cached",
+            )
+            .write_value(counts.cached_scans);
         encoder
             .gauge(
                 "nsqlookup_inherited_attachments",

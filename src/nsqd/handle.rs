@@ -4,13 +4,13 @@
 //! Lock order: the owner, then the registry. The state machine uses the same order.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, SessionOwner, SharedOwner};
 use raftlookupd_raft::storage::event::{Event, Refusal};
-use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{Notification, QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
 use raftlookupd_raft::{LogRateLimiter, NodeHandle};
 use tokio::sync::{Notify, oneshot, watch};
@@ -18,7 +18,11 @@ use tokio::sync::{Notify, oneshot, watch};
 use crate::metrics::{Metrics, SessionCounts, SessionEvent};
 use crate::nsqd::owner::{
     CloseReason, CommandReply, Effect, Now, Owner, OwnerSettings, PendingRegistrations,
-    PendingScan, Register, SessionId, Ticket, Verdict,
+    PendingScan, PendingScope, Register, STALL_TIMEOUT, SessionId, Ticket, Verdict,
+};
+use crate::nsqd::protocol::is_valid_name;
+use crate::nsqd::shared_scans::{
+    RegistryState, ScanResult, ScanVersion, SharedPending, SharedScans,
 };
 use crate::text::durations::{to_millis, unix_millis};
 
@@ -30,8 +34,22 @@ const TICKS_PER_TIMEOUT: u32 = 80;
 const MAX_TICK_INTERVAL: Duration = Duration::from_millis(125);
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The owner lets grace periods run only while its registry is at most this stale: three missed keep-alives.
+/// A member whose registry is more stale than this has no quorum: it has missed three keep-alives.
 const MAX_STALENESS: Duration = Duration::from_secs(3);
+
+/// Stands in for the registry of a member that has none to serve.
+static EMPTY_REGISTRY: LazyLock<RegistrationDb> = LazyLock::new(RegistrationDb::new);
+
+impl RegistryState {
+    /// The state of a registry that may have missed changes for this long.
+    pub(crate) fn with_staleness(staleness: Duration) -> Self {
+        if staleness < MAX_STALENESS {
+            RegistryState::Current
+        } else {
+            RegistryState::Stale
+        }
+    }
+}
 
 /// A handle to the owner of this member's sessions. Clones share the owner.
 #[derive(Clone)]
@@ -47,8 +65,11 @@ pub(crate) struct OwnerHandle {
 struct PendingSignals {
     /// Whether any registration may be pending.
     may_exist: AtomicBool,
-    /// Notified at most once a tick, because a change wakes every watcher.
-    changed: watch::Sender<()>,
+    /// See [`Owner::pending_revision`].
+    revision: AtomicU64,
+    /// The revision as of the last tick. Watchers are notified only once a tick, because a change wakes all of them.
+    changed: watch::Sender<u64>,
+    scans: SharedScans,
 }
 
 impl std::fmt::Debug for OwnerHandle {
@@ -107,14 +128,14 @@ impl OwnerHandle {
                     None => state.owner.tick(now, None, false),
                 }
                 let discarded = state.owner.take_discarded();
-                let pending_changed = state.owner.take_pending_changed();
                 self.apply_effects(state);
-                if pending_changed {
-                    self.pending.changed.send_replace(());
-                }
                 discarded
             };
             drop(discarded);
+            let revision = self.pending.revision.load(Ordering::Acquire);
+            let update = |known: &mut u64| std::mem::replace(known, revision) != revision;
+            self.pending.changed.send_if_modified(update);
+            self.pending.scans.remove_unused(Instant::now());
         }
     }
 
@@ -131,7 +152,7 @@ impl OwnerHandle {
             let mut state = self.lock();
             state.sync_clock(registry.as_ref());
             let now = state.now();
-            let can_commit = can_commit(registry.as_ref(), ChangeKind::Addition);
+            let can_commit = can_commit(registry.as_ref(), ChangeKind::Addition, now);
             let (session, reply) =
                 state
                     .owner
@@ -200,23 +221,66 @@ impl OwnerHandle {
         self.lock().owner.remote_addresses(producer)
     }
 
-    /// Whether any registration may be pending. Takes no lock.
-    pub(crate) fn may_have_pending(&self) -> bool {
-        self.pending.may_exist.load(Ordering::Acquire)
+    /// Whether responses may differ from a registry in this state. Takes no lock.
+    pub(crate) fn may_have_pending(&self, registry_state: RegistryState) -> bool {
+        registry_state == RegistryState::Stale || self.pending.may_exist.load(Ordering::Acquire)
     }
 
-    /// Does one step of a scan for pending registrations. Returns them after the last step.
-    pub(crate) fn scan_pending(
+    /// Finds the pending registrations in a scope. Read the registry for the response afterwards.
+    pub(crate) async fn find_pending(
+        &self,
+        scope: &PendingScope,
+        registry_state: RegistryState,
+        context: QueryContext,
+    ) -> SharedPending {
+        let topic = scope.topic();
+        if topic.is_some_and(|topic| !is_valid_name(topic.as_bytes())) {
+            return SharedPending::default();
+        }
+        // The registry may have appeared since the request began, but its response will not contain it.
+        let registry = self
+            .registry()
+            .filter(|_| registry_state != RegistryState::Missing);
+        let registry = registry.as_ref();
+        let current_version = || ScanVersion {
+            registry_state,
+            registry_revision: read_or_empty(registry, |db| {
+                topic.map_or(db.revision(), |topic| db.topic_revision(topic))
+            }),
+            owner_revision: self.pending.revision.load(Ordering::Acquire),
+            now: context.now,
+        };
+        let scan = async {
+            let version = current_version();
+            let has_quorum = registry_state == RegistryState::Current;
+            let mut scan = PendingScan::new(scope.clone(), context, has_quorum);
+            loop {
+                if let Some(found) = self.step_scan(&mut scan, registry) {
+                    let next_expiry = |db: &RegistrationDb| db.next_expiry(topic?, context);
+                    return ScanResult {
+                        version,
+                        expires_at: read_or_empty(registry, next_expiry),
+                        found,
+                    };
+                }
+                // Commands of nsqds need the owner, too.
+                tokio::task::yield_now().await;
+            }
+        };
+        self.pending.scans.get(scope, current_version(), scan).await
+    }
+
+    fn step_scan(
         &self,
         scan: &mut PendingScan,
-        registry: &NodeHandle,
+        registry: Option<&NodeHandle>,
     ) -> Option<PendingRegistrations> {
         let state = self.lock();
-        registry.read(|db| scan.step(&state.owner, db))
+        read_or_empty(registry, |db| scan.step(&state.owner, db))
     }
 
     /// Returns a receiver that is notified when the pending registrations may have changed.
-    pub(crate) fn watch_pending(&self) -> watch::Receiver<()> {
+    pub(crate) fn watch_pending(&self) -> watch::Receiver<u64> {
         self.pending.changed.subscribe()
     }
 
@@ -224,10 +288,7 @@ impl OwnerHandle {
     pub(crate) fn counts(&self) -> SessionCounts {
         let registry = self.registry();
         let state = self.lock();
-        let counts = match &registry {
-            Some(registry) => registry.read(|db| state.owner.counts(Some(db))),
-            None => state.owner.counts(None),
-        };
+        let counts = read_or_empty(registry.as_ref(), |db| state.owner.counts(Some(db)));
         SessionCounts {
             open: counts.sessions,
             surplus_sessions: counts.surplus_sessions,
@@ -235,6 +296,7 @@ impl OwnerHandle {
             inherited: counts.inherited,
             repairs: counts.repairs,
             pending: counts.pending,
+            cached_scans: self.pending.scans.len(),
         }
     }
 
@@ -246,7 +308,7 @@ impl OwnerHandle {
         let registry = self.registry();
         let mut state = self.lock();
         let now = state.now();
-        let can_commit = can_commit(registry.as_ref(), change);
+        let can_commit = can_commit(registry.as_ref(), change, now);
         let reply = match &registry {
             Some(registry) => {
                 registry.read(|db| command(&mut state.owner, now, Some(db), can_commit))
@@ -420,15 +482,28 @@ enum ChangeKind {
     Removal,
 }
 
-/// Whether a command may be committed in time. A member that is loading may be about to finish.
-fn can_commit(registry: Option<&NodeHandle>, change: ChangeKind) -> bool {
-    registry.is_none_or(|registry| {
-        let has_space = match change {
-            ChangeKind::Addition => !registry.is_read_only(),
-            ChangeKind::Removal => registry.accepts_removals(),
-        };
-        has_space && registry.has_leader()
-    })
+/// Whether a command may be committed in time.
+fn can_commit(registry: Option<&NodeHandle>, change: ChangeKind, now: Now) -> bool {
+    let Some(registry) = registry else {
+        // A member that has just started may be about to finish loading.
+        return now.monotonic < STALL_TIMEOUT;
+    };
+    let has_space = match change {
+        ChangeKind::Addition => !registry.is_read_only(),
+        ChangeKind::Removal => registry.accepts_removals(),
+    };
+    has_space && registry.has_leader(STALL_TIMEOUT)
+}
+
+/// Runs a short query on the registry or, without one, on an empty registry.
+pub(crate) fn read_or_empty<T>(
+    registry: Option<&NodeHandle>,
+    query: impl FnOnce(&RegistrationDb) -> T,
+) -> T {
+    match registry {
+        Some(registry) => registry.read(query),
+        None => query(&EMPTY_REGISTRY),
+    }
 }
 
 /// Limits the warnings about nsqds with two connections, so that a mass reconnect does not flood the log.
@@ -495,6 +570,9 @@ impl OwnerState {
         self.pending
             .may_exist
             .store(self.owner.has_overdue(), Ordering::Release);
+        self.pending
+            .revision
+            .store(self.owner.pending_revision(), Ordering::Release);
         for effect in self.owner.take_effects() {
             match effect {
                 Effect::Reply(ticket, verdict) => {

@@ -67,11 +67,13 @@
 //!   wait.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
 //! - `tick`: timeouts and periodic checks.
-//! - `pending`: what responses add to the registry while the member cannot commit.
+//! - While the member cannot commit, `overdue` tracks the affected producers, `wanted` has the rules for what responses
+//!   say about them, and `pending` applies these rules to one response.
 
 mod batches;
 mod budget;
 mod commands;
+mod overdue;
 mod pending;
 mod producer;
 mod reconcile;
@@ -79,6 +81,7 @@ mod replies;
 mod session;
 mod start;
 mod tick;
+mod wanted;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -92,13 +95,16 @@ use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMill
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use budget::{LatencyTracker, SampleStart};
-use pending::OverdueProducers;
-pub use pending::{PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
+use overdue::OverdueProducers;
+pub use pending::{Doubt, PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::{ProducerState, ProposedChange, WaitCondition};
 use session::{Channels, Session};
 
 /// Limit of batches that are proposed but not applied here yet. A member at the limit is lagging.
 const MAX_IN_FLIGHT_BATCHES: usize = 64;
+
+/// A member that has been unable to commit for this long answers every command at once. An election takes less time.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Owns the sessions of one member.
 #[derive(Debug)]
@@ -108,6 +114,8 @@ pub struct Owner {
     local: Option<LocalMember>,
     now: Now,
     sessions: BTreeMap<SessionId, Session>,
+    /// Sessions that a snapshot has closed. Their names are served until their nsqds are back, but are never recorded.
+    closed_sessions: BTreeMap<Arc<ProducerId>, Vec<Session>>,
     producers: SortedHashMap<Arc<ProducerId>, ProducerState>,
     /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
     /// grace period.
@@ -115,6 +123,8 @@ pub struct Owner {
     /// Queue of producers with names to compare.
     producer_queue: VecDeque<Arc<ProducerId>>,
     in_flight: VecDeque<InFlightBatch>,
+    /// When work last began or advanced.
+    progress_at: MonotonicTime,
     /// Whether the last batch was limited to removals.
     was_removals_only: bool,
     waiting_commands: BTreeMap<Ticket, WaitingCommand>,
@@ -192,10 +202,12 @@ impl Owner {
                 cluster: 0,
             },
             sessions: BTreeMap::new(),
+            closed_sessions: BTreeMap::new(),
             producers: SortedHashMap::default(),
             pending_disconnects: DisconnectTimes::new(),
             producer_queue: VecDeque::new(),
             in_flight: VecDeque::new(),
+            progress_at: Duration::ZERO,
             was_removals_only: false,
             waiting_commands: BTreeMap::new(),
             overdue: OverdueProducers::default(),
@@ -238,8 +250,22 @@ impl Owner {
         !self.producer_queue.is_empty() && self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
     }
 
+    /// Whether any change waits to be proposed or applied.
+    fn is_busy(&self) -> bool {
+        !self.producer_queue.is_empty() || !self.in_flight.is_empty()
+    }
+
+    /// Whether this member's changes have not advanced for [`STALL_TIMEOUT`]. This also covers causes that the caller
+    /// cannot see, such as a disk that hangs.
+    fn is_stalled(&self) -> bool {
+        self.is_busy() && self.now.monotonic >= self.progress_at + STALL_TIMEOUT
+    }
+
     /// Queues a producer for the next batch.
     fn enqueue(&mut self, id: &Arc<ProducerId>) {
+        if !self.is_busy() {
+            self.progress_at = self.now.monotonic;
+        }
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
@@ -279,6 +305,7 @@ impl Owner {
             started_at: now.monotonic,
         });
         self.in_flight.clear();
+        self.progress_at = now.monotonic;
         if replaced {
             self.pending_disconnects = self.pending_disconnects();
             let sessions = std::mem::take(&mut self.sessions);
@@ -290,7 +317,7 @@ impl Owner {
             self.producers = SortedHashMap::default();
             self.producer_queue.clear();
             self.waiting_commands.clear();
-            self.overdue.clear();
+            self.keep_closed_sessions(sessions.into_values());
             self.undecided_bytes = 0;
             return;
         }
@@ -445,7 +472,7 @@ pub struct OwnerCounts {
 }
 
 impl Owner {
-    /// Counts the owner's state. Inherited and pending registrations are counted only if the registry has loaded.
+    /// Counts the owner's state. Inherited and pending registrations are counted only with a registry.
     pub fn counts(&self, db: Option<&RegistrationDb>) -> OwnerCounts {
         let with_sessions = self
             .producers

@@ -1179,6 +1179,7 @@ fn a_member_is_notified_of_changes_that_concern_it() {
     let revoked = Notification::Revoked {
         producer: producer("h1"),
         name: Some(name()),
+        at: proposal.batches[0].at,
     };
     let deleted = Notification::Deleted {
         topic: name().0,

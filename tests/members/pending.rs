@@ -194,3 +194,76 @@ fn long_polls_and_stale_streams_follow_pending_registrations() {
     stream.wait_for_producers(&[]);
     assert!(committed.has_no_event());
 }
+
+#[test]
+fn a_member_without_a_registry_lists_its_nsqds_but_never_an_empty_list() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let member = &mut cluster.members[0];
+    member.start();
+    wait_until("the member listens", || member.get("/ping").is_some());
+    let mut new = member.connect_nsqd("new");
+    for (topic, channel) in [("orders", "audit"), ("mails", "")] {
+        new.register(topic, channel).unwrap();
+    }
+    wait_until("the nsqd is listed", || member.lookup("orders").is_some());
+    for target in AFFECTED_TARGETS {
+        if !target.starts_with("/explain") {
+            let response = member.get(target).unwrap();
+            assert!(shows_new_names(&response), "{target}: {response:?}");
+            assert_eq!(stale_reason(&response), Some("no-quorum"), "{target}");
+        }
+    }
+    for target in [
+        "/lookup?topic=other",
+        "/channels?topic=mails",
+        "/lookup?topic=orders&consistency=linearizable",
+        "/readyz",
+    ] {
+        assert_eq!(member.get(target).unwrap().status, 503, "{target}");
+    }
+}
+
+#[test]
+fn a_member_that_restarts_on_a_full_disk_serves_its_registry_and_its_nsqds() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut old = cluster.members[0].connect_nsqd("old");
+    old.register_with_retry("orders", "billing");
+    cluster.wait_ready();
+    cluster.members[2].terminate();
+    cluster.members[0].post_with_retry("/topic/create?topic=missed");
+    let member = &mut cluster.members[2];
+    member
+        .args
+        .push(format!("--min-free-bytes={}", 1_u64 << 60));
+    member.start();
+    wait_until("the member is ready", || {
+        member.get("/readyz").is_some_and(|it| it.status == 200)
+    });
+    let mut new = member.connect_nsqd("new");
+    new.register("orders", "").unwrap();
+    assert_eq!(member.lookup("orders").unwrap(), ["new", "old"]);
+    assert!(member.get("/topics").unwrap().is_stale());
+}
+
+#[test]
+fn without_a_quorum_an_unregistered_topic_is_hidden_and_a_stopped_nsqd_comes_last() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut nsqds = ["stopped", "retired", "running"].map(|host| {
+        let mut nsqd = cluster.members[0].connect_nsqd(host);
+        nsqd.register_with_retry("orders", "");
+        nsqd
+    });
+    cluster.wait_ready();
+    cluster.members[1..].iter_mut().for_each(Member::kill);
+    let member = &cluster.members[0];
+    nsqds[1].command("UNREGISTER orders").unwrap();
+    assert_eq!(member.lookup("orders").unwrap(), ["running", "stopped"]);
+    let explained = member.get("/explain?topic=orders&producer=retired:4150");
+    assert_eq!(explained.unwrap().json()["producers"][0]["listed"], false);
+    let [stopped, _retired, _running] = nsqds;
+    drop(stopped);
+    wait_until("the running nsqd comes first", || {
+        let producers = &member.get("/lookup?topic=orders").unwrap().json()["producers"];
+        producers[0]["hostname"] == "running" && producers[1]["hostname"] == "stopped"
+    });
+}

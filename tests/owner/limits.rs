@@ -178,7 +178,7 @@ fn many_pending_registrations_are_found_in_short_steps() {
         tombstone_lifetime_ms: 0,
         away_timeout_ms: 0,
     };
-    let mut scan = PendingScan::new(PendingScope::Lookup("orders".into()), query_context);
+    let mut scan = PendingScan::new(PendingScope::Lookup("orders".into()), query_context, false);
     let mut steps = (1..100).filter_map(|step| Some((step, scan.step(&owner, &db)?)));
     let (steps, pending) = steps.next().unwrap();
     assert!(steps > 8, "{steps} steps");

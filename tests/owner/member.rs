@@ -217,14 +217,16 @@ impl Member {
             && !self.owner.has_work()
     }
 
-    /// Returns the pending registrations that this member adds to a response. The registry must have loaded.
+    /// Returns how a response of this member differs from its registry.
     pub fn pending(
         &self,
         scope: PendingScope,
         query_context: QueryContext,
+        has_quorum: bool,
     ) -> PendingRegistrations {
-        let db = self.db.as_ref().expect("the registry has loaded");
-        let mut scan = PendingScan::new(scope, query_context);
+        let no_registry = RegistrationDb::new();
+        let db = self.db.as_ref().unwrap_or(&no_registry);
+        let mut scan = PendingScan::new(scope, query_context, has_quorum);
         loop {
             if let Some(pending) = scan.step(&self.owner, db) {
                 return pending;

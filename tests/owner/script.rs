@@ -17,6 +17,7 @@
 //! | `log: delete t/c` | commits this event without applying it; also `delete t`, `create t`, `create t/c` |
 //! | `no quorum`, `quorum` | |
 //! | `1 is read-only`, `1 has space` | member 1 accepts only removals; it accepts everything again |
+//! | `1 is full` | member 1 proposes nothing any more, but does not know that in advance |
 //! | `1 stops`, `1 starts`, `1 gets a snapshot` | |
 //! | `1 dies` | it stops before it has stored which nsqds have ended |
 //! | `2 is cut off`, `2 is reached again` | isolates member 2 from the others, and reconnects it |
@@ -27,6 +28,10 @@
 //! | `t has c d` | expects these channels; also `nothing` |
 //! | `1 adds to t: h1 /c` | expects member 1 to add these pending nsqds and channels to lookups of a topic; also `nothing` |
 //! | `1 adds nodes: h1 h2/t` | the same for /nodes, with the missing topics of each nsqd |
+//! | `1 adds to t: -h1 h2? h3!` | expects it to omit h1, and to list last h2, which it cannot vouch for, and then h3, which has disconnected |
+//! | `1 adds nodes: -h1/t` | expects it to omit a topic of an nsqd from /nodes |
+//! | `1 starts without a registry` | |
+//! | `1 has 400 undecided bytes` | expects this value of the metric |
 //! | `log: tombstone t/h1` | commits a tombstone for an nsqd |
 //! | `1 records h1: t t/c` | expects these recorded names for an nsqd at a member; also `nothing` |
 //! | `mark`, `2 more entries` | expects this growth of the log since the mark |
@@ -36,7 +41,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{
-    CloseReason, CommandReply, Effect, Now, OwnerSettings, PendingScope, SessionId, Ticket, Verdict,
+    CloseReason, CommandReply, Doubt, Effect, Now, OwnerSettings, PendingScope, SessionId, Ticket,
+    Verdict,
 };
 use raftlookupd_raft::owner::{BatchBudget, GracePeriod};
 use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
@@ -93,6 +99,8 @@ struct Scenario {
     isolated: BTreeSet<MemberId>,
     /// Members that accept only removals.
     read_only: BTreeSet<MemberId>,
+    /// Members that have a quorum for reads, but whose batches are not committed.
+    full: BTreeSet<MemberId>,
     /// Members that died before they had stored which nsqds have ended.
     lost_disconnects: BTreeSet<MemberId>,
     settings: OwnerSettings,
@@ -125,6 +133,7 @@ impl Scenario {
         let mut scenario = Scenario {
             isolated: BTreeSet::new(),
             read_only: BTreeSet::new(),
+            full: BTreeSet::new(),
             lost_disconnects: BTreeSet::new(),
             settings,
             millis: 0,
@@ -167,6 +176,7 @@ impl Scenario {
             ["quorum"] => self.has_quorum = true,
             ["after", time] => self.advance_time(time),
             ["log:", args @ ..] => self.commit_operator_event(args),
+            [member, "is", "full"] => drop(self.full.insert(parse_member_id(member))),
             [member, "is", "read-only"] => drop(self.read_only.insert(parse_member_id(member))),
             [member, "has", "space"] => {
                 self.read_only.remove(&parse_member_id(member));
@@ -181,6 +191,16 @@ impl Scenario {
                 self.lost_disconnects.insert(parse_member_id(member));
             }
             [member, "starts"] => self.start(parse_member_id(member)),
+            [member, "starts", "without", "a", "registry"] => {
+                let id = parse_member_id(member);
+                self.stopped.remove(&id);
+                self.isolated.insert(id);
+                self.members.insert(id, Member::new(id, 1, self.settings));
+            }
+            [member, "has", bytes, "undecided", "bytes"] => {
+                let counts = self.members[&parse_member_id(member)].owner.counts(None);
+                return expect_equal(&counts.undecided_bytes.to_string(), bytes);
+            }
             [member, "gets", "a", "snapshot"] => self.install_snapshot(parse_member_id(member)),
             [member, "applies"] => self.apply(parse_member_id(member)),
             [member, "commits"] => self.commit(parse_member_id(member)),
@@ -382,15 +402,17 @@ impl Scenario {
                 if self.has_quorum {
                     self.members.get_mut(id).unwrap().complete_barrier();
                     self.confirm(*id);
-                    self.propose(*id);
-                    self.commit(*id);
+                    if !self.full.contains(id) {
+                        self.propose(*id);
+                        self.commit(*id);
+                    }
                 }
             }
             let idle = |member: &Member| member.is_idle() && member.applied == self.log.len();
             let mut reached = self
                 .members
                 .values()
-                .filter(|member| ids.contains(&member.id));
+                .filter(|member| ids.contains(&member.id) && !self.full.contains(&member.id));
             let idle = reached.all(idle) && before == self.log.len();
             if idle || !self.has_quorum {
                 return;
@@ -593,7 +615,9 @@ impl Scenario {
     }
 
     fn pending(&self, member: MemberId, scope: PendingScope) -> String {
-        let pending = self.members[&member].pending(scope, self.query_context());
+        let has_quorum = self.has_quorum && !self.isolated.contains(&member);
+        let is_lookup = scope.topic().is_some();
+        let pending = self.members[&member].pending(scope, self.query_context(), has_quorum);
         let nsqds = pending.nsqds.iter().map(|(id, nsqd)| {
             let topics = nsqd.topics.keys();
             topics.fold(id.broadcast_address.clone(), |text, topic| {
@@ -601,7 +625,18 @@ impl Scenario {
             })
         });
         let channels = pending.channels.iter().map(|channel| format!("/{channel}"));
-        join_or_nothing(&nsqds.chain(channels).collect::<Vec<_>>())
+        let hidden = pending.hidden.iter().map(|(id, topics)| {
+            let topics = topics.iter().filter(|_| !is_lookup);
+            topics.fold(format!("-{}", id.broadcast_address), |text, topic| {
+                format!("{text}/{topic}")
+            })
+        });
+        let doubtful = pending.doubtful.iter().map(|(id, doubt)| match doubt {
+            Doubt::Unknown => format!("{}?", id.broadcast_address),
+            Doubt::Disconnected => format!("{}!", id.broadcast_address),
+        });
+        let all = nsqds.chain(channels).chain(hidden).chain(doubtful);
+        join_or_nothing(&all.collect::<Vec<_>>())
     }
 
     fn look_up(&self, topic: &str) -> String {

@@ -87,12 +87,17 @@ impl ClusterView {
     /// The leader as shown to operators: one that has a quorum, as far as this member can know.
     /// (openraft keeps naming a leader until it learns of another.)
     pub(crate) fn confirmed_leader(&self) -> Option<MemberId> {
+        self.leader_confirmed_within(self.leader_loss_timeout)
+    }
+
+    /// Like [`confirmed_leader`](Self::confirmed_leader), but tolerates a longer silence.
+    pub(crate) fn leader_confirmed_within(&self, within: Duration) -> Option<MemberId> {
+        let within = within.max(self.leader_loss_timeout);
         let last_contact = self.contacts.last_leader_contact();
         let confirmed = if self.is_leader() {
-            self.leads_with_quorum(self.leader_loss_timeout)
+            self.leads_with_quorum(within)
         } else {
-            last_contact
-                .is_some_and(|last_contact| last_contact.elapsed() < self.leader_loss_timeout)
+            last_contact.is_some_and(|last_contact| last_contact.elapsed() < within)
         };
         self.leader().filter(|_| confirmed)
     }

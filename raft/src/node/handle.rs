@@ -65,7 +65,8 @@ impl NodeHandle {
     }
 
     /// Waits until this member has applied what its cluster had committed when the member started. A voter with older
-    /// data stops waiting if there is no leader, or if its registry has diverged. A new member may wait indefinitely.
+    /// data stops waiting if there is no leader, if it makes no progress, or if its registry has diverged. A new member
+    /// may wait indefinitely.
     pub async fn wait_until_caught_up(&self) {
         self.node.wait_until_caught_up().await;
     }
@@ -159,9 +160,9 @@ impl NodeHandle {
         self.node.resource_limits.level() < SpaceLevel::Exhausted
     }
 
-    /// Whether this member knows of a leader.
-    pub fn has_leader(&self) -> bool {
-        self.node.view.leader().is_some()
+    /// Whether this member knows of a leader that has shown signs of life within this time.
+    pub fn has_leader(&self, within: Duration) -> bool {
+        self.node.view.leader_confirmed_within(within).is_some()
     }
 
     /// Whether the registry was found to match the cluster's after the start, and has not diverged since.

@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::http::listing::PageSizes;
-use crate::nsqd::owner::PendingNsqd;
+use crate::nsqd::owner::{PendingNsqd, PendingRegistrations};
 
 const TOPICS: [&str; 3] = ["a", "b", "c#ephemeral"];
 const CHANNELS: [&str; 2] = ["x", "y#ephemeral"];
@@ -82,7 +82,7 @@ impl TestRegistry {
         }
     }
 
-    fn query<'a>(&self, listing: &'a Listing, pending: &PendingRegistrations) -> CacheQuery<'a> {
+    fn query<'a>(&self, listing: &'a Listing, pending: &SharedPending) -> CacheQuery<'a> {
         CacheQuery::new(listing, &self.db, pending, self.now)
     }
 
@@ -90,7 +90,7 @@ impl TestRegistry {
         &self,
         cache: &ResponseCache,
         listing: &Listing,
-        pending: &PendingRegistrations,
+        pending: &SharedPending,
     ) -> Option<Vec<u8>> {
         let (body, validity) = listing.to_bytes(&self.db, pending, self.query_context())?;
         if let Some(validity) = validity {
@@ -210,7 +210,7 @@ fn build_while_changing(
     rng: &mut StdRng,
     cache: &ResponseCache,
     listing: &Listing,
-    pending: &PendingRegistrations,
+    pending: &SharedPending,
 ) {
     let (query, query_context) = (registry.query(listing, pending), registry.query_context());
     let source = ChangingSource(RefCell::new((registry, rng)));
@@ -240,11 +240,11 @@ async fn a_cached_response_equals_a_fresh_one() {
     for seed in 0..20 {
         let rng = &mut StdRng::seed_from_u64(seed);
         let (mut registry, cache) = (TestRegistry::default(), ResponseCache::default());
-        let mut pending = PendingRegistrations::default();
+        let mut pending = SharedPending::default();
         for step in 0..200 {
             registry.apply_random_change(rng);
             if rng.random_bool(0.2) {
-                pending = random_pending(rng);
+                pending = SharedPending::new(random_pending(rng), step);
             }
             if rng.random_bool(0.2) {
                 let listing = listings.choose(rng).unwrap();
@@ -281,7 +281,7 @@ fn changes_to_other_topics_do_not_invalidate_a_response() {
     let (mut registry, cache, no_pending) = (
         registry_with_two_topics(),
         ResponseCache::default(),
-        PendingRegistrations::default(),
+        SharedPending::default(),
     );
     let listing = lookup("a");
     registry.build_and_cache(&cache, &listing, &no_pending);
@@ -296,7 +296,7 @@ fn a_change_of_an_nsqd_with_very_many_topics_invalidates_all_of_them() {
     let (mut registry, cache, no_pending) = (
         registry_with_two_topics(),
         ResponseCache::default(),
-        PendingRegistrations::default(),
+        SharedPending::default(),
     );
     let claims = (0..1_500).map(|number| claim(producer(0), &format!("t{number:04}")));
     registry.apply(1, claims.collect());
@@ -311,7 +311,7 @@ fn a_waiting_request_shares_a_response_whose_build_started_later() {
     let (mut registry, cache, no_pending) = (
         registry_with_two_topics(),
         ResponseCache::default(),
-        PendingRegistrations::default(),
+        SharedPending::default(),
     );
     let listing = lookup("a");
     let waiting = registry.query(&listing, &no_pending);
@@ -327,7 +327,7 @@ fn small_and_large_responses_have_separate_limits() {
     let (registry, cache, no_pending) = (
         TestRegistry::default(),
         ResponseCache::default(),
-        PendingRegistrations::default(),
+        SharedPending::default(),
     );
     let validity = || Validity {
         revision: 0,
@@ -350,4 +350,21 @@ fn small_and_large_responses_have_separate_limits() {
     cache.insert_large(&nodes, validity(), &body(MAX_LARGE_CACHE_BYTES / 2));
     assert!(cache.get(&nodes).is_none(), "it is too long");
     assert_eq!(cache.large.lock().bytes, 0);
+}
+
+#[test]
+fn a_waiting_request_shares_a_response_with_newer_pending_registrations() {
+    let (registry, cache) = (registry_with_two_topics(), ResponseCache::default());
+    let listing = lookup("a");
+    let pending = |generation| {
+        let found = PendingRegistrations {
+            channels: ["x".into()].into(),
+            ..PendingRegistrations::new()
+        };
+        SharedPending::new(found, generation)
+    };
+    registry.build_and_cache(&cache, &listing, &pending(2));
+    let is_hit = |pending| cache.get(&registry.query(&listing, &pending)).is_some();
+    assert!(is_hit(pending(1)) && is_hit(pending(2)));
+    assert!(!is_hit(pending(3)) && !is_hit(SharedPending::default()));
 }

@@ -13,9 +13,10 @@ use crate::http::audit::Requester;
 use crate::http::error::HttpError;
 use crate::http::query::QueryParams;
 use crate::http::response::ApiResponse;
-use crate::nsqd::owner::{PendingScan, PendingScope};
+use crate::nsqd::owner::PendingScope;
 use crate::nsqd::protocol::identify::MAX_TOTAL_STRING_BYTES;
 use crate::nsqd::protocol::is_valid_name;
+use crate::nsqd::shared_scans::RegistryState;
 
 /// A broadcast address, a colon, and an HTTP port of up to 20 characters.
 const MAX_NODE_LEN: usize = MAX_TOTAL_STRING_BYTES + 21;
@@ -142,17 +143,15 @@ async fn deletes_pending_channel(state: &AppState, registry: &NodeHandle, event:
     let Event::DeleteChannel { topic, channel } = event else {
         return false;
     };
-    if !state.owner.may_have_pending() {
+    // Without a quorum, the deletion fails anyway.
+    let registry_state = RegistryState::Current;
+    if !state.owner.may_have_pending(registry_state) {
         return false;
     }
     let scope = PendingScope::Channels(topic.as_str().into());
-    let mut scan = PendingScan::new(scope, state.query_context(registry));
-    loop {
-        if let Some(pending) = state.owner.scan_pending(&mut scan, registry) {
-            return pending.channels.contains(channel.as_str());
-        }
-        tokio::task::yield_now().await;
-    }
+    let context = state.query_context(registry.now());
+    let pending = state.owner.find_pending(&scope, registry_state, context);
+    pending.await.channels.contains(channel.as_str())
 }
 
 /// Completes and checks a change that depends on the registry.

@@ -49,8 +49,8 @@ pub(in crate::http) async fn explain(
         Some(PendingScope::Lookup(topic.as_str().into())),
         move |registry, pending, writer, query_context| {
             let explain_context = explain_context(registry, query_context);
-            // An explanation does not list channels.
-            pending.channels.clear();
+            // An explanation lists no channels, and its order has no meaning.
+            let mut has_pending = !pending.topics.is_empty();
             let found = if let Some(producer) = producer {
                 explain_one(
                     registry,
@@ -61,8 +61,12 @@ pub(in crate::http) async fn explain(
                     &explain_context,
                     query_context,
                 )
-                .map(|explained| writer.write_json(&explained))
+                .map(|explained| {
+                    has_pending |= explained.producers.iter().any(|nsqd| nsqd.pending);
+                    writer.write_json(&explained);
+                })
             } else {
+                has_pending |= !pending.nsqds.is_empty() || !pending.hidden.is_empty();
                 let since_last_ping = |producer: &ProducerId| owner.since_last_ping(producer);
                 listing::write_explanation(
                     registry,
@@ -74,23 +78,25 @@ pub(in crate::http) async fn explain(
                     writer,
                 )?
             };
-            found.ok_or_else(|| not_found(registry, &topic, &explain_context))
+            found
+                .map(|()| has_pending)
+                .ok_or_else(|| not_found(registry, &topic, &explain_context))
         },
     );
     Ok(long.await)
 }
 
-/// Returns `None` if the topic is not listed. Removes all other nsqds from `pending`.
+/// Returns `None` if the topic is not listed.
 fn explain_one(
     registry: &NodeHandle,
     owner: &OwnerHandle,
-    pending: &mut PendingRegistrations,
+    pending: &PendingRegistrations,
     topic: &str,
     requested: &ProducerId,
     explain_context: &ExplainContext,
     query_context: QueryContext,
 ) -> Option<Explained> {
-    pending.nsqds.retain(|id, nsqd| {
+    let pending_nsqd = pending.nsqds.iter().find(|(id, nsqd)| {
         id.broadcast_address == requested.broadcast_address
             && [id.tcp_port, nsqd.producer.info.http_port].contains(&requested.tcp_port)
     });
@@ -101,21 +107,25 @@ fn explain_one(
             db.explain_topic(topic),
         )
     });
-    let producer = match pending.nsqds.first_key_value() {
-        Some((id, nsqd)) => ExplainedProducer::pending(
-            topic,
-            &nsqd.producer,
-            owner.since_last_ping(id),
-            explain_context,
-        ),
-        None => {
-            let is_topic_pending = !pending.topics.is_empty();
-            let explanation = explanation
-                .or_else(|| is_topic_pending.then(|| ProducerExplanation::unknown(requested)))?;
-            let since_last_ping = owner.since_last_ping(&explanation.producer);
-            ExplainedProducer::new(topic, explanation, since_last_ping, explain_context)
-        }
-    };
+    let producer =
+        match pending_nsqd {
+            Some((id, nsqd)) => ExplainedProducer::pending(
+                topic,
+                &nsqd.producer,
+                owner.since_last_ping(id),
+                explain_context,
+            ),
+            None => {
+                let is_topic_pending = !pending.topics.is_empty();
+                let explanation = explanation.or_else(|| {
+                    is_topic_pending.then(|| ProducerExplanation::unknown(requested))
+                })?;
+                let since_last_ping = owner.since_last_ping(&explanation.producer);
+                let is_hidden = pending.hidden.contains_key(&explanation.producer);
+                ExplainedProducer::new(topic, explanation, since_last_ping, explain_context)
+                    .hide_if(is_hidden, topic, explain_context)
+            }
+        };
     Some(Explained {
         topic: ExplainedTopic::new(topic, of_topic, explain_context),
         summary: producer.summary.clone(),

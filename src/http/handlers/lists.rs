@@ -6,22 +6,49 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
+use raftlookupd_raft::storage::registry::db::QueryContext;
 
-use crate::http::SharedState;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
+use crate::http::explanation::ExplainContext;
 use crate::http::handlers::explain::explain_context;
-use crate::http::listing::{self, Listing, PageSizes};
+use crate::http::listing::{self, Listing, PageSizes, RegistrySource};
 use crate::http::query::QueryParams;
-use crate::http::read::{BARRIER_TIMEOUT, Consistency, begin_read};
+use crate::http::read::{
+    BARRIER_TIMEOUT, Consistency, RegistryRead, begin_read, begin_read_without_registry,
+};
 use crate::http::response::{ApiResponse, BodyHash};
 use crate::http::response_pool::PoolKind;
 use crate::http::watching::{EventStream, LongPoll, Watcher};
+use crate::http::{AppState, SharedState};
 use crate::nsqd::owner::PendingScope;
 
 /// nsqd requests the channels of a new topic before it accepts the topic's first message, and continues without the
 /// channels if it does not receive them in time.
 const CHANNELS_BARRIER_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// Serves a listing that contains pending registrations. A member without a registry serves them alone, but no long
+/// polls.
+async fn serve(
+    state: &AppState,
+    client: &ClientSocket,
+    listing: Listing,
+    consistency: Consistency,
+    poll: LongPoll,
+) -> Result<ApiResponse, HttpError> {
+    if !poll.waits()
+        && let Some(read) = begin_read_without_registry(state, consistency)
+    {
+        // Boxed, so that the futures of ordinary reads stay small.
+        return Ok(Box::pin(read.serve_listing(state, client, &listing)).await);
+    }
+    let barrier_timeout = match listing {
+        Listing::Channels(_) => CHANNELS_BARRIER_TIMEOUT,
+        _ => BARRIER_TIMEOUT,
+    };
+    let read = begin_read(state, consistency, barrier_timeout).await?;
+    poll.respond(state, client, listing, read).await
+}
 
 /// GET /lookup.
 pub(in crate::http) async fn lookup(
@@ -31,9 +58,8 @@ pub(in crate::http) async fn lookup(
     poll: LongPoll,
 ) -> Result<ApiResponse, HttpError> {
     let topic = query.require("topic", "TOPIC")?;
-    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
-    poll.respond(&state, &client, Listing::Lookup(topic), read)
-        .await
+    let consistency = Consistency::from_params(&query)?;
+    serve(&state, &client, Listing::Lookup(topic), consistency, poll).await
 }
 
 /// GET /topics.
@@ -43,8 +69,7 @@ pub(in crate::http) async fn topics(
     consistency: Consistency,
     poll: LongPoll,
 ) -> Result<ApiResponse, HttpError> {
-    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
-    poll.respond(&state, &client, Listing::Topics, read).await
+    serve(&state, &client, Listing::Topics, consistency, poll).await
 }
 
 /// GET /channels.
@@ -55,14 +80,8 @@ pub(in crate::http) async fn channels(
     poll: LongPoll,
 ) -> Result<ApiResponse, HttpError> {
     let topic = query.require("topic", "TOPIC")?;
-    let read = begin_read(
-        &state,
-        Consistency::from_params(&query)?,
-        CHANNELS_BARRIER_TIMEOUT,
-    )
-    .await?;
-    poll.respond(&state, &client, Listing::Channels(topic), read)
-        .await
+    let consistency = Consistency::from_params(&query)?;
+    serve(&state, &client, Listing::Channels(topic), consistency, poll).await
 }
 
 /// GET /nodes.
@@ -71,8 +90,8 @@ pub(in crate::http) async fn nodes(
     client: ClientSocket,
     consistency: Consistency,
 ) -> Result<ApiResponse, HttpError> {
-    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
-    Ok(read.serve_listing(&state, &client, &Listing::Nodes).await)
+    let poll = LongPoll::default();
+    serve(&state, &client, Listing::Nodes, consistency, poll).await
 }
 
 /// GET /nsqds.
@@ -81,28 +100,47 @@ pub(in crate::http) async fn nsqds(
     client: ClientSocket,
     consistency: Consistency,
 ) -> Result<ApiResponse, HttpError> {
+    if let Some(read) = begin_read_without_registry(&state, consistency) {
+        let name = state.member_name.clone();
+        let context = move |_: &_, query_context: QueryContext| ExplainContext {
+            // The member may not have an id yet.
+            local_member: 0,
+            names: [(0, name)].into(),
+            now: query_context.now,
+            is_read_only: false,
+        };
+        return Ok(serve_nsqds(&state, &client, read, context).await);
+    }
     let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
+    Ok(serve_nsqds(&state, &client, read, explain_context).await)
+}
+
+async fn serve_nsqds<S: RegistrySource + Clone + Send + Sync + 'static>(
+    state: &AppState,
+    client: &ClientSocket,
+    read: RegistryRead<S>,
+    explain_context: impl FnOnce(&S, QueryContext) -> ExplainContext + Send + 'static,
+) -> ApiResponse {
     let owner = state.owner.clone();
-    let future = read.respond_large_with_pending(
-        &state,
-        &client,
+    read.respond_large_with_pending(
+        state,
+        client,
         PoolKind::Registry,
         Some(PendingScope::Connections),
         move |registry, pending, writer, query_context| {
-            let explain_context = explain_context(registry, query_context);
-            let connections = |nsqd: &_| owner.remote_addresses(nsqd);
-            Ok(listing::write_nsqds(
+            listing::write_nsqds(
                 registry,
                 pending,
                 PageSizes::default(),
                 query_context,
-                &explain_context,
-                connections,
+                &explain_context(registry, query_context),
+                |nsqd| owner.remote_addresses(nsqd),
                 writer,
-            )?)
+            )?;
+            Ok(!pending.is_empty())
         },
-    );
-    Ok(future.await)
+    )
+    .await
 }
 
 /// GET /prometheus/targets[?port=PORT].

@@ -22,7 +22,7 @@ pub(in crate::http) async fn metrics(
 ) -> Result<ApiResponse, HttpError> {
     let registry = state.registry.borrow().clone();
     let producers = match &registry {
-        Some(registry) => count_producers(registry, state.query_context(registry)).await,
+        Some(registry) => count_producers(registry, state.query_context(registry.now())).await,
         None => ProducerStates::default(),
     };
     let format = if accepts(&headers, header::ACCEPT, "application/openmetrics-text") {
@@ -56,7 +56,7 @@ fn scrape(
     format: MetricsFormat,
 ) -> String {
     let input = ScrapeInput {
-        registry: registry.map(|registry| (registry, state.query_context(registry))),
+        registry: registry.map(|registry| (registry, state.query_context(registry.now()))),
         producers,
         sessions: state.owner.counts(),
         connections: [("tcp", &state.tcp_limiter), ("http", &state.http_limiter)],

@@ -9,6 +9,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::api::{Channels, Lookup, Nodes, Registrations, Topics};
+use crate::nsqd::owner::Doubt;
 
 const QUERY_CONTEXT: QueryContext = QueryContext {
     now: 1_000,
@@ -289,6 +290,7 @@ fn pending_registrations_are_merged_in_order_and_only_once() {
         topics: names(&["0", "a.b", "aa", "z"]),
         channels: names(&["0", "c1", "z"]),
         nsqds: [0, 1, 99].map(nsqd).into(),
+        ..PendingRegistrations::new()
     };
     for seed in 0..60 {
         let db = random_registry(seed);
@@ -359,4 +361,39 @@ fn a_producer_is_written_as_the_serializer_writes_it() {
         serialized.write_json(&Producer::from(nsqd.view()));
         assert_eq!(written, serialized, "{character:?}");
     }
+}
+
+#[test]
+fn hidden_nsqds_are_omitted_and_doubtful_ones_come_last() {
+    let mut checked = 0;
+    for db in (0..200).map(random_registry) {
+        let producers = db.producers("a", QUERY_CONTEXT).into_iter().flatten();
+        let ids: Vec<ProducerId> = producers.map(|view| view.id.clone()).collect();
+        let [ended, unknown, hidden, rest @ ..] = &ids[..] else {
+            continue;
+        };
+        let pending = PendingRegistrations {
+            hidden: [(hidden.clone(), ["a".into()].into())].into(),
+            doubtful: [
+                (ended.clone(), Doubt::Disconnected),
+                (unknown.clone(), Doubt::Unknown),
+            ]
+            .into(),
+            ..PendingRegistrations::new()
+        };
+        let body = |listing: Listing| listing.to_bytes(&db, &pending, QUERY_CONTEXT).unwrap().0;
+        let id_of = |nsqd: &Producer| ProducerId {
+            broadcast_address: nsqd.broadcast_address.clone(),
+            tcp_port: nsqd.tcp_port,
+        };
+        let lookup: Lookup = serde_json::from_slice(&body(Listing::Lookup("a".into()))).unwrap();
+        let expected = rest.iter().chain([unknown, ended]).cloned();
+        assert!(lookup.producers.iter().map(id_of).eq(expected));
+        let nodes: Nodes = serde_json::from_slice(&body(Listing::Nodes)).unwrap();
+        let mut nodes = nodes.producers.iter();
+        let node = nodes.find(|node| id_of(&node.producer) == *hidden).unwrap();
+        assert!(node.topics.iter().all(|topic| topic != "a"));
+        checked += 1;
+    }
+    assert!(checked > 0);
 }

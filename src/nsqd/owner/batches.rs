@@ -10,7 +10,7 @@ use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{
     Notification, RegistrationDb, SharedRegistrationKey,
 };
-use raftlookupd_raft::storage::registry::values::ProducerId;
+use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::budget::LatencyTracker;
 use super::producer::{ProposedChange, Withdrawal};
@@ -65,6 +65,9 @@ impl Owner {
         let Some(local) = self.local else {
             return Vec::new();
         };
+        if self.in_flight.is_empty() {
+            self.progress_at = now.monotonic;
+        }
         if std::mem::replace(&mut self.was_removals_only, budget.removals_only)
             && !budget.removals_only
         {
@@ -286,8 +289,8 @@ impl Owner {
                 Notification::ChannelNotFound { topic, channel } => {
                     self.remove_overdue_name(&topic, Some(&channel));
                 }
-                Notification::Revoked { producer, name } => {
-                    self.on_removed_remotely(producer, name);
+                Notification::Revoked { producer, name, at } => {
+                    self.on_removed_remotely(producer, name, at, db);
                 }
             }
         }
@@ -311,6 +314,7 @@ impl Owner {
         let Some(batch) = self.in_flight.remove(position) else {
             return;
         };
+        self.progress_at = self.now.monotonic;
         let committed_at = batch.committed_at.unwrap_or(self.now.monotonic);
         self.commit_latency
             .record(batch.started, committed_at, db.applied_events());
@@ -532,22 +536,31 @@ impl Owner {
         &mut self,
         producer: ProducerId,
         name: Option<SharedRegistrationKey>,
+        at: UnixMillis,
+        db: &RegistrationDb,
     ) {
-        let Some(producer) = self.producers.get_mut(&producer) else {
+        let id = self.intern_id(producer);
+        let Some(producer) = self.producers.get_mut(&id) else {
             return;
         };
         producer.needs_restore = true;
+        producer.removed_remotely_at = producer.removed_remotely_at.max(at);
         for session in &producer.sessions {
             if let Some(session) = self.sessions.get_mut(session) {
                 session.recorded_until = None;
             }
         }
-        match name {
+        match &name {
             // Without a session, there is nothing to record again.
             None => producer.all_removed_remotely = !producer.sessions.is_empty(),
             Some(name) => {
-                producer.removed_remotely.insert(name);
+                producer.removed_remotely.insert(name.clone());
             }
+        }
+        // An nsqd that was heard since is alive, and must not be unlisted until the next check.
+        let wanted = self.wanted(&id, db);
+        if wanted.is_some_and(|wanted| name.is_none_or(|name| wanted.is_served(&name))) {
+            self.set_overdue(&id);
         }
     }
 }

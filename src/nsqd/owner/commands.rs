@@ -39,7 +39,7 @@ impl Owner {
         remote_address: String,
         can_commit: bool,
     ) -> (SessionId, CommandReply) {
-        self.now = now;
+        let can_commit = self.begin_command(now, can_commit);
         self.last_session += 1;
         let session = SessionId(self.last_session);
         let id = self.intern_id(producer);
@@ -82,14 +82,23 @@ impl Owner {
         db: Option<&RegistrationDb>,
         can_commit: bool,
     ) -> CommandReply {
-        self.now = now;
+        let can_commit = self.begin_command(now, can_commit);
         let Register { topic, channel, .. } = command;
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
         self.last_register += 1;
         let number = self.last_register;
-        self.update_session(session, |session| session.register(&name, number));
+        // A fleet that reconnects to a member without a quorum repeats all its names, and must not exceed the limits.
+        let is_recorded = !can_commit
+            && (self.local.zip(db))
+                .is_some_and(|(local, db)| db.is_claim_recorded(local.member, &id, topic, channel));
+        self.update_session(session, |session| {
+            session.last_heard = now.cluster;
+            session.register(&name, number, is_recorded);
+        });
+        let (topic, _) = &name;
+        self.overdue.add_topic(&id, topic);
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
@@ -103,7 +112,7 @@ impl Owner {
         // A new name waits, because nsqds at other members cannot learn it before it is committed.
         let is_deferred = self.may_defer(session, &name, command.is_pipelined)
             && can_commit
-            && db.is_some_and(|db| db.shared_key(topic, channel).is_some());
+            && db.is_some_and(|db| db.shared_key(command.topic, channel).is_some());
         let mut timeout = self.commit_timeout(session, can_commit);
         // nsqd registers every name twice when it starts, so even the barrier for a recorded name is skipped.
         if let Some(db) = db
@@ -121,7 +130,7 @@ impl Owner {
         }
         self.enqueue(&id);
         if is_deferred {
-            self.mark_overdue(session, &WaitCondition::Claim(name));
+            self.mark_overdue(session, &id, &WaitCondition::Claim(name));
             return CommandReply::Now(Verdict::Deferred);
         }
         self.wait_for(session, &id, WaitCondition::Claim(name), timeout)
@@ -151,16 +160,19 @@ impl Owner {
         db: Option<&RegistrationDb>,
         can_commit: bool,
     ) -> CommandReply {
-        self.now = now;
+        let can_commit = self.begin_command(now, can_commit);
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
-        self.overdue.mark_changed(&id);
         let mut channels = None;
-        self.update_session(session, |session| match &name {
-            (topic, None) => channels = session.unregister_topic(topic),
-            (topic, Some(channel)) => session.unregister_channel(topic, channel),
+        self.update_session(session, |session| {
+            session.last_heard = now.cluster;
+            match &name {
+                (topic, None) => channels = session.unregister_topic(topic),
+                (topic, Some(channel)) => session.unregister_channel(topic, channel),
+            }
         });
+        self.stop_serving(&id, topic, channel);
         self.dequeue_unwanted(&id, &name);
         let mut withdrawn = Withdrawal::explicit(&name);
         if channel.is_none() {
@@ -176,12 +188,13 @@ impl Owner {
 
     /// Handles PING: the nsqd is alive, and has registered all its topics and channels.
     pub fn ping(&mut self, now: Now, session: SessionId, can_commit: bool) -> CommandReply {
-        self.now = now;
+        let can_commit = self.begin_command(now, can_commit);
         let Some(state) = self.sessions.get_mut(&session) else {
             return CommandReply::Now(Verdict::Done);
         };
         state.last_ping = now.monotonic;
-        state.has_pinged = true;
+        state.last_heard = now.cluster;
+        let is_first = !std::mem::replace(&mut state.has_pinged, true);
         let id = state.producer.clone();
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Done);
@@ -218,8 +231,14 @@ impl Owner {
             }
         }
         let reactivates = !producer.is_active;
-        if changed || reactivates {
+        if is_first {
+            // The nsqd has registered everything again.
+            self.forget_closed_sessions(&id);
+        }
+        if is_first || changed || reactivates {
             self.overdue.mark_changed(&id);
+        }
+        if changed || reactivates {
             self.enqueue(&id);
         }
         if !reactivates {
@@ -233,7 +252,7 @@ impl Owner {
 
     /// Ends a session. The reply resolves when its registrations are removed.
     pub fn close(&mut self, now: Now, session: SessionId, can_commit: bool) -> CommandReply {
-        self.now = now;
+        let can_commit = self.begin_command(now, can_commit);
         let Some(id) = self.remove_session(session) else {
             return CommandReply::Now(Verdict::Done);
         };
@@ -243,6 +262,12 @@ impl Owner {
             Duration::ZERO
         };
         self.wait_for(session, &id, WaitCondition::SessionEnded, timeout)
+    }
+
+    /// Sets the time. Returns whether the command may be committed in time, given the caller's opinion.
+    fn begin_command(&mut self, now: Now, can_commit: bool) -> bool {
+        self.now = now;
+        can_commit && !self.is_stalled()
     }
 
     /// Returns the producer of a session and the name in its command, if the session is open.
@@ -304,6 +329,14 @@ impl Owner {
             producer.registered.insert(topic_name);
             self.enqueue(id);
         }
+        // nsqds keep unregistering short-lived names during an outage. A name that was never listed needs no release.
+        let (topic, channel) = &name;
+        if !can_commit
+            && db.is_some_and(|db| db.shared_key(topic, channel.as_deref()).is_none())
+            && !(self.producers.get(id)).is_some_and(|producer| producer.undecided.affects(&name))
+        {
+            return CommandReply::Now(Verdict::Unavailable);
+        }
         // Another session may want the topic, but not all of its channels.
         if let Some(db) = db
             && can_commit
@@ -328,7 +361,6 @@ impl Owner {
         let closed = self.sessions.remove(&session)?;
         self.undecided_bytes -= closed.undecided_bytes();
         let id = closed.producer.clone();
-        self.overdue.mark_changed(&id);
         if let Some(producer) = self.producers.get_mut(&id) {
             producer.sessions.retain(|open| *open != session);
             producer.disconnected_at = self.now.cluster;
@@ -353,15 +385,16 @@ impl Owner {
             if producer.sessions.is_empty() {
                 producer.registered.clear();
                 producer.blocked.registered.clear();
-                self.overdue.remove(&id);
+                self.closed_sessions.remove(&id);
             }
         }
+        self.reindex_overdue(&id);
         self.enqueue(&id);
         Some(id)
     }
 
     /// Closes a session if there are too many undecided changes. Returns whether the given session was closed.
-    fn enforce_undecided_limits(&mut self, session: SessionId) -> bool {
+    pub(super) fn enforce_undecided_limits(&mut self, session: SessionId) -> bool {
         let bytes = self.sessions.get(&session).map(Session::undecided_bytes);
         if bytes.is_some_and(|bytes| bytes > self.settings.max_undecided_bytes_per_session) {
             self.force_close(session, CloseReason::SessionUndecidedLimit);

@@ -1,65 +1,31 @@
-//! Finds the pending registrations: what live sessions want, but the registry does not show because it could not be
-//! committed in time. PURE.
+//! Finds how a response must differ from the registry while this member cannot commit. PURE.
 //!
-//! A lone nsqlookupd lists every nsqd that is connected to it, and so must a member without a quorum or disk space.
-//! Responses therefore consist of the registry plus what is pending. Nothing here is replicated or stored.
+//! A lone nsqlookupd lists exactly the nsqds that are connected to it, in every state. A member that cannot commit
+//! therefore believes its own sessions about their nsqds, and the registry about all other nsqds. The differences are
+//! the *pending registrations*. Nothing here is replicated or stored.
 //!
-//! The owner only remembers which producers are [`OverdueProducers`]. A [`PendingScan`] compares their sessions with
-//! the registry for each response, so a name stops being pending as soon as it is committed or withdrawn, or its
-//! session ends or falls silent.
-//!
-//! | a live session of an overdue producer wants a name | pending, unless the registry shows it |
-//! |---|---|
-//! | its REGISTER still waits for a response | no |
-//! | its REGISTER got a response, but is not applied here | yes, until the name is deleted over HTTP |
-//! | it is recorded, but the attachment is inactive or hidden | yes |
-//! | another member's event removed it | only after the session's next PING or command, because the connection may be half-open |
+//! The owner only remembers which producers are [overdue](super::overdue). A [`PendingScan`] compares their sessions
+//! with the registry by the rules in [`wanted`](super::wanted), so a difference ends as soon as its change is committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
-use raftlookupd_raft::storage::registry::db::{
-    OwnedProducer, QueryContext, RegistrationDb, SharedRegistrationKey,
-};
-use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
+use raftlookupd_raft::storage::registry::db::{OwnedProducer, QueryContext, RegistrationDb};
+use raftlookupd_raft::storage::registry::rows::{AttachmentNumber, ProducerNumber};
+use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::producer::{ProducerState, ProposedChange, WaitCondition};
+use super::Owner;
+use super::overdue::ProducerSet;
+use super::producer::ProducerState;
 use super::session::Session;
-use super::{Owner, SessionId};
+use super::wanted::WantedView;
 
 /// Limit of producers and names that are examined under one lock: less than half a millisecond of work.
 const MAX_SCAN_STEP: usize = 512;
 
-/// The producers that may have pending registrations.
-#[derive(Debug, Default)]
-pub(super) struct OverdueProducers {
-    producers: BTreeSet<Arc<ProducerId>>,
-    /// Whether their pending registrations may have changed since watchers were last notified.
-    changed: bool,
-}
-
-impl OverdueProducers {
-    fn insert(&mut self, id: &Arc<ProducerId>) {
-        self.changed |= self.producers.insert(id.clone());
-    }
-
-    pub(super) fn remove(&mut self, id: &ProducerId) {
-        self.changed |= self.producers.remove(id);
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.changed |= !std::mem::take(&mut self.producers).is_empty();
-    }
-
-    /// Records that the wanted names of a producer have changed.
-    pub(super) fn mark_changed(&mut self, id: &ProducerId) {
-        self.changed |= self.producers.contains(id);
-    }
-}
-
 /// The kind of response for which pending registrations are collected.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum PendingScope {
     /// The channels and nsqds of a topic.
     Lookup(Arc<str>),
@@ -73,8 +39,18 @@ pub enum PendingScope {
     Connections,
 }
 
-/// What one response has to add to the registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+impl PendingScope {
+    /// The topic; `None` if the scope covers the whole registry.
+    pub fn topic(&self) -> Option<&Arc<str>> {
+        match self {
+            PendingScope::Lookup(topic) | PendingScope::Channels(topic) => Some(topic),
+            PendingScope::Topics | PendingScope::Nodes | PendingScope::Connections => None,
+        }
+    }
+}
+
+/// How one response differs from the registry.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PendingRegistrations {
     /// Topics that the registry does not list.
     pub topics: BTreeSet<Arc<str>>,
@@ -82,10 +58,23 @@ pub struct PendingRegistrations {
     pub channels: BTreeSet<Arc<str>>,
     /// The nsqds that the registry does not list in this scope, or not with all their topics.
     pub nsqds: BTreeMap<ProducerId, PendingNsqd>,
+    /// The topics in this scope for which the registry lists an nsqd that no longer has them.
+    pub hidden: BTreeMap<ProducerId, BTreeSet<Arc<str>>>,
+    /// The nsqds that a lookup lists last, because they may have stopped and consumers dial in order.
+    pub doubtful: BTreeMap<ProducerId, Doubt>,
+}
+
+/// Why an nsqd may have stopped, in the order in which a lookup lists such nsqds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Doubt {
+    /// It has no session here, and without a quorum the other members cannot report on it.
+    Unknown,
+    /// Its sessions here have ended or fallen silent.
+    Disconnected,
 }
 
 /// An nsqd that the registry does not show, or not completely.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingNsqd {
     /// The nsqd, as its newest session describes it.
     pub producer: OwnedProducer,
@@ -94,9 +83,30 @@ pub struct PendingNsqd {
 }
 
 impl PendingRegistrations {
-    /// Whether there is nothing to add.
+    /// No difference.
+    pub const fn new() -> Self {
+        PendingRegistrations {
+            topics: BTreeSet::new(),
+            channels: BTreeSet::new(),
+            nsqds: BTreeMap::new(),
+            hidden: BTreeMap::new(),
+            doubtful: BTreeMap::new(),
+        }
+    }
+
+    /// Whether the response equals the registry.
     pub fn is_empty(&self) -> bool {
-        self.topics.is_empty() && self.channels.is_empty() && self.nsqds.is_empty()
+        self.additions() == 0 && self.hidden.is_empty() && self.doubtful.is_empty()
+    }
+
+    /// The number of topics, channels and nsqds to add.
+    pub fn additions(&self) -> usize {
+        self.topics.len() + self.channels.len() + self.nsqds.len()
+    }
+
+    fn hide(&mut self, id: &ProducerId, topic: &Arc<str>) {
+        let topics = self.hidden.entry(id.clone()).or_default();
+        topics.insert(topic.clone());
     }
 
     fn nsqd_entry(&mut self, session: &Session) -> &mut PendingNsqd {
@@ -120,55 +130,161 @@ impl PendingRegistrations {
 pub struct PendingScan {
     scope: PendingScope,
     context: QueryContext,
+    has_quorum: bool,
     found: PendingRegistrations,
+    /// Whether the additions are complete.
+    is_at_removals: bool,
     /// The last producer that the previous step examined.
     producer_cursor: Option<Arc<ProducerId>>,
     /// The last topic or channel of that producer that was examined, if there may be more.
     name_cursor: Option<Arc<str>>,
+    /// The last of the topic's claims that was examined.
+    claim_cursor: Option<AttachmentNumber>,
+    /// The nsqds of the topic that stay listed. The registry orders them by their numbers.
+    listed: Vec<(ProducerNumber, Option<Doubt>)>,
 }
 
 impl PendingScan {
     /// Starts a scan.
-    pub fn new(scope: PendingScope, context: QueryContext) -> Self {
+    pub fn new(scope: PendingScope, context: QueryContext, has_quorum: bool) -> Self {
         PendingScan {
             scope,
             context,
+            has_quorum,
             found: PendingRegistrations::default(),
+            is_at_removals: false,
             producer_cursor: None,
             name_cursor: None,
+            claim_cursor: None,
+            listed: Vec::new(),
         }
     }
 
     /// Examines some more producers and names. Returns the result once all are examined.
     pub fn step(&mut self, owner: &Owner, db: &RegistrationDb) -> Option<PendingRegistrations> {
+        if !self.is_at_removals {
+            self.is_at_removals = self.find_additions(owner, db);
+        }
+        let is_done = self.is_at_removals && self.find_removals(owner, db);
+        is_done.then(|| std::mem::take(&mut self.found))
+    }
+
+    /// Continues to look for what the registry lacks. Returns whether all of it is found.
+    fn find_additions(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
+        let producers = match self.scope.topic() {
+            Some(topic) => owner.overdue.by_topic.get(topic),
+            None => Some(&owner.overdue.all),
+        };
+        let no_producers = ProducerSet::new();
+        let producers = producers.unwrap_or(&no_producers);
+        self.examine(producers, |scan, id, after| {
+            let Some(wanted) = owner.wanted(id, db) else {
+                return Vec::new();
+            };
+            if after.is_none() {
+                scan.add_producer(&wanted, db);
+            }
+            scan.add_names(&wanted, after, db)
+        })
+    }
+
+    /// Continues to look for what the registry has too much. Returns whether all of it is found.
+    fn find_removals(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
+        let producers = &owner.overdue.with_removals;
+        match self.scope.clone() {
+            PendingScope::Lookup(topic) if !producers.is_empty() || !self.has_quorum => {
+                self.examine_listed(&topic, owner, db)
+            }
+            PendingScope::Nodes => self.examine(producers, |scan, id, after| {
+                let after = after.map(|topic| &**topic);
+                let topics = db.listed_topics_after(id, after, scan.context, MAX_SCAN_STEP);
+                for topic in &topics {
+                    if owner.is_hidden(id, topic, db, scan.has_quorum) {
+                        scan.found.hide(id, topic);
+                    }
+                }
+                topics
+            }),
+            _ => true,
+        }
+    }
+
+    /// Continues a pass over the producers. `examine_page` examines the names of a producer after a cursor, and returns
+    /// them. Returns whether the pass is complete.
+    fn examine(
+        &mut self,
+        producers: &ProducerSet,
+        examine_page: impl Fn(&mut Self, &ProducerId, Option<&Arc<str>>) -> Vec<Arc<str>>,
+    ) -> bool {
         let from = match (self.producer_cursor.take(), &self.name_cursor) {
             (None, _) => Unbounded,
-            (Some(id), Some(_)) if owner.overdue.producers.contains(&id) => Included(id),
+            (Some(id), Some(_)) if producers.contains(&id) => Included(id),
             (Some(id), _) => {
                 self.name_cursor = None;
                 Excluded(id)
             }
         };
         let mut work = 0;
-        for id in owner.overdue.producers.range((from, Unbounded)) {
+        for id in producers.range((from, Unbounded)) {
             let after = self.name_cursor.take();
-            if let Some(wanted) = owner.wanted(id, db) {
-                if after.is_none() {
-                    self.add_producer(&wanted);
-                }
-                work += self.add_names(&wanted, after.as_ref());
-            }
-            work += 1;
+            let page = examine_page(self, id, after.as_ref());
+            self.name_cursor = page.last().filter(|_| page.len() == MAX_SCAN_STEP).cloned();
+            work += 1 + page.len();
             if work >= MAX_SCAN_STEP {
                 self.producer_cursor = Some(id.clone());
-                return None;
+                return false;
             }
         }
-        Some(std::mem::take(&mut self.found))
+        true
     }
 
-    fn add_producer(&mut self, wanted: &WantedView<'_>) {
-        let (db, id, context) = (wanted.db, wanted.id, self.context);
+    /// Examines the next page of the nsqds that the registry lists for a topic. Returns whether it was the last page.
+    fn examine_listed(&mut self, topic: &Arc<str>, owner: &Owner, db: &RegistrationDb) -> bool {
+        let (numbers, next) = db
+            .listed_producers_after(topic, self.claim_cursor, self.context, MAX_SCAN_STEP)
+            .unwrap_or_default();
+        for number in numbers {
+            let numbers = [number];
+            let mut views = db.listed_producers_among(topic, &numbers, self.context);
+            let Some(id) = views.next().map(|view| view.id) else {
+                continue;
+            };
+            if owner.is_hidden(id, topic, db, self.has_quorum) {
+                self.found.hide(id, topic);
+                continue;
+            }
+            let doubt = self.doubt_about(id, owner, db);
+            self.found
+                .doubtful
+                .extend(doubt.map(|doubt| (id.clone(), doubt)));
+            self.listed.push((number, doubt));
+        }
+        self.claim_cursor = next;
+        if next.is_some() {
+            return false;
+        }
+        // A response in the registry's own order does not differ from the registry, and must not be marked.
+        self.listed.sort_unstable();
+        if self.found.nsqds.is_empty() && self.listed.is_sorted_by_key(|(_, doubt)| *doubt) {
+            self.found.doubtful.clear();
+        }
+        true
+    }
+
+    fn doubt_about(&self, id: &ProducerId, owner: &Owner, db: &RegistrationDb) -> Option<Doubt> {
+        let producer = owner.producers.get(id);
+        let doubt = if self.has_quorum {
+            let is_overdue = owner.overdue.with_removals.contains(id)
+                && producer.is_some_and(ProducerState::has_unapplied_removals);
+            is_overdue.then_some(Doubt::Disconnected)
+        } else {
+            Some(producer.map_or(Doubt::Unknown, |_| Doubt::Disconnected))
+        };
+        doubt.filter(|_| owner.wanted(id, db).is_none())
+    }
+
+    fn add_producer(&mut self, wanted: &WantedView<'_>, db: &RegistrationDb) {
+        let (id, context) = (wanted.id, self.context);
         let is_missing = match &self.scope {
             PendingScope::Lookup(topic) => {
                 let is_served = wanted.is_served(&(topic.clone(), None));
@@ -190,15 +306,18 @@ impl PendingScan {
         }
     }
 
-    /// Examines the next page of the producer's topics or channels. Returns its length.
-    fn add_names(&mut self, wanted: &WantedView<'_>, after: Option<&Arc<str>>) -> usize {
-        let topic = match &self.scope {
-            PendingScope::Lookup(topic) | PendingScope::Channels(topic) => Some(topic),
-            PendingScope::Topics | PendingScope::Nodes => None,
-            PendingScope::Connections => return 0,
-        };
-        let (db, id, context) = (wanted.db, wanted.id, self.context);
-        let page = wanted.next_page(topic, after);
+    /// Examines the next page of the producer's topics or channels, and returns the page.
+    fn add_names(
+        &mut self,
+        wanted: &WantedView<'_>,
+        after: Option<&Arc<str>>,
+        db: &RegistrationDb,
+    ) -> Vec<Arc<str>> {
+        if self.scope == PendingScope::Connections {
+            return Vec::new();
+        }
+        let (topic, id, context) = (self.scope.topic(), wanted.id, self.context);
+        let page = wanted.next_page(topic, after, MAX_SCAN_STEP);
         for name in &page {
             if let Some(topic) = topic {
                 if db.shared_key(topic, Some(name)).is_none()
@@ -219,233 +338,6 @@ impl PendingScan {
                     .insert(name.clone(), is_tombstoned);
             }
         }
-        self.name_cursor = page.last().filter(|_| page.len() == MAX_SCAN_STEP).cloned();
-        page.len()
-    }
-}
-
-/// What the live sessions of one producer want.
-struct WantedView<'a> {
-    id: &'a ProducerId,
-    producer: &'a ProducerState,
-    sessions: Vec<&'a Session>,
-    newest: &'a Session,
-    member: MemberId,
-    db: &'a RegistrationDb,
-}
-
-impl WantedView<'_> {
-    /// Whether responses must contain the name: the table at the top of this file.
-    fn is_served(&self, name: &SharedRegistrationKey) -> bool {
-        let (topic, channel) = name;
-        let channel = channel.as_deref();
-        self.sessions.iter().any(|session| {
-            session.overdue.contains(topic, channel)
-                || session.claims.contains(topic, channel)
-                    && (self
-                        .db
-                        .is_claim_recorded(self.member, self.id, topic, channel)
-                        || session.is_confirmed(name) && !self.producer.is_removed_remotely(name))
-        })
-    }
-
-    /// The next channels of this topic or, without one, the next topics.
-    fn next_page(&self, topic: Option<&Arc<str>>, after: Option<&Arc<str>>) -> Vec<Arc<str>> {
-        let mut names = BTreeSet::new();
-        for session in &self.sessions {
-            match topic {
-                Some(topic) => names.extend(
-                    session
-                        .claims
-                        .channels_after(topic, after)
-                        .take(MAX_SCAN_STEP),
-                ),
-                None => names.extend(session.claims.topics_after(after).take(MAX_SCAN_STEP)),
-            }
-        }
-        names.into_iter().take(MAX_SCAN_STEP).cloned().collect()
-    }
-
-    /// Whether the registry has an active attachment at this member.
-    fn is_active(&self) -> bool {
-        let recorded = self.db.recorded_attachment(self.member, self.id);
-        recorded.is_some_and(|recorded| recorded.active)
-    }
-
-    /// Whether the registry fails to show the attachment or the names that were confirmed earlier, or soon will.
-    fn needs_repair(&self) -> bool {
-        let member = self.db.member(self.member);
-        !self.is_active()
-            || self.producer.undecided.attachment
-            || self.producer.undecided.activity
-            || member.is_some_and(|member| member.away.is_some())
-            || self.producer.needs_restore && self.producer.is_reconciling()
-    }
-}
-
-impl Owner {
-    /// Whether anything may be pending. If not, no scan is needed.
-    pub fn has_overdue(&self) -> bool {
-        !self.overdue.producers.is_empty()
-    }
-
-    /// Returns whether the pending registrations may have changed since the last call.
-    pub fn take_pending_changed(&mut self) -> bool {
-        std::mem::take(&mut self.overdue.changed)
-    }
-
-    /// The number of attachments, topics and channels that could not be committed in time.
-    pub(super) fn count_pending(&self, db: &RegistrationDb) -> usize {
-        self.overdue
-            .producers
-            .iter()
-            .filter_map(|id| self.wanted(id, db))
-            .map(|wanted| {
-                let names: usize = wanted
-                    .sessions
-                    .iter()
-                    .map(|session| session.overdue.len())
-                    .sum();
-                names + usize::from(wanted.needs_repair())
-            })
-            .sum()
-    }
-
-    /// Records that a command gets its response although the registry may not show its change.
-    pub(super) fn mark_overdue(&mut self, session: SessionId, condition: &WaitCondition) {
-        let Some(session) = self.sessions.get_mut(&session) else {
-            return;
-        };
-        match condition {
-            WaitCondition::Claim(name) if session.is_unconfirmed(name) => {
-                session.overdue.insert(name);
-                session.recorded_until = None;
-            }
-            WaitCondition::Attached | WaitCondition::Active => {}
-            WaitCondition::Claim(_) | WaitCondition::Release(_) | WaitCondition::SessionEnded => {
-                return;
-            }
-        }
-        self.overdue.insert(&session.producer);
-        self.overdue.changed = true;
-    }
-
-    /// Stops serving a name that was deleted over HTTP. Otherwise, nsqds would create a deleted channel again.
-    pub(super) fn remove_overdue_name(&mut self, topic: &str, channel: Option<&str>) {
-        for session in self.sessions.values_mut() {
-            self.overdue.changed |= session.overdue.remove(topic, channel);
-        }
-    }
-
-    /// Marks as overdue the names that got `OK` a while ago, but that this member has not applied: the leader may have
-    /// failed before it sent the new commit index.
-    pub(super) fn mark_unapplied(&mut self) {
-        let deadline = self
-            .now
-            .monotonic
-            .saturating_sub(self.settings.commit_timeout);
-        let mut claims = Vec::new();
-        for batch in &mut self.in_flight {
-            if batch.committed_at.is_some_and(|at| at <= deadline)
-                && !std::mem::replace(&mut batch.is_overdue, true)
-            {
-                claims.extend(batch.changes.iter().cloned());
-            }
-        }
-        for change in claims {
-            let ProposedChange::Claimed(id, name) = change else {
-                continue;
-            };
-            let sessions = self
-                .producers
-                .get(&id)
-                .map(|producer| producer.sessions.clone());
-            let condition = WaitCondition::Claim(name);
-            for session in sessions.into_iter().flatten() {
-                self.mark_overdue(session, &condition);
-            }
-        }
-    }
-
-    /// Decides whether a producer is overdue. A producer can also become overdue without a command, for example when
-    /// this member is recorded as away and cannot commit its return.
-    pub(super) fn check_overdue(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
-        let has_names = self.skip_recorded(id, db);
-        let wanted = self.wanted(id, db);
-        let needs_repair = wanted.as_ref().is_some_and(WantedView::needs_repair);
-        let has_names = has_names && wanted.is_some();
-        let Some(producer) = self.producers.get_mut(id) else {
-            return;
-        };
-        let now = self.now.monotonic;
-        producer.needs_restore &= producer.all_removed_remotely
-            || !producer.removed_remotely.is_empty()
-            || producer.is_reconciling();
-        producer.needs_repair_since =
-            needs_repair.then(|| producer.needs_repair_since.unwrap_or(now));
-        let is_late = producer
-            .needs_repair_since
-            .is_some_and(|since| since + self.settings.commit_timeout <= now);
-        if has_names || is_late {
-            self.overdue.insert(id);
-        } else if !needs_repair {
-            self.overdue.remove(id);
-        }
-    }
-
-    /// Skips overdue names that the registry has anyway, as when nsqds reconnect to a restarted member that has no
-    /// quorum. Otherwise every response would have to examine all of these nsqds. Returns whether any name is left.
-    fn skip_recorded(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) -> bool {
-        let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
-            return false;
-        };
-        let stays_recorded = |name: &SharedRegistrationKey| {
-            let (topic, channel) = name;
-            !producer.undecided.attachment
-                && !producer.undecided.contains(name)
-                && db.is_claim_recorded(local.member, id, topic, channel.as_deref())
-        };
-        let mut is_any_left = false;
-        for session in &producer.sessions {
-            let Some(session) = self.sessions.get_mut(session) else {
-                continue;
-            };
-            for _ in 0..MAX_SCAN_STEP {
-                let next = session
-                    .overdue
-                    .names_after(session.recorded_until.as_ref(), 1)
-                    .pop();
-                let Some(name) = next.filter(stays_recorded) else {
-                    break;
-                };
-                session.recorded_until = Some(name);
-            }
-            is_any_left |= !session
-                .overdue
-                .names_after(session.recorded_until.as_ref(), 1)
-                .is_empty();
-        }
-        is_any_left
-    }
-
-    /// Returns `None` if the producer has no live session, or if another member has removed its attachment and the nsqd
-    /// has sent nothing since.
-    fn wanted<'a>(&'a self, id: &'a ProducerId, db: &'a RegistrationDb) -> Option<WantedView<'a>> {
-        let producer = self
-            .producers
-            .get(id)
-            .filter(|producer| !producer.all_removed_remotely)?;
-        let sessions: Vec<&Session> = self
-            .sessions_of(id)
-            .filter(|session| !self.is_silent(session))
-            .collect();
-        Some(WantedView {
-            id,
-            producer,
-            newest: sessions.last()?,
-            sessions,
-            member: self.local?.member,
-            db,
-        })
+        page
     }
 }

@@ -7,11 +7,14 @@ use std::sync::Arc;
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use super::session::{Channels, Claims};
+use super::session::{Channels, Claims, Session};
 use super::{MonotonicTime, SessionId, Ticket, Verdict};
 
 /// Limit of names queued for comparison. Beyond it, a full scan replaces the queue.
 pub(super) const MAX_QUEUED_NAMES: usize = 50_000;
+
+/// Members adopt the leader's time, so their clocks differ by the network delay. In milliseconds.
+const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
 
 /// The owner's state for one producer.
 #[derive(Debug, Default)]
@@ -32,6 +35,8 @@ pub(super) struct ProducerState {
     pub(super) removed_remotely: BTreeSet<SharedRegistrationKey>,
     /// Whether the attachment was removed with all claims.
     pub(super) all_removed_remotely: bool,
+    /// When the nsqd did what caused the latest of these removals, on the cluster's clock.
+    pub(super) removed_remotely_at: UnixMillis,
     /// Whether the attachment or claims were removed, and may not be recorded again yet.
     pub(super) needs_restore: bool,
     /// Since when the registry has failed to show the attachment, or names that were confirmed earlier.
@@ -40,6 +45,8 @@ pub(super) struct ProducerState {
     pub(super) registered: BTreeSet<SharedRegistrationKey>,
     /// Withdrawn names to compare with the registry.
     pub(super) withdrawn: VecDeque<Withdrawal>,
+    /// The names whose UNREGISTER is among the withdrawn or blocked names.
+    pub(super) unregistered: BTreeSet<SharedRegistrationKey>,
     /// Registered and withdrawn names that wait for an undecided change.
     pub(super) blocked: BlockedNames,
     /// The comparison of all names, if one is in progress.
@@ -135,6 +142,14 @@ impl UndecidedChanges {
         self.topics.contains(topic) || self.names.contains(name)
     }
 
+    /// Whether an undecided change may record or release the name. A claim of a channel includes its topic.
+    pub(super) fn affects(&self, name: &SharedRegistrationKey) -> bool {
+        match name {
+            (topic, None) => self.contains_topic_or_channels(topic),
+            (_, Some(_)) => self.contains(name),
+        }
+    }
+
     /// Whether a change of the topic or of any of its channels is undecided.
     pub(super) fn contains_topic_or_channels(&self, topic: &Arc<str>) -> bool {
         let mut names = self.names.range((topic.clone(), None)..);
@@ -192,11 +207,23 @@ impl ProducerState {
                 || self.removed_remotely.contains(&(topic.clone(), None)))
     }
 
+    /// Whether the session has shown that the nsqd is alive, after whatever made another member remove its claims.
+    pub(super) fn was_heard_after_removal(&self, session: &Session) -> bool {
+        session.last_heard.saturating_sub(CLOCK_SKEW_TOLERANCE_MS) > self.removed_remotely_at
+    }
+
+    /// Whether the registry does not show yet that the last session has ended, or that a name was unregistered.
+    pub(super) fn has_unapplied_removals(&self) -> bool {
+        let has_ended = self.sessions.is_empty() && (self.is_queued || self.undecided.attachment);
+        has_ended || !self.unregistered.is_empty() || !self.undecided.topics.is_empty()
+    }
+
     /// Clears the names queued for comparison. Returns their channel sets, so that the caller can free them outside of
     /// locks.
     pub(super) fn clear_queued_names(&mut self) -> Vec<Channels> {
         self.registered.clear();
         self.blocked.registered.clear();
+        self.unregistered.clear();
         self.full_scan = None;
         self.removed_remotely.clear();
         self.all_removed_remotely = false;

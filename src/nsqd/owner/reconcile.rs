@@ -185,6 +185,7 @@ impl Reconciler<'_> {
                 return None;
             }
             let name = (topic.clone(), None);
+            self.producer.unregistered.remove(&name);
             if !self.is_wanted(&name) {
                 return self.release(name, withdrawn.is_explicit);
             }
@@ -209,6 +210,7 @@ impl Reconciler<'_> {
             self.producer.blocked.withdrawn.push(blocked);
             return None;
         }
+        self.producer.unregistered.remove(&name);
         if self.is_wanted(&name) {
             self.complete_release_waiters(&name);
             return None;
@@ -301,6 +303,7 @@ impl Reconciler<'_> {
     /// Forgets the names to compare, because there is no session or no attachment.
     fn clear_queued_names(&mut self) {
         self.producer.withdrawn.clear();
+        self.producer.unregistered.clear();
         self.producer.registered.clear();
         self.producer.full_scan = None;
         self.producer.removed_remotely.clear();

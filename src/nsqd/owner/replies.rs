@@ -22,7 +22,7 @@ impl Owner {
         timeout: Duration,
     ) -> CommandReply {
         if timeout.is_zero() {
-            self.mark_overdue(session, &condition);
+            self.mark_overdue(session, id, &condition);
             return CommandReply::Now(condition.verdict_if_uncommitted());
         }
         let ticket = self.issue_ticket(session, id, condition.clone(), None);
@@ -133,7 +133,7 @@ impl Owner {
             }
         }
         self.charge_wait(&waiting);
-        self.mark_overdue(waiting.session, &waiting.condition);
+        self.mark_overdue(waiting.session, &waiting.producer, &waiting.condition);
         let Some(producer) = self.producers.get_mut(&waiting.producer) else {
             return waiting.condition.verdict_if_uncommitted();
         };
@@ -218,6 +218,9 @@ impl Owner {
         self.reply_to_closing_sessions(id);
         if self.producers.get(id).is_some_and(ProducerState::is_idle) {
             self.producers.remove(id);
+            if !self.closed_sessions.contains_key(id) {
+                self.overdue.remove(id);
+            }
         }
     }
 
@@ -301,12 +304,7 @@ impl Owner {
                 .get(session)
                 .is_some_and(|session| session.claims.contains(topic, channel))
         });
-        let is_undecided = producer.undecided.attachment
-            || match channel {
-                // An undecided claim of a channel includes the topic.
-                None => producer.undecided.contains_topic_or_channels(topic),
-                Some(_) => producer.undecided.contains(name),
-            };
+        let is_undecided = producer.undecided.attachment || producer.undecided.affects(name);
         !is_wanted
             && (is_undecided
                 || db.is_claim_recorded(local.member, id, topic, channel)
@@ -322,7 +320,12 @@ impl Owner {
         can_commit: bool,
     ) -> CommandReply {
         if let Some(producer) = self.producers.get_mut(id) {
-            producer.withdrawn.push_back(withdrawn);
+            // Without a quorum, the queue would otherwise grow with each repetition.
+            let (_, channel) = &name;
+            let has_other_names = channel.is_none() && !withdrawn.channels.is_empty();
+            if producer.unregistered.insert(name.clone()) || has_other_names {
+                producer.withdrawn.push_back(withdrawn);
+            }
             if producer.withdrawn.len() > MAX_QUEUED_NAMES {
                 self.force_close(session, CloseReason::SessionUndecidedLimit);
                 return CommandReply::Now(Verdict::Unavailable);
@@ -330,7 +333,23 @@ impl Owner {
         }
         self.enqueue(id);
         let timeout = self.commit_timeout(session, can_commit);
+        if timeout.is_zero() {
+            self.count_unregistered(id);
+            self.enforce_undecided_limits(session);
+        }
         self.wait_for(session, id, WaitCondition::Release(name), timeout)
+    }
+
+    /// Counts the queued UNREGISTERs of a producer as undecided changes of its newest session.
+    pub(super) fn count_unregistered(&mut self, id: &ProducerId) {
+        let Some(producer) = self.producers.get(id) else {
+            return;
+        };
+        let mut queued = producer.unregistered.len();
+        for session in producer.sessions.clone().into_iter().rev() {
+            let queued = std::mem::take(&mut queued);
+            self.update_session(session, |session| session.queued_unregisters = queued);
+        }
     }
 
     /// Confirms the REGISTERs of a name up to this number.

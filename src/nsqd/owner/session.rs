@@ -141,6 +141,14 @@ impl Claims {
     }
 }
 
+/// A REGISTER that is not confirmed yet.
+#[derive(Debug, Clone, Copy)]
+struct Unconfirmed {
+    number: u64,
+    /// What the name counts towards the limits.
+    bytes: usize,
+}
+
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) producer: Arc<ProducerId>,
@@ -150,13 +158,19 @@ pub(super) struct Session {
     pub(super) identified_at: UnixMillis,
     /// The time of the last PING, or of IDENTIFY.
     pub(super) last_ping: MonotonicTime,
+    /// The time of the last command of any kind, on the cluster's clock.
+    pub(super) last_heard: UnixMillis,
+    /// When a snapshot closed the session.
+    pub(super) closed_at: Option<MonotonicTime>,
     /// nsqd registers all its names before its first PING.
     pub(super) has_pinged: bool,
     pub(super) claims: Claims,
-    /// Names whose REGISTER is not confirmed yet, with the number of that REGISTER. A delete that is applied in the
-    /// meantime is ordered before the REGISTER.
-    unconfirmed: BTreeMap<SharedRegistrationKey, u64>,
+    /// Names whose REGISTER is not confirmed yet. A delete that is applied in the meantime is ordered before the
+    /// REGISTER.
+    unconfirmed: BTreeMap<SharedRegistrationKey, Unconfirmed>,
     unconfirmed_bytes: usize,
+    /// The number of the producer's queued UNREGISTERs that count towards the limits of this session.
+    pub(super) queued_unregisters: usize,
     /// The unconfirmed names whose REGISTERs already got a response, and that were not deleted since.
     pub(super) overdue: Claims,
     /// The registry is known to have the overdue names up to this one.
@@ -179,10 +193,13 @@ impl Session {
             info,
             identified_at,
             last_ping,
+            last_heard: identified_at,
+            closed_at: None,
             has_pinged: false,
             claims: Claims::default(),
             unconfirmed: BTreeMap::new(),
             unconfirmed_bytes: 0,
+            queued_unregisters: 0,
             overdue: Claims::default(),
             recorded_until: None,
             budget: WaitBudget::new(last_ping),
@@ -190,12 +207,20 @@ impl Session {
         }
     }
 
-    /// Handles the REGISTER with this number: the name is wanted but unconfirmed.
-    pub(super) fn register(&mut self, name: &SharedRegistrationKey, number: u64) {
+    /// Handles the REGISTER with this number: the name is wanted but unconfirmed. A name that is already
+    /// recorded does not count towards the limits, because the size of the registry bounds such names.
+    pub(super) fn register(
+        &mut self,
+        name: &SharedRegistrationKey,
+        number: u64,
+        is_recorded: bool,
+    ) {
         self.claims.insert(name);
-        if self.unconfirmed.insert(name.clone(), number).is_none() {
-            self.unconfirmed_bytes += name_bytes(name);
-        }
+        let bytes = if is_recorded { 0 } else { name_bytes(name) };
+        let unconfirmed = Unconfirmed { number, bytes };
+        let replaced = self.unconfirmed.insert(name.clone(), unconfirmed);
+        self.unconfirmed_bytes += bytes;
+        self.unconfirmed_bytes -= replaced.map_or(0, |replaced| replaced.bytes);
     }
 
     /// Confirms REGISTERs of the name up to this number: the claim is recorded.
@@ -203,7 +228,7 @@ impl Session {
         if self
             .unconfirmed
             .get(name)
-            .is_some_and(|number| *number <= last_register)
+            .is_some_and(|unconfirmed| unconfirmed.number <= last_register)
         {
             self.remove_unconfirmed(name);
             self.overdue.remove_recorded(name);
@@ -211,8 +236,8 @@ impl Session {
     }
 
     fn remove_unconfirmed(&mut self, name: &SharedRegistrationKey) {
-        if self.unconfirmed.remove(name).is_some() {
-            self.unconfirmed_bytes -= name_bytes(name);
+        if let Some(removed) = self.unconfirmed.remove(name) {
+            self.unconfirmed_bytes -= removed.bytes;
         }
     }
 
@@ -228,9 +253,9 @@ impl Session {
     /// Removes the channel. The topic stays wanted; it is unconfirmed if the channel was.
     pub(super) fn unregister_channel(&mut self, topic: &Arc<str>, channel: &Arc<str>) {
         let name = (topic.clone(), Some(channel.clone()));
-        if let Some(number) = self.unconfirmed.get(&name).copied() {
+        if let Some(Unconfirmed { number, bytes }) = self.unconfirmed.get(&name).copied() {
             self.remove_unconfirmed(&name);
-            self.register(&(topic.clone(), None), number);
+            self.register(&(topic.clone(), None), number, bytes == 0);
         }
         self.overdue.remove_channel(topic, channel);
         self.claims.remove_channel(topic, channel);
@@ -252,6 +277,18 @@ impl Session {
         }
     }
 
+    /// Stops serving a name of a closed session. Returns whether the session had the name.
+    pub(super) fn forget(&mut self, topic: &str, channel: Option<&str>) -> bool {
+        self.overdue.remove(topic, channel);
+        self.claims.remove(topic, channel)
+    }
+
+    /// The first overdue name that the registry is not known to have.
+    pub(super) fn next_overdue_name(&self) -> Option<SharedRegistrationKey> {
+        let after = self.recorded_until.as_ref();
+        self.overdue.names_after(after, 1).pop()
+    }
+
     pub(super) fn is_unconfirmed(&self, name: &SharedRegistrationKey) -> bool {
         self.unconfirmed.contains_key(name)
     }
@@ -267,7 +304,7 @@ impl Session {
 
     /// The size of this session's undecided changes, in bytes.
     pub(super) fn undecided_bytes(&self) -> usize {
-        self.unconfirmed_bytes
+        self.unconfirmed_bytes + self.queued_unregisters * NAME_OVERHEAD_BYTES
     }
 
     /// Names of the topic whose REGISTERs are not confirmed.

@@ -41,14 +41,15 @@ impl Owner {
             .map(|(id, _)| id.clone())
             .collect();
         self.check_cursor = ids.last().cloned();
+        let no_registry = RegistrationDb::new();
         for id in ids {
             self.drop_if_unrecorded(&id, db);
             self.check_producer(&id);
-            if let Some(db) = db {
-                self.check_overdue(&id, db);
-            }
+            self.count_unregistered(&id);
+            self.check_overdue(&id, db.unwrap_or(&no_registry));
         }
         self.mark_unapplied();
+        self.expire_closed_sessions();
         self.producer_queue
             .retain(|id| self.producers.contains_key(id));
         if let Some((local, db)) = self.local.zip(db) {
@@ -277,7 +278,7 @@ impl Owner {
     pub fn pending_disconnects(&self) -> DisconnectTimes {
         let mut departed = self.pending_disconnects.clone();
         // Whatever is unrecorded waits for a batch.
-        if !self.producer_queue.is_empty() || !self.in_flight.is_empty() {
+        if self.is_busy() {
             let ended = self
                 .producers
                 .iter()

@@ -198,6 +198,8 @@ pub enum Notification {
         producer: ProducerId,
         /// The name; `None` if the attachment was removed.
         name: Option<SharedRegistrationKey>,
+        /// When the nsqd unregistered the name, or ended its last session, at the other member.
+        at: UnixMillis,
     },
 }
 

@@ -439,6 +439,8 @@ impl World {
             .member
             .install_snapshot(now, db, applied);
         self.nodes[node_index].barriers.clear();
+        // The grace period, and the time until the next tick.
+        self.nodes[node_index].excuses.closed_until = self.now + 47_000;
         self.write_checkpoint(node_index);
         self.apply_effects(node_index);
         let process = self.process_id(node_index);

@@ -24,6 +24,8 @@ pub struct Exemptions {
     remote_removal_at: Time,
     /// The member learned that it was away, possibly for so long that its nsqds are hidden at once.
     away_at: Time,
+    /// The sessions that the last snapshots closed are served until this time.
+    pub closed_until: Time,
 }
 
 impl World {
@@ -108,7 +110,9 @@ impl World {
             self.query_context_at(session.node_index),
         );
         let id = &*self.producers[session.producer];
-        let nodes = node.member.pending(PendingScope::Nodes, query_context);
+        let nodes = node
+            .member
+            .pending(PendingScope::Nodes, query_context, false);
         if !db.lists_producer(id, query_context) && !nodes.nsqds.contains_key(id) {
             return Some(format!("h{}", session.producer));
         }
@@ -118,16 +122,16 @@ impl World {
         });
         let mut missing = wanted.filter(|name| {
             let topic = name.topic_text();
-            let pending = node
-                .member
-                .pending(PendingScope::Lookup(topic.into()), query_context);
+            let pending =
+                node.member
+                    .pending(PendingScope::Lookup(topic.into()), query_context, false);
             let is_served = match name.channel_text() {
                 Some(channel) => {
                     db.shared_key(topic, Some(channel)).is_some()
                         || pending.channels.contains(channel)
                 }
                 None => {
-                    db.lists_topic(id, topic, query_context)
+                    db.lists_topic(id, topic, query_context) && !pending.hidden.contains_key(id)
                         || db.is_tombstoned(id, topic, query_context)
                         || pending.nsqds.contains_key(id)
                 }
@@ -143,7 +147,14 @@ impl World {
     fn find_unwanted(&self, node_index: usize, sessions: &[&Connection]) -> Option<String> {
         let member = &self.nodes[node_index].member;
         // The oracle knows the whole log, including deletes that this member has not applied.
-        if !member.owner.has_overdue() || member.applied < self.log.len() {
+        if !member.owner.has_overdue()
+            || member.applied < self.log.len()
+            || self.now
+                < self.nodes[node_index]
+                    .excuses
+                    .closed_until
+                    .max(self.nodes[node_index].resumed_at + 1_000)
+        {
             return None;
         }
         let wants = |session: &Connection, name| session.oracle.state_of(name).wanted != Wanted::No;
@@ -153,6 +164,7 @@ impl World {
                 let pending = member.pending(
                     PendingScope::Lookup(topic.topic_text().into()),
                     self.query_context_at(node_index),
+                    true,
                 );
                 let has_nsqd = |id: &ProducerId| {
                     sessions.iter().any(|session| {

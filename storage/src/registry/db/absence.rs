@@ -133,6 +133,7 @@ impl RegistrationDb {
             source.notify_member(member, change_set, || Notification::Revoked {
                 producer: producer.clone(),
                 name: None,
+                at: ended,
             });
         }
         // A producer is removed with its last attachment.
@@ -330,6 +331,7 @@ impl RegistrationDb {
             source.notify_member(member, change_set, || Notification::Revoked {
                 producer: producer.clone(),
                 name: Some((topic_name.into(), channel.map(Into::into))),
+                at: released,
             });
         }
         Ok(())

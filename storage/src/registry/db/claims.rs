@@ -70,6 +70,7 @@ impl RegistrationDb {
             source.notify_member(member, change_set, || Notification::Revoked {
                 producer: producer.clone(),
                 name: Some((topic.into(), channel.map(Into::into))),
+                at: origin.at,
             });
         }
         self.record_release(origin.at, producer, topic, channel, change_set)?;

@@ -152,6 +152,23 @@ impl RegistrationDb {
         })
     }
 
+    /// Returns the topics after `topic` that /nodes lists for a producer.
+    pub fn listed_topics_after(
+        &self,
+        producer: &ProducerId,
+        topic: Option<&str>,
+        context: QueryContext,
+        limit: usize,
+    ) -> Vec<Arc<str>> {
+        self.producers_by_id
+            .get(producer)
+            .and_then(|number| self.node_topics_after(*number, topic, context, limit))
+            .into_iter()
+            .flat_map(|page| page.topics_with_tombstones)
+            .map(|(topic, _)| topic)
+            .collect()
+    }
+
     /// Returns the producers after the cursor, and the next cursor if there are more producers. If `active_only` is
     /// set, inactive producers are skipped.
     pub fn producers_after(

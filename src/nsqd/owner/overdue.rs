@@ -1,0 +1,327 @@
+//! Tracks the overdue producers: those for which this member could not commit a change in time. PURE.
+//!
+//! With a quorum, responses differ from the registry only for these producers, so [`pending`](super::pending) examines
+//! no others. A producer becomes overdue when one of its commands is answered without a commit, or when a periodic check finds a
+//! difference that has lasted too long. Only that check ends the state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
+use raftlookupd_raft::storage::registry::values::ProducerId;
+
+use super::producer::{ProposedChange, WaitCondition};
+use super::session::Session;
+use super::{Owner, SessionId};
+
+/// How long the names of a session that a snapshot has closed are still served. nsqd notices the closed connection at
+/// its next PING, and reconnects at the one after that, within 30 seconds.
+const CLOSED_SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Limit of names that one check compares with the registry, for each session.
+const MAX_NAMES_PER_CHECK: usize = 512;
+
+pub(super) type ProducerSet = BTreeSet<Arc<ProducerId>>;
+
+/// The producers for which responses may differ from the registry.
+#[derive(Debug, Default)]
+pub(super) struct OverdueProducers {
+    pub(super) all: ProducerSet,
+    /// The producers that the registry may list for too many topics.
+    pub(super) with_removals: ProducerSet,
+    /// The producers that want each topic, so that a lookup costs time in proportion to its response.
+    pub(super) by_topic: BTreeMap<Arc<str>, ProducerSet>,
+    /// The inverse of `by_topic`.
+    topics: BTreeMap<Arc<ProducerId>, BTreeSet<Arc<str>>>,
+    /// Increases with every change of what the overdue producers want.
+    revision: u64,
+}
+
+impl OverdueProducers {
+    pub(super) fn remove(&mut self, id: &ProducerId) {
+        if self.all.remove(id) {
+            self.with_removals.remove(id);
+            self.remove_from_index(id);
+            self.revision += 1;
+        }
+    }
+
+    /// Records that the wanted names of a producer have changed.
+    pub(super) fn mark_changed(&mut self, id: &ProducerId) {
+        self.revision += u64::from(self.all.contains(id));
+    }
+
+    /// Records that a producer wants a topic.
+    pub(super) fn add_topic(&mut self, id: &Arc<ProducerId>, topic: &Arc<str>) {
+        if self.all.contains(id) {
+            let topics = self.topics.entry(id.clone()).or_default();
+            if topics.insert(topic.clone()) {
+                let producers = self.by_topic.entry(topic.clone()).or_default();
+                producers.insert(id.clone());
+            }
+        }
+    }
+
+    /// Records that no session of a producer wants a topic.
+    fn remove_topic(&mut self, id: &ProducerId, topic: &str) {
+        if let Some(topics) = self.topics.get_mut(id) {
+            topics.remove(topic);
+        }
+        if let Some(producers) = self.by_topic.get_mut(topic)
+            && producers.remove(id)
+            && producers.is_empty()
+        {
+            self.by_topic.remove(topic);
+        }
+    }
+
+    fn remove_from_index(&mut self, id: &ProducerId) {
+        for topic in self.topics.remove(id).into_iter().flatten() {
+            self.remove_topic(id, &topic);
+        }
+    }
+}
+
+impl Owner {
+    /// Whether any producer is overdue.
+    pub fn has_overdue(&self) -> bool {
+        !self.overdue.all.is_empty()
+    }
+
+    /// A number that increases whenever a command or a check may have changed the pending registrations. They also
+    /// change with the registry, and when a session falls silent.
+    pub fn pending_revision(&self) -> u64 {
+        self.overdue.revision
+    }
+
+    /// The number of attachments, topics and channels that could not be committed in time.
+    pub(super) fn count_pending(&self, db: &RegistrationDb) -> usize {
+        self.overdue
+            .all
+            .iter()
+            .filter_map(|id| self.wanted(id, db))
+            .map(|wanted| wanted.count_pending())
+            .sum()
+    }
+
+    pub(super) fn set_overdue(&mut self, id: &Arc<ProducerId>) {
+        if self.overdue.all.insert(id.clone()) {
+            self.reindex_overdue(id);
+        }
+    }
+
+    fn set_removals_overdue(&mut self, id: &Arc<ProducerId>) {
+        self.set_overdue(id);
+        self.overdue.revision += u64::from(self.overdue.with_removals.insert(id.clone()));
+    }
+
+    /// Indexes a producer under the topics of its current sessions, if the producer is overdue.
+    pub(super) fn reindex_overdue(&mut self, id: &Arc<ProducerId>) {
+        if !self.overdue.all.contains(id) {
+            return;
+        }
+        let topics: Vec<Arc<str>> = self
+            .served_sessions_of(id)
+            .flat_map(|session| session.claims.topics_after(None))
+            .cloned()
+            .collect();
+        self.overdue.remove_from_index(id);
+        for topic in &topics {
+            self.overdue.add_topic(id, topic);
+        }
+        self.overdue.revision += 1;
+    }
+
+    /// Records that a command gets its response although the registry may not show its change.
+    pub(super) fn mark_overdue(
+        &mut self,
+        session: SessionId,
+        id: &Arc<ProducerId>,
+        condition: &WaitCondition,
+    ) {
+        match (condition, self.sessions.get_mut(&session)) {
+            (WaitCondition::Claim(name), Some(session)) if session.is_unconfirmed(name) => {
+                session.overdue.insert(name);
+                session.recorded_until = None;
+                self.set_overdue(id);
+            }
+            (WaitCondition::Attached | WaitCondition::Active, Some(_)) => self.set_overdue(id),
+            (WaitCondition::Release((_, None)) | WaitCondition::SessionEnded, _)
+                if self.producers.contains_key(id) =>
+            {
+                self.set_removals_overdue(id);
+            }
+            _ => return,
+        }
+        self.overdue.revision += 1;
+    }
+
+    /// Records that an open session has unregistered a name.
+    pub(super) fn stop_serving(&mut self, id: &ProducerId, topic: &str, channel: Option<&str>) {
+        for session in self.closed_sessions.get_mut(id).into_iter().flatten() {
+            session.forget(topic, channel);
+        }
+        let wants_topic = |session: &Session| session.claims.contains(topic, None);
+        if !self.served_sessions_of(id).any(wants_topic) {
+            self.overdue.remove_topic(id, topic);
+        }
+        self.overdue.mark_changed(id);
+    }
+
+    /// Stops serving a name that was deleted over HTTP. Otherwise, nsqds would create a deleted channel again.
+    pub(super) fn remove_overdue_name(&mut self, topic: &str, channel: Option<&str>) {
+        let mut is_removed = false;
+        for session in self.sessions.values_mut() {
+            is_removed |= session.overdue.remove(topic, channel);
+        }
+        for session in self.closed_sessions.values_mut().flatten() {
+            is_removed |= session.forget(topic, channel);
+        }
+        self.overdue.revision += u64::from(is_removed);
+    }
+
+    /// Marks as overdue the changes that got `OK` a while ago, but that this member has not applied: the leader may
+    /// have failed before it sent the new commit index, or this member's disk may hang.
+    pub(super) fn mark_unapplied(&mut self) {
+        let deadline = self
+            .now
+            .monotonic
+            .saturating_sub(self.settings.commit_timeout);
+        let mut changes = Vec::new();
+        for batch in &mut self.in_flight {
+            if batch.committed_at.is_some_and(|at| at <= deadline)
+                && !std::mem::replace(&mut batch.is_overdue, true)
+            {
+                changes.extend(batch.changes.iter().cloned());
+            }
+        }
+        for change in changes {
+            let (id, condition) = match change {
+                ProposedChange::Claimed(id, name) => (id, WaitCondition::Claim(name)),
+                ProposedChange::Released(id, name) => (id, WaitCondition::Release(name)),
+                _ => continue,
+            };
+            let sessions = self
+                .producers
+                .get(&id)
+                .map(|producer| producer.sessions.clone());
+            for session in sessions.into_iter().flatten() {
+                self.mark_overdue(session, &id, &condition);
+            }
+        }
+    }
+
+    /// Decides whether a producer is overdue. A producer can also become overdue without a command, for example when
+    /// this member is recorded as away and cannot commit its return.
+    pub(super) fn check_overdue(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
+        let has_names = self.skip_recorded(id, db);
+        let wanted = self.wanted(id, db);
+        let needs_repair = wanted.as_ref().is_some_and(|wanted| wanted.needs_repair());
+        let has_names = has_names && wanted.is_some();
+        let is_stalled = self.is_stalled();
+        let Some(producer) = self.producers.get_mut(id) else {
+            return;
+        };
+        let now = self.now.monotonic;
+        producer.needs_restore &= producer.all_removed_remotely
+            || !producer.removed_remotely.is_empty()
+            || producer.is_reconciling();
+        producer.needs_repair_since =
+            needs_repair.then(|| producer.needs_repair_since.unwrap_or(now));
+        let is_late = producer
+            .needs_repair_since
+            .is_some_and(|since| since + self.settings.commit_timeout <= now);
+        // After a first PING, the comparison of all names finds the topics that the nsqd no longer has.
+        let has_removals = is_stalled && producer.is_reconciling()
+            || producer.has_unapplied_removals()
+                && (is_stalled || self.overdue.with_removals.contains(id));
+        if has_removals || self.closed_sessions.contains_key(id) {
+            return self.set_removals_overdue(id);
+        }
+        self.overdue.revision += u64::from(self.overdue.with_removals.remove(id));
+        if has_names || is_late {
+            self.set_overdue(id);
+        } else if !needs_repair {
+            self.overdue.remove(id);
+        }
+    }
+
+    /// Skips overdue names that the registry has anyway, as when nsqds reconnect to a restarted member that has no
+    /// quorum. Such names are not pending. Returns whether any name is left.
+    fn skip_recorded(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) -> bool {
+        let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
+            return false;
+        };
+        let stays_recorded = |name: &SharedRegistrationKey| {
+            let (topic, channel) = name;
+            !producer.undecided.attachment
+                && !producer.undecided.contains(name)
+                && db.is_claim_recorded(local.member, id, topic, channel.as_deref())
+        };
+        let mut is_any_left = false;
+        for session in &producer.sessions {
+            let Some(session) = self.sessions.get_mut(session) else {
+                continue;
+            };
+            for _ in 0..MAX_NAMES_PER_CHECK {
+                let Some(name) = session.next_overdue_name().filter(stays_recorded) else {
+                    break;
+                };
+                session.recorded_until = Some(name);
+            }
+            is_any_left |= session.next_overdue_name().is_some();
+        }
+        is_any_left
+    }
+
+    /// Keeps serving the names of sessions that a snapshot has closed, because their nsqds are alive.
+    pub(super) fn keep_closed_sessions(&mut self, sessions: impl Iterator<Item = Session>) {
+        for mut session in sessions {
+            session.closed_at = Some(self.now.monotonic);
+            let closed = self.closed_sessions.entry(session.producer.clone());
+            closed.or_default().push(session);
+        }
+        self.overdue = OverdueProducers {
+            revision: self.overdue.revision + 1,
+            ..OverdueProducers::default()
+        };
+        for id in Vec::from_iter(self.closed_sessions.keys().cloned()) {
+            self.set_removals_overdue(&id);
+        }
+    }
+
+    /// Forgets the closed sessions of nsqds that have had enough time to reconnect.
+    pub(super) fn expire_closed_sessions(&mut self) {
+        let Some(cutoff) = self.now.monotonic.checked_sub(CLOSED_SESSION_TIMEOUT) else {
+            return;
+        };
+        let expired: Vec<Arc<ProducerId>> = self
+            .closed_sessions
+            .iter()
+            .filter(|(_, sessions)| sessions.iter().any(|one| one.closed_at <= Some(cutoff)))
+            .map(|(id, _)| id.clone())
+            .collect();
+        for id in expired {
+            self.forget_closed_sessions(&id);
+        }
+    }
+
+    /// Stops serving the closed sessions of a producer.
+    pub(super) fn forget_closed_sessions(&mut self, id: &Arc<ProducerId>) {
+        if self.closed_sessions.remove(id).is_none() {
+            return;
+        }
+        if self.producers.contains_key(id) {
+            self.reindex_overdue(id);
+        } else {
+            self.overdue.remove(id);
+        }
+    }
+
+    /// The sessions of a producer that a snapshot has closed, followed by its open sessions.
+    pub(super) fn served_sessions_of(&self, id: &ProducerId) -> impl Iterator<Item = &Session> {
+        let closed = self.closed_sessions.get(id).into_iter().flatten();
+        closed.chain(self.sessions_of(id))
+    }
+}

@@ -1,0 +1,169 @@
+//! Decides what responses say about one overdue producer: this member believes its own live sessions. PURE.
+//!
+//! | a live session wants a name | served |
+//! |---|---|
+//! | its REGISTER still waits for a response | no |
+//! | its REGISTER got a response, but is not applied here | yes, until the name is deleted over HTTP |
+//! | it is recorded, but the attachment is inactive or hidden | yes |
+//! | another member's event removed it | only if the session was heard after the cause of that event, because the connection may be half-open |
+//! | a snapshot has closed the session | yes, unless the snapshot shows that the name was deleted |
+//!
+//! | the registry lists the nsqd for a topic that no live session wants | hidden |
+//! |---|---|
+//! | the nsqd has unregistered the topic here | yes |
+//! | a session has sent a PING, so it has registered all its topics | yes, if the claim is this member's or there is no quorum |
+//! | otherwise, for example after the last session has ended | no, because the nsqd may be alive at another member |
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, is_ephemeral};
+
+use super::Owner;
+use super::producer::ProducerState;
+use super::session::Session;
+
+/// What the live sessions of one producer want.
+pub(super) struct WantedView<'a> {
+    pub(super) id: &'a ProducerId,
+    pub(super) newest: &'a Session,
+    pub(super) member: MemberId,
+    /// `None` if all sessions were closed by a snapshot.
+    producer: Option<&'a ProducerState>,
+    sessions: Vec<&'a Session>,
+    db: &'a RegistrationDb,
+}
+
+impl WantedView<'_> {
+    /// Whether responses must contain the name: the first table at the top of this file.
+    pub(super) fn is_served(&self, name: &SharedRegistrationKey) -> bool {
+        let (topic, channel) = name;
+        let channel = channel.as_deref();
+        let is_recorded = || {
+            self.db
+                .is_claim_recorded(self.member, self.id, topic, channel)
+        };
+        self.sessions.iter().any(|session| {
+            session.overdue.contains(topic, channel)
+                || session.claims.contains(topic, channel)
+                    && (is_recorded() || session.is_confirmed(name) && self.trusts(session, name))
+        })
+    }
+
+    /// Whether a confirmed name of the session is served although the registry has lost the claim.
+    fn trusts(&self, session: &Session, name: &SharedRegistrationKey) -> bool {
+        let (topic, channel) = name;
+        if session.closed_at.is_some() {
+            // Other names stay listed without claims, unless they are deleted.
+            return is_ephemeral(topic) || self.db.shared_key(topic, channel.as_deref()).is_some();
+        }
+        self.producer.is_none_or(|producer| {
+            !producer.is_removed_remotely(name) || producer.was_heard_after_removal(session)
+        })
+    }
+
+    /// Up to `limit` further channels of this topic or, without one, topics.
+    pub(super) fn next_page(
+        &self,
+        topic: Option<&Arc<str>>,
+        after: Option<&Arc<str>>,
+        limit: usize,
+    ) -> Vec<Arc<str>> {
+        let mut names = BTreeSet::new();
+        for session in &self.sessions {
+            match topic {
+                Some(topic) => {
+                    names.extend(session.claims.channels_after(topic, after).take(limit));
+                }
+                None => names.extend(session.claims.topics_after(after).take(limit)),
+            }
+        }
+        names.into_iter().take(limit).cloned().collect()
+    }
+
+    /// Whether the registry has an active attachment at this member.
+    pub(super) fn is_active(&self) -> bool {
+        let recorded = self.db.recorded_attachment(self.member, self.id);
+        recorded.is_some_and(|recorded| recorded.active)
+    }
+
+    /// Whether the registry fails to show the attachment or the names that were confirmed earlier, or soon will.
+    pub(super) fn needs_repair(&self) -> bool {
+        let member = self.db.member(self.member);
+        !self.is_active()
+            || member.is_some_and(|member| member.away.is_some())
+            || self.producer.is_some_and(|producer| {
+                let mut removed = producer.removed_remotely.iter();
+                producer.undecided.attachment
+                    || producer.undecided.activity
+                    || producer.needs_restore && producer.is_reconciling()
+                    || removed.any(|name| self.is_served(name))
+            })
+    }
+
+    /// The number of overdue names, plus one if the attachment needs repair.
+    pub(super) fn count_pending(&self) -> usize {
+        let names: usize = self
+            .sessions
+            .iter()
+            .filter(|session| session.next_overdue_name().is_some())
+            .map(|session| session.overdue.len())
+            .sum();
+        names + usize::from(self.needs_repair())
+    }
+}
+
+impl Owner {
+    /// Returns `None` if the producer has no live session, or if another member has removed its attachment and the nsqd
+    /// has sent nothing since.
+    pub(super) fn wanted<'a>(
+        &'a self,
+        id: &'a ProducerId,
+        db: &'a RegistrationDb,
+    ) -> Option<WantedView<'a>> {
+        let producer = self.producers.get(id);
+        let removed = producer.filter(|producer| producer.all_removed_remotely);
+        let sessions: Vec<&Session> = self
+            .served_sessions_of(id)
+            .filter(|session| !self.is_silent(session))
+            .filter(|session| removed.is_none_or(|it| it.was_heard_after_removal(session)))
+            .collect();
+        Some(WantedView {
+            id,
+            producer,
+            newest: sessions.last()?,
+            sessions,
+            // A member without an id has no registry either, so no id has any claims.
+            member: self.local.map_or(0, |local| local.member),
+            db,
+        })
+    }
+
+    /// Whether responses must omit an nsqd that the registry lists for a topic: the second table at the top of this
+    /// file.
+    pub(super) fn is_hidden(
+        &self,
+        id: &ProducerId,
+        topic: &Arc<str>,
+        db: &RegistrationDb,
+        has_quorum: bool,
+    ) -> bool {
+        if has_quorum && !self.overdue.with_removals.contains(id) {
+            return false;
+        }
+        let is_unregistered = self.producers.get(id).is_some_and(|producer| {
+            producer.unregistered.contains(&(topic.clone(), None))
+                || producer.undecided.topics.contains(topic)
+        });
+        let Some(wanted) = self.wanted(id, db) else {
+            return is_unregistered;
+        };
+        let sessions = || wanted.sessions.iter();
+        // With a quorum, a claim at another member is current, and may belong to a second nsqd with this address.
+        let is_outdated = sessions().any(|session| session.has_pinged)
+            && (!has_quorum || db.is_claim_recorded(wanted.member, id, topic, None));
+        (is_unregistered || is_outdated)
+            && !sessions().any(|session| session.claims.contains(topic, None))
+    }
+}
