@@ -30,6 +30,9 @@ const MAX_SMALL_CACHE_BYTES: usize = 4 * 1024 * 1024;
 /// Enough for about 15 topics with 10,000 producers each.
 const MAX_LARGE_CACHE_BYTES: usize = MAX_CACHED_CHUNKS * CHUNK_BYTES;
 
+/// One in this many entries is evicted at a time, so that a pass over all entries makes room for many insertions.
+const EVICTION_DIVISOR: u32 = 16;
+
 /// Size of an entry without its topic and body.
 const ENTRY_OVERHEAD_BYTES: usize = 250;
 
@@ -164,12 +167,21 @@ impl BoundedMap {
         if entry.bytes > limit / 2 {
             return;
         }
-        if self.bytes + entry.bytes > limit {
-            self.by_listing.clear();
-            self.bytes = 0;
+        while self.bytes + entry.bytes > limit {
+            self.evict_some();
         }
         self.bytes += entry.bytes;
         self.by_listing.insert(listing.clone(), entry);
+    }
+
+    /// Evicts random entries. Consumers poll their topics in turn, so the least recently used entry is the one that is
+    /// needed next.
+    fn evict_some(&mut self) {
+        self.by_listing.retain(|_, entry| {
+            let is_evicted = rand::random_ratio(1, EVICTION_DIVISOR);
+            self.bytes -= if is_evicted { entry.bytes } else { 0 };
+            !is_evicted
+        });
     }
 }
 

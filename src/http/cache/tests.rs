@@ -368,3 +368,24 @@ fn a_waiting_request_shares_a_response_with_newer_pending_registrations() {
     assert!(is_hit(pending(1)) && is_hit(pending(2)));
     assert!(!is_hit(pending(3)) && !is_hit(SharedPending::default()));
 }
+
+#[test]
+fn polling_slightly_more_topics_than_fit_still_mostly_hits() {
+    let (registry, cache) = (TestRegistry::default(), ResponseCache::default());
+    let body = BuiltBody::from(vec![vec![b'x'; MAX_SMALL_CACHE_BYTES / 100].into()]);
+    let mut hits = 0;
+    for number in 0..11_000 {
+        let listing = lookup(&format!("t{}", number % 110));
+        let query = registry.query(&listing, &SharedPending::default());
+        if cache.get(&query).is_some() {
+            hits += 1;
+            continue;
+        }
+        let validity = Validity {
+            revision: 0,
+            time_range: 0..1,
+        };
+        cache.insert_small(&query, validity, &body);
+    }
+    assert!(hits > 5_500, "{hits} hits");
+}
