@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind, IoSlice, Read};
 use std::net::{Shutdown, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -22,14 +23,14 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::{SockRef, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::http::HttpInterface;
 use crate::metrics::Metrics;
 use crate::net::accept::ConnectionPermit;
 use crate::security::socket::{ClientTlsAcceptor, is_from_this_machine};
-use client::ClientSocket;
+use client::{ClientSocket, WriteStall};
 use uri_escape::{EscapingStream, RequestLengths};
 
 /// How long a client may take to send a request's head. Idle connections are closed after the same time.
@@ -65,6 +66,7 @@ pub(super) async fn serve(
     let socket = Arc::new(socket);
     let metrics = interface.state.metrics.clone();
     let client = ClientSocket::new(&socket, remote, stop.clone());
+    let stream = ClientStream::new(socket, client.stall().clone());
     let permit_ref = &permit;
     let lengths = RequestLengths::default();
     let service_lengths = lengths.clone();
@@ -84,7 +86,6 @@ pub(super) async fn serve(
             Ok::<_, Infallible>(response)
         }
     });
-    let stream = ClientStream::new(socket);
     let ended = match tls {
         None => serve_stream(EscapingStream::new(stream, lengths), service, &permit, stop).await,
         Some(acceptor) => {
@@ -175,6 +176,7 @@ const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 struct ClientStream {
     socket: Arc<TcpStream>,
+    stall: Arc<WriteStall>,
     /// Runs while nothing can be written.
     stall_timer: Option<Pin<Box<Sleep>>>,
     /// Runs once our side is closed.
@@ -182,9 +184,10 @@ struct ClientStream {
 }
 
 impl ClientStream {
-    fn new(socket: Arc<TcpStream>) -> Self {
+    fn new(socket: Arc<TcpStream>, stall: Arc<WriteStall>) -> Self {
         ClientStream {
             socket,
+            stall,
             stall_timer: None,
             linger_timer: None,
         }
@@ -195,17 +198,24 @@ impl ClientStream {
         context: &mut Context<'_>,
         write: impl Fn(&TcpStream) -> io::Result<T>,
     ) -> Poll<io::Result<T>> {
+        if self.stall.is_evicted.load(Ordering::Acquire) {
+            return Poll::Ready(Err(ErrorKind::TimedOut.into()));
+        }
         while self.socket.poll_write_ready(context)?.is_ready() {
             match write(&self.socket) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 written => {
-                    self.stall_timer = None;
+                    if self.stall_timer.take().is_some() {
+                        *self.stall.since.lock() = None;
+                    }
                     return Poll::Ready(written);
                 }
             }
         }
-        let sleep = || Box::pin(tokio::time::sleep(WRITE_STALL_TIMEOUT));
-        let stall_timer = self.stall_timer.get_or_insert_with(sleep);
+        let stall_timer = self.stall_timer.get_or_insert_with(|| {
+            *self.stall.since.lock() = Some(Instant::now());
+            Box::pin(tokio::time::sleep(WRITE_STALL_TIMEOUT))
+        });
         ready!(stall_timer.as_mut().poll(context));
         Poll::Ready(Err(ErrorKind::TimedOut.into()))
     }
@@ -306,7 +316,6 @@ impl AsyncWrite for ClientStream {
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
-    use tokio::time::Instant;
 
     use super::*;
 
@@ -315,7 +324,7 @@ mod tests {
         let dialled = TcpStream::connect(listener.local_addr().unwrap());
         let (dialled, accepted) = tokio::join!(dialled, listener.accept());
         (
-            ClientStream::new(Arc::new(accepted.unwrap().0)),
+            ClientStream::new(Arc::new(accepted.unwrap().0), Arc::default()),
             dialled.unwrap(),
         )
     }
@@ -330,6 +339,22 @@ mod tests {
         assert_eq!(error.kind(), ErrorKind::TimedOut);
         assert!(started_at.elapsed() >= WRITE_STALL_TIMEOUT);
         drop(client);
+    }
+
+    #[tokio::test]
+    async fn a_stalled_write_is_reported_and_ends_with_an_eviction() {
+        let (client, socket, _peer) = ClientSocket::connected_pair().await;
+        let mut stream = ClientStream::new(socket, client.stall().clone());
+        let writing = tokio::spawn(async move { stream.write_all(&vec![0; 64 << 20]).await });
+        let evicted = async {
+            while client.stall().since.lock().is_none() {
+                tokio::task::yield_now().await;
+            }
+            client.evict();
+            writing.await.unwrap().unwrap_err()
+        };
+        let error = tokio::time::timeout(WRITE_STALL_TIMEOUT / 2, evicted).await;
+        assert_eq!(error.unwrap().kind(), ErrorKind::TimedOut);
     }
 
     #[tokio::test]

@@ -169,6 +169,9 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
                 Box::pin(self.build_large_listing(state, client, &query)).await
             }
         };
+        if let Ok(body) = &body {
+            state.response_pools.track(listing.pool(), client, body);
+        }
         self.mark_if_stale(body.map(ApiResponse::from_json_body), query.has_pending())
     }
 
@@ -279,6 +282,7 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         };
         match built.await {
             Ok((has_pending, body)) => {
+                state.response_pools.track(pool, client, &body);
                 self.mark_if_stale(Ok(ApiResponse::from_json_body(body)), has_pending)
             }
             Err(error) => self.mark_if_stale(Err(error), false),

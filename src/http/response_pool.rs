@@ -7,7 +7,10 @@
 //! There are two pools, so that responses about the whole registry never delay responses about one topic, which nsqds
 //! and consumers wait for. Each pool has one thread, so a build that waits for memory waits only for clients to read,
 //! never for another waiting build. A request first acquires a [`BuildPermit`], and then decides whether to build,
-//! because the previous request may have built the same response.
+//! because the previous request may have built the same response. A build that waits for memory disconnects the clients
+//! that have stopped reading.
+
+mod readers;
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -26,6 +29,7 @@ use tokio::time::Instant;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::text::json;
+use readers::Readers;
 
 /// Unit of allocation, sending and accounting.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
@@ -87,6 +91,7 @@ struct Pool {
     /// Chunks that can still be allocated.
     free_chunks: Arc<Semaphore>,
     total_chunks: usize,
+    readers: Arc<Readers>,
     /// The size limit of one response.
     max_response_chunks: usize,
     queue_timeout: Duration,
@@ -130,11 +135,22 @@ impl ResponsePools {
         kind: PoolKind,
         client: &'a ClientSocket,
     ) -> Result<BuildPermit<'a>, BuildError> {
-        let pool = match kind {
+        self.pool(kind).acquire(client).await
+    }
+
+    /// Records that a client is sent a response, which may hold memory of this pool.
+    pub(super) fn track(&self, kind: PoolKind, client: &ClientSocket, body: &BuiltBody) {
+        // A shorter response fits into the socket's buffer.
+        if body.length() > CHUNK_BYTES as u64 {
+            self.pool(kind).readers.insert(client);
+        }
+    }
+
+    fn pool(&self, kind: PoolKind) -> &Pool {
+        match kind {
             PoolKind::Registry => &self.registry,
             PoolKind::Topic => &self.topic,
-        };
-        pool.acquire(client).await
+        }
     }
 }
 
@@ -145,6 +161,7 @@ impl Pool {
             queue_len: Arc::default(),
             free_chunks: Arc::new(Semaphore::new(total_chunks)),
             total_chunks,
+            readers: Arc::default(),
             max_response_chunks: total_chunks,
             queue_timeout,
         }
@@ -343,6 +360,7 @@ impl PooledWriter {
                     Ok(Ok(permit)) => Ok(permit),
                     Ok(Err(_)) | Err(_) => Err(BuildError::Busy),
                 },
+                never = self.pool.readers.evict_stalled() => match never {},
             }
         })
     }

@@ -66,10 +66,10 @@ fn send_request(member: &Member, path: &str) -> TcpStream {
     stream
 }
 
-/// Reads a response, which must be complete.
-fn read_response(mut stream: TcpStream) -> Response {
+/// Reads a response. Returns `None` if the member has disconnected the client before the end.
+fn read_response(mut stream: TcpStream) -> Option<Response> {
     let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).unwrap();
+    stream.read_to_end(&mut bytes).ok()?;
     let end = bytes.windows(4).position(|some| some == b"\r\n\r\n");
     let body = bytes.split_off(end.unwrap() + 4);
     let head = String::from_utf8(bytes).unwrap();
@@ -80,13 +80,7 @@ fn read_response(mut stream: TcpStream) -> Response {
         bytes: body,
     };
     let length = response.header("Content-Length").unwrap();
-    assert_eq!(
-        length.parse(),
-        Ok(response.bytes.len()),
-        "{}",
-        response.head
-    );
-    response
+    (length.parse() == Ok(response.bytes.len())).then_some(response)
 }
 
 fn buffered_bytes(member: &Member) -> u64 {
@@ -140,12 +134,15 @@ fn slow_readers_do_not_delay_others() {
     assert_eq!(member.status().unwrap()["term"], term);
 
     // Every other pair of readers disconnects without reading anything. The remaining readers get a complete response,
-    // or are asked to retry.
+    // are asked to retry, or were disconnected because other responses needed their memory.
     let mut numbers = 0..READER_COUNT;
     readers.retain(|_| numbers.next().unwrap() % 4 < 2);
-    let mut served = 0;
+    let (mut served, mut disconnected) = (0, 0);
     for (number, reader) in readers.into_iter().enumerate() {
-        let response = read_response(reader);
+        let Some(response) = read_response(reader) else {
+            disconnected += 1;
+            continue;
+        };
         if response.status == 503 {
             assert_eq!(response.body, r#"{"message":"BUSY"}"#);
             assert_eq!(response.header("Retry-After"), Some("1"));
@@ -155,7 +152,10 @@ fn slow_readers_do_not_delay_others() {
         assert_complete(path(number), &response.json());
         served += 1;
     }
-    assert!(served > 0);
+    assert!(served + disconnected > 0);
+    wait_until("every disconnect is counted", || {
+        member.metric("nsqlookup_http_clients_stalled_total") >= disconnected
+    });
     wait_until("all memory but that of the last list is free", || {
         buffered_bytes(member) <= MAX_CACHED_LIST_BYTES
             && member.metric("nsqlookup_http_long_answers_building") == 0
@@ -179,7 +179,7 @@ fn a_large_response_is_complete() {
         // The client has closed its sending side, but still waits for the response.
         let half_closed = send_request(member, path);
         half_closed.shutdown(Shutdown::Write).unwrap();
-        let same = read_response(half_closed);
+        let same = read_response(half_closed).unwrap();
         assert_eq!(same.status, 200, "{}", same.head);
         assert_eq!(same.bytes, response.bytes);
     }

@@ -3,14 +3,18 @@
 //! hyper does not read from the connection during that time, because a client may close its sending side after the
 //! request and still read the response.
 
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use parking_lot::Mutex;
+use socket2::SockRef;
 use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::Grant;
@@ -34,6 +38,16 @@ struct Connection {
     remote: SocketAddr,
     /// Cancelled when the member stops.
     stop: CancellationToken,
+    stall: Arc<WriteStall>,
+}
+
+/// Whether a client has stopped reading. The stream that writes to the client reports it.
+#[derive(Debug, Default)]
+pub(in crate::http) struct WriteStall {
+    /// Since when nothing could be written.
+    pub(in crate::http) since: Mutex<Option<Instant>>,
+    /// Whether the connection must end, because other responses need its memory.
+    pub(super) is_evicted: AtomicBool,
 }
 
 impl ClientSocket {
@@ -48,6 +62,7 @@ impl ClientSocket {
                 stream,
                 remote,
                 stop,
+                stall: Arc::default(),
             }),
             grant: None,
         }
@@ -55,6 +70,24 @@ impl ClientSocket {
 
     pub(in crate::http) fn remote(&self) -> SocketAddr {
         self.connection.remote
+    }
+
+    pub(in crate::http) fn stall(&self) -> &Arc<WriteStall> {
+        &self.connection.stall
+    }
+
+    /// Whether the connection has ended.
+    pub(in crate::http) fn is_closed(&self) -> bool {
+        self.connection.stream.strong_count() == 0
+    }
+
+    /// Ends the connection, which frees the response that the client has not read.
+    pub(in crate::http) fn evict(&self) {
+        self.stall().is_evicted.store(true, Ordering::Release);
+        if let Some(stream) = self.connection.stream.upgrade() {
+            // This wakes the blocked write. It fails only if the connection is broken already.
+            let _ = SockRef::from(&*stream).shutdown(Shutdown::Both);
+        }
     }
 
     /// Resolves when the client has closed its sending side. Most such clients are gone, but some still wait for the

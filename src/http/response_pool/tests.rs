@@ -358,3 +358,23 @@ async fn a_half_closed_client_does_not_queue() {
         BuildError::Abandoned
     );
 }
+
+#[tokio::test]
+async fn a_build_that_needs_memory_evicts_only_clients_that_have_stopped_reading() {
+    use tokio::io::AsyncReadExt;
+
+    let pool = pool(2);
+    let (mut stalled, reading) = (TestConnection::new().await, TestConnection::new().await);
+    let unread = build_body(&pool, 2 * CHUNK_BYTES).await.unwrap();
+    *stalled.client.stall().since.lock() = Some(Instant::now() - readers::MIN_STALL_TIME);
+    pool.readers.insert(&stalled.client);
+    pool.readers.insert(&reading.client);
+    let connection_task = async {
+        assert_eq!(with_timeout(stalled.peer.read(&mut [0])).await.unwrap(), 0);
+        drop(unread);
+    };
+    let (built, ()) = tokio::join!(build_body(&pool, CHUNK_BYTES), connection_task);
+    assert!(built.is_ok());
+    let still_open = reading.peer.try_read(&mut [0]).unwrap_err();
+    assert_eq!(still_open.kind(), io::ErrorKind::WouldBlock);
+}
