@@ -13,6 +13,7 @@ mod certificates;
 mod client_libraries;
 mod cluster_command;
 mod command_failures;
+mod comparison;
 mod connection_limits;
 mod crash_recovery;
 mod damaged_data;

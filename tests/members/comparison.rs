@@ -1,0 +1,332 @@
+//! Plays seeded histories of faults against three members and three independent nsqlookupds, and checks that consumers
+//! are never worse off with the members.
+//!
+//! The reference is the real nsqlookupd where it is installed, and otherwise a model of it. After each step, every
+//! running member must come to satisfy these rules while the fault lasts:
+//!
+//! - It lists every nsqd that the nsqlookupd in its place lists, with that nsqd's channels.
+//! - Without a quorum, it omits a connected nsqd that does not have the topic, as nsqlookupd does.
+//! - Without a quorum, it lists the connected nsqds before all others, because consumers dial in order.
+//!
+//! `COMPARISON_SEEDS=20` plays more histories.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+
+use crate::support::faults::FaultyCluster;
+use crate::support::http::{self, Response};
+use crate::support::nsq_programs::{NsqProcess, find_program};
+use crate::support::nsqd::FakeNsqd;
+use crate::support::proxy::LinkState;
+use crate::support::timing::DEFAULT_ELECTION_TIMEOUT_FLAG;
+use crate::support::{WAIT_TIMEOUT, wait_until};
+
+const SERVER_COUNT: usize = 3;
+const STEP_COUNT: usize = 16;
+const HOSTS: [&str; 4] = ["h1", "h2", "h3", "h4"];
+const TOPICS: [&str; 2] = ["orders", "live#ephemeral"];
+const CHANNELS: [&str; 2] = ["audit", "billing"];
+
+/// A member counts as having no quorum once it reports this staleness.
+const NO_QUORUM_STALENESS_MS: u64 = 3_000;
+
+type Host = &'static str;
+
+#[derive(Debug, Clone)]
+enum Step {
+    Kill(usize),
+    /// Kills a server, and deletes its data.
+    Wipe(usize),
+    Start(usize),
+    /// Cuts a server off from the other servers, but not from the nsqds.
+    Isolate(usize),
+    Heal,
+    /// Starts an nsqd with the addresses of these servers, and with a topic.
+    StartNsqd(Host, Vec<usize>, &'static str),
+    StopNsqd(Host),
+    Register(Host, &'static str, &'static str),
+    Unregister(Host, &'static str),
+}
+
+#[derive(Debug)]
+struct Nsqd {
+    servers: Vec<usize>,
+    topics: BTreeMap<&'static str, BTreeSet<&'static str>>,
+}
+
+/// What is running, which is the same for the members and for the reference.
+#[derive(Debug, Default)]
+struct Model {
+    down: BTreeSet<usize>,
+    nsqds: BTreeMap<Host, Nsqd>,
+}
+
+impl Model {
+    fn random_step(&self, rng: &mut StdRng) -> Step {
+        let server = rng.random_range(0..SERVER_COUNT);
+        if rng.random_bool(0.4) {
+            return match rng.random_range(0..6) {
+                _ if self.down.contains(&server) => Step::Start(server),
+                0 | 1 => Step::Kill(server),
+                2 => Step::Wipe(server),
+                3 | 4 => Step::Isolate(server),
+                _ => Step::Heal,
+            };
+        }
+        let (host, topic) = (*HOSTS.choose(rng).unwrap(), *TOPICS.choose(rng).unwrap());
+        let Some(nsqd) = self.nsqds.get(host) else {
+            let servers = (0..SERVER_COUNT).filter(|id| *id == server || rng.random_bool(0.7));
+            return Step::StartNsqd(host, servers.collect(), topic);
+        };
+        match rng.random_range(0..3) {
+            0 => Step::StopNsqd(host),
+            1 if nsqd.topics.contains_key(topic) => Step::Unregister(host, topic),
+            _ => Step::Register(host, topic, CHANNELS.choose(rng).unwrap()),
+        }
+    }
+
+    fn apply(&mut self, step: &Step) {
+        match *step {
+            Step::Kill(server) | Step::Wipe(server) => drop(self.down.insert(server)),
+            Step::Start(server) => drop(self.down.remove(&server)),
+            Step::Isolate(_) | Step::Heal => {}
+            Step::StartNsqd(host, ref servers, topic) => {
+                let (servers, topics) = (servers.clone(), [(topic, BTreeSet::new())].into());
+                self.nsqds.insert(host, Nsqd { servers, topics });
+            }
+            Step::StopNsqd(host) => drop(self.nsqds.remove(host)),
+            Step::Register(host, topic, channel) => {
+                let topics = &mut self.nsqds.get_mut(host).unwrap().topics;
+                topics.entry(topic).or_default().insert(channel);
+            }
+            Step::Unregister(host, topic) => {
+                self.nsqds.get_mut(host).unwrap().topics.remove(topic);
+            }
+        }
+    }
+
+    fn running_servers(&self) -> impl Iterator<Item = usize> {
+        (0..SERVER_COUNT).filter(|server| !self.down.contains(server))
+    }
+
+    fn connected_nsqds(&self, server: usize) -> impl Iterator<Item = (Host, &Nsqd)> {
+        let nsqds = self.nsqds.iter().map(|(host, nsqd)| (*host, nsqd));
+        nsqds.filter(move |(_, nsqd)| nsqd.servers.contains(&server))
+    }
+
+    /// What an nsqlookupd lists, apart from the channels that no connected nsqd has.
+    fn lookup(&self, server: usize, topic: &str) -> Lookup {
+        let mut lookup = Lookup::default();
+        for (host, nsqd) in self.connected_nsqds(server) {
+            if let Some(channels) = nsqd.topics.get(topic) {
+                lookup.hosts.push(host.into());
+                lookup
+                    .channels
+                    .extend(channels.iter().map(|it| it.to_string()));
+            }
+        }
+        lookup
+    }
+}
+
+/// The response to a lookup.
+#[derive(Debug, Default)]
+struct Lookup {
+    hosts: Vec<String>,
+    channels: BTreeSet<String>,
+    lacks_quorum: bool,
+}
+
+impl Lookup {
+    /// A request that fails lists nothing.
+    fn fetch(port: u16, topic: &str) -> Lookup {
+        let target = format!("/lookup?topic={}", topic.replace('#', "%23"));
+        http::request(port, "GET", &target)
+            .filter(|response| response.status == 200)
+            .map_or_else(Lookup::default, |response| Lookup::parse(&response))
+    }
+
+    fn parse(response: &Response) -> Lookup {
+        let json = response.json();
+        let producers = json["producers"].as_array().unwrap().iter();
+        let staleness = response.header("X-Raftlookupd-Staleness-Ms");
+        Lookup {
+            hosts: producers
+                .map(|producer| producer["broadcast_address"].as_str().unwrap().into())
+                .collect(),
+            channels: serde_json::from_value(json["channels"].clone()).unwrap(),
+            lacks_quorum: staleness
+                .is_some_and(|ms| ms.parse::<u64>().unwrap() >= NO_QUORUM_STALENESS_MS),
+        }
+    }
+}
+
+/// The connections of all nsqds to one kind of server.
+#[derive(Default)]
+struct Sessions(BTreeMap<(Host, usize), FakeNsqd>);
+
+impl Sessions {
+    fn apply(&mut self, step: &Step) {
+        let (sender, line) = match *step {
+            Step::Kill(killed) | Step::Wipe(killed) => {
+                return self.0.retain(|(_, server), _| *server != killed);
+            }
+            Step::StopNsqd(stopped) => return self.0.retain(|(host, _), _| *host != stopped),
+            Step::Register(host, topic, channel) => (host, format!("REGISTER {topic} {channel}")),
+            Step::Unregister(host, topic) => (host, format!("UNREGISTER {topic}")),
+            Step::Start(_) | Step::Isolate(_) | Step::Heal | Step::StartNsqd(..) => return,
+        };
+        // Like nsqd, this ignores the text of the response.
+        self.0
+            .retain(|(host, _), session| *host != sender || session.command(&line).is_ok());
+    }
+
+    /// Sends a PING on every connection to a server. Like nsqd, registers everything on a new connection first.
+    fn ping(&mut self, model: &Model, server: usize, port: u16) {
+        for (host, nsqd) in model.connected_nsqds(server) {
+            let open = self.0.remove(&(host, server));
+            let session = open.or_else(|| connect(port, host, nsqd).ok());
+            if let Some(mut session) = session
+                && session.command("PING").is_ok()
+            {
+                self.0.insert((host, server), session);
+            }
+        }
+    }
+}
+
+fn connect(port: u16, host: Host, nsqd: &Nsqd) -> std::io::Result<FakeNsqd> {
+    let mut session = FakeNsqd::connect_and_identify(port, host)?;
+    for (topic, channels) in &nsqd.topics {
+        for channel in std::iter::once(&"").chain(channels) {
+            session.register(topic, channel)?;
+        }
+    }
+    Ok(session)
+}
+
+/// Three real nsqlookupds.
+struct Nsqlookupds {
+    program: PathBuf,
+    processes: BTreeMap<usize, NsqProcess>,
+    sessions: Sessions,
+}
+
+impl Nsqlookupds {
+    fn apply(&mut self, step: &Step, model: &Model) {
+        self.sessions.apply(step);
+        self.processes.retain(|id, _| !model.down.contains(id));
+        for server in model.running_servers() {
+            let start = || NsqProcess::start(&self.program, []);
+            let process = self.processes.entry(server).or_insert_with(start);
+            self.sessions.ping(model, server, process.tcp_port);
+        }
+    }
+
+    /// Returns what a server lists, as soon as it has noticed the closed connections.
+    fn lookup(&self, model: &Model, server: usize, topic: &str) -> Lookup {
+        let (expected, mut lookup) = (model.lookup(server, topic), Lookup::default());
+        wait_until("nsqlookupd lists the same nsqds as the model", || {
+            lookup = Lookup::fetch(self.processes[&server].http_port, topic);
+            lookup.hosts.sort();
+            lookup.hosts == expected.hosts
+        });
+        lookup.channels.retain(|it| expected.channels.contains(it));
+        lookup
+    }
+}
+
+fn inject_fault(members: &mut FaultyCluster, step: &Step) {
+    match *step {
+        Step::Kill(member) => members.kill(member),
+        Step::Wipe(member) => {
+            members.kill(member);
+            members.cluster.members[member].wipe();
+        }
+        Step::Start(member) => members.start_member(member),
+        Step::Isolate(member) => members
+            .links
+            .set_links_of(member, LinkState::Cut, LinkState::Cut),
+        Step::Heal => members.links.heal(),
+        Step::StartNsqd(..) | Step::StopNsqd(_) | Step::Register(..) | Step::Unregister(..) => {}
+    }
+}
+
+/// Returns the rule that a member's response breaks.
+fn find_violation(ours: &Lookup, theirs: &Lookup, connected: &[Host]) -> Option<&'static str> {
+    let is_live = |host: &String| theirs.hosts.contains(host);
+    let is_retired = |host: &String| connected.contains(&host.as_str()) && !is_live(host);
+    if !theirs.hosts.iter().all(|host| ours.hosts.contains(host)) {
+        Some("an nsqd is missing")
+    } else if !theirs.channels.is_subset(&ours.channels) {
+        Some("a channel is missing")
+    } else if ours.lacks_quorum && ours.hosts.iter().any(is_retired) {
+        Some("an nsqd is listed for a topic that it does not have")
+    } else if ours.lacks_quorum && !ours.hosts.is_sorted_by_key(|host| !is_live(host)) {
+        Some("a connected nsqd comes after another one")
+    } else {
+        None
+    }
+}
+
+fn play(seed: u64, nsqlookupd: Option<PathBuf>) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut members = FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG]);
+    let (mut model, mut sessions) = (Model::default(), Sessions::default());
+    let mut reference = nsqlookupd.map(|program| Nsqlookupds {
+        program,
+        processes: BTreeMap::new(),
+        sessions: Sessions::default(),
+    });
+    for _ in 0..STEP_COUNT {
+        let step = model.random_step(&mut rng);
+        println!("seed {seed}: {step:?}");
+        model.apply(&step);
+        inject_fault(&mut members, &step);
+        sessions.apply(&step);
+        if let Some(reference) = &mut reference {
+            reference.apply(&step, &model);
+        }
+        for (server, topic) in model
+            .running_servers()
+            .flat_map(|id| TOPICS.map(|it| (id, it)))
+        {
+            let theirs = reference.as_ref().map_or_else(
+                || model.lookup(server, topic),
+                |reference| reference.lookup(&model, server, topic),
+            );
+            let connected: Vec<Host> = model
+                .connected_nsqds(server)
+                .map(|(host, _)| host)
+                .collect();
+            let member = &members.cluster.members[server];
+            let deadline = Instant::now() + WAIT_TIMEOUT;
+            loop {
+                sessions.ping(&model, server, member.tcp_port);
+                let ours = Lookup::fetch(member.http_port, topic);
+                let Some(violation) = find_violation(&ours, &theirs, &connected) else {
+                    break;
+                };
+                assert!(
+                    Instant::now() < deadline,
+                    "seed {seed}, server {server}, {topic}: {violation}: {ours:?}, but nsqlookupd has {theirs:?}"
+                );
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        }
+    }
+}
+
+#[test]
+fn consumers_are_never_worse_off_than_with_nsqlookupd() {
+    let nsqlookupd = find_program("nsqlookupd");
+    let seeds = std::env::var("COMPARISON_SEEDS").map_or(1, |count| count.parse().unwrap());
+    for seed in 1..=seeds {
+        play(seed, nsqlookupd.clone());
+    }
+}
