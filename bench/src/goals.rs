@@ -10,7 +10,7 @@ use Bound::{AtLeast, AtMost};
 use Statistic::{Max, Median, RatioTo, RatioToFiveMembers};
 
 /// The goals of a raftlookupd cluster with three members.
-const GOALS: [(&str, Statistic, Bound); 17] = [
+const GOALS: [(&str, Statistic, Bound); 19] = [
     ("register-64 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-512 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-1-leader p50 ms", RatioTo(Etcd), AtMost(0.5)),
@@ -31,6 +31,16 @@ const GOALS: [(&str, Statistic, Bound); 17] = [
     ("fleet-lookup 10000 /s", RatioTo(Nsqlookupd), AtLeast(4.0)),
     ("fleet-churn 1000 /s", RatioTo(Nsqlookupd), AtLeast(2.0)),
     ("fleet-churn 10000 /s", RatioTo(Nsqlookupd), AtLeast(2.0)),
+    (
+        "fleet-churn-every 10000 /s",
+        RatioTo(Nsqlookupd),
+        AtLeast(3.0),
+    ),
+    (
+        "fleet-all-pending 10000 /s",
+        RatioTo(Nsqlookupd),
+        AtLeast(1.0),
+    ),
     ("fleet-connect 10000 s", RatioTo(Nsqlookupd), AtMost(1.0)),
 ];
 

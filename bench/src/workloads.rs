@@ -28,6 +28,8 @@ pub(crate) enum Scenario<'a> {
     Registry(RegistrySize),
     /// This many nsqds with the same topics: connected at once, then queried.
     Fleet(usize),
+    /// A fleet of this many nsqds that connects to a member without a quorum.
+    PendingFleet(usize),
     /// The start of the nsqd at this path.
     NsqdStart(&'a Path),
     /// The leader fails or leaves.
@@ -40,6 +42,7 @@ impl fmt::Display for Scenario<'_> {
             Scenario::Registrations => formatter.write_str("registrations"),
             Scenario::Registry(size) => write!(formatter, "a {size} registry"),
             Scenario::Fleet(nsqds) => write!(formatter, "a fleet of {nsqds} nsqds"),
+            Scenario::PendingFleet(nsqds) => write!(formatter, "{nsqds} pending nsqds"),
             Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
             Scenario::Failover(fault) => write!(formatter, "a failover ({fault:?})"),
         }
@@ -56,6 +59,7 @@ impl<'a> Scenario<'a> {
         let mut all = vec![Scenario::Registrations];
         all.extend(sizes.iter().copied().map(Scenario::Registry));
         all.extend(fleets.iter().copied().map(Scenario::Fleet));
+        all.extend(fleets.iter().copied().map(Scenario::PendingFleet));
         all.extend(nsqd.map(Scenario::NsqdStart));
         all.extend(LeaderFault::ALL.map(Scenario::Failover));
         all
@@ -74,8 +78,11 @@ impl<'a> Scenario<'a> {
                 .to_vec(),
             (Scenario::Registry(size), _) => registry::workloads(kind, size),
             (Scenario::Fleet(_), _) => fleet::workloads(kind),
-            (Scenario::NsqdStart(_), _) if kind.is_lookupd() => vec![nsqd_start::WORKLOAD],
-            (Scenario::NsqdStart(_), _)
+            (Scenario::PendingFleet(_), _) if kind.is_lookupd() => {
+                vec![fleet::ALL_PENDING_WORKLOAD]
+            }
+            (Scenario::NsqdStart(_), _) if kind.is_lookupd() => nsqd_start::WORKLOADS.to_vec(),
+            (Scenario::PendingFleet(_) | Scenario::NsqdStart(_), _)
             | (Scenario::Failover(_), TargetKind::Nsqlookupd | TargetKind::Floor)
             | (Scenario::Failover(LeaderFault::Transferred), TargetKind::Etcd) => Vec::new(),
             (Scenario::Failover(fault), _) => fault.workloads().to_vec(),
@@ -88,6 +95,7 @@ impl<'a> Scenario<'a> {
             Scenario::Registrations => register_new_names(context).await,
             Scenario::Registry(size) => registry::run(context, size).await,
             Scenario::Fleet(nsqds) => fleet::run(context, nsqds).await,
+            Scenario::PendingFleet(nsqds) => fleet::run_all_pending(context, nsqds).await,
             Scenario::NsqdStart(program) => nsqd_start::run(context, program).await,
             Scenario::Failover(fault) => failover::run(context, fault).await,
         }
@@ -125,7 +133,9 @@ impl ScenarioContext<'_> {
     fn record(&mut self, workload: &str, unit: &str, value: f64) {
         let name = match self.scenario {
             Scenario::Registry(size) => format!("{workload} {size} {unit}"),
-            Scenario::Fleet(nsqds) => format!("{workload} {nsqds} {unit}"),
+            Scenario::Fleet(nsqds) | Scenario::PendingFleet(nsqds) => {
+                format!("{workload} {nsqds} {unit}")
+            }
             _ => format!("{workload} {unit}"),
         };
         if self.is_selected(workload) {

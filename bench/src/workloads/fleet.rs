@@ -18,6 +18,7 @@ const LOOKUP_WORKLOAD: &str = "fleet-lookup";
 const CHURN_WORKLOAD: &str = "fleet-churn";
 const CHURN_ALL_TOPICS_WORKLOAD: &str = "fleet-churn-every";
 const PENDING_WORKLOAD: &str = "fleet-pending";
+pub(super) const ALL_PENDING_WORKLOAD: &str = "fleet-all-pending";
 
 /// Number of connections that send lookups.
 const LOOKUP_CONNECTIONS: usize = 8;
@@ -179,11 +180,7 @@ async fn measure_pending_lookups(
     survivor: usize,
     nsqds: usize,
 ) -> Result<()> {
-    for (position, member) in context.target.members.iter_mut().enumerate() {
-        if position != survivor {
-            member.process.kill()?;
-        }
-    }
+    kill_others(context, survivor)?;
     let member = &context.target.members[survivor];
     let mut session = Session::open(member.tcp, "pending.example.org").await?;
     session.pipeline(register_commands(REGISTRY_SIZE)).await?;
@@ -192,4 +189,29 @@ async fn measure_pending_lookups(
     let workers =
         LookupWorker::open(member.http, LOOKUP_CONNECTIONS, [path].into_iter(), true).await?;
     context.measure(PENDING_WORKLOAD, workers).await.map(drop)
+}
+
+/// Measures lookups at the only member left, to which the whole fleet has connected since.
+pub(super) async fn run_all_pending(context: &mut ScenarioContext<'_>, nsqds: usize) -> Result<()> {
+    let survivor = context.target.follower().await?;
+    kill_others(context, survivor)?;
+    let Member { tcp, http, .. } = context.target.members[survivor];
+    let joins = (0..nsqds).map(|number| connect_nsqd(tcp, format!("nsqd-{number}.example.org")));
+    let _sessions = load::try_join_all(joins).await?;
+    let path = lookup_path(&topic_name(0)) + STALE_PARAM;
+    wait_until_listed(http, &path, nsqds).await?;
+    let workers = LookupWorker::open(http, LOOKUP_CONNECTIONS, [path].into_iter(), true).await?;
+    context
+        .measure(ALL_PENDING_WORKLOAD, workers)
+        .await
+        .map(drop)
+}
+
+fn kill_others(context: &mut ScenarioContext<'_>, survivor: usize) -> Result<()> {
+    for (position, member) in context.target.members.iter_mut().enumerate() {
+        if position != survivor {
+            member.process.kill()?;
+        }
+    }
+    Ok(())
 }
