@@ -324,7 +324,7 @@ fn restart(cluster: &mut Cluster, traffic: &mut Traffic, at: usize, change: impl
 fn switch_program(cluster: &mut Cluster, traffic: &mut Traffic, stage: &str, program: &Path) {
     for at in 0..3 {
         restart(cluster, traffic, at, |member| {
-            member.program = program.into()
+            member.program = program.into();
         });
         assert_all_accept_writes(cluster, &format!("{stage}-switched-{at}"));
         // This version leads members of the other version, and replicates all data to one of them after a wipe.
