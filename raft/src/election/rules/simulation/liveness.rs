@@ -2,11 +2,8 @@
 
 use rand::seq::SliceRandom;
 
-use super::scenarios::check;
+use super::scenarios::{RECOVERY_TIMEOUT, check};
 use super::*;
-
-/// The time in which a healthy majority must begin to accept writes.
-pub(super) const RECOVERY_TIMEOUT: Time = 10 * SECOND;
 
 /// For how long it must then accept every write: longer than a leader takes to notice that it has no quorum.
 const STEADY_PERIOD: Time = 4 * SECOND;

@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::liveness::RECOVERY_TIMEOUT;
 use super::{Disk, MS, SECOND, Time, World, millis};
+
+/// The time in which a healthy majority must begin to accept writes.
+pub(super) const RECOVERY_TIMEOUT: Time = 10 * SECOND;
 
 /// A lasting fault of one member.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -1,7 +1,6 @@
 //! Plays the histories in which a simpler rule loses liveness. Each test quotes the rule that it refutes.
 
-use super::liveness::RECOVERY_TIMEOUT;
-use super::scenarios::check_seeds;
+use super::scenarios::{RECOVERY_TIMEOUT, check_seeds};
 use super::*;
 
 /// The time in which writes resume if a leader has to step down first.
