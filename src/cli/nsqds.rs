@@ -555,7 +555,8 @@ async fn find_lost_member(
 
 /// The members that an nsqd is connected to; none if no quorum confirms them.
 async fn connected_members(client: &ClusterClient, nsqd: &VerifiedNsqd) -> Vec<String> {
-    let params = [("consistency", "linearizable")];
+    // Members of version 0.3.0 ignore `producer`, and list all nsqds.
+    let params = [("consistency", "linearizable"), ("producer", &nsqd.name)];
     let listed: Result<api::Nsqds, _> = client.get_as("/nsqds", &params, MAX_RESPONSE_BYTES).await;
     let found = listed
         .into_iter()

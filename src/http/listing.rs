@@ -427,19 +427,22 @@ fn write_nodes(
     Ok(has_tombstones)
 }
 
-/// GET /nsqds.
+/// GET /nsqds. `connections` returns `None` for an nsqd that was not requested.
 pub(super) fn write_nsqds(
     source: &impl RegistrySource,
     pending: &PendingRegistrations,
     sizes: PageSizes,
     query_context: QueryContext,
     explain_context: &ExplainContext,
-    connections: impl Fn(&ProducerId) -> Vec<String>,
+    connections: impl Fn(&OwnedProducer) -> Option<Vec<String>>,
     writer: &mut impl BodyWriter,
 ) -> Result<(), BuildError> {
     writer.write_raw(b"{\"nsqds\":[");
     let mut is_first = true;
     let mut write = |nsqd: &OwnedProducer, members: &BTreeSet<MemberId>, writer: &mut _| {
+        let Some(connections) = connections(nsqd) else {
+            return;
+        };
         write_separator(&mut is_first, writer);
         let names = members
             .iter()
@@ -449,7 +452,7 @@ pub(super) fn write_nsqds(
             &RegisteredNsqd {
                 producer: Producer::from(nsqd.view()),
                 members: names.map(String::as_str).collect(),
-                connections: connections(&nsqd.id),
+                connections,
             },
         );
     };

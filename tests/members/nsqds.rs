@@ -136,3 +136,24 @@ fn members_that_announce_one_address_cannot_be_added_to_nsqds() {
     let conclusion = "nothing was changed, because all members were skipped\n";
     assert!(output.stderr.ends_with(conclusion), "{output:?}");
 }
+
+#[test]
+fn the_list_can_be_limited_to_one_nsqd() {
+    let cluster = Cluster::start(1, &[]);
+    let member = &cluster.members[0];
+    let _nsqds = ["h1", "h2"].map(|host| {
+        let mut nsqd = member.connect_nsqd(host);
+        nsqd.register_with_retry("orders", "billing");
+        nsqd
+    });
+    for (query, expected) in [
+        ("", [true, true]),
+        ("?producer=h1:4150", [true, false]),
+        ("?producer=h2:4151", [false, true]),
+        ("?producer=h2:1", [false, false]),
+    ] {
+        let body = member.get(&format!("/nsqds{query}")).unwrap().body;
+        let listed = ["\"h1\"", "\"h2\""].map(|host| body.contains(host));
+        assert_eq!(listed, expected, "{query}: {body}");
+    }
+}

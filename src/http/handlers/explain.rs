@@ -162,7 +162,7 @@ pub(super) fn explain_context(
     }
 }
 
-fn parse_producer(text: &str) -> Result<ProducerId, HttpError> {
+pub(super) fn parse_producer(text: &str) -> Result<ProducerId, HttpError> {
     let parts = text.rsplit_once(':').and_then(|(address, port)| {
         let tcp_port = port.parse().ok()?;
         let unbracketed = address

@@ -6,12 +6,13 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use raftlookupd_raft::storage::registry::db::QueryContext;
+use raftlookupd_raft::storage::registry::db::{OwnedProducer, QueryContext};
+use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::explanation::ExplainContext;
-use crate::http::handlers::explain::explain_context;
+use crate::http::handlers::explain::{explain_context, parse_producer};
 use crate::http::listing::{self, Listing, PageSizes, RegistrySource};
 use crate::http::query::QueryParams;
 use crate::http::read::{
@@ -94,12 +95,17 @@ pub(in crate::http) async fn nodes(
     serve(&state, &client, Listing::Nodes, consistency, poll).await
 }
 
-/// GET /nsqds.
+/// GET /nsqds[?producer=ADDRESS:PORT].
 pub(in crate::http) async fn nsqds(
     State(state): State<SharedState>,
     client: ClientSocket,
-    consistency: Consistency,
+    query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
+    let consistency = Consistency::from_params(&query)?;
+    let only = query
+        .get("producer")
+        .map(|text| parse_producer(&text))
+        .transpose()?;
     if let Some(read) = begin_read_without_registry(&state, consistency) {
         let name = state.member_name.clone();
         let context = move |_: &_, query_context: QueryContext| ExplainContext {
@@ -109,19 +115,27 @@ pub(in crate::http) async fn nsqds(
             now: query_context.now,
             is_read_only: false,
         };
-        return Ok(serve_nsqds(&state, &client, read, context).await);
+        return Ok(serve_nsqds(&state, &client, read, only, context).await);
     }
     let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
-    Ok(serve_nsqds(&state, &client, read, explain_context).await)
+    Ok(serve_nsqds(&state, &client, read, only, explain_context).await)
 }
 
 async fn serve_nsqds<S: RegistrySource + Clone + Send + Sync + 'static>(
     state: &AppState,
     client: &ClientSocket,
     read: RegistryRead<S>,
+    only: Option<ProducerId>,
     explain_context: impl FnOnce(&S, QueryContext) -> ExplainContext + Send + 'static,
 ) -> ApiResponse {
     let owner = state.owner.clone();
+    let connections = move |nsqd: &OwnedProducer| {
+        let is_requested = only.as_ref().is_none_or(|only| {
+            only.broadcast_address == nsqd.id.broadcast_address
+                && [nsqd.id.tcp_port, nsqd.info.http_port].contains(&only.tcp_port)
+        });
+        is_requested.then(|| owner.remote_addresses(&nsqd.id))
+    };
     read.respond_large_with_pending(
         state,
         client,
@@ -134,7 +148,7 @@ async fn serve_nsqds<S: RegistrySource + Clone + Send + Sync + 'static>(
                 PageSizes::default(),
                 query_context,
                 &explain_context(registry, query_context),
-                |nsqd| owner.remote_addresses(nsqd),
+                connections,
                 writer,
             )?;
             Ok(!pending.is_empty())

@@ -312,7 +312,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Lists the connected nsqds and their topics."
             "GET /debug" (CONSISTENCY) json::<Registrations>() => [Busy, ResponseTooLarge]
             "Lists the nsqds of each registration, including inactive nsqds, keyed by `CATEGORY:TOPIC:CHANNEL`."
-            "GET /nsqds" (CONSISTENCY) json::<Nsqds>() => [Busy, ResponseTooLarge]
+            "GET /nsqds" (PRODUCER, CONSISTENCY) json::<Nsqds>() => [Busy, ResponseTooLarge]
             "Lists the connected nsqds and the members that each nsqd is connected to."
             "GET /prometheus/targets" (PORT, CONSISTENCY) json::<ScrapeTargets>() => [Busy, ResponseTooLarge]
             "Lists the connected nsqds for Prometheus's HTTP service discovery (`http_sd_configs`)."
