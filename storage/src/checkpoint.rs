@@ -15,13 +15,16 @@ mod sled_engine;
 mod table;
 mod topic_blocks;
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::error::{Error, Result};
+use crate::fs::durable::disk_space;
 use crate::fs::record_file::unseal;
 use crate::fs::write_gate::WriteGate;
 use crate::registry::db::{Change as RegistryChange, Loader, RegistrationDb};
@@ -29,6 +32,12 @@ use crate::snapshot::SnapshotFiles;
 use expendable::close_if_failed;
 use sled_engine::{Engine, KeyChange, Table, catch_corruption};
 use table::{DirtySet, Record, RegistryTable, TableView};
+
+/// While the tables are rebuilt, a snapshot has the only copy of the registry. An older one may have been damaged since.
+const MAX_SNAPSHOT_AGE_FOR_SHRINKING: Duration = Duration::from_secs(60);
+
+/// More file descriptors than sled needs to open new tables.
+const SHRINKING_FILE_DESCRIPTORS: usize = 16;
 
 /// The directory of the tables in the data path.
 pub(crate) const DIR: &str = expendable::DIR;
@@ -76,8 +85,8 @@ struct CheckpointState {
     is_frozen: bool,
     /// Whether a pending write holds changes that are not in the table yet.
     is_writing: bool,
-    /// Whether the last snapshot has found the files [mostly unused](is_mostly_unused).
-    should_shrink: bool,
+    /// When a snapshot, which had just been written, found the files [mostly unused](is_mostly_unused).
+    shrinkable_since: Option<Instant>,
 }
 
 /// A registry that was loaded from disk.
@@ -104,7 +113,7 @@ impl CheckpointState {
             dirty: DirtySet::default(),
             is_frozen: false,
             is_writing: false,
-            should_shrink: false,
+            shrinkable_since: None,
         })
     }
 }
@@ -254,28 +263,36 @@ impl CheckpointStore {
         self.write_all(db, applied_state)
     }
 
-    /// Rebuilds the tables if the last snapshot has found them mostly unused. After a crash during this call, that
+    /// Rebuilds the tables if a recent snapshot has found them mostly unused. After a crash during this call, that
     /// snapshot and the log restore them. `db` is as for [`replace_damaged`](Self::replace_damaged).
     ///
     /// # Errors
     /// [`Error::Io`] if the new tables cannot be written. The next start rebuilds them.
     pub fn shrink_if_due(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
-        let state = self.0.state.lock();
-        if !state.should_shrink || state.is_frozen {
+        let mut state = self.0.state.lock();
+        if state.is_frozen {
             return Ok(());
         }
+        let since = state.shrinkable_since.take();
         drop(state);
-        match self.reset(expendable::discard) {
-            // The old tables are still open, and serve until the next call.
-            Err(error) if error.is_shortage() => {
-                tracing::warn!(%error, "cannot rebuild the registry's tables now");
-                return Ok(());
-            }
-            reset => reset?,
+        let is_due = since.is_some_and(|since| since.elapsed() < MAX_SNAPSHOT_AGE_FOR_SHRINKING);
+        // Once the old tables are removed, a shortage stops the member. The next snapshot tries again.
+        if !is_due || !self.has_resources_to_shrink() {
+            return Ok(());
         }
+        self.reset(expendable::discard)?;
         self.write_all(db, applied_state)?;
         tracing::info!("rebuilt the registry's tables, which were mostly unused space");
         Ok(())
+    }
+
+    /// Whether there are enough file descriptors and disk space for a second set of tables.
+    fn has_resources_to_shrink(&self) -> bool {
+        let data_path = self.0.data_path();
+        let opened = (0..SHRINKING_FILE_DESCRIPTORS).map(|_| File::open(data_path));
+        let sizes = disk_space(data_path).ok().zip(self.disk_bytes().ok());
+        opened.collect::<std::io::Result<Vec<_>>>().is_ok()
+            && sizes.is_some_and(|(space, used)| space.free_bytes > used)
     }
 
     /// Writes the whole registry to an empty table, durably.
@@ -482,7 +499,7 @@ impl FrozenCheckpoint {
         // Only now is the size of the contents known, and a file certain to have them.
         let disk_bytes = self.engine.size_on_disk();
         if disk_bytes.is_ok_and(|bytes| is_mostly_unused(bytes, length)) {
-            self.store.0.state.lock().should_shrink = true;
+            self.store.0.state.lock().shrinkable_since = Some(Instant::now());
         }
         Ok(length)
     }
