@@ -77,8 +77,7 @@ impl InterfaceSecurity {
                 metrics,
                 &security.unusable_files,
                 move |files, previous| {
-                    let host = host.as_ref().ok_or("the host in this member's peer address cannot be the name in a certificate")?;
-                    tls::peer_config(files, host, previous, UnixTime::now())
+                    tls::peer_config(files, host.as_ref(), previous, UnixTime::now())
                 },
             )?;
             security.peers.transport =

@@ -106,7 +106,7 @@ impl ClientTlsAcceptor {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let ServerTlsConfig { remote, local } = self.0.borrow().clone();
+        let ServerTlsConfig { remote, local, .. } = self.0.borrow().clone();
         let config = if is_local { local } else { remote };
         tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(config, stream)).await?
     }

@@ -11,14 +11,15 @@
 //! | peers: not valid for servers | warning | error |
 //! | peers: not valid for this member's host | warning | error, unless the previous one was not either |
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use rustls::client::danger::ServerCertVerifier;
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::{ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{
     CertificateError, ClientConfig, DEFAULT_VERSIONS, Error, RootCertStore, ServerConfig,
@@ -37,16 +38,14 @@ use crate::security::x509::check_validity;
 pub(super) struct PeerTlsConfig {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
-    /// Whether the certificate lacks this member's host. The peers may dial another name, so such a certificate must
-    /// remain renewable.
-    lacks_host: bool,
+    certificate: CertificateDer<'static>,
 }
 
 /// Builds the configurations for connections between members, from a certificate, its key, and the CAs that issue the
-/// members' certificates. `host` is the name that the other members dial.
+/// members' certificates. `host` is the name that the other members probably dial, if it can be in a certificate.
 pub(super) fn peer_config(
     files: &[Vec<u8>],
-    host: &ServerName<'_>,
+    host: Option<&ServerName<'_>>,
     previous: Option<&PeerTlsConfig>,
     now: UnixTime,
 ) -> Result<Loaded<PeerTlsConfig>, String> {
@@ -77,14 +76,21 @@ pub(super) fn peer_config(
     {
         return Err(refusal(&error));
     }
+    let placeholder = ServerName::from(Ipv4Addr::UNSPECIFIED);
     let defect = server_verifier
-        .verify_server_cert(own, intermediates, host, &[], now)
+        .verify_server_cert(own, intermediates, host.unwrap_or(&placeholder), &[], now)
         .err();
     let lacks_host = matches!(
         defect,
         Some(Error::InvalidCertificate(E::NotValidForNameContext { .. }))
     );
-    let is_tolerated = previous.is_none_or(|previous| previous.lacks_host && lacks_host);
+    // The peers may dial another name, so a certificate that never had the host must remain renewable. An unchanged
+    // certificate must not hold back a new CA file.
+    let is_tolerated = previous.is_none_or(|previous| {
+        let was_for_host = host.is_some_and(|host| has_name(&previous.certificate, host));
+        (lacks_host && !was_for_host)
+            || (previous.certificate == *own && check_validity(own, now).is_err())
+    });
     let warning = warn_or_refuse(defect.as_ref().map(refusal), is_tolerated)?;
 
     let mut client = ClientConfig::builder_with_provider(provider.clone())
@@ -96,7 +102,7 @@ pub(super) fn peer_config(
     let value = PeerTlsConfig {
         client: Arc::new(client),
         server: build_server(&identity, Some(client_verifier), &[&TLS13])?,
-        lacks_host,
+        certificate: own.clone(),
     };
     let expiries = Expiries::find(&identity, Some(&authorities), &provider, now);
     Ok(Loaded {
@@ -106,6 +112,12 @@ pub(super) fn peer_config(
     })
 }
 
+/// Whether a certificate names this host, whatever its validity.
+fn has_name(certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
+    let parsed = ParsedCertificate::try_from(certificate);
+    parsed.is_ok_and(|parsed| verify_server_name(&parsed, host).is_ok())
+}
+
 /// The configurations for HTTPS and for V1 over TLS.
 #[derive(Debug, Clone)]
 pub(super) struct ServerTlsConfig {
@@ -113,6 +125,7 @@ pub(super) struct ServerTlsConfig {
     pub(super) remote: Arc<ServerConfig>,
     /// For clients on this machine: see [`LocalClientVerifier`].
     pub(super) local: Arc<ServerConfig>,
+    certificate: CertificateDer<'static>,
 }
 
 /// Builds the configurations for clients, from a certificate and its key. With a third file, clients need a certificate
@@ -140,7 +153,9 @@ pub(super) fn server_config(
                 describe_own_error(&error)
             )
         });
-    let warning = warn_or_refuse(defect, previous.is_none())?;
+    // An unchanged certificate must not hold back a new CA file.
+    let is_tolerated = previous.is_none_or(|previous| previous.certificate == identity.certificate);
+    let warning = warn_or_refuse(defect, is_tolerated)?;
 
     let remote = authorities.as_ref().map(client_verifier).transpose()?;
     let local = remote.clone().map(|others| -> Arc<dyn ClientCertVerifier> {
@@ -150,6 +165,7 @@ pub(super) fn server_config(
     let value = ServerTlsConfig {
         remote: build_server(&identity, remote, DEFAULT_VERSIONS)?,
         local: build_server(&identity, local, DEFAULT_VERSIONS)?,
+        certificate: identity.certificate.clone(),
     };
     let expiries = Expiries::find(&identity, authorities.as_ref(), &provider, now);
     Ok(Loaded {

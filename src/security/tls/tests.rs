@@ -77,7 +77,7 @@ fn load_peer(
     files: &[Vec<u8>],
     previous: Option<&PeerTlsConfig>,
 ) -> Result<Loaded<PeerTlsConfig>, String> {
-    peer_config(files, &"a".try_into().unwrap(), previous, time(NOW))
+    peer_config(files, Some(&"a".try_into().unwrap()), previous, time(NOW))
 }
 
 #[track_caller]
@@ -146,11 +146,23 @@ fn a_certificate_that_never_had_the_host_can_be_renewed() {
 }
 
 #[test]
+fn an_expired_certificate_does_not_hold_back_a_new_ca_file() {
+    let (old, new) = (ca(2200), ca(2201));
+    let expired = issue(Some(&old), EXPIRED);
+    let started = load_peer(&files(expired.clone(), &[&old]), None).unwrap();
+    let reloaded = load_peer(&files(expired, &[&old, &new]), Some(&started.value));
+    assert_says(reloaded.unwrap().warning, "has expired");
+}
+
+#[test]
 fn a_certificate_for_clients_is_reloaded_only_during_its_validity() {
     let early = files(issue(None, EARLY), &[]);
     let started = server_config(&early, None, time(NOW)).unwrap();
     assert_says(started.warning, "is not valid yet");
-    let reload = |year| server_config(&early, Some(&started.value), time(year));
+    // The same certificate is reloaded whenever the CA file changes.
+    assert!(server_config(&early, Some(&started.value), time(2101)).is_ok());
+    let renewed = files(issue(None, EARLY), &[]);
+    let reload = |year| server_config(&renewed, Some(&started.value), time(year));
     assert_says(reload(NOW).err(), "is not valid yet");
     assert_eq!(reload(2032).unwrap().warning, None);
     assert_says(reload(2101).err(), "has expired");
@@ -259,7 +271,7 @@ async fn only_a_local_client_may_present_the_members_own_certificate() {
     let (servers, clients) = (ca(2200), ca(2200));
     let own = issue(Some(&servers), GOOD);
     let server = server_config(&files(own.clone(), &[&clients]), None, time(NOW));
-    let ServerTlsConfig { local, remote } = server.unwrap().value;
+    let ServerTlsConfig { local, remote, .. } = server.unwrap().value;
     let probe = async |identity, server| refusal(local_probe_config(identity), server).await;
     assert_eq!(probe(Some(own.clone()), &local).await, None);
     assert_eq!(probe(Some(issue(Some(&clients), GOOD)), &local).await, None);
