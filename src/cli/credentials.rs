@@ -62,7 +62,7 @@ const SYSTEM_CA_BUNDLES: [&str; 2] = [
 /// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct TlsArgs {
-    /// CA certificate file for verifying members at https:// addresses [default: SSL_CERT_FILE, or the system's CAs]
+    /// CA certificate file for verifying members at https:// addresses [default: the system's CAs and SSL_CERT_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Client certificate file, if the members require one
@@ -79,14 +79,9 @@ impl TlsArgs {
         if !addresses.iter().any(Address::is_https) {
             return tls::cli_client_config(None, None);
         }
-        let variable = std::env::var_os(CA_BUNDLE_VAR).filter(|file| !file.is_empty());
-        let ca = match (&self.ca_file, variable) {
-            (Some(file), _) => read_flag_file("--ca-file", file)?,
-            (None, Some(file)) => read_flag_file(CA_BUNDLE_VAR, Path::new(&file))?,
-            (None, None) => SYSTEM_CA_BUNDLES
-                .iter()
-                .find_map(|file| std::fs::read(file).ok())
-                .ok_or("https requires --ca-file: the system has no list of trusted CAs")?,
+        let ca = match &self.ca_file {
+            Some(file) => read_flag_file("--ca-file", file)?,
+            None => default_cas()?,
         };
         tls::cli_client_config(Some(&ca), self.identity()?)
     }
@@ -102,6 +97,21 @@ impl TlsArgs {
             read_flag_file("--key-file", key)?,
         )))
     }
+}
+
+/// The system's CAs, and those in the file that the environment names. The variable may be meant for another program, so
+/// it neither replaces the system's CAs nor has to name a readable file.
+fn default_cas() -> Result<Vec<u8>, String> {
+    let named =
+        std::env::var_os(CA_BUNDLE_VAR).and_then(|file| user_file::read(Path::new(&file)).ok());
+    let system = SYSTEM_CA_BUNDLES
+        .iter()
+        .find_map(|file| std::fs::read(file).ok());
+    let bundles: Vec<Vec<u8>> = named.into_iter().chain(system).collect();
+    if bundles.is_empty() {
+        return Err("https requires --ca-file: the system has no list of trusted CAs".into());
+    }
+    Ok(bundles.join(&b'\n'))
 }
 
 pub(super) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
