@@ -427,10 +427,13 @@ pub struct ClusterHealth {
     pub writes_slow: bool,
     /// The cluster's problems, one sentence each.
     pub complaints: Vec<String>,
-    /// Differences between the members' security settings, certificates that expire within two weeks, and a clock that
-    /// differs from the cluster's time, one sentence each. Warnings do not affect `healthy`.
+    /// Differences between the members' security settings, one sentence each. Warnings do not affect `healthy`.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// Certificates that expire within two weeks, and a clock that differs from the cluster's time, one sentence each.
+    /// Notices do not affect `healthy`.
+    #[serde(default)]
+    pub notices: Vec<String>,
     /// The problems that members have reported about themselves.
     pub alarms: Vec<MemberAlarm>,
     /// All members of the cluster.

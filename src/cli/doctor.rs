@@ -27,7 +27,6 @@ use crate::cli::nsqd_client::{
 };
 use crate::cli::output::{pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
-use crate::config::security::DIFFERENCE_PREFIX;
 use crate::error::{CliError, FailureKind};
 use crate::net::address::{join_host_port, split_host_port};
 use crate::text::escape::escape;
@@ -58,9 +57,10 @@ pub(super) struct DoctorCommand {
 /// Checks everything, and prints what was found.
 pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliError> {
     let mut survey = survey_cluster(&doctor.client_args, doctor.topic.as_deref()).await?;
-    let warnings = take_advance_warnings(&mut survey);
     probe_all(&mut survey.nsqds).await;
     let findings = diagnose(&survey);
+    let reports = survey.members.iter().flat_map(|member| &member.report);
+    let warnings: BTreeSet<&String> = reports.flat_map(|report| &report.notices).collect();
     let checked = describe_checked(&survey);
     let json_result = json!({ "checked": checked, "findings": findings, "warnings": warnings });
     let mut text: String = warnings
@@ -91,22 +91,6 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
         count => format!("{count} findings"),
     };
     Err(CliError::new(FailureKind::Other, count))
-}
-
-/// Removes the members' warnings that are not findings, such as a certificate that expires soon. They do not change the
-/// exit status.
-fn take_advance_warnings(survey: &mut Survey) -> BTreeSet<String> {
-    let reports = survey
-        .members
-        .iter_mut()
-        .flat_map(|member| &mut member.report);
-    reports
-        .flat_map(|report| {
-            report
-                .warnings
-                .extract_if(.., |warning| !warning.starts_with(DIFFERENCE_PREFIX))
-        })
-        .collect()
 }
 
 /// Names the nsqds that a tombstone hides. That is how a topic is drained, so it is not a finding while the topic has
@@ -214,6 +198,7 @@ async fn fetch_member_report(
         state_hash: status.state_hash,
         problems: health.complaints,
         warnings: health.warnings,
+        notices: health.notices,
         http_address,
         channels_error: channels.err(),
     })

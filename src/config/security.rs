@@ -71,9 +71,6 @@ const SECURITY_FLAGS: [SecurityFlag; 9] = [
     },
 ];
 
-/// The beginning of each warning about a difference.
-pub(crate) const DIFFERENCE_PREFIX: &str = "security settings differ: ";
-
 const SET: &str = "set";
 const NOT_SET: &str = "not set";
 
@@ -146,7 +143,7 @@ pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> SecurityDiffe
         differences.outliers.extend(names.map(ToString::to_string));
         let rare: Vec<String> = rare.iter().map(describe_group).collect();
         differences.warnings.push(format!(
-            "{DIFFERENCE_PREFIX}{flag} is {}, but {}",
+            "security settings differ: {flag} is {}, but {}",
             rare.join(" and "),
             describe_group(common)
         ));

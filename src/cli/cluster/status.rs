@@ -41,6 +41,7 @@ pub(in crate::cli) async fn status(
         )
     }));
     let is_healthy = problems.is_empty();
+    let warnings = [health.warnings, health.notices].concat();
     // Each member knows only its own pending registrations.
     let statuses = client
         .get_from_each::<ClusterStatus>("/cluster/status", &[])
@@ -55,7 +56,7 @@ pub(in crate::cli) async fn status(
         fields.insert("healthy".into(), is_healthy.into());
         fields.insert("complaints".into(), json!(problems));
         fields.insert("pending_registrations".into(), json!(pending));
-        fields.insert("warnings".into(), json!(health.warnings));
+        fields.insert("warnings".into(), json!(warnings));
         fields.insert("failure_tolerance".into(), json!(health.failure_tolerance));
         let totals = json!({
             "topics": registry.topics,
@@ -66,7 +67,7 @@ pub(in crate::cli) async fn status(
     }
     let tolerance = health.failure_tolerance;
     let mut details = String::new();
-    for warning in &health.warnings {
+    for warning in &warnings {
         details += &format!("warning: {}\n", escape(warning));
     }
     for (name, count) in &pending {

@@ -90,6 +90,8 @@ pub(super) struct MemberReport {
     pub(super) problems: Vec<String>,
     /// Differences between the security settings of the members.
     pub(super) warnings: Vec<String>,
+    /// What may become a problem later, and does not change the exit status.
+    pub(super) notices: Vec<String>,
     /// The `host:port` at which nsqds request the channels of a topic.
     pub(super) http_address: String,
     /// Why nsqds do not get the channels there.

@@ -199,7 +199,8 @@ pub(in crate::http) async fn cluster_health(
         slowest_write_ms: writes.map(|writes| writes.slowest.as_millis() as u64),
         writes_slow: writes.is_some_and(|writes| writes.slow_for.is_some()),
         complaints: problems,
-        warnings: warnings(&registry),
+        warnings: compare(&registry.settings_by_member()).warnings,
+        notices: notices(&registry),
         alarms: alarms
             .map(|alarm| MemberAlarm {
                 member: alarm.member,
@@ -212,15 +213,14 @@ pub(in crate::http) async fn cluster_health(
     Ok(ApiResponse::json(&body)?.with_health(healthy))
 }
 
-/// What an operator should know, although it does not affect the cluster's health.
-fn warnings(registry: &NodeHandle) -> Vec<String> {
+/// What may become a problem later. These are not among the warnings, for each of which the doctor fails.
+fn notices(registry: &NodeHandle) -> Vec<String> {
     let settings = registry.settings_by_member();
-    let mut warnings = compare(&settings).warnings;
-    warnings.extend(expiry_warnings(&settings, unix_millis() / 1000));
+    let mut notices = expiry_warnings(&settings, unix_millis() / 1000);
     if let Some((name, _)) = settings.first() {
-        warnings.extend(clock_warning(name, unix_millis(), registry.now()));
+        notices.extend(clock_warning(name, unix_millis(), registry.now()));
     }
-    warnings
+    notices
 }
 
 /// Clocks that are synchronized differ by much less than this.

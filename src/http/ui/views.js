@@ -106,7 +106,7 @@ export function clusterSummary(state, isClusterView, needsToken) {
   if (!health || !status) {
     return { severity: "neutral", label: "connecting" };
   }
-  const problems = [...health.complaints, ...health.warnings];
+  const problems = [...health.complaints, ...health.warnings, ...health.notices];
   if (status.pending_registrations > 0) {
     problems.push(`this member has ${count(status.pending_registrations, "pending registration")}, which other members may not list`);
   }
@@ -189,7 +189,8 @@ export function cluster(state) {
   const alarms = health.alarms.filter((alarm) => alarm.member === status.name).map((alarm) => alarm.type);
   const isUpToDate = !isBehind(status);
   const pending = status.pending_registrations;
-  const isAllClear = health.healthy && !healthError && health.warnings.length === 0 && pending === 0;
+  const isAllClear = health.healthy && !healthError && health.warnings.length + health.notices.length === 0
+    && pending === 0;
   return [
     h("h1", {}, "Cluster"),
     h("div", {}, isAllClear && banner("good", "Healthy: all members are up to date.")),
