@@ -303,7 +303,16 @@ impl Owner {
             .map(|(id, _)| id.clone())
             .collect();
         for id in expired {
-            self.forget_closed_sessions(&id);
+            let Some(sessions) = self.closed_sessions.get_mut(&id) else {
+                continue;
+            };
+            // A later snapshot may have closed another session of the nsqd, whose time is not up yet.
+            sessions.retain(|session| session.closed_at > Some(cutoff));
+            if sessions.is_empty() {
+                self.forget_closed_sessions(&id);
+            } else {
+                self.reindex_overdue(&id);
+            }
         }
     }
 

@@ -160,8 +160,10 @@ impl Owner {
             return is_unregistered;
         };
         let sessions = || wanted.sessions.iter();
+        // A closed session has missed the topics that its nsqd has created since.
         // With a quorum, a claim at another member is current, and may belong to a second nsqd with this address.
-        let is_outdated = sessions().any(|session| session.has_pinged)
+        let is_outdated = sessions()
+            .any(|session| session.has_pinged && session.closed_at.is_none())
             && (!has_quorum || db.is_claim_recorded(wanted.member, id, topic, None));
         (is_unregistered || is_outdated)
             && !sessions().any(|session| session.claims.contains(topic, None))
