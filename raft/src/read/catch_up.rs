@@ -12,7 +12,7 @@
 //! | voter with older data | none, or none with a quorum | from the older data, marked stale |
 //! | voter whose registry has diverged | any | from its own data, marked stale |
 //!
-//! A member becomes a voter only when it has caught up, so each voter has data.
+//! A member becomes a voter only when it has caught up, so each voter has data, except a founder of the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +29,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Interval between requests that show whether the leader is still there.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A leader that provides no read index for this long has no quorum.
-const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A voter that has neither received nor applied anything for this long will not catch up soon.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -73,10 +70,11 @@ impl<R: FetchReadIndex> CatchUp<R> {
             if is_voter && self.state.is_diverged() {
                 return;
             }
-            let has_quorum = target_index.is_some() || started_at.elapsed() < NO_QUORUM_TIMEOUT;
             let has_leader_contact = self.last_leader_contact().max(Some(confirmed))
                 > Instant::now().checked_sub(self.leader_timeout);
-            if is_voter && !(has_quorum && has_leader_contact) {
+            // A founding member is a voter before it has applied anything.
+            let has_data = is_voter && self.state.applied_log_id().is_some();
+            if has_data && !has_leader_contact {
                 tracing::warn!("no leader yet: serving reads from local state, which may be stale");
                 return;
             }
@@ -85,8 +83,6 @@ impl<R: FetchReadIndex> CatchUp<R> {
                 self.startup.record_progress();
             }
             let last_progress = applied_at.max(Instant::from_std(self.startup.last_progress()));
-            // A founding member is a voter before it has applied anything.
-            let has_data = is_voter && self.state.applied_log_id().is_some();
             if has_data && last_progress.elapsed() >= NO_PROGRESS_TIMEOUT {
                 tracing::warn!(
                     "not catching up with the leader: serving reads from local state, which may be stale"
@@ -157,6 +153,12 @@ mod tests {
     }
 
     impl Fixture {
+        fn voter_with_data() -> Fixture {
+            let fixture = Fixture::new(&[1, 2, 3]);
+            fixture.applied.send_replace(applied_point(5));
+            fixture
+        }
+
         fn new(voters: &[u64]) -> Fixture {
             let (state, progress) = empty_registry();
             let (leader, view) = (
@@ -212,7 +214,9 @@ mod tests {
     #[test]
     fn a_voter_without_a_leader_serves_its_local_state() {
         run(async {
-            let fixture = Fixture::new(&[1, 2, 3]);
+            let founder = Fixture::new(&[1, 2, 3]);
+            assert!(!founder.is_ready_after(10 * NO_PROGRESS_TIMEOUT).await);
+            let fixture = Fixture::voter_with_data();
             assert!(
                 !fixture
                     .is_ready_after(LEADER_TIMEOUT - RETRY_INTERVAL)
@@ -220,9 +224,13 @@ mod tests {
             );
             assert!(fixture.is_ready_after(3 * RETRY_INTERVAL).await);
             // The leader is lost halfway.
-            let fixture = Fixture::new(&[1, 2, 3]);
+            let fixture = Fixture::voter_with_data();
             fixture.set_read_index(Some(10));
-            assert!(!fixture.is_ready_after(5 * LEADER_TIMEOUT).await);
+            assert!(
+                !fixture
+                    .is_ready_after(LEADER_TIMEOUT + LEADER_CHECK_INTERVAL)
+                    .await
+            );
             fixture.set_read_index(None);
             assert!(
                 fixture
@@ -268,16 +276,16 @@ mod tests {
     fn a_new_member_is_never_ready_without_data() {
         run(async {
             let fixture = Fixture::new(&[2, 3]);
-            assert!(!fixture.is_ready_after(10 * NO_QUORUM_TIMEOUT).await);
+            assert!(!fixture.is_ready_after(10 * NO_PROGRESS_TIMEOUT).await);
             fixture.state.set_diverged(true);
-            assert!(!fixture.is_ready_after(NO_QUORUM_TIMEOUT).await);
+            assert!(!fixture.is_ready_after(NO_PROGRESS_TIMEOUT).await);
         });
     }
 
     #[test]
     fn a_voter_stops_waiting_for_a_leader_without_a_quorum() {
         run(async {
-            let fixture = Fixture::new(&[1, 2, 3]);
+            let fixture = Fixture::voter_with_data();
             let view = fixture.view.clone();
             let heartbeats = tokio::spawn(async move {
                 loop {
@@ -287,14 +295,10 @@ mod tests {
             });
             assert!(
                 !fixture
-                    .is_ready_after(NO_QUORUM_TIMEOUT - LEADER_TIMEOUT)
+                    .is_ready_after(NO_PROGRESS_TIMEOUT - LEADER_TIMEOUT)
                     .await
             );
-            assert!(
-                fixture
-                    .is_ready_after(LEADER_TIMEOUT + 2 * RETRY_INTERVAL)
-                    .await
-            );
+            assert!(fixture.is_ready_after(2 * LEADER_TIMEOUT).await);
             heartbeats.abort();
         });
     }
