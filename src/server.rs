@@ -10,6 +10,7 @@ pub(crate) mod systemd;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use raftlookupd_raft::health::CommonSetting;
@@ -359,6 +360,7 @@ async fn start_node(
     owner: &OwnerHandle,
     startup: &StartupStatus,
 ) -> Result<(NodeHandle, Option<ServiceLock>)> {
+    let has_waited_for_space = AtomicBool::new(false);
     let start = async |dir: &Path| loop {
         let started = NodeHandle::start(config(dir.into())?, owner.shared_owner());
         let started = started.await.map_err(Error::Start);
@@ -366,6 +368,7 @@ async fn start_node(
             Some(error) => wait_for_space(dir, &error.to_string(), startup).await,
             None => return started,
         }
+        has_waited_for_space.store(true, Ordering::Relaxed);
     };
     let mut dir = &data_path.preferred;
     let mut started = start(dir).await;
@@ -385,8 +388,10 @@ async fn start_node(
             }
         }
     }
+    // A member that has waited for space may have data in the preferred directory, even if that is locked now.
     if let Some(other) = &data_path.fallback
         && is_locked_error(&started)
+        && !has_waited_for_space.load(Ordering::Relaxed)
     {
         dir = other;
         started = start(dir).await;

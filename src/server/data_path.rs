@@ -102,7 +102,10 @@ pub(super) fn is_locked_error<T>(started: &Result<T>) -> bool {
 pub(super) fn disk_full_error<T>(started: &Result<T>) -> Option<&storage::Error> {
     match started {
         Err(Error::Start(raft::Error::Storage(error @ storage::Error::Io { source, .. })))
-            if source.kind() == ErrorKind::StorageFull =>
+            if matches!(
+                source.kind(),
+                ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+            ) =>
         {
             Some(error)
         }

@@ -301,7 +301,12 @@ fn erase_from(file: &File, offset: u64, release_half: bool) -> std::io::Result<u
     }
     match segments::write_zeros(file, offset..length) {
         // On a file system that copies on write, even overwriting needs space.
-        Err(error) if error.kind() == ErrorKind::StorageFull => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+            ) =>
+        {
             file.set_len(offset)?;
             length = offset;
         }
