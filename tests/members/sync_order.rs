@@ -216,9 +216,19 @@ fn a_start_syncs_what_it_creates_and_what_it_finds() {
     second.assert_synced(&["a.data/log", "a.data/snapshots"]);
     let hard_state = second.writes_and_syncs(HARD_STATE);
     assert!(hard_state.starts_with('s'), "{hard_state}");
-    // The write cuts off the end of the segment.
-    let segment = second.writes_and_syncs(FIRST_SEGMENT);
-    assert!(segment.starts_with("ws"), "{segment}");
+    // The thread that erases the end of the segment also syncs it, before another thread appends.
+    let mut operations = second
+        .0
+        .iter()
+        .filter(|(_, operation)| operation.path() == Path::new(FIRST_SEGMENT));
+    let (eraser, first) = operations.next().unwrap();
+    assert!(matches!(first, Operation::Write(_)), "{first:?}");
+    let next = operations
+        .find(|(thread, operation)| thread != eraser || matches!(operation, Operation::Sync(_)));
+    assert_eq!(
+        next,
+        Some(&(*eraser, Operation::Sync(FIRST_SEGMENT.into())))
+    );
 }
 
 #[test]
