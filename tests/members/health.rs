@@ -171,7 +171,7 @@ fn a_link_between_two_followers_without_new_connections_costs_the_failure_tolera
     let faulty = FaultyCluster::start(&[]);
     let (members, leader) = (&faulty.cluster.members, faulty.cluster.leader());
     let [from, to] = [1, 2].map(|offset| (leader + offset) % 3);
-    faulty.cluster.wait_until_healthy();
+    faulty.cluster.wait_until_all_have_met();
     faulty.links.set_link(from, to, LinkState::NoNewConnections);
     let problem = format!(
         "{} cannot open a new connection to {} at {}",
@@ -206,6 +206,7 @@ fn writes_go_on_over_the_old_connections_of_an_idle_cluster() {
             .for_each(|member| member.post_with_retry(&target));
     };
     write_at_all("before");
+    faulty.cluster.wait_until_all_have_met();
     for member in 0..3 {
         let closed = LinkState::NoNewConnections;
         faulty.links.set_links_of(member, closed, closed);

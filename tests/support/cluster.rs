@@ -60,6 +60,18 @@ impl Cluster {
         }
     }
 
+    /// Waits until each member has verified all other members, and so has recorded their boots.
+    pub fn wait_until_all_have_met(&self) {
+        for member in &self.members {
+            wait_until("all have met", || {
+                member.status().is_some_and(|status| {
+                    let mut members = status["members"].as_array().into_iter().flatten();
+                    !status["leader"].is_null() && members.all(|one| one["version"].is_string())
+                })
+            });
+        }
+    }
+
     /// Waits until all members are ready, and restarts those that exit, as a supervisor does.
     pub fn wait_ready_supervised(&mut self) {
         wait_until("all are ready", || {

@@ -18,19 +18,6 @@ fn kill_all(cluster: &mut Cluster) {
     cluster.members.iter_mut().for_each(Member::kill);
 }
 
-/// Waits until each member has contacted all other members, and so has recorded their boots.
-fn wait_until_all_peers_are_known(cluster: &Cluster) {
-    for member in &cluster.members {
-        wait_until("all have met", || {
-            member.status().is_some_and(|status| {
-                let mut members = status["members"].as_array().into_iter().flatten();
-                status["leader"] != serde_json::Value::Null
-                    && members.all(|one| one["version"].is_string())
-            })
-        });
-    }
-}
-
 fn has_set_data_aside(member: &Member) -> bool {
     member.data_path.join("set-aside-1").is_dir()
 }
@@ -50,7 +37,7 @@ fn forked_cluster() -> Cluster {
     create_topic_with_retry(&cluster.members[0], "lost");
     cluster.members[2].start();
     cluster.wait_ready();
-    wait_until_all_peers_are_known(&cluster);
+    cluster.wait_until_all_have_met();
     kill_all(&mut cluster);
     for (member, copy) in cluster.members.iter_mut().zip(&copies) {
         member.restore(copy);
@@ -136,7 +123,7 @@ struct KnownPeer {
 fn revert_machine(is_leader: bool, later_life: impl Fn(&mut KnownPeer)) {
     let mut cluster = Cluster::start(3, &[]);
     create_topic_with_retry(&cluster.members[0], "before");
-    wait_until_all_peers_are_known(&cluster);
+    cluster.wait_until_all_have_met();
     let leader = cluster.leader();
     let leader_id = node_id(&cluster.members[leader]).as_u64().unwrap();
     let reverted = (leader + usize::from(!is_leader)) % 3;
