@@ -128,8 +128,8 @@ fn records_after_a_lost_one_never_come_back() {
     modify_segment(&path, 1, |data| data[ends[2]..ends[3]].fill(0));
     let (store, log) = open(&path);
     assert_eq!(indexes(&log), [0, 1]);
-    let length = segment_path(&path, 1).metadata().unwrap().len();
-    assert_eq!(length, ends[2] as u64);
+    let segment = std::fs::read(segment_path(&path, 1)).unwrap();
+    assert!(segment[ends[2]..].iter().all(|byte| *byte == 0));
     // The same bytes at the same position.
     append(&log, vec![small_entry(2)]);
     store.close().unwrap();
