@@ -45,7 +45,7 @@ pub(super) fn explain_handshake_error(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
             io::ErrorKind::PermissionDenied,
-            "the other end closed the connection during the TLS handshake: it may not use TLS",
+            "the other end closed the connection during the TLS handshake: it has stopped, or does not use TLS",
         ),
         _ => explain_tls_error(error),
     }
