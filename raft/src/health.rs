@@ -261,7 +261,7 @@ impl Alarm {
             }
             Alarm::WritesFail(reason) => format!("writes fail at {member}: {reason}"),
             Alarm::NameUnresolved { address, error } => format!(
-                "{member} cannot resolve {address}, so it could not rejoin after a restart: {error}"
+                "{member} cannot resolve {address}, and would not find that peer after a restart: {error}"
             ),
             Alarm::BackupsFail(reason) => {
                 format!("{member} cannot write scheduled backups: {reason}")
