@@ -258,7 +258,7 @@ fn read_segment(dir: &Path, number: u64) -> Result<Option<Vec<u8>>> {
 ///
 /// After a lost record there may be intact ones, which must never be replayed after the records that are written in its
 /// place. So the whole tail is erased, durably, before the first append. The file keeps its preallocated space,
-/// because another program could take it. On a disk that is full already, half of that space is released for the rest of
+/// because another program could take it. On a disk that is full already, most of that space is released for the rest of
 /// the start.
 fn erase_tail(
     dir: &Path,
@@ -293,10 +293,11 @@ fn erase_tail(
 }
 
 /// Erases a file from this offset on, durably. Returns its new length.
-fn erase_from(file: &File, offset: u64, release_half: bool) -> std::io::Result<u64> {
+fn erase_from(file: &File, offset: u64, release_space: bool) -> std::io::Result<u64> {
     let mut length = file.metadata()?.len();
-    if release_half {
-        length = offset.midpoint(length);
+    if release_space {
+        // Half would be too little: sled alone may write 512 KiB when it opens.
+        length = offset + length.saturating_sub(offset) / 4;
         file.set_len(length)?;
     }
     match segments::write_zeros(file, offset..length) {
