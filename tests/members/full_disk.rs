@@ -12,7 +12,7 @@ use crate::support::cli::run_cluster_command;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::skip::skip;
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_until;
 use tempfile::TempDir;
 
 /// By default, a member reserves a twentieth of the disk.
@@ -143,11 +143,14 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     member.wait_for_log("disk almost full");
 
     disk.fill(0);
+    // Each start may use up some of the space that the log releases.
+    let waits_for_space = |member: &Member| member.log().matches("registry is not loaded").count();
     for _ in 0..4 {
         member.kill();
+        let earlier_waits = waits_for_space(&member);
         member.start();
-        wait_for("the member answers or ends", || {
-            (topic_count(&member) == Some(119) || !member.is_running()).then_some(())
+        wait_until("the member answers or waits for space", || {
+            topic_count(&member) == Some(119) || waits_for_space(&member) > earlier_waits
         });
     }
     member.kill();
