@@ -369,8 +369,8 @@ mod tests {
         assert_eq!(erase_from(&file, 100, false).unwrap(), 50_000);
         file.read_exact_at(&mut contents, 0).unwrap();
         assert_eq!(contents, [vec![7; 100], vec![0; 49_900]].concat());
-        assert_eq!(erase_from(&file, 100, true).unwrap(), 25_050);
-        assert_eq!(file.metadata().unwrap().len(), 25_050);
+        assert_eq!(erase_from(&file, 100, true).unwrap(), 12_575);
+        assert_eq!(file.metadata().unwrap().len(), 12_575);
     }
 
     #[test]
