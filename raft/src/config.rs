@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::UnixMillis;
+use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 use crate::health::{Alarm, CommonSetting};

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::{
     ApplyBlocker, MemberSpec, NOON, WAIT_TIMEOUT, barrier, create_topic, leader_and_followers, run,
@@ -10,6 +10,7 @@ use crate::support::{
 };
 use raftlookupd_raft::Error;
 use raftlookupd_storage::event::{Event, Refusal};
+use tokio::time::Instant;
 
 #[test]
 fn a_write_at_any_member_is_read_at_any_other() {

@@ -317,10 +317,7 @@ impl LimiterState {
             return true;
         }
         self.not_allowed.fetch_add(1, Ordering::Relaxed);
-        if self
-            .log_limiter
-            .allows(&address.to_string(), Instant::now())
-        {
+        if self.log_limiter.allows(&address.to_string()) {
             let interface = self.limits.interface;
             let flag = interface.to_lowercase();
             tracing::warn!(client = %address, "{interface}: refused a client whose address is not in --{flag}-allow");
@@ -348,7 +345,7 @@ impl LimiterState {
                 self.evicted.fetch_add(1, Ordering::Relaxed);
                 self.log_heaviest(*heaviest);
             }
-            AdmitDecision::Full if !no_wait && self.log_limiter.allows("full", Instant::now()) => {
+            AdmitDecision::Full if !no_wait && self.log_limiter.allows("full") => {
                 tracing::warn!(
                     most = self.limits.max_connections,
                     "{}: connection limit reached, new connections wait; to allow more, raise the limit of open \
@@ -383,7 +380,7 @@ impl LimiterState {
             client,
             connections,
         } = denied;
-        if self.log_limiter.allows(&client.to_string(), Instant::now()) {
+        if self.log_limiter.allows(&client.to_string()) {
             tracing::warn!(%client, connections, most = limit, "{}: {reason}", self.limits.interface);
         }
     }

@@ -619,7 +619,7 @@ impl OwnerState {
 
     fn log_slow_start(&self, producer: &ProducerId) {
         // One key for all nsqds, because a whole fleet may restart.
-        if self.slow_start_warnings.allows("", Instant::now()) {
+        if self.slow_start_warnings.allows("") {
             tracing::warn!(
                 producer = %producer_address(producer),
                 "a starting nsqd has waited over a second for its registrations, and channels can miss the first \

@@ -2,11 +2,12 @@
 //! is stepping down. Also tracks whether this member is stepping down itself.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// The announcement of a leader that is about to step down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

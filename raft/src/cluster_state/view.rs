@@ -315,7 +315,7 @@ impl ClusterView {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use tokio::time::Instant;
 
     use super::*;
     use crate::testing::{FakeMetrics, run, settle};
@@ -411,9 +411,7 @@ mod tests {
         assert_eq!(alone.remote_leader(), None);
         let unfollowed = view(&[&[1, 2, 3]], Some(1));
         assert!(unfollowed.is_leader() && !unfollowed.leads_with_quorum(Duration::MAX));
-        unfollowed
-            .contacts()
-            .record_ack(3, std::time::Instant::now());
+        unfollowed.contacts().record_ack(3, Instant::now());
         assert!(unfollowed.leads_with_quorum(Duration::from_secs(60)));
         // Between two heartbeats.
         let between_heartbeats = FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view();
@@ -444,7 +442,7 @@ mod tests {
     fn waiting_for_another_leader_does_not_return_when_raft_stops() {
         run(async {
             let pause = Duration::from_millis(20);
-            let started_at = tokio::time::Instant::now();
+            let started_at = Instant::now();
             view(&[&[1, 2, 3]], Some(2))
                 .wait_for_leader_change(pause)
                 .await;
@@ -455,7 +453,7 @@ mod tests {
                 settle().await;
                 metrics.set_leader(None);
             };
-            let started_at = tokio::time::Instant::now();
+            let started_at = Instant::now();
             tokio::join!(view.wait_for_leader_change(pause), changes);
             assert_eq!(started_at.elapsed(), Duration::ZERO);
         });

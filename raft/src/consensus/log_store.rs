@@ -55,9 +55,7 @@ impl LogStore {
         let read_state = ReadState::default();
         read_state.leases().set_last_index(end.unwrap_or(0));
         // An earlier process may have been holding its vote for a read lease.
-        read_state
-            .leases()
-            .hold_vote(tokio::time::Instant::now().into_std());
+        read_state.leases().hold_vote(tokio::time::Instant::now());
         let durable = DurableIndex::new(end.map_or(0, |end| end.saturating_add(1)));
         LogStore {
             durable_index: durable.with_sync_times(wal.clone()),

@@ -1,7 +1,7 @@
 //! Implements openraft's network traits over [`PeerClient`].
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::error::{
@@ -16,6 +16,7 @@ use openraft::raft::{
 };
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::StepDownState;
 use crate::config::SNAPSHOT_CHUNK_TIMEOUT;
@@ -502,7 +503,7 @@ mod tests {
 
     fn network(log: &DurableIndex, sync: Duration) -> (Network, SentCommitIndexes) {
         let announced = SentCommitIndexes::default();
-        let (recorded, started_at) = (announced.clone(), tokio::time::Instant::now());
+        let (recorded, started_at) = (announced.clone(), Instant::now());
         let network = Network {
             peers: fake_peers(move |_, request| {
                 let (reply, latency) = match request {
@@ -619,9 +620,9 @@ mod tests {
             });
             // Member 2 ends its lease by acknowledging an entry of this term. The others expire.
             for (holder, term, waits) in [(2, 1, false), (3, 1, true), (2, 2, true)] {
-                let started_at = tokio::time::Instant::now();
+                let started_at = Instant::now();
                 read_state.set_vote(Some(Vote::new_committed(term, 1)));
-                assert!(read_state.leases().grant(holder, 6, started_at.into_std()));
+                assert!(read_state.leases().grant(holder, 6, started_at));
                 let mut connection = network.new_client(2, &node(2)).await;
                 for request in [with_entry.clone(), heartbeat_with_commit(7)] {
                     connection.append_entries(request, option()).await.unwrap();
@@ -649,7 +650,7 @@ mod tests {
             announce.await.unwrap();
             assert_eq!(observed(), (vec![Some(6)], 6));
             let synced = log.record_written(7);
-            let started_at = tokio::time::Instant::now();
+            let started_at = Instant::now();
             let announce = connection.append_entries(heartbeat_with_commit(7), option());
             announce.await.unwrap();
             assert_eq!(observed(), (vec![Some(6); 2], 6), "a heartbeat");
@@ -758,7 +759,7 @@ mod tests {
     fn a_snapshot_waits_until_the_follower_has_returned() {
         run(async {
             let (mut connection, _) = connection(&DurableIndex::new(7)).await;
-            let started_at = tokio::time::Instant::now();
+            let started_at = Instant::now();
             let file = tokio::fs::File::from_std(tempfile::tempfile().unwrap());
             let snapshot = Snapshot {
                 meta: Default::default(),
@@ -801,7 +802,7 @@ mod tests {
         run(async {
             for sync in [30, 150, 450].map(Duration::from_millis) {
                 let (mut connection, _) = connection_to_disk(&DurableIndex::new(8), sync).await;
-                let started_at = tokio::time::Instant::now();
+                let started_at = Instant::now();
                 replicate(&mut connection).await;
                 assert_eq!(started_at.elapsed(), sync);
             }

@@ -18,9 +18,10 @@
 //! or membership changes.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 /// Long enough for many round trips in a data centre, and short enough for a write to wait for a holder that has died.
 const LEASE_DURATION: Duration = Duration::from_millis(5);

@@ -76,7 +76,7 @@ impl ReadState {
         let vote = self.vote.lock();
         let follows = vote.is_some_and(|vote| vote.leader_id == leader);
         if follows {
-            self.leases().hold_vote(Instant::now().into_std());
+            self.leases().hold_vote(Instant::now());
         }
         follows
     }
@@ -84,9 +84,9 @@ impl ReadState {
     /// Withdraws the vote, and waits until it may be replaced.
     pub(crate) async fn withdraw_vote(&self) {
         self.set_vote(None);
-        let held_until = self.leases().vote_blocked_until(Instant::now().into_std());
+        let held_until = self.leases().vote_blocked_until(Instant::now());
         if let Some(until) = held_until {
-            tokio::time::sleep_until(until.into()).await;
+            tokio::time::sleep_until(until).await;
         }
     }
 
@@ -104,13 +104,10 @@ impl ReadState {
     pub(crate) async fn wait_for_leases_before(&self, index: u64) {
         loop {
             let ended = self.lease_ended.notified();
-            let Some(until) = self
-                .leases()
-                .entry_blocked_until(index, Instant::now().into_std())
-            else {
+            let Some(until) = self.leases().entry_blocked_until(index, Instant::now()) else {
                 return;
             };
-            let _ = tokio::time::timeout_at(until.into(), ended).await;
+            let _ = tokio::time::timeout_at(until, ended).await;
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::storage::RaftStateMachine;
 use openraft::{
@@ -22,6 +22,7 @@ use raftlookupd_storage::snapshot::{SnapshotFiles, SnapshotHeader};
 use raftlookupd_storage::{Error, ErrorClass, Result};
 use tokio::fs::File;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::cluster_state::identity::IncarnationCounter;
 use crate::consensus::applied_state::AppliedState;
@@ -655,8 +656,8 @@ mod tests {
         let store = Store::open(dir.path()).unwrap();
         let log = LogStore::new(store.log());
         let mut state_machine = StateMachine::load(&store, &log).unwrap();
-        let started_at = tokio::time::Instant::now();
-        assert!(log.read_state().leases().grant(2, 6, started_at.into_std()));
+        let started_at = Instant::now();
+        assert!(log.read_state().leases().grant(2, 6, started_at));
         for (index, waits) in [(6, false), (7, true)] {
             let entry = Entry {
                 log_id: LogId::new(LeaderId::new(1, 1), index),

@@ -23,7 +23,6 @@ use crate::election::rules::{
 use crate::election::transfer::LeadershipTransfer;
 use crate::monitor::reports::ComparisonTracker;
 use crate::peer::client::{CallError, PeerClient};
-use crate::peer::contacts::now;
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::message::{
     CommitProbeRequest, EarlyVoteRequest, Hello, PreVoteRequest, PreVoteResponse, ProbeEntryRequest,
@@ -176,7 +175,7 @@ enum VoterResponse {
 impl<C: ElectionCore> ElectionDriver<C> {
     /// Runs until Raft stops.
     pub(crate) async fn run(self: Arc<Self>, resource_limits: Arc<ResourceLimits>) {
-        let started = now();
+        let started = Instant::now();
         let mut departed: Option<DepartedLeader> = None;
         while let Some(election_state) = self.core.election_state().await {
             let leader = election_state.vote.leader_id;
@@ -504,7 +503,7 @@ impl LeaderMonitor {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
         let (view, step_down) = (&self.probe.view, &self.leadership_transfer.step_down);
-        let mut check = LeaderCheck::new(now());
+        let mut check = LeaderCheck::new(Instant::now());
         // While the cluster has no quorum, its leader may step down every few seconds.
         let warnings = LogRateLimiter::default();
         let mut last_well_connected = Instant::now();
@@ -518,7 +517,7 @@ impl LeaderMonitor {
                 last_well_connected = Instant::now();
             }
             if !view.is_leader() || step_down.is_stepping_down() {
-                check = LeaderCheck::new(now());
+                check = LeaderCheck::new(Instant::now());
                 continue;
             }
             let reason = match check.next_action(self.policy, &self.state()) {
@@ -540,7 +539,7 @@ impl LeaderMonitor {
                     format!("writes are slow, and {faster} would be a faster leader")
                 }
             };
-            let is_logged = warnings.allows(&format!("{} {reason}", view.term()), now());
+            let is_logged = warnings.allows(&format!("{} {reason}", view.term()));
             if is_logged {
                 tracing::warn!(reason, "stepping down as leader");
             }
@@ -552,7 +551,7 @@ impl LeaderMonitor {
             {
                 tracing::warn!("no other member has taken over: continuing as leader");
             }
-            check = LeaderCheck::new(now());
+            check = LeaderCheck::new(Instant::now());
         }
     }
 

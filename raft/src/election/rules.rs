@@ -33,9 +33,10 @@
 //! simpler versions of the other rules.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::cluster_state::view::is_majority;
 use crate::health::PEER_SILENCE_TIMEOUT;

@@ -12,10 +12,11 @@ mod transferee;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::StepDownState;
 use crate::cluster_state::view::ClusterView;

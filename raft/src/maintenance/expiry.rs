@@ -85,7 +85,7 @@ pub(crate) struct ExpiryTask {
 impl ExpiryTask {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        let started_at = std::time::Instant::now();
+        let started_at = Instant::now();
         let mut grace = GracePeriod::default();
         loop {
             tokio::time::sleep(EXPIRY_INTERVAL).await;

@@ -8,7 +8,9 @@
 
 mod rules;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::cluster_state::identity::OwnMembership;
 use crate::config::StartupStatus;

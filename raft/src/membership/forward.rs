@@ -1,7 +1,9 @@
 //! Forwards an operator's change to the leader, which may be this member.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
 use crate::error::{Error, Result};

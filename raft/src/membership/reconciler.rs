@@ -57,12 +57,12 @@ impl VoterReconciler {
 
     /// Asks the leader to record this member's address and to promote it, until both are done.
     async fn reconcile(&self) {
-        let mut last_logged = std::time::Instant::now();
+        let mut last_logged = tokio::time::Instant::now();
         while !self.is_reconciled() {
             if let Err(error) = self.request_promotion().await
                 && last_logged.elapsed() > WAITING_LOG_INTERVAL
             {
-                last_logged = std::time::Instant::now();
+                last_logged = tokio::time::Instant::now();
                 tracing::info!(error, "waiting to be admitted as a voter");
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

@@ -4,9 +4,10 @@
 //! nothing through no fault of the members. A new leader first gives every member the full timeout.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::health::PEER_SILENCE_TIMEOUT;
 

@@ -51,7 +51,7 @@ pub(crate) fn unrecorded_absence(
         return None;
     }
     let silence = contacts.get(batch.member)?.last_silence?;
-    let now = Instant::now().into_std();
+    let now = Instant::now();
     let just_ended = now.duration_since(silence.end) < FIRST_BATCH_WINDOW;
     just_ended.then(|| Event::Away {
         member: batch.member,
@@ -135,7 +135,7 @@ impl KeepAliveTask {
                 if applied.await == Ok(true)
                     && let Some(at) = sent_at.checked_sub(status.quorum_age)
                 {
-                    self.leader_contact.record_up_to_date(at.into_std());
+                    self.leader_contact.record_up_to_date(at);
                 }
             }
             Err(error) => {
@@ -160,11 +160,7 @@ impl KeepAliveTask {
                 .collect()
         });
         let previous_leader_contact = contacts.last_leader_contact();
-        let absent = detector.detect(
-            Instant::now().into_std(),
-            previous_leader_contact,
-            &observed,
-        );
+        let absent = detector.detect(Instant::now(), previous_leader_contact, &observed);
         let at = self.clock.now();
         let mut events: Vec<Event> = absent
             .iter()
@@ -372,7 +368,7 @@ mod tests {
             let view = self.view.clone();
             self.tasks.spawn(async move {
                 loop {
-                    view.contacts().record_ack(3, Instant::now().into_std());
+                    view.contacts().record_ack(3, Instant::now());
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             });
@@ -493,7 +489,7 @@ mod tests {
                 "entry 3 is missing"
             );
             fixture.applied.send_replace(applied_point(3));
-            let before = Instant::now().into_std();
+            let before = Instant::now();
             advance_seconds(2).await;
             assert!(fixture.leader_contact.up_to_date_at() > Some(before));
         });

@@ -27,7 +27,6 @@ use crate::consensus::registry_state::RegistryState;
 use crate::health::{Alarm, CommonSetting, PEER_SILENCE_TIMEOUT, RaisedAlarm, SettingMismatch};
 use crate::membership_change::ReplicationProgress;
 use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
-use crate::peer::contacts::now;
 use crate::peer::message::{ReportRequest, StateHashResponse};
 use crate::peer::rate_limit::LogRateLimiter;
 use crate::types::PeerNode;
@@ -162,7 +161,7 @@ impl Reports {
             return;
         };
         let problem = alarm.raised_by(&self.name).summary;
-        if self.alarm_log_limiter.allows(&problem, now()) {
+        if self.alarm_log_limiter.allows(&problem) {
             tracing::error!(alarm = alarm.kind(), problem, "an alarm is raised");
         }
         self.raised_alarms.lock().insert(source, alarm);

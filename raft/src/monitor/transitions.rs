@@ -1,10 +1,11 @@
 //! Logs one line for each transition, and stops the member when Raft has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::error::Fatal;
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
 use crate::error::{FatalError, FatalSender, root_cause};

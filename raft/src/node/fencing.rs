@@ -14,11 +14,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::cluster_state::identity::{OwnMembership, relearn};
 use crate::cluster_state::view::ClusterView;

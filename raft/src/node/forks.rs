@@ -32,7 +32,6 @@ use crate::health::{Alarm, describe_rollback};
 use crate::monitor::reports::{AlarmSource, Reports};
 use crate::node::quorum_confirmation::{leader_known_at, peer_addresses, request_confirmation};
 use crate::peer::client::PeerClient;
-use crate::peer::contacts::now;
 use crate::peer::message::Hello;
 use crate::peer::rate_limit::LogRateLimiter;
 use crate::peer::verifier::PeerVerifier;
@@ -110,7 +109,7 @@ impl ForkMonitor {
                     Some(_) => MAJORITY_AGREES_ADVICE,
                     None => NO_MAJORITY_ADVICE,
                 };
-                if log_limiter.allows(advice, now()) {
+                if log_limiter.allows(advice) {
                     tracing::error!("{advice}");
                 }
             }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::data_dir::Store;
@@ -11,6 +11,7 @@ use raftlookupd_storage::feature_level::UNKNOWN_LEVEL;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, Requester, UnixMillis};
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 use crate::config::MemberConfig;
 use crate::consensus::registry_state::TopicWatch;

@@ -253,7 +253,7 @@ mod tests {
         let voters: Vec<MemberId> = (1..).take(others.len() + 1).collect();
         let view = FakeMetrics::new(&[&voters], Some(1)).view();
         // An instant in the future never gets old, however slowly the test runs.
-        let acknowledged_at = std::time::Instant::now() + Duration::from_secs(3600);
+        let acknowledged_at = Instant::now() + Duration::from_secs(3600);
         for voter in voters {
             view.contacts().record_ack(voter, acknowledged_at);
         }

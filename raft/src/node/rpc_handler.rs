@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
@@ -12,6 +12,7 @@ use openraft::raft::{
 use raftlookupd_storage::event::{BatchResult, MemberBatch};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::StepDown;
 use crate::consensus::durable_index::DurableIndex;
@@ -149,10 +150,7 @@ impl RpcHandler {
     /// Logs a message that no correct member sends, and returns the error that rejects it.
     fn reject_invalid(&self, node: &Node, from: MemberId, invalid: InvalidMessage) -> RemoteError {
         let reason = invalid.to_string();
-        if self
-            .rejection_log_limiter
-            .allows(&from.to_string(), Instant::now())
-        {
+        if self.rejection_log_limiter.allows(&from.to_string()) {
             let peer = node.peer_name(from);
             tracing::error!(peer, reason, "rejected a message from a peer");
         }

@@ -8,12 +8,13 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::backup::{BackupOrigin, encode_header};
 use raftlookupd_storage::fs::durable::AtomicFile;
 use raftlookupd_storage::registry::values::UnixMillis;
 use raftlookupd_storage::snapshot::SnapshotFiles;
+use tokio::time::Instant;
 
 use crate::consensus::applied_state::AppliedState;
 use crate::error::{Error, Result};

@@ -293,7 +293,7 @@ impl PeerClient {
             && !(found == name && matches!(refusal, ConnectionRefusal::WrongMember { id } if *id > peer))
             && self
                 .refusal_log_limiter
-                .allows(&format!("{name} {address} {refusal}"), std::time::Instant::now())
+                .allows(&format!("{name} {address} {refusal}"))
         {
             let me = self.local.identity().name;
             tracing::error!(
@@ -334,7 +334,7 @@ fn record_call(contact: &mut Contact, failure: Option<&CallError>) -> u64 {
         contact.total_failures += 1;
     } else {
         contact.consecutive_failures = 0;
-        contact.last.last_response = Some(Instant::now().into_std());
+        contact.last.last_response = Some(Instant::now());
     }
     earlier_failures
 }

@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::health::{BrokenLink, PEER_SILENCE_TIMEOUT};
 use crate::peer::links::DialHistory;
@@ -105,7 +106,7 @@ impl Contacts {
     /// Records that a peer has just sent a request.
     pub(crate) fn record_request(&self, peer: MemberId) {
         self.update(peer, |contact| {
-            let now = now();
+            let now = Instant::now();
             if let Some(last) = contact.last.last_request.replace(now)
                 && now.duration_since(last) > PEER_SILENCE_TIMEOUT
             {
@@ -139,7 +140,9 @@ impl Contacts {
 
     /// Records the broken links that a peer has just reported.
     pub(crate) fn record_link_report(&self, peer: MemberId, report: LinkReport) {
-        self.update(peer, |contact| contact.link_report = Some((report, now())));
+        self.update(peer, |contact| {
+            contact.link_report = Some((report, Instant::now()));
+        });
     }
 
     /// This member's broken links to these members.
@@ -169,7 +172,7 @@ impl Contacts {
 
     /// The reports of broken links that have arrived within this time, by sender.
     pub(crate) fn link_reports(&self, max_age: Duration) -> BTreeMap<MemberId, LinkReport> {
-        let (table, now) = (self.table(), now());
+        let (table, now) = (self.table(), Instant::now());
         let recent = |(id, contact): (&MemberId, &Contact)| {
             let (report, received_at) = contact.link_report.as_ref()?;
             (now.duration_since(*received_at) < max_age).then(|| (*id, report.clone()))
@@ -179,7 +182,7 @@ impl Contacts {
 
     /// Records that this member has just accepted a message from the leader.
     pub(crate) fn record_leader_contact(&self) {
-        self.table().last_leader_contact = Some(now());
+        self.table().last_leader_contact = Some(Instant::now());
     }
 
     /// When this member last accepted a message from the leader.
@@ -189,13 +192,13 @@ impl Contacts {
 
     /// Records that the leader, which may be this member, has announced a transfer to this member or peer.
     pub(crate) fn record_transfer(&self, transferee: MemberId) {
-        self.table().last_transfer = Some((transferee, now()));
+        self.table().last_transfer = Some((transferee, Instant::now()));
     }
 
     /// The member that is taking over the leadership just now, as planned.
     pub(crate) fn recent_transferee(&self) -> Option<MemberId> {
         let (transferee, announced_at) = self.table().last_transfer?;
-        (now().duration_since(announced_at) < HANDOVER_PERIOD).then_some(transferee)
+        (Instant::now().duration_since(announced_at) < HANDOVER_PERIOD).then_some(transferee)
     }
 
     /// Forgets the peers that have left the cluster.
@@ -220,7 +223,7 @@ impl Contacts {
         let table = self.table();
         let peers = table.peers.iter().map(|(id, contact)| (*id, contact.last));
         ContactSnapshot {
-            now: now(),
+            now: Instant::now(),
             peers: peers.collect(),
         }
     }
@@ -255,11 +258,6 @@ impl Contacts {
     fn table(&self) -> MutexGuard<'_, ContactTable> {
         self.0.lock()
     }
-}
-
-/// The present moment, by the clock that tests can pause.
-pub(crate) fn now() -> Instant {
-    tokio::time::Instant::now().into_std()
 }
 
 #[cfg(test)]

@@ -4,9 +4,10 @@
 //! firewall rule, but the next restart or election does not.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::health::BrokenLink;
 

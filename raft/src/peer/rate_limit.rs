@@ -1,9 +1,10 @@
 //! Limits repeated log lines.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Interval between two lines with the same key.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
@@ -17,7 +18,8 @@ pub struct LogRateLimiter(Mutex<BTreeMap<String, Instant>>);
 
 impl LogRateLimiter {
     /// Whether a line with this key may be logged now.
-    pub fn allows(&self, key: &str, now: Instant) -> bool {
+    pub fn allows(&self, key: &str) -> bool {
+        let now = Instant::now();
         let mut logged = self.0.lock();
         logged.retain(|_, at| now.duration_since(*at) < REPEAT_INTERVAL);
         if logged.contains_key(key) || logged.len() >= MAX_KEYS {
@@ -30,18 +32,21 @@ impl LogRateLimiter {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::advance;
+
     use super::*;
 
-    #[test]
-    fn lines_are_limited_per_key_and_in_total() {
+    #[tokio::test(start_paused = true)]
+    async fn lines_are_limited_per_key_and_in_total() {
         let limiter = LogRateLimiter::default();
-        let boot_id = Instant::now();
-        assert!(limiter.allows("a", boot_id));
-        assert!(limiter.allows("b", boot_id));
-        assert!(!limiter.allows("a", boot_id + REPEAT_INTERVAL / 2));
-        assert!(limiter.allows("a", boot_id + REPEAT_INTERVAL));
-        let later = boot_id + 2 * REPEAT_INTERVAL;
-        let logged = (0..100).filter(|key| limiter.allows(&key.to_string(), later));
+        assert!(limiter.allows("a"));
+        assert!(limiter.allows("b"));
+        advance(REPEAT_INTERVAL / 2).await;
+        assert!(!limiter.allows("a"));
+        advance(REPEAT_INTERVAL / 2).await;
+        assert!(limiter.allows("a"));
+        advance(REPEAT_INTERVAL).await;
+        let logged = (0..100).filter(|key| limiter.allows(&key.to_string()));
         assert_eq!(logged.count(), MAX_KEYS);
     }
 }

@@ -10,7 +10,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -166,7 +166,7 @@ impl<S: RpcService> Server<S> {
                     });
                 }
                 Err(error) => {
-                    if self.refusal_log_limiter.allows("accept", Instant::now()) {
+                    if self.refusal_log_limiter.allows("accept") {
                         tracing::error!(%error, "PEERS: cannot accept connections");
                     }
                     tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
@@ -312,10 +312,7 @@ impl<S: RpcService> Server<S> {
     }
 
     fn log_refusal(&self, peer: &str, remote: SocketAddr, reason: &str) {
-        if self
-            .refusal_log_limiter
-            .allows(&format!("{peer} {reason}"), Instant::now())
-        {
+        if self.refusal_log_limiter.allows(&format!("{peer} {reason}")) {
             let member = self.service.identity().name;
             tracing::error!(member, peer, %remote, reason, "refused a connection to the peer port");
         }

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::encoding::encode;
@@ -32,6 +32,7 @@ use raftlookupd_storage::feature_level::{CURRENT_LEVEL, FeatureLevel};
 use raftlookupd_storage::own_files;
 use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::peer::connection::{Connector, DialError, HandshakeOutcome, identify};
 use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};

@@ -132,8 +132,8 @@ impl Barrier {
     }
 
     /// The last time at which this member is known to have been up to date, since it started.
-    pub(crate) fn last_confirmed(&self) -> Option<std::time::Instant> {
-        self.status.lock().last_confirmed.map(Instant::into_std)
+    pub(crate) fn last_confirmed(&self) -> Option<Instant> {
+        self.status.lock().last_confirmed
     }
 
     /// The number of reads that needed no round.

@@ -82,7 +82,7 @@ impl<R: FetchReadIndex> CatchUp<R> {
                 (applied, applied_at) = (self.state.applied_index(), Instant::now());
                 self.startup.record_progress();
             }
-            let last_progress = applied_at.max(Instant::from_std(self.startup.last_progress()));
+            let last_progress = applied_at.max(self.startup.last_progress());
             if has_data && last_progress.elapsed() >= NO_PROGRESS_TIMEOUT {
                 tracing::warn!(
                     "not catching up with the leader: serving reads from local state, which may be stale"
@@ -111,10 +111,7 @@ impl<R: FetchReadIndex> CatchUp<R> {
 
     /// When a leader last sent something.
     fn last_leader_contact(&self) -> Option<Instant> {
-        self.view
-            .contacts()
-            .last_leader_contact()
-            .map(Instant::from_std)
+        self.view.contacts().last_leader_contact()
     }
 }
 

@@ -7,11 +7,12 @@
 //! its wall clock directly only when it starts, and not even then if its registry has recorded a later time: see
 //! [`start_time`].
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::registry::db::{HistoryFilter, RegistrationDb};
 use raftlookupd_storage::registry::values::UnixMillis;
+use tokio::time::Instant;
 
 /// The leader's time changes its speed by at most one part in this many.
 const SLEW_DIVISOR: u64 = 50;

@@ -411,12 +411,9 @@ impl LeaderClient {
         self.with_latency(|latency, now| latency.write_times(now))
     }
 
-    fn with_latency<T>(
-        &self,
-        action: impl FnOnce(&mut WriteLatency, std::time::Instant) -> T,
-    ) -> T {
+    fn with_latency<T>(&self, action: impl FnOnce(&mut WriteLatency, Instant) -> T) -> T {
         let leader = self.view.confirmed_leader();
-        let now = Instant::now().into_std();
+        let now = Instant::now();
         let mut latency = self.latency.lock();
         latency.set_leader(leader, now);
         action(&mut latency, now)

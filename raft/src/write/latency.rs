@@ -3,9 +3,10 @@
 //! Heartbeats are small and wait for no disk, so a leader may be followed by all members and still commit nothing. Only
 //! a committed batch proves that writes work.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::health::WriteTimes;
 

@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::histogram::{Histogram, HistogramSnapshot, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
 use crate::cluster_state::feature_levels::FeatureLevels;
 use crate::peer::message::{RemoteError, RpcResult};

@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_raft::owner::{BatchBudget, SessionOwner, SharedOwner};
 use raftlookupd_raft::{
@@ -19,6 +19,7 @@ use raftlookupd_storage::registry::db::{Notification, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tempfile::TempDir;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -35,7 +35,7 @@ impl RequestLimiter {
         if self.limiter.lock().allows(client, now) {
             return Ok(());
         }
-        if self.log_limiter.allows(&client.to_string(), now) {
+        if self.log_limiter.allows(&client.to_string()) {
             tracing::warn!(%client, "HTTP: refusing requests beyond --max-request-rate-per-client");
         }
         Err(HttpError::TooManyRequests)

@@ -18,12 +18,13 @@ mod scripts;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::wal::SyncEstimate;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use tokio::time::Instant;
 
 use super::{
     Campaign, ContactSnapshot, ElectionPolicy, ElectionState, ElectionStep, LOW_PRIORITY_PERIOD,

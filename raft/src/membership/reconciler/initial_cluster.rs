@@ -24,7 +24,7 @@ pub(crate) async fn warn_if_initial_cluster_differs(
         return;
     }
     let listed: BTreeMap<String, String> = hello.initial_cluster.iter().cloned().collect();
-    let started_at = std::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     let recorded = loop {
         let nodes = view.nodes().into_values();
         let recorded: BTreeMap<_, _> = nodes.map(|node| (node.name, node.address)).collect();

@@ -54,7 +54,7 @@ pub(crate) async fn monitor_removal(
         last_leader_contact = last_leader_contact.max(
             view.contacts()
                 .last_leader_contact()
-                .map_or(last_leader_contact, Instant::from_std),
+                .unwrap_or(last_leader_contact),
         );
         let may_be_removed =
             was_notified || last_leader_contact.elapsed() > LEADER_SILENCE_THRESHOLD;

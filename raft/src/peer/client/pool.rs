@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::peer::connection::{Connection, Connector, DialError, HandshakeOutcome, TcpMss, dial};
-use crate::peer::contacts::{Contacts, now};
+use crate::peer::contacts::Contacts;
 use crate::peer::identity::handshake::{LocalIdentity, Recipient};
 use crate::peer::links::DialHistory;
 use crate::peer::message::{ConnectionClass, Release, Response};
@@ -336,13 +336,13 @@ impl Pool {
             error => error.to_string(),
         });
         self.contacts
-            .update(to, |contact| contact.dials.record(outcome, now()));
+            .update(to, |contact| contact.dials.record(outcome, Instant::now()));
     }
 
     /// Whether a new connection to the peer has worked after this one had been idle for too long.
     fn has_successor(&self, to: MemberId, connection: &Connection) -> bool {
-        let expired_at = (connection.idle_since + IDLE_TIMEOUT).into_std();
-        now() >= expired_at && self.dial_history(to).works_since(expired_at)
+        let expired_at = connection.idle_since + IDLE_TIMEOUT;
+        Instant::now() >= expired_at && self.dial_history(to).works_since(expired_at)
     }
 
     fn dial_history(&self, to: MemberId) -> DialHistory {

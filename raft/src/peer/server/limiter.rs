@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
@@ -91,7 +90,7 @@ impl ConnectionLimiter {
         );
         drop(table);
         if let Some(client) = evicted
-            && self.log_limiter.allows(&client.to_string(), Instant::now())
+            && self.log_limiter.allows(&client.to_string())
         {
             tracing::warn!(
                 %client,

@@ -54,7 +54,7 @@ impl FetchReadIndex for ReadIndexClient {
     /// Also updates the cluster's clock.
     async fn fetch_read_index(&self) -> Option<u64> {
         let leader = self.source.voted_for()?;
-        let requested_at = Instant::now().into_std();
+        let requested_at = Instant::now();
         let wants_lease = self.use_leases && self.source.read_state.hold_vote(leader);
         let (index, is_leased) = if leader.node_id == self.source.view.own_id() {
             (
@@ -124,7 +124,7 @@ impl ReadIndexClient {
         wants_lease: bool,
     ) -> Option<(u64, bool)> {
         let (id, node) = (leader.node_id, self.source.view.node(leader.node_id)?);
-        let (requested_at, timeout) = (std::time::Instant::now(), self.source.view.rpc_timeout());
+        let (requested_at, timeout) = (Instant::now(), self.source.view.rpc_timeout());
         let response = if wants_lease {
             self.peers
                 .call(id, &node, LeaseRequest { leader }, timeout)
@@ -289,7 +289,7 @@ impl ReadIndexSource {
 
     /// Whether a lease covers a read that starts now.
     pub(super) fn has_lease(&self) -> bool {
-        let (applied, now) = (self.state.applied_index(), Instant::now().into_std());
+        let (applied, now) = (self.state.applied_index(), Instant::now());
         self.read_state.leases().covers_read(applied, now)
     }
 

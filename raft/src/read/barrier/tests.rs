@@ -134,9 +134,7 @@ fn a_lease_replaces_rounds_until_it_ends() {
         fixture.applied.send_replace(applied_point(7));
         for (last, after) in [(8, Duration::ZERO), (7, MAX_RETRY_BACKOFF)] {
             read_state.leases().set_last_index(7);
-            read_state
-                .leases()
-                .set_own_lease(7, Instant::now().into_std());
+            read_state.leases().set_own_lease(7, Instant::now());
             fixture.barrier.wait(Duration::ZERO).await.unwrap();
             assert!(fixture.is_idle());
             read_state.leases().set_last_index(last);
@@ -304,6 +302,6 @@ fn a_read_is_as_new_as_the_start_of_its_round() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         round.send(Some(0)).unwrap();
         caller.await.unwrap().unwrap();
-        assert_eq!(fixture.barrier.last_confirmed(), Some(started.into_std()));
+        assert_eq!(fixture.barrier.last_confirmed(), Some(started));
     });
 }
