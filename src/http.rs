@@ -251,25 +251,24 @@ pub(crate) struct AppState {
     pub(crate) backup_permits: Arc<Semaphore>,
     /// The sessions of nsqds.
     pub(crate) owner: OwnerHandle,
-    /// The registry, once it has loaded.
-    pub(crate) registry: watch::Receiver<Option<NodeHandle>>,
+    /// The Raft node, once its registry has loaded.
+    pub(crate) node: watch::Receiver<Option<NodeHandle>>,
     /// Reports what the member is waiting for while the registry loads.
     pub(crate) startup: StartupStatus,
 }
 
 impl AppState {
-    /// Returns the registry, after waiting briefly for it to load.
-    pub(crate) async fn registry(&self) -> Result<NodeHandle, HttpError> {
-        if let Some(registry) = &*self.registry.borrow() {
-            return Ok(registry.clone());
+    /// Returns the Raft node, after waiting briefly for its registry to load.
+    pub(crate) async fn node(&self) -> Result<NodeHandle, HttpError> {
+        if let Some(node) = &*self.node.borrow() {
+            return Ok(node.clone());
         }
-        let mut receiver = self.registry.clone();
-        let registry =
-            tokio::time::timeout(REGISTRY_LOAD_TIMEOUT, receiver.wait_for(Option::is_some))
-                .await
-                .ok()
-                .and_then(|receiver| receiver.ok()?.clone());
-        registry.ok_or_else(|| self.loading_error())
+        let mut receiver = self.node.clone();
+        let node = tokio::time::timeout(REGISTRY_LOAD_TIMEOUT, receiver.wait_for(Option::is_some))
+            .await
+            .ok()
+            .and_then(|receiver| receiver.ok()?.clone());
+        node.ok_or_else(|| self.loading_error())
     }
 
     /// The error while the registry is loading.

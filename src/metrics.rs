@@ -50,7 +50,7 @@ pub(crate) struct Metrics {
 /// Everything that is read at a scrape.
 pub(crate) struct ScrapeInput<'a> {
     /// `None` until the registry has loaded.
-    pub(crate) registry: Option<(&'a NodeHandle, QueryContext)>,
+    pub(crate) node: Option<(&'a NodeHandle, QueryContext)>,
     /// Counted in advance, since that takes several steps.
     pub(crate) producers: ProducerStates,
     pub(crate) sessions: SessionCounts,
@@ -146,18 +146,18 @@ impl Metrics {
     pub(crate) fn encode(&self, format: MetricsFormat, input: &ScrapeInput<'_>) -> String {
         let mut encoder = Encoder::new(format);
         self.process.encode(&mut encoder);
-        let node_metrics = input.registry.map(|(registry, _)| registry.metrics());
+        let node_metrics = input.node.map(|(node, _)| node.metrics());
         encode_connections(&mut encoder, input, node_metrics.as_ref());
-        let status = input.registry.map(|(registry, _)| registry.status());
+        let status = input.node.map(|(node, _)| node.status());
         cluster::encode_leader(&mut encoder, status.as_ref());
-        if let (Some((registry, lifetimes)), Some(status), Some(node_metrics)) =
-            (input.registry, &status, &node_metrics)
+        if let (Some((node, lifetimes)), Some(status), Some(node_metrics)) =
+            (input.node, &status, &node_metrics)
         {
             cluster::encode_raft(&mut encoder, status, node_metrics);
-            cluster::encode_members(&mut encoder, registry, lifetimes, status);
+            cluster::encode_members(&mut encoder, node, lifetimes, status);
             cluster::encode_peers(&mut encoder, node_metrics);
-            cluster::encode_alarms(&mut encoder, registry);
-            cluster::encode_registry(&mut encoder, registry, status);
+            cluster::encode_alarms(&mut encoder, node);
+            cluster::encode_registry(&mut encoder, node, status);
             cluster::encode_producers(&mut encoder, input.producers);
             process::encode_disk(&mut encoder, status, node_metrics);
         }

@@ -80,7 +80,7 @@ async fn run_with(
         peers,
         data_path,
     } = Listeners::bind(&config)?;
-    let (loaded, registry) = watch::channel(None);
+    let (loaded, node) = watch::channel(None);
     let connection_limits = raise_open_file_limit();
     let timeout = config.inactive_producer_timeout;
     let (_, election_timeout) = config.raft_timing();
@@ -89,7 +89,7 @@ async fn run_with(
         fast_nsqd_start: config.fast_nsqd_start,
         ..OwnerSettings::with_timeout(timeout)
     };
-    let owner = OwnerHandle::new(owner_settings, registry.clone(), metrics.clone());
+    let owner = OwnerHandle::new(owner_settings, node.clone(), metrics.clone());
     tasks.spawn(owner.clone().run(timeout));
     let startup = StartupStatus::default();
     let deps = ServerDeps {
@@ -112,13 +112,8 @@ async fn run_with(
         identify_response: identify_response(&config, &tcp, &http)?,
         tls: security.client_tls.clone(),
     };
-    let app_state = deps.into_app_state(
-        &config,
-        &tcp_state.identify_response,
-        log,
-        &security,
-        registry,
-    );
+    let app_state =
+        deps.into_app_state(&config, &tcp_state.identify_response, log, &security, node);
     let schedule = config.backup_schedule();
     let peers = PeerInterface {
         listener: peers,
@@ -139,16 +134,16 @@ async fn run_with(
     let (mut started, mut service_lock) = (None, None);
     let start = async {
         let config = |data_path| node_config(&config, &peers, peer_port, data_path);
-        let (registry, lock) = start_node(data_path, config, &owner, &peers.startup).await?;
+        let (node, lock) = start_node(data_path, config, &owner, &peers.startup).await?;
         service_lock = lock;
-        security_settings.publish(&registry);
-        started = Some(registry.clone());
+        security_settings.publish(&node);
+        started = Some(node.clone());
         tokio::select! {
-            () = registry.wait_until_caught_up() => {}
-            error = registry.wait_for_fatal_error() => return Err(Error::Fatal(error)),
+            () = node.wait_until_caught_up() => {}
+            error = node.wait_for_fatal_error() => return Err(Error::Fatal(error)),
         }
-        loaded.send_replace(Some(registry.clone()));
-        Ok(registry)
+        loaded.send_replace(Some(node.clone()));
+        Ok(node)
     };
     let mut supervisor = Supervisor {
         servers,
@@ -156,20 +151,20 @@ async fn run_with(
         panics,
     };
     let live = async {
-        let registry = supervisor.supervise(start).await?;
+        let node = supervisor.supervise(start).await?;
         supervisor
             .tasks
-            .spawn(security_settings.clone().run(registry.clone()));
+            .spawn(security_settings.clone().run(node.clone()));
         if let Some(schedule) = schedule {
             let backups = ScheduledBackups {
                 schedule,
-                registry: registry.clone(),
+                node: node.clone(),
                 metrics,
             };
             supervisor.tasks.spawn(backups.run());
         }
         supervisor
-            .supervise(async { Err(Error::Fatal(registry.wait_for_fatal_error().await)) })
+            .supervise(async { Err(Error::Fatal(node.wait_for_fatal_error().await)) })
             .await
     };
     let ended = tokio::select! {
@@ -177,14 +172,14 @@ async fn run_with(
         () = stop.cancelled() => Ok(()),
     };
     drop(service_lock);
-    if let Some(registry) = &started {
-        registry.announce_shutdown();
+    if let Some(node) = &started {
+        node.announce_shutdown();
     }
     drop(supervisor.tasks);
     notifier.notify_stopping().await;
     supervisor.servers.stop().await;
-    if let Some(registry) = started {
-        shut_down_node(registry).await;
+    if let Some(node) = started {
+        shut_down_node(node).await;
     }
     if ended.is_ok() {
         tracing::info!("stopped");
@@ -208,7 +203,7 @@ impl ServerDeps {
         identity: &IdentifyResponse,
         log: Log,
         security: &InterfaceSecurity,
-        registry: watch::Receiver<Option<NodeHandle>>,
+        node: watch::Receiver<Option<NodeHandle>>,
     ) -> AppState {
         let (_, election_timeout) = config.raft_timing();
         AppState {
@@ -230,7 +225,7 @@ impl ServerDeps {
             watch_limiter: watch_limiter(self.http_limiter.limit()),
             tcp_limiter: self.tcp_limiter,
             http_limiter: self.http_limiter,
-            registry,
+            node,
             startup: self.startup,
         }
     }
@@ -257,7 +252,7 @@ fn connection_limiter(
 fn spawn_systemd_notifier(
     tasks: &mut Tasks,
     owner: OwnerHandle,
-    mut registry: watch::Receiver<Option<NodeHandle>>,
+    mut node: watch::Receiver<Option<NodeHandle>>,
 ) -> Arc<SystemdNotifier> {
     let notifier = Arc::new(SystemdNotifier::from_environment());
     let reporting = notifier.clone();
@@ -265,7 +260,7 @@ fn spawn_systemd_notifier(
     tasks.spawn_finite(async move {
         let loaded = async {
             // The sender lives until this task is aborted.
-            let _ = registry.wait_for(Option::is_some).await;
+            let _ = node.wait_for(Option::is_some).await;
         };
         let check = || {
             owner.counts();
@@ -311,8 +306,8 @@ impl Supervisor {
     }
 }
 
-async fn shut_down_node(registry: NodeHandle) {
-    let closed = tokio::time::timeout(SHUTDOWN_TIMEOUT, registry.shutdown()).await;
+async fn shut_down_node(node: NodeHandle) {
+    let closed = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.shutdown()).await;
     if closed.is_err() {
         tracing::warn!("the registry did not close in time; no acknowledged data is lost");
     }
@@ -396,14 +391,14 @@ async fn start_node(
         dir = other;
         started = start(dir).await;
     }
-    let registry = started.map_err(|error| explain_permission_error(error, dir))?;
+    let node = started.map_err(|error| explain_permission_error(error, dir))?;
     tracing::info!("DATA: stored in {}", dir.display());
     // Never lock a directory that the operator has chosen: an nsqd may share it, and takes the same kind of lock.
     let lock = data_path
         .fallback
         .as_ref()
         .and_then(|_| ServiceLock::acquire(dir));
-    Ok((registry, lock))
+    Ok((node, lock))
 }
 
 /// Waits until another start is worth trying. The member keeps running, because it can list its nsqds without a disk.

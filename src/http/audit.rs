@@ -61,19 +61,19 @@ impl Requester {
 
     /// Adds a change to the history that the registry does not record by itself. The change has happened already, so
     /// nobody waits for the entry.
-    pub(super) fn record(&self, registry: &NodeHandle, change: impl fmt::Display) {
+    pub(super) fn record(&self, node: &NodeHandle, change: impl fmt::Display) {
         let change = change.to_string();
         if let Err(error) =
-            registry.submit_detached(Event::AdminAction { change }, Some(self.to_stored()))
+            node.submit_detached(Event::AdminAction { change }, Some(self.to_stored()))
         {
             tracing::debug!(%error, "a change could not be recorded in the history");
         }
     }
 
     /// Adds a change to the history before it happens, because this member may be unable to write afterwards.
-    pub(super) async fn record_before(&self, registry: &NodeHandle, change: impl fmt::Display) {
+    pub(super) async fn record_before(&self, node: &NodeHandle, change: impl fmt::Display) {
         let change = change.to_string();
-        let written = registry.write(
+        let written = node.write(
             Event::AdminAction { change },
             Some(self.to_stored()),
             HISTORY_WRITE_TIMEOUT,

@@ -79,7 +79,7 @@ impl<S: Sync> FromRequestParts<S> for Consistency {
 
 /// The registry, with its staleness for one read.
 pub(super) struct RegistryRead<S = NodeHandle> {
-    registry: S,
+    source: S,
     registry_state: RegistryState,
     query_context: QueryContext,
     consistency: Consistency,
@@ -95,23 +95,21 @@ pub(super) async fn begin_read(
     barrier_timeout: Duration,
 ) -> Result<RegistryRead, HttpError> {
     let started = Instant::now();
-    let registry = state.registry().await?;
+    let node = state.node().await?;
     let waited = started.elapsed();
     let is_stale = match consistency {
         Consistency::Stale => true,
         Consistency::Default => {
-            let confirmed = registry.barrier(barrier_timeout.saturating_sub(waited));
+            let confirmed = node.barrier(barrier_timeout.saturating_sub(waited));
             confirmed.await.is_err()
         }
         Consistency::Linearizable => {
-            registry
-                .barrier(BARRIER_TIMEOUT.saturating_sub(waited))
-                .await?;
+            node.barrier(BARRIER_TIMEOUT.saturating_sub(waited)).await?;
             false
         }
     };
     state.metrics.record_read(consistency.read_kind(is_stale));
-    Ok(RegistryRead::new(state, registry, consistency, is_stale))
+    Ok(RegistryRead::new(state, node, consistency, is_stale))
 }
 
 /// The empty registry of a member that has none to serve.
@@ -129,14 +127,14 @@ pub(super) fn begin_read_without_registry(
     state: &AppState,
     consistency: Consistency,
 ) -> Option<RegistryRead<NoRegistry>> {
-    if state.registry.borrow().is_some() || consistency == Consistency::Linearizable {
+    if state.node.borrow().is_some() || consistency == Consistency::Linearizable {
         return None;
     }
     let waited = state.startup.last_progress().elapsed();
     (waited >= NO_REGISTRY_DELAY).then(|| {
         state.metrics.record_read(consistency.read_kind(true));
         RegistryRead {
-            registry: NoRegistry,
+            source: NoRegistry,
             registry_state: RegistryState::Missing,
             query_context: state.query_context(unix_millis()),
             consistency,
@@ -158,7 +156,7 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
             Ok(pending) => pending,
             Err(error) => return error.into(),
         };
-        let query = CacheQuery::new(listing, &self.registry, &pending, self.query_context.now);
+        let query = CacheQuery::new(listing, &self.source, &pending, self.query_context.now);
         let cached = state.cache.get(&query).map(Ok);
         let body = match cached.or_else(|| self.build_small_listing(state, &query, &pending)) {
             Some(body) => body,
@@ -183,7 +181,7 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         pending: &PendingRegistrations,
     ) -> Option<Result<BuiltBody, HttpError>> {
         let listing = query.listing;
-        let written = self.registry.read(|db| {
+        let written = self.source.read(|db| {
             listing
                 .is_small(db, pending)
                 .then(|| listing.to_bytes(db, pending, self.query_context))
@@ -216,10 +214,10 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         let scope = || listing.pending_scope().filter(|_| query.has_pending());
         let pending = self.find_pending(state, scope).await?;
         let query = query.with_pending(&pending);
-        let (registry, query_context) = (self.registry.clone(), self.query_context);
+        let (source, query_context) = (self.source.clone(), self.query_context);
         let build = move |writer: &mut PooledWriter| {
             let sizes = PageSizes::default();
-            listing.write(&registry, &pending, sizes, query_context, writer)
+            listing.write(&source, &pending, sizes, query_context, writer)
         };
         let (validity, body) = permit.build(build).await?;
         // Insert before the permit is released, so that the next request finds the response.
@@ -272,12 +270,12 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         + Send
         + 'static,
     ) -> ApiResponse {
-        let (registry, query_context) = (self.registry.clone(), self.query_context);
+        let (source, query_context) = (self.source.clone(), self.query_context);
         let built = async {
             let permit = state.response_pools.acquire(pool, client).await?;
             let pending = self.find_pending(state, || scope).await?;
             permit
-                .build(move |writer| build(&registry, &pending, writer, query_context))
+                .build(move |writer| build(&source, &pending, writer, query_context))
                 .await
         };
         match built.await {
@@ -308,17 +306,12 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
 }
 
 impl RegistryRead {
-    fn new(
-        state: &AppState,
-        registry: NodeHandle,
-        consistency: Consistency,
-        is_stale: bool,
-    ) -> Self {
-        let staleness = is_stale.then(|| registry.staleness());
+    fn new(state: &AppState, node: NodeHandle, consistency: Consistency, is_stale: bool) -> Self {
+        let staleness = is_stale.then(|| node.staleness());
         RegistryRead {
             registry_state: RegistryState::with_staleness(staleness.unwrap_or_default()),
-            query_context: state.query_context(registry.now()),
-            registry,
+            query_context: state.query_context(node.now()),
+            source: node,
             consistency,
             staleness,
         }
@@ -329,7 +322,7 @@ impl RegistryRead {
         &self,
         query: impl FnOnce(&NodeHandle, QueryContext) -> Result<ApiResponse, HttpError>,
     ) -> ApiResponse {
-        self.mark_if_stale(query(&self.registry, self.query_context), false)
+        self.mark_if_stale(query(&self.source, self.query_context), false)
     }
 
     /// Whether no quorum has confirmed this read.
@@ -339,13 +332,13 @@ impl RegistryRead {
 
     /// Starts to watch a topic, or the list of topics.
     pub(super) fn watch(&self, topic: Option<&str>) -> TopicWatch {
-        self.registry.watch(topic)
+        self.source.watch(topic)
     }
 
     /// Returns a read of the registry's current state that relies on the barrier of this read.
     pub(super) fn without_new_barrier(&self, state: &AppState) -> RegistryRead {
-        let registry = self.registry.clone();
-        RegistryRead::new(state, registry, self.consistency, self.is_stale())
+        let node = self.source.clone();
+        RegistryRead::new(state, node, self.consistency, self.is_stale())
     }
 
     /// Repeats this read with a new barrier.
@@ -360,7 +353,7 @@ impl RegistryRead {
     pub(super) fn time_until_expiry(&self, topic: &str) -> Option<Duration> {
         let query_context = self.query_context;
         let expires_at = self
-            .registry
+            .source
             .read(|db| db.next_expiry(topic, query_context))?;
         Some(Duration::from_millis(
             expires_at.saturating_sub(query_context.now),
@@ -371,7 +364,7 @@ impl RegistryRead {
     /// stale responses anyway.
     pub(super) fn is_current(&self, max_staleness: Duration) -> bool {
         self.is_stale()
-            || (self.registry.matches_cluster() && self.registry.staleness() <= max_staleness)
+            || (self.source.matches_cluster() && self.source.staleness() <= max_staleness)
     }
 
     /// Builds a large response from many short reads of the registry, with committed state only.
@@ -389,8 +382,8 @@ impl RegistryRead {
             client,
             pool,
             None,
-            move |registry, _, writer, query_context| {
-                build(registry, writer, query_context).map(|()| false)
+            move |node, _, writer, query_context| {
+                build(node, writer, query_context).map(|()| false)
             },
         )
         .await

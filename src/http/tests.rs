@@ -43,7 +43,7 @@ impl TestMember {
             ..LogSettings::default()
         };
         let (log, _) = quiet.start();
-        let (loaded, registry) = watch::channel(None);
+        let (loaded, node) = watch::channel(None);
         let metrics = Arc::new(Metrics::new());
         let timeout = Duration::from_secs(300);
         let context = AppState {
@@ -62,12 +62,8 @@ impl TestMember {
             write_timeout: Duration::from_secs(2),
             cache: ResponseCache::default(),
             backup_permits: Arc::new(Semaphore::new(1)),
-            owner: OwnerHandle::new(
-                OwnerSettings::with_timeout(timeout),
-                registry.clone(),
-                metrics,
-            ),
-            registry,
+            owner: OwnerHandle::new(OwnerSettings::with_timeout(timeout), node.clone(), metrics),
+            node,
             startup: StartupStatus::default(),
         };
         let (client, server, peer) = ClientSocket::connected_pair().await;

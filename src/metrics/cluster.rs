@@ -99,7 +99,7 @@ fn encode_proposals(encoder: &mut Encoder, proposals: &ProposalCounts) {
 
 pub(super) fn encode_members(
     encoder: &mut Encoder,
-    registry: &NodeHandle,
+    node: &NodeHandle,
     context: QueryContext,
     status: &Status,
 ) {
@@ -111,7 +111,7 @@ pub(super) fn encode_members(
             "role",
             [("voter", voters), ("learner", members.len() - voters)],
         );
-    let (away, hidden) = registry.read(|db| {
+    let (away, hidden) = node.read(|db| {
         let is_away = |id| db.member(id).is_some_and(|row| row.away.is_some());
         let away = members.iter().filter(|member| is_away(member.id)).count();
         let hidden = members
@@ -193,8 +193,8 @@ pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &NodeMetrics) {
     }
 }
 
-pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &NodeHandle) {
-    let raised = registry.alarms();
+pub(super) fn encode_alarms(encoder: &mut Encoder, node: &NodeHandle) {
+    let raised = node.alarms();
     let is_raised = |kind| raised.iter().any(|alarm| alarm.kind() == kind);
     encoder
         .gauge(
@@ -205,7 +205,7 @@ pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &NodeHandle) {
             "type",
             Alarm::KINDS.map(|kind| (kind, u8::from(is_raised(kind)))),
         );
-    let members = registry.settings_by_member();
+    let members = node.settings_by_member();
     let outliers = compare(&members).outliers;
     let differs = members
         .iter()
@@ -221,7 +221,7 @@ pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &NodeHandle) {
         "1 while registrations at this member are not committed in time, although there is a leader",
     )
     .write_value(u8::from(is_raised("writes_slow")));
-    if let Some(writes) = registry.write_times() {
+    if let Some(writes) = node.write_times() {
         encoder.gauge(
             "nsqlookup_slowest_write_seconds",
             "Time that the slowest of this member's recent writes took to commit, including a write still in progress",
@@ -230,8 +230,8 @@ pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &NodeHandle) {
     }
 }
 
-pub(super) fn encode_registry(encoder: &mut Encoder, registry: &NodeHandle, status: &Status) {
-    let totals = registry.read(|db| db.totals());
+pub(super) fn encode_registry(encoder: &mut Encoder, node: &NodeHandle, status: &Status) {
+    let totals = node.read(|db| db.totals());
     encoder
         .gauge(
             "nsqlookup_registrations",
@@ -257,7 +257,7 @@ pub(super) fn encode_registry(encoder: &mut Encoder, registry: &NodeHandle, stat
             "Registrations of topics and channels by nsqds",
         )
         .write_value(totals.claims);
-    let (idle, pinned) = registry.read(|db| db.idle_and_pinned_counts());
+    let (idle, pinned) = node.read(|db| db.idle_and_pinned_counts());
     encoder
         .gauge(
             "nsqlookup_registrations_idle",
@@ -275,7 +275,7 @@ pub(super) fn encode_registry(encoder: &mut Encoder, registry: &NodeHandle, stat
             "nsqlookup_history_entries",
             "Events in the history that /events serves",
         )
-        .write_value(registry.read(|db| db.history_len()));
+        .write_value(node.read(|db| db.history_len()));
     encoder
         .gauge(
             "nsqlookup_events_pending",
@@ -293,7 +293,7 @@ pub(super) fn encode_registry(encoder: &mut Encoder, registry: &NodeHandle, stat
             "nsqlookup_staleness_seconds",
             "Time since this member was last known to be up to date, in seconds",
         )
-        .write_value(registry.staleness().as_secs_f64());
+        .write_value(node.staleness().as_secs_f64());
 }
 
 /// Writes how many nsqds consumers find, and why they do not find the others.

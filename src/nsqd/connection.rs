@@ -506,12 +506,12 @@ mod tests {
 
     fn state() -> Arc<TcpState> {
         let metrics = Arc::new(Metrics::new());
-        let (_, registry) = tokio::sync::watch::channel(None);
+        let (_, node) = tokio::sync::watch::channel(None);
         let settings = OwnerSettings::with_timeout(Duration::from_secs(300));
         Arc::new(TcpState {
             limiter: ConnectionLimiter::new("TCP", 10),
             announce_allow: None,
-            owner: OwnerHandle::new(settings, registry, metrics.clone()),
+            owner: OwnerHandle::new(settings, node, metrics.clone()),
             metrics,
             identify_response: IdentifyResponse {
                 broadcast_address: "here".into(),

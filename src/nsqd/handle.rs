@@ -57,7 +57,7 @@ pub(crate) struct OwnerHandle {
     state: Arc<Mutex<OwnerState>>,
     batcher_waker: Arc<Notify>,
     pending: Arc<PendingSignals>,
-    registry: watch::Receiver<Option<NodeHandle>>,
+    node: watch::Receiver<Option<NodeHandle>>,
 }
 
 /// What readers can learn about pending registrations without locking the owner.
@@ -89,7 +89,7 @@ impl OwnerHandle {
     /// Creates an owner without sessions. The registry loads later.
     pub(crate) fn new(
         settings: OwnerSettings,
-        registry: watch::Receiver<Option<NodeHandle>>,
+        node: watch::Receiver<Option<NodeHandle>>,
         metrics: Arc<Metrics>,
     ) -> Self {
         let state = OwnerState::new(settings, metrics);
@@ -97,7 +97,7 @@ impl OwnerHandle {
             pending: state.pending.clone(),
             state: Arc::new(Mutex::new(state)),
             batcher_waker: Arc::default(),
-            registry,
+            node,
         }
     }
 
@@ -114,16 +114,16 @@ impl OwnerHandle {
         // After a panic, the owner may be half updated. The end of this task stops the member.
         while !self.state.is_poisoned() {
             ticks.tick().await;
-            let registry = self.registry();
+            let node = self.node();
             let discarded = {
                 let mut state = self.lock();
                 state.begin_tick();
-                state.sync_clock(registry.as_ref());
+                state.sync_clock(node.as_ref());
                 let now = state.now();
-                match &registry {
-                    Some(registry) => {
-                        let has_quorum = registry.staleness() < MAX_STALENESS;
-                        registry.read(|db| state.owner.tick(now, Some(db), has_quorum));
+                match &node {
+                    Some(node) => {
+                        let has_quorum = node.staleness() < MAX_STALENESS;
+                        node.read(|db| state.owner.tick(now, Some(db), has_quorum));
                     }
                     None => state.owner.tick(now, None, false),
                 }
@@ -148,11 +148,11 @@ impl OwnerHandle {
     ) -> OpenSession {
         let (close, closed) = oneshot::channel();
         let (session, reply) = {
-            let registry = self.registry();
+            let node = self.node();
             let mut state = self.lock();
-            state.sync_clock(registry.as_ref());
+            state.sync_clock(node.as_ref());
             let now = state.now();
-            let can_commit = can_commit(registry.as_ref(), ChangeKind::Addition, now);
+            let can_commit = can_commit(node.as_ref(), ChangeKind::Addition, now);
             let (session, reply) =
                 state
                     .owner
@@ -238,13 +238,13 @@ impl OwnerHandle {
             return SharedPending::default();
         }
         // The registry may have appeared since the request began, but its response will not contain it.
-        let registry = self
-            .registry()
+        let node = self
+            .node()
             .filter(|_| registry_state != RegistryState::Missing);
-        let registry = registry.as_ref();
+        let node = node.as_ref();
         let current_version = || ScanVersion {
             registry_state,
-            registry_revision: read_or_empty(registry, |db| {
+            registry_revision: read_or_empty(node, |db| {
                 topic.map_or(db.revision(), |topic| db.topic_revision(topic))
             }),
             owner_revision: self.pending.revision.load(Ordering::Acquire),
@@ -255,11 +255,11 @@ impl OwnerHandle {
             let has_quorum = registry_state == RegistryState::Current;
             let mut scan = PendingScan::new(scope.clone(), context, has_quorum);
             loop {
-                if let Some(found) = self.step_scan(&mut scan, registry) {
+                if let Some(found) = self.step_scan(&mut scan, node) {
                     let next_expiry = |db: &RegistrationDb| db.next_expiry(topic?, context);
                     return ScanResult {
                         version,
-                        expires_at: read_or_empty(registry, next_expiry),
+                        expires_at: read_or_empty(node, next_expiry),
                         found,
                     };
                 }
@@ -273,10 +273,10 @@ impl OwnerHandle {
     fn step_scan(
         &self,
         scan: &mut PendingScan,
-        registry: Option<&NodeHandle>,
+        node: Option<&NodeHandle>,
     ) -> Option<PendingRegistrations> {
         let state = self.lock();
-        read_or_empty(registry, |db| scan.step(&state.owner, db))
+        read_or_empty(node, |db| scan.step(&state.owner, db))
     }
 
     /// Returns a receiver that is notified when the pending registrations may have changed.
@@ -286,9 +286,9 @@ impl OwnerHandle {
 
     /// Counts sessions, for metrics.
     pub(crate) fn counts(&self) -> SessionCounts {
-        let registry = self.registry();
+        let node = self.node();
         let state = self.lock();
-        let counts = read_or_empty(registry.as_ref(), |db| state.owner.counts(Some(db)));
+        let counts = read_or_empty(node.as_ref(), |db| state.owner.counts(Some(db)));
         SessionCounts {
             open: counts.sessions,
             surplus_sessions: counts.surplus_sessions,
@@ -305,14 +305,12 @@ impl OwnerHandle {
         change: ChangeKind,
         command: impl FnOnce(&mut Owner, Now, Option<&RegistrationDb>, bool) -> CommandReply,
     ) -> PendingReply {
-        let registry = self.registry();
+        let node = self.node();
         let mut state = self.lock();
         let now = state.now();
-        let can_commit = can_commit(registry.as_ref(), change, now);
-        let reply = match &registry {
-            Some(registry) => {
-                registry.read(|db| command(&mut state.owner, now, Some(db), can_commit))
-            }
+        let can_commit = can_commit(node.as_ref(), change, now);
+        let reply = match &node {
+            Some(node) => node.read(|db| command(&mut state.owner, now, Some(db), can_commit)),
             None => command(&mut state.owner, now, None, can_commit),
         };
         self.prepare_wait(state, reply, None)
@@ -387,17 +385,17 @@ impl OwnerHandle {
         mut ticket: TicketGuard,
         deadline: Instant,
     ) -> Result<PendingReply, Verdict> {
-        let Some(registry) = self.registry() else {
+        let Some(node) = self.node() else {
             return Err(ticket.expire());
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
-        if registry.barrier(remaining).await.is_err() {
+        if node.barrier(remaining).await.is_err() {
             return Err(ticket.expire());
         }
         ticket.is_armed = false;
         let mut state = self.lock();
         let now = state.now();
-        let reply = registry.read(|db| state.owner.confirm(now, ticket.ticket, db));
+        let reply = node.read(|db| state.owner.confirm(now, ticket.ticket, db));
         // The deadline covers the whole command, because nsqd waits for only one second.
         Ok(self.prepare_wait(state, reply, Some(deadline)))
     }
@@ -429,8 +427,8 @@ impl OwnerHandle {
         }
     }
 
-    fn registry(&self) -> Option<NodeHandle> {
-        self.registry.borrow().clone()
+    fn node(&self) -> Option<NodeHandle> {
+        self.node.borrow().clone()
     }
 
     /// Ignores poisoning. The tick task detects it, and stops the member.
@@ -483,25 +481,25 @@ enum ChangeKind {
 }
 
 /// Whether a command may be committed in time.
-fn can_commit(registry: Option<&NodeHandle>, change: ChangeKind, now: Now) -> bool {
-    let Some(registry) = registry else {
+fn can_commit(node: Option<&NodeHandle>, change: ChangeKind, now: Now) -> bool {
+    let Some(node) = node else {
         // A member that has just started may be about to finish loading.
         return now.monotonic < STALL_TIMEOUT;
     };
     let has_space = match change {
-        ChangeKind::Addition => !registry.is_read_only(),
-        ChangeKind::Removal => registry.accepts_removals(),
+        ChangeKind::Addition => !node.is_read_only(),
+        ChangeKind::Removal => node.accepts_removals(),
     };
-    has_space && registry.has_leader(STALL_TIMEOUT)
+    has_space && node.has_leader(STALL_TIMEOUT)
 }
 
 /// Runs a short query on the registry or, without one, on an empty registry.
 pub(crate) fn read_or_empty<T>(
-    registry: Option<&NodeHandle>,
+    node: Option<&NodeHandle>,
     query: impl FnOnce(&RegistrationDb) -> T,
 ) -> T {
-    match registry {
-        Some(registry) => registry.read(query),
+    match node {
+        Some(node) => node.read(query),
         None => query(&EMPTY_REGISTRY),
     }
 }
@@ -553,9 +551,9 @@ impl OwnerState {
     }
 
     /// Reads the cluster's clock, if the registry has loaded.
-    fn sync_clock(&mut self, registry: Option<&NodeHandle>) {
-        if let Some(registry) = registry {
-            self.set_clock(registry.now());
+    fn sync_clock(&mut self, node: Option<&NodeHandle>) {
+        if let Some(node) = node {
+            self.set_clock(node.now());
         }
     }
 

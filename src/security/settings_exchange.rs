@@ -39,7 +39,7 @@ impl LocalSecuritySettings {
     }
 
     /// Passes the current settings to the Raft node, from which the other members collect them.
-    pub(crate) fn publish(&self, registry: &NodeHandle) {
+    pub(crate) fn publish(&self, node: &NodeHandle) {
         let rules = self
             .auth
             .iter()
@@ -47,16 +47,16 @@ impl LocalSecuritySettings {
         let expiries = self.metrics.certificate_expiries().into_iter();
         let expiries = expiries.map(|(flag, seconds)| expiry_setting(flag, seconds));
         let settings = self.flags.iter().cloned().chain(rules).chain(expiries);
-        registry.report_security_settings(settings.collect());
+        node.report_security_settings(settings.collect());
     }
 
     /// Runs for as long as the member does.
-    pub(crate) async fn run(self, registry: NodeHandle) {
+    pub(crate) async fn run(self, node: NodeHandle) {
         let mut logged = Vec::new();
         loop {
             tokio::time::sleep(COMPARE_INTERVAL).await;
-            self.publish(&registry);
-            let warnings = compare(&registry.settings_by_member()).warnings;
+            self.publish(&node);
+            let warnings = compare(&node.settings_by_member()).warnings;
             for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
                 tracing::warn!("{warning}");
             }

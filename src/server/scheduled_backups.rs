@@ -37,20 +37,20 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// The scheduled backups of one member.
 pub(super) struct ScheduledBackups {
     pub(super) schedule: BackupSchedule,
-    pub(super) registry: NodeHandle,
+    pub(super) node: NodeHandle,
     pub(super) metrics: Arc<Metrics>,
 }
 
 impl ScheduledBackups {
     /// Runs while the member runs. A follower only checks its directory, because it may become the leader later.
     pub(super) async fn run(self) {
-        let prefix = file_prefix(&self.registry.status().cluster_id);
+        let prefix = file_prefix(&self.node.status().cluster_id);
         let retry_delay = RETRY_DELAY.min(self.schedule.interval);
         let recent = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < retry_delay);
         let (mut failed, mut checked, mut is_unusable) = (None, None, false);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let is_leader = self.registry.leads_with_quorum(MAX_QUORUM_AGE);
+            let is_leader = self.node.leads_with_quorum(MAX_QUORUM_AGE);
             // An operator who has just created the directory should not have to wait for the retry delay.
             let is_usable_again = is_unusable && self.newest_backup_time(&prefix).await.is_ok();
             if !is_usable_again && (recent(failed) || !is_leader && recent(checked)) {
@@ -77,7 +77,7 @@ impl ScheduledBackups {
                     );
                 }
             }
-            self.registry.report_backup_error(done.err());
+            self.node.report_backup_error(done.err());
         }
     }
 
@@ -85,7 +85,7 @@ impl ScheduledBackups {
     /// going back a little.
     fn max_plausible_time(&self) -> u64 {
         let interval = to_millis(self.schedule.interval);
-        self.registry.now().saturating_add(interval)
+        self.node.now().saturating_add(interval)
     }
 
     /// The time of the newest backup in the directory, in milliseconds.
@@ -114,12 +114,12 @@ impl ScheduledBackups {
     fn record_backup(&self, cluster_time: u64) {
         let wall_time = cluster_time
             .saturating_add(unix_millis())
-            .saturating_sub(self.registry.now());
+            .saturating_sub(self.node.now());
         self.metrics.record_backup(wall_time / 1000);
     }
 
     async fn take_if_due(&self, prefix: &str, newest: Option<u64>) -> Result<(), String> {
-        let now = self.registry.now();
+        let now = self.node.now();
         let interval = self.schedule.interval.as_millis();
         if newest.is_some_and(|newest| u128::from(now.abs_diff(newest)) < interval) {
             return Ok(());
@@ -136,7 +136,7 @@ impl ScheduledBackups {
             prune(dir, prefix, keep, max_plausible_time)
         })
         .await?;
-        self.record_backup(self.registry.now());
+        self.record_backup(self.node.now());
         tracing::info!(
             file = %path.display(),
             bytes,
@@ -148,9 +148,9 @@ impl ScheduledBackups {
     }
 
     async fn take_backup(&self, prefix: &str) -> Result<(PathBuf, u64), Error> {
-        self.registry.barrier(BARRIER_TIMEOUT).await?;
+        self.node.barrier(BARRIER_TIMEOUT).await?;
         let taken = self
-            .registry
+            .node
             .backup(version::RAFTLOOKUPD_VERSION, false)
             .await?;
         let path = self.schedule.dir.join(file_name(prefix, &taken.origin));

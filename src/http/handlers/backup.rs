@@ -42,24 +42,24 @@ async fn take_backup(
         .clone()
         .try_acquire_owned()
         .map_err(|_| HttpError::Busy)?;
-    let registry = state.registry().await?;
+    let node = state.node().await?;
     let stale = consistency == Consistency::Stale;
     if !stale {
-        registry.barrier(BARRIER_TIMEOUT).await?;
+        node.barrier(BARRIER_TIMEOUT).await?;
     }
     state.metrics.record_read(if stale {
         ReadKind::Stale
     } else {
         ReadKind::Linearizable
     });
-    let staleness = stale.then(|| registry.staleness());
-    let backup = registry
+    let staleness = stale.then(|| node.staleness());
+    let backup = node
         .backup(version::RAFTLOOKUPD_VERSION, stale)
         .await
         .inspect_err(|error| tracing::warn!(%error, "a backup could not be taken"))?;
     let (index, bytes) = (backup.origin.index, backup.total_bytes());
     tracing::info!(index, bytes, stale, "sending a backup over HTTP");
-    requester.record(&registry, "backup");
+    requester.record(&node, "backup");
     let response = ApiResponse::backup(axum::body::Body::new(BackupBody::new(backup, permit)));
     Ok(match staleness {
         Some(staleness) => response.mark_stale(StaleReason::Requested, staleness),

@@ -124,10 +124,10 @@ pub(in crate::http) async fn submit_event(
     };
     let change = to_cli_command(&event);
     let changed: Result<(), HttpError> = async {
-        let registry = state.registry().await?;
-        prepare(&registry, &mut event, state.write_timeout).await?;
-        let deletes_pending = deletes_pending_channel(state, &registry, &event).await;
-        let written = registry.write(event, Some(requester.to_stored()), state.write_timeout);
+        let node = state.node().await?;
+        prepare(&node, &mut event, state.write_timeout).await?;
+        let deletes_pending = deletes_pending_channel(state, &node, &event).await;
+        let written = node.write(event, Some(requester.to_stored()), state.write_timeout);
         match written.await {
             Err(Error::EventRejected(Refusal::ChannelNotFound)) if deletes_pending => Ok(()),
             written => Ok(written?),
@@ -139,7 +139,7 @@ pub(in crate::http) async fn submit_event(
 }
 
 /// Whether the event deletes a channel that this member lists although the registry does not have it.
-async fn deletes_pending_channel(state: &AppState, registry: &NodeHandle, event: &Event) -> bool {
+async fn deletes_pending_channel(state: &AppState, node: &NodeHandle, event: &Event) -> bool {
     let Event::DeleteChannel { topic, channel } = event else {
         return false;
     };
@@ -149,22 +149,18 @@ async fn deletes_pending_channel(state: &AppState, registry: &NodeHandle, event:
         return false;
     }
     let scope = PendingScope::Channels(topic.as_str().into());
-    let context = state.query_context(registry.now());
+    let context = state.query_context(node.now());
     let pending = state.owner.find_pending(&scope, registry_state, context);
     pending.await.channels.contains(channel.as_str())
 }
 
 /// Completes and checks a change that depends on the registry.
-async fn prepare(
-    registry: &NodeHandle,
-    event: &mut Event,
-    timeout: Duration,
-) -> Result<(), HttpError> {
+async fn prepare(node: &NodeHandle, event: &mut Event, timeout: Duration) -> Result<(), HttpError> {
     match event {
         Event::Tombstone { at, .. } => {
             // The barrier also updates the cluster's clock.
-            registry.barrier(timeout).await?;
-            *at = registry.now();
+            node.barrier(timeout).await?;
+            *at = node.now();
         }
         // Only listed names can be pinned, so that a misspelt one is an error. Pins outlive their names.
         Event::Pin {
@@ -172,8 +168,8 @@ async fn prepare(
             channel,
             pinned: true,
         } => {
-            registry.barrier(timeout).await?;
-            let is_listed = registry.read(|db| {
+            node.barrier(timeout).await?;
+            let is_listed = node.read(|db| {
                 let mut channels = db.channels(topic)?;
                 let channel = channel.as_ref();
                 Some(channel.is_none_or(|channel| channels.any(|name| name == channel)))

@@ -31,8 +31,8 @@ const MAX_ADDRESS_LEN: usize = 262;
 pub(in crate::http) async fn members(
     State(state): State<SharedState>,
 ) -> Result<ApiResponse, HttpError> {
-    let registry = state.registry().await?;
-    let progress: BTreeMap<u64, ReplicationProgress> = registry
+    let node = state.node().await?;
+    let progress: BTreeMap<u64, ReplicationProgress> = node
         .progress()
         .await
         .unwrap_or_default()
@@ -40,7 +40,7 @@ pub(in crate::http) async fn members(
         .map(|peer| (peer.id, *peer))
         .collect();
     let progress_of = |id| progress.get(&id);
-    let status = registry.status();
+    let status = node.status();
     if status.members.is_empty() {
         // This member has just joined, and learns the membership from the log.
         return Err(HttpError::Loading(None));
@@ -65,7 +65,7 @@ pub(in crate::http) async fn members(
         leader: status.leader,
         feature_level: status.feature_level,
         members: members.collect(),
-        security_flags: flags_in_use(&registry.settings_by_member()),
+        security_flags: flags_in_use(&node.settings_by_member()),
     })
 }
 
@@ -122,16 +122,16 @@ pub(in crate::http) async fn change_membership(
 ) -> Result<ApiResponse, HttpError> {
     let command = format!("cluster {change}");
     let changed: Result<AffectedMember, HttpError> = async {
-        let registry = state.registry().await?;
-        let removes_itself = removes_this_member(&change, &registry);
+        let node = state.node().await?;
+        let removes_itself = removes_this_member(&change, &node);
         if removes_itself {
-            requester.record_before(&registry, &command).await;
+            requester.record_before(&node, &command).await;
         }
-        let changed = registry
+        let changed = node
             .change_membership(change, MEMBERSHIP_CHANGE_TIMEOUT)
             .await?;
         if !removes_itself {
-            requester.record(&registry, &command);
+            requester.record(&node, &command);
         }
         Ok(changed)
     }
@@ -142,10 +142,10 @@ pub(in crate::http) async fn change_membership(
 }
 
 /// Whether the change removes this member, which can then no longer write to the registry.
-fn removes_this_member(change: &MembershipChange, registry: &NodeHandle) -> bool {
+fn removes_this_member(change: &MembershipChange, node: &NodeHandle) -> bool {
     let MembershipChange::Remove { member, .. } = change else {
         return false;
     };
-    let own = registry.status();
+    let own = node.status();
     *member == own.name || *member == own.id.to_string()
 }

@@ -47,13 +47,13 @@ pub(in crate::http) async fn explain(
         &client,
         PoolKind::Topic,
         Some(PendingScope::Lookup(topic.as_str().into())),
-        move |registry, pending, writer, query_context| {
-            let explain_context = explain_context(registry, query_context);
+        move |node, pending, writer, query_context| {
+            let explain_context = explain_context(node, query_context);
             // An explanation lists no channels, and its order has no meaning.
             let mut has_pending = !pending.topics.is_empty();
             let found = if let Some(producer) = producer {
                 explain_one(
-                    registry,
+                    node,
                     &owner,
                     pending,
                     &topic,
@@ -69,7 +69,7 @@ pub(in crate::http) async fn explain(
                 has_pending |= !pending.nsqds.is_empty() || !pending.hidden.is_empty();
                 let since_last_ping = |producer: &ProducerId| owner.since_last_ping(producer);
                 listing::write_explanation(
-                    registry,
+                    node,
                     pending,
                     &topic,
                     query_context,
@@ -80,7 +80,7 @@ pub(in crate::http) async fn explain(
             };
             found
                 .map(|()| has_pending)
-                .ok_or_else(|| not_found(registry, &topic, &explain_context))
+                .ok_or_else(|| not_found(node, &topic, &explain_context))
         },
     );
     Ok(long.await)
@@ -88,7 +88,7 @@ pub(in crate::http) async fn explain(
 
 /// Returns `None` if the topic is not listed.
 fn explain_one(
-    registry: &NodeHandle,
+    node: &NodeHandle,
     owner: &OwnerHandle,
     pending: &PendingRegistrations,
     topic: &str,
@@ -100,7 +100,7 @@ fn explain_one(
         id.broadcast_address == requested.broadcast_address
             && [id.tcp_port, nsqd.producer.info.http_port].contains(&requested.tcp_port)
     });
-    let (explanation, of_topic) = registry.read(|db| {
+    let (explanation, of_topic) = node.read(|db| {
         let known = db.find_producer(&requested.broadcast_address, requested.tcp_port);
         (
             db.explain(topic, known.unwrap_or(requested), query_context),
@@ -134,8 +134,8 @@ fn explain_one(
 }
 
 /// The error for a topic that is not listed, with who deleted it if that is known.
-fn not_found(registry: &NodeHandle, topic: &str, context: &ExplainContext) -> HttpError {
-    let deletion = registry.read(|db| db.last_deletion(topic).cloned());
+fn not_found(node: &NodeHandle, topic: &str, context: &ExplainContext) -> HttpError {
+    let deletion = node.read(|db| db.last_deletion(topic).cloned());
     deletion.map_or(HttpError::TopicNotFound, |deletion| {
         let member = deletion.member.map(|member| context.member_name(member));
         let what = event_summary(&deletion, member.as_deref().unwrap_or_default());
@@ -144,21 +144,18 @@ fn not_found(registry: &NodeHandle, topic: &str, context: &ExplainContext) -> Ht
     })
 }
 
-pub(super) fn explain_context(
-    registry: &NodeHandle,
-    query_context: QueryContext,
-) -> ExplainContext {
-    let names: BTreeMap<_, _> = registry
+pub(super) fn explain_context(node: &NodeHandle, query_context: QueryContext) -> ExplainContext {
+    let names: BTreeMap<_, _> = node
         .status()
         .members
         .into_iter()
         .map(|member| (member.id, member.name))
         .collect();
     ExplainContext {
-        local_member: registry.member_id(),
+        local_member: node.member_id(),
         names,
         now: query_context.now,
-        is_read_only: registry.is_read_only(),
+        is_read_only: node.is_read_only(),
     }
 }
 
@@ -203,9 +200,9 @@ pub(in crate::http) async fn events(
     let topic = query.get("topic").map(Into::into);
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
     let is_stale = read.is_stale();
-    Ok(read.respond_small(|registry, query_context| {
-        let explain_context = explain_context(registry, query_context);
-        let (entries, next) = registry.read(|db| {
+    Ok(read.respond_small(|node, query_context| {
+        let explain_context = explain_context(node, query_context);
+        let (entries, next) = node.read(|db| {
             // Either port of a connected nsqd will do.
             let known = producer.as_ref().and_then(|producer| {
                 db.find_producer(&producer.broadcast_address, producer.tcp_port)
@@ -278,8 +275,8 @@ pub(in crate::http) async fn idle(
         .transpose()
         .map_err(|_| HttpError::InvalidArg("DRY_RUN"))?;
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
-    Ok(read.respond_small(|registry, _| {
-        ApiResponse::json(&registry.read(|db| idle_names(db, dry_run.map(to_millis))))
+    Ok(read.respond_small(|node, _| {
+        ApiResponse::json(&node.read(|db| idle_names(db, dry_run.map(to_millis))))
     }))
 }
 

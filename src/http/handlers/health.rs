@@ -61,14 +61,14 @@ pub(in crate::http) async fn readyz(
     State(state): State<SharedState>,
     query: QueryParams,
 ) -> ApiResponse {
-    let registry = state.registry.borrow().clone();
-    let mut checks = vec![ProbeCheck::new("loaded", registry.is_some(), || {
+    let node = state.node.borrow().clone();
+    let mut checks = vec![ProbeCheck::new("loaded", node.is_some(), || {
         let reason = state.loading_error().reason().map(Cow::into_owned);
         reason.unwrap_or_else(|| "the member is reading its data".into())
     })];
     let (sync, verbose) = (is_set(&query, "sync"), is_set(&query, "verbose"));
-    if sync || verbose && registry.is_some() {
-        let failure = quorum_failure(registry.as_ref()).await;
+    if sync || verbose && node.is_some() {
+        let failure = quorum_failure(node.as_ref()).await;
         // Without a quorum, lookups are still served.
         if sync || failure.is_some() {
             checks.push(ProbeCheck {
@@ -79,26 +79,23 @@ pub(in crate::http) async fn readyz(
         }
     }
     if sync {
-        checks.extend(sync_checks(registry.as_ref()));
+        checks.extend(sync_checks(node.as_ref()));
     }
     probe_response("readyz", &checks, verbose)
 }
 
 /// Why there is no leader with a quorum; `None` if there is one.
-async fn quorum_failure(registry: Option<&NodeHandle>) -> Option<String> {
-    match registry {
+async fn quorum_failure(node: Option<&NodeHandle>) -> Option<String> {
+    match node {
         None => Some("no leader with a quorum is known".into()),
-        Some(registry) if registry.status().leader.is_some() => None,
-        Some(registry) => registry
-            .health(LEADER_REPORT_TIMEOUT)
-            .await
-            .quorum_problem(),
+        Some(node) if node.status().leader.is_some() => None,
+        Some(node) => node.health(LEADER_REPORT_TIMEOUT).await.quorum_problem(),
     }
 }
 
-fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
-    let alarms = registry.map(NodeHandle::alarms).unwrap_or_default();
-    let writes = registry.and_then(NodeHandle::write_times);
+fn sync_checks(node: Option<&NodeHandle>) -> [ProbeCheck; 2] {
+    let alarms = node.map(NodeHandle::alarms).unwrap_or_default();
+    let writes = node.and_then(NodeHandle::write_times);
     let slow = writes
         .filter(|writes| writes.slow_for.is_some())
         .map(|writes| format!("they take {}", human_duration(writes.slowest)));
@@ -106,14 +103,14 @@ fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
         Alarm::WritesFail(reason) => Some(reason.clone()),
         _ => None,
     });
-    let in_sync = registry
+    let in_sync = node
         .is_some_and(|node| node.matches_cluster() && node.staleness() <= MAX_STALENESS)
         && !alarms
             .iter()
             .any(|alarm| matches!(alarm, Alarm::ReadsFail(_)));
     [
         ProbeCheck::new("sync", in_sync, || {
-            registry.map_or(
+            node.map_or(
                 "the member has not loaded its data".into(),
                 describe_staleness,
             )
@@ -127,15 +124,14 @@ fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
 }
 
 /// How stale the member is, and its alarms: one of them may be the reason, such as a full disk.
-fn describe_staleness(registry: &NodeHandle) -> String {
-    let (time, name) = (human_duration(registry.staleness()), registry.status().name);
+fn describe_staleness(node: &NodeHandle) -> String {
+    let (time, name) = (human_duration(node.staleness()), node.status().name);
     let mut parts = vec![format!("changes of the last {time} may be missing")];
-    if !registry.matches_cluster() {
+    if !node.matches_cluster() {
         parts.push("the registry is not known to match the cluster's".into());
     }
     parts.extend(
-        registry
-            .alarms()
+        node.alarms()
             .iter()
             .map(|alarm| alarm.raised_by(&name).summary),
     );
@@ -177,12 +173,12 @@ pub(in crate::http) async fn cluster_health(
     State(state): State<SharedState>,
 ) -> Result<ApiResponse, HttpError> {
     // A probe does not wait for the registry to load.
-    let registry = state
-        .registry
+    let node = state
+        .node
         .borrow()
         .clone()
         .ok_or_else(|| state.loading_error())?;
-    let health = registry.health(LEADER_REPORT_TIMEOUT).await;
+    let health = node.health(LEADER_REPORT_TIMEOUT).await;
     let problems = health.problems();
     let (healthy, writes) = (problems.is_empty(), health.write_times);
     let voter_change = health.voter_change.clone();
@@ -199,8 +195,8 @@ pub(in crate::http) async fn cluster_health(
         slowest_write_ms: writes.map(|writes| writes.slowest.as_millis() as u64),
         writes_slow: writes.is_some_and(|writes| writes.slow_for.is_some()),
         complaints: problems,
-        warnings: compare(&registry.settings_by_member()).warnings,
-        notices: notices(&registry),
+        warnings: compare(&node.settings_by_member()).warnings,
+        notices: notices(&node),
         alarms: alarms
             .map(|alarm| MemberAlarm {
                 member: alarm.member,
@@ -214,11 +210,11 @@ pub(in crate::http) async fn cluster_health(
 }
 
 /// What may become a problem later. These are not among the warnings, for each of which the doctor fails.
-fn notices(registry: &NodeHandle) -> Vec<String> {
-    let settings = registry.settings_by_member();
+fn notices(node: &NodeHandle) -> Vec<String> {
+    let settings = node.settings_by_member();
     let mut notices = expiry_warnings(&settings, unix_millis() / 1000);
     if let Some((name, _)) = settings.first() {
-        notices.extend(clock_warning(name, unix_millis(), registry.now()));
+        notices.extend(clock_warning(name, unix_millis(), node.now()));
     }
     notices
 }

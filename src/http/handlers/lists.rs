@@ -141,13 +141,13 @@ async fn serve_nsqds<S: RegistrySource + Clone + Send + Sync + 'static>(
         client,
         PoolKind::Registry,
         Some(PendingScope::Connections),
-        move |registry, pending, writer, query_context| {
+        move |node, pending, writer, query_context| {
             listing::write_nsqds(
-                registry,
+                node,
                 pending,
                 PageSizes::default(),
                 query_context,
-                &explain_context(registry, query_context),
+                &explain_context(node, query_context),
                 connections,
                 writer,
             )?;
@@ -175,10 +175,10 @@ pub(in crate::http) async fn scrape_targets(
         &state,
         &client,
         PoolKind::Registry,
-        move |registry, writer, query_context| {
+        move |node, writer, query_context| {
             let sizes = PageSizes::default();
             Ok(listing::write_scrape_targets(
-                registry,
+                node,
                 sizes,
                 query_context,
                 port,
@@ -201,14 +201,9 @@ pub(in crate::http) async fn pinned(
         &state,
         &client,
         PoolKind::Registry,
-        move |registry, writer, _| {
+        move |node, writer, _| {
             let sizes = PageSizes::default();
-            Ok(listing::write_pinned(
-                registry,
-                sizes,
-                set.as_deref(),
-                writer,
-            )?)
+            Ok(listing::write_pinned(node, sizes, set.as_deref(), writer)?)
         },
     );
     Ok(future.await)

@@ -45,9 +45,9 @@ pub(in crate::http) async fn set_log_level(
         requester.log(&change, &Ok(()));
     }
     if level != before
-        && let Some(registry) = &*state.registry.borrow()
+        && let Some(node) = &*state.node.borrow()
     {
-        requester.record(registry, &change);
+        requester.record(node, &change);
     }
     ApiResponse::json(&level.number())
 }

@@ -20,9 +20,9 @@ pub(in crate::http) async fn metrics(
     State(state): State<SharedState>,
     headers: HeaderMap,
 ) -> Result<ApiResponse, HttpError> {
-    let registry = state.registry.borrow().clone();
-    let producers = match &registry {
-        Some(registry) => count_producers(registry, state.query_context(registry.now())).await,
+    let node = state.node.borrow().clone();
+    let producers = match &node {
+        Some(node) => count_producers(node, state.query_context(node.now())).await,
         None => ProducerStates::default(),
     };
     let format = if accepts(&headers, header::ACCEPT, "application/openmetrics-text") {
@@ -39,7 +39,7 @@ pub(in crate::http) async fn metrics(
     // Some metrics are sizes of files. If their disk hangs, so does this thread, but nothing else.
     let built = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        let text = scrape(&state, registry.as_ref(), producers, format);
+        let text = scrape(&state, node.as_ref(), producers, format);
         let compressed = is_gzip_accepted.then(|| gzip(&text));
         match compressed {
             Some(Ok(compressed)) => ApiResponse::metrics(format, compressed).gzipped(),
@@ -51,12 +51,12 @@ pub(in crate::http) async fn metrics(
 
 fn scrape(
     state: &AppState,
-    registry: Option<&NodeHandle>,
+    node: Option<&NodeHandle>,
     producers: ProducerStates,
     format: MetricsFormat,
 ) -> String {
     let input = ScrapeInput {
-        registry: registry.map(|registry| (registry, state.query_context(registry.now()))),
+        node: node.map(|node| (node, state.query_context(node.now()))),
         producers,
         sessions: state.owner.counts(),
         connections: [("tcp", &state.tcp_limiter), ("http", &state.http_limiter)],
@@ -70,10 +70,10 @@ fn scrape(
 }
 
 /// Counts in steps. Between them, other tasks run, and the registry can change.
-async fn count_producers(registry: &NodeHandle, query_context: QueryContext) -> ProducerStates {
+async fn count_producers(node: &NodeHandle, query_context: QueryContext) -> ProducerStates {
     let mut count = ProducerCounter::default();
     loop {
-        if let Some(states) = registry.read(|db| count.step(db, query_context)) {
+        if let Some(states) = node.read(|db| count.step(db, query_context)) {
             return states;
         }
         tokio::task::yield_now().await;

@@ -31,9 +31,9 @@ pub(in crate::http) async fn openapi() -> ApiResponse {
 pub(in crate::http) async fn cluster_status(
     State(state): State<SharedState>,
 ) -> Result<ApiResponse, HttpError> {
-    let registry = state.registry().await?;
-    let status: Status = registry.status();
-    let totals = registry.read(|db| db.totals());
+    let node = state.node().await?;
+    let status: Status = node.status();
+    let totals = node.read(|db| db.totals());
     let initial = status
         .initial_cluster
         .iter()
@@ -62,7 +62,7 @@ pub(in crate::http) async fn cluster_status(
         pending_events: status.pending_events,
         pending_registrations: state.owner.counts().pending,
         committed_events: status.committed_events,
-        staleness_ms: registry.staleness().as_millis() as u64,
+        staleness_ms: node.staleness().as_millis() as u64,
         topics: totals.topics,
         channels: totals.channels,
         producers: totals.producers,
