@@ -427,7 +427,7 @@ async fn classify_entry(
     target: EntryTarget,
     members: &AssignableMembers,
 ) -> LookupdEntry {
-    let is_gone = match target {
+    let is_unreachable = match target {
         EntryTarget::Foreign(foreign) => check_connect(foreign).await.is_err(),
         EntryTarget::Unresolved => true,
         EntryTarget::Member(_) | EntryTarget::Uncertain => false,
@@ -442,7 +442,7 @@ async fn classify_entry(
     LookupdEntry {
         address,
         member,
-        is_unreachable: is_gone,
+        is_unreachable,
         is_uncertain,
     }
 }

@@ -287,10 +287,10 @@ Example:
 }
 
 /// Runs a command. Results go to standard output, and warnings about stale results to standard error.
-pub(super) async fn run(registry: RegistryCommand) -> Result<(), CliError> {
-    let client = registry.client_args.client()?;
-    let output = registry.client_args.output;
-    match registry.subcommand {
+pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
+    let client = command.client_args.client()?;
+    let output = command.client_args.output;
+    match command.subcommand {
         RegistrySubcommand::Status => cluster::status(&client, output).await,
         RegistrySubcommand::Lookup { topic } => {
             let response = client
@@ -303,7 +303,7 @@ pub(super) async fn run(registry: RegistryCommand) -> Result<(), CliError> {
             declared: true,
             from,
         } => {
-            let topics = migrate::durable_names(&registry.client_args, &from).await?;
+            let topics = migrate::durable_names(&command.client_args, &from).await?;
             print_text(&apply::format_declaration(&topics))
         }
         RegistrySubcommand::Topics { .. } => {

@@ -64,9 +64,9 @@ impl ExplainedTopic {
     ) -> ExplainedTopic {
         let (idle_ms, left_ms) = match explanation.retention {
             RetentionStatus::Idle {
-                idle_ms: counted,
-                remaining_ms: left,
-            } => (Some(counted), left),
+                idle_ms,
+                remaining_ms,
+            } => (Some(idle_ms), remaining_ms),
             RetentionStatus::InUse | RetentionStatus::Pinned => (None, None),
         };
         let former = explanation

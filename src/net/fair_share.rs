@@ -154,8 +154,8 @@ impl<T> FairShare<T> {
     /// Removes a connection that has ended.
     pub(super) fn remove(&mut self, client: IpAddr, connection_id: u64) {
         self.open = self.open.saturating_sub(1);
-        let was_silent = self.unused.remove(client, connection_id).is_some();
-        if !was_silent && self.used.remove(client, connection_id).is_none() {
+        let was_unused = self.unused.remove(client, connection_id).is_some();
+        if !was_unused && self.used.remove(client, connection_id).is_none() {
             self.evicted = self.evicted.saturating_sub(1);
         }
     }

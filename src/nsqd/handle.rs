@@ -340,11 +340,11 @@ impl OwnerHandle {
                 deadline: deadline(timeout),
             },
             CommandReply::Wait(ticket, timeout) => {
-                let (sender, awaited) = oneshot::channel();
+                let (sender, receiver) = oneshot::channel();
                 state.tickets.insert(ticket, sender);
                 PendingReply::Verdict {
                     ticket: self.guard(ticket),
-                    receiver: awaited,
+                    receiver,
                     deadline: deadline(timeout),
                 }
             }
@@ -360,9 +360,9 @@ impl OwnerHandle {
                 PendingReply::Barrier { ticket, deadline } => (ticket, deadline),
                 PendingReply::Verdict {
                     mut ticket,
-                    receiver: awaited,
+                    receiver,
                     deadline,
-                } => match tokio::time::timeout_at(deadline.into(), awaited).await {
+                } => match tokio::time::timeout_at(deadline.into(), receiver).await {
                     Ok(Ok(Verdict::NeedsBarrier)) => (ticket, deadline),
                     Ok(Ok(verdict)) => {
                         ticket.is_armed = false;

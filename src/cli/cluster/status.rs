@@ -20,7 +20,7 @@ pub(in crate::cli) async fn status(
     let mut response = client.get("/cluster/members").await?;
     let members = Members::parse(&response)?;
     let health: ClusterHealth = parse_response(&client.get("/cluster/health").await?)?;
-    let registry: ClusterStatus = parse_response(&client.get("/cluster/status").await?)?;
+    let cluster_status: ClusterStatus = parse_response(&client.get("/cluster/status").await?)?;
     let mut problems = health.complaints;
     // A distant leader does not respond within the timeout of a probe.
     if let Some(position) = problems
@@ -31,7 +31,7 @@ pub(in crate::cli) async fn status(
     }
     // Each of the clusters may be healthy by itself.
     let foreign_endpoints = client
-        .endpoints_in_other_clusters(&registry.cluster_id)
+        .endpoints_in_other_clusters(&cluster_status.cluster_id)
         .await
         .into_iter();
     problems.extend(foreign_endpoints.map(|endpoint| {
@@ -48,7 +48,7 @@ pub(in crate::cli) async fn status(
         .await;
     let pending: BTreeMap<String, usize> = statuses
         .values()
-        .chain([&registry])
+        .chain([&cluster_status])
         .filter(|status| status.pending_registrations > 0)
         .map(|status| (status.name.clone(), status.pending_registrations))
         .collect();
@@ -59,9 +59,9 @@ pub(in crate::cli) async fn status(
         fields.insert("warnings".into(), json!(warnings));
         fields.insert("failure_tolerance".into(), json!(health.failure_tolerance));
         let totals = json!({
-            "topics": registry.topics,
-            "channels": registry.channels,
-            "producers": registry.producers,
+            "topics": cluster_status.topics,
+            "channels": cluster_status.channels,
+            "producers": cluster_status.producers,
         });
         fields.insert("registry".into(), totals);
     }
@@ -80,7 +80,11 @@ pub(in crate::cli) async fn status(
         "{}\nregistry: {}\nfailure tolerance: {}\n\
          feature level: {}\n{details}{}\n",
         members.to_table(),
-        format_registry_size(registry.topics, registry.channels, registry.producers),
+        format_registry_size(
+            cluster_status.topics,
+            cluster_status.channels,
+            cluster_status.producers
+        ),
         tolerance.map_or_else(|| "-".into(), |members| members.to_string()),
         format_level(members.feature_level),
         if is_healthy {

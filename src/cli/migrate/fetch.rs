@@ -57,8 +57,8 @@ impl Inventories {
             })
             .collect::<Result<Vec<_>, CliError>>()?;
         // Reading can take a long time, and a wrong address should be reported immediately.
-        for registry in sources.iter().map(|(_, source)| source).chain([&cluster]) {
-            registry.client.ping().await?;
+        for lookupd in sources.iter().map(|(_, source)| source).chain([&cluster]) {
+            lookupd.client.ping().await?;
         }
         let mut inventories = Vec::new();
         for (name, source) in sources {
@@ -153,12 +153,12 @@ struct InvalidNames {
 
 /// Reads everything that the registry lists. Messages refer to the registry as `name`.
 pub(super) async fn fetch_inventory(
-    registry: &LookupdClient,
+    lookupd: &LookupdClient,
     name: &str,
 ) -> Result<Inventory, CliError> {
     // Producers first: the lists that are read later contain whatever they have registered.
-    let nodes: Nodes = registry.get("/nodes", &[], MAX_RESPONSE_BYTES).await?;
-    let Topics { topics } = registry.get("/topics", &[], MAX_RESPONSE_BYTES).await?;
+    let nodes: Nodes = lookupd.get("/nodes", &[], MAX_RESPONSE_BYTES).await?;
+    let Topics { topics } = lookupd.get("/topics", &[], MAX_RESPONSE_BYTES).await?;
     let mut invalid = InvalidNames::default();
     let topics: BTreeSet<String> = invalid.filter_valid(topics).into_iter().collect();
 
@@ -166,10 +166,10 @@ pub(super) async fn fetch_inventory(
     let mut name_count = topics.len();
     let mut progress = Progress::new(format!("reading {name}, topics"), topics.len());
     let read = |topic: String| {
-        let registry = registry.clone();
+        let lookupd = lookupd.clone();
         async move {
             let params = [("topic", topic.as_str())];
-            let read: Channels = registry
+            let read: Channels = lookupd
                 .get("/channels", &params, MAX_CHANNEL_LIST_BYTES)
                 .await?;
             Ok((topic, read.channels))

@@ -211,16 +211,16 @@ mod tests {
         // Under another name, such as an IP address.
         unnamed.lookupds[1].member = None;
         let nsqds = [nsqd(&["a", "X"]), nsqd(&["a", "b", "c"]), unnamed];
-        let replace = |replace| PlanOptions {
+        let options = |drop_unreachable| PlanOptions {
             members_per_nsqd: None,
-            drop_unreachable: replace,
+            drop_unreachable,
         };
         assert_eq!(
-            format_changes(&plan_changes(&all, &nsqds, &[], replace(false))),
+            format_changes(&plan_changes(&all, &nsqds, &[], options(false))),
             ["+b +c", "", ""]
         );
         assert_eq!(
-            format_changes(&plan_changes(&all, &nsqds, &[], replace(true))),
+            format_changes(&plan_changes(&all, &nsqds, &[], options(true))),
             ["+b +c -X:4160", "", ""]
         );
     }

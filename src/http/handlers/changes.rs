@@ -59,12 +59,14 @@ pub(in crate::http) fn tombstone(query: &QueryParams) -> RequestedEvent {
 }
 
 /// POST /topic/pin, and /topic/unpin.
-pub(in crate::http) fn pin_topic<const PINNED: bool>(query: &QueryParams) -> RequestedEvent {
+pub(in crate::http) fn set_topic_pinned<const PINNED: bool>(query: &QueryParams) -> RequestedEvent {
     pin(query.require_name("topic", "TOPIC")?, None, PINNED)
 }
 
 /// POST /channel/pin, and /channel/unpin.
-pub(in crate::http) fn pin_channel<const PINNED: bool>(query: &QueryParams) -> RequestedEvent {
+pub(in crate::http) fn set_channel_pinned<const PINNED: bool>(
+    query: &QueryParams,
+) -> RequestedEvent {
     let (topic, channel) = topic_and_channel(query)?;
     pin(topic, Some(channel), PINNED)
 }
@@ -81,7 +83,7 @@ fn pin(topic: String, channel: Option<String>, pinned: bool) -> RequestedEvent {
 }
 
 /// POST /declare, and /withdraw.
-pub(in crate::http) fn declare<const DECLARED: bool>(query: &QueryParams) -> RequestedEvent {
+pub(in crate::http) fn set_declared<const DECLARED: bool>(query: &QueryParams) -> RequestedEvent {
     let set = query.require_name("set", "SET")?;
     let topic = query.require_name("topic", "TOPIC")?;
     let channel = query.optional_name("channel", "CHANNEL")?;

@@ -275,10 +275,10 @@ impl Owner {
                 Notification::BatchApplied {
                     incarnation,
                     sequence,
-                    refused: rejected,
+                    refused,
                 } => {
                     if self.is_incarnation(incarnation) {
-                        self.on_batch_applied(sequence, &rejected, db);
+                        self.on_batch_applied(sequence, &refused, db);
                     }
                 }
                 Notification::Deleted {

@@ -276,21 +276,21 @@ impl Owner {
     /// The nsqds whose last session has ended, but whose disconnect is not recorded. Some of them may never have been
     /// recorded at all.
     pub fn pending_disconnects(&self) -> DisconnectTimes {
-        let mut departed = self.pending_disconnects.clone();
+        let mut disconnects = self.pending_disconnects.clone();
         // Whatever is unrecorded waits for a batch.
         if self.is_busy() {
             let ended = self
                 .producers
                 .iter()
                 .filter(|(_, known)| has_disconnected(known));
-            departed.extend(ended.map(|(id, known)| (id.clone(), known.disconnected_at)));
+            disconnects.extend(ended.map(|(id, known)| (id.clone(), known.disconnected_at)));
         }
-        departed
+        disconnects
     }
 
     /// Restores the pending disconnects of an earlier process, except those of nsqds that have already reconnected.
-    pub fn restore_disconnects(&mut self, departed: DisconnectTimes) {
-        let earlier = departed
+    pub fn restore_disconnects(&mut self, disconnects: DisconnectTimes) {
+        let earlier = disconnects
             .into_iter()
             .filter(|(id, _)| !self.producers.contains_key(id));
         self.pending_disconnects.extend(earlier);
