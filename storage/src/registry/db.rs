@@ -111,8 +111,8 @@ pub struct RegistrationDb {
     attachment_numbers: NumberPool,
     /// Attachments that have ended but still have claims to be removed.
     leaving: BTreeSet<AttachmentNumber>,
-    /// Live attachments without a session, each with the time at which its last session ended.
-    sessionless_since: BTreeMap<AttachmentNumber, UnixMillis>,
+    /// The vacant attachments, each with the time at which its last session ended.
+    vacant_since: BTreeMap<AttachmentNumber, UnixMillis>,
     /// Claims of topics that are being removed step by step, while their attachments are live.
     releasing: BTreeSet<(Arc<str>, AttachmentNumber)>,
     topics: SortedHashMap<Arc<str>, Topic>,

@@ -169,7 +169,7 @@ pub enum Event {
     },
     /// The member has no session of this producer any longer, but keeps its attachment and claims:
     /// the nsqd has not registered everything again since the member restarted, and may return. The
-    /// attachment counts as absent until the producer attaches again.
+    /// attachment is *vacant*, and counts as absent, until the producer attaches again.
     Vacate {
         /// The nsqd.
         producer: ProducerId,

@@ -72,7 +72,7 @@ impl RegistrationDb {
                 member.row.away.is_some() || *incarnation < member.row.incarnation
             })
         });
-        of_members || !self.sessionless_since.is_empty()
+        of_members || !self.vacant_since.is_empty()
     }
 
     /// Whether an attachment is present: its member is not away, has recorded it in its newest
@@ -81,7 +81,7 @@ impl RegistrationDb {
         let attachment = self
             .attachments
             .get(&number)
-            .filter(|_| !self.sessionless_since.contains_key(&number));
+            .filter(|_| !self.vacant_since.contains_key(&number));
         attachment.is_some_and(|attachment| {
             let member = self.members.get(&attachment.row.member);
             member.is_some_and(|member| {
@@ -183,7 +183,7 @@ impl RegistrationDb {
     /// When the member of an absent attachment was last known to serve its sessions, or when the
     /// last one ended.
     fn last_heard(&self, number: AttachmentNumber) -> Option<UnixMillis> {
-        if let Some(since) = self.sessionless_since.get(&number) {
+        if let Some(since) = self.vacant_since.get(&number) {
             return Some(*since);
         }
         let row = &self.attachments.get(&number)?.row;
@@ -222,8 +222,8 @@ impl RegistrationDb {
         change_set: &mut ChangeSet,
     ) -> Result<()> {
         let before = match since {
-            Some(since) => self.sessionless_since.insert(number, since),
-            None => self.sessionless_since.remove(&number),
+            Some(since) => self.vacant_since.insert(number, since),
+            None => self.vacant_since.remove(&number),
         };
         let row = |since| Row::Vacant(number, since);
         match (before, since) {

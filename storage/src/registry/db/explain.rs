@@ -255,7 +255,7 @@ impl RegistrationDb {
             since: row.at,
             remote_address: row.remote_address.clone(),
             inherited: row.incarnation != member.incarnation,
-            vacant_since: self.sessionless_since.get(&number).copied(),
+            vacant_since: self.vacant_since.get(&number).copied(),
             away_since: member.away.map(|away| away.since),
             hidden: if topic.is_claimed_by(number, None) {
                 self.hidden_reason(row, context)

@@ -182,7 +182,7 @@ impl RegistrationDb {
             topics: self.topics.len(),
             channels: change_set.channel_delta,
             attachments: self.attachments.len(),
-            vacant: self.sessionless_since.len(),
+            vacant: self.vacant_since.len(),
             address: match event {
                 Event::Detach { producer, .. } => self.address_of(source, producer),
                 _ => None,
@@ -242,8 +242,8 @@ impl RegistrationDb {
         let (topics, channels) = (self.topics.len(), change_set.channel_delta);
         let is_new = topics > before.topics || channels > before.channels && is_persistent(channel);
         let is_gone = topics < before.topics || channels < before.channels;
-        let is_connected = self.attachments.len() > before.attachments
-            || self.sessionless_since.len() < before.vacant;
+        let is_connected =
+            self.attachments.len() > before.attachments || self.vacant_since.len() < before.vacant;
         Some(match event {
             Event::CreateTopic { .. } | Event::CreateChannel { .. } | Event::Claim { .. } => {
                 (is_new && is_persistent(topic)).then_some(Action::Created)?
@@ -260,7 +260,7 @@ impl RegistrationDb {
             }
             Event::Attach { .. } => is_connected.then_some(Action::Connected)?,
             // The end of the session was recorded when it happened.
-            Event::Detach { .. } if self.sessionless_since.len() < before.vacant => return None,
+            Event::Detach { .. } if self.vacant_since.len() < before.vacant => return None,
             Event::Detach { .. } | Event::Vacate { .. } | Event::Expire { .. } => {
                 Action::Disconnected
             }

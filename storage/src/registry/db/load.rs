@@ -64,7 +64,7 @@ impl Loader {
                 let topics = BTreeSet::new();
                 db.attachments.insert(number, Attachment { row, topics });
             }
-            Row::Vacant(number, since) => drop(db.sessionless_since.insert(number, since)),
+            Row::Vacant(number, since) => drop(db.vacant_since.insert(number, since)),
             Row::DeletedChannel(topic, channel, row) => {
                 db.deleted_channels.load(topic, channel, row);
             }
@@ -200,7 +200,7 @@ impl RegistrationDb {
             let attachment = self.attachments.get(number);
             attachment.is_some_and(|attachment| !attachment.row.is_leaving)
         };
-        if self.sessionless_since.keys().all(is_live) {
+        if self.vacant_since.keys().all(is_live) {
             Ok(())
         } else {
             Err(dangling_reference("the end of a session", "attachment"))
@@ -347,7 +347,7 @@ impl RegistrationDb {
             .iter()
             .map(|(number, attachment)| Row::Attachment(*number, attachment.row.clone()));
         let vacant = self
-            .sessionless_since
+            .vacant_since
             .iter()
             .map(|(number, since)| Row::Vacant(*number, *since));
         members

@@ -44,7 +44,7 @@ impl RegistrationDb {
             incarnation: row.incarnation,
             at: row.at,
             active: row.active,
-            vacant: self.sessionless_since.contains_key(&number),
+            vacant: self.vacant_since.contains_key(&number),
         })
     }
 
