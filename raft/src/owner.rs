@@ -42,7 +42,7 @@ pub trait SessionOwner: Send {
     fn restore_disconnects(&mut self, _disconnects: DisconnectTimes) {}
 
     /// Returns the nsqds whose last session has ended, but whose disconnect is not committed yet.
-    fn pending_disconnects(&self) -> DisconnectTimes {
+    fn uncommitted_disconnects(&self) -> DisconnectTimes {
         DisconnectTimes::new()
     }
 

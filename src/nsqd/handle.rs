@@ -304,7 +304,7 @@ impl OwnerHandle {
         &self,
         change: ChangeKind,
         command: impl FnOnce(&mut Owner, Now, Option<&RegistrationDb>, bool) -> CommandReply,
-    ) -> PendingReply {
+    ) -> AwaitedReply {
         let node = self.node();
         let mut state = self.lock();
         let now = state.now();
@@ -318,7 +318,7 @@ impl OwnerHandle {
 
     fn verdict_future(
         &self,
-        awaited: PendingReply,
+        awaited: AwaitedReply,
     ) -> impl Future<Output = Verdict> + Send + use<> {
         let handle = self.clone();
         async move { handle.wait(awaited).await }
@@ -331,18 +331,18 @@ impl OwnerHandle {
         mut state: MutexGuard<'_, OwnerState>,
         reply: CommandReply,
         fixed_deadline: Option<Instant>,
-    ) -> PendingReply {
+    ) -> AwaitedReply {
         let deadline = |timeout| fixed_deadline.unwrap_or_else(|| Instant::now() + timeout);
         let awaited = match reply {
-            CommandReply::Now(verdict) => PendingReply::Ready(verdict),
-            CommandReply::WaitForBarrier(ticket, timeout) => PendingReply::Barrier {
+            CommandReply::Now(verdict) => AwaitedReply::Ready(verdict),
+            CommandReply::WaitForBarrier(ticket, timeout) => AwaitedReply::Barrier {
                 ticket: self.guard(ticket),
                 deadline: deadline(timeout),
             },
             CommandReply::Wait(ticket, timeout) => {
                 let (sender, receiver) = oneshot::channel();
                 state.tickets.insert(ticket, sender);
-                PendingReply::Verdict {
+                AwaitedReply::Verdict {
                     ticket: self.guard(ticket),
                     receiver,
                     deadline: deadline(timeout),
@@ -353,12 +353,12 @@ impl OwnerHandle {
         awaited
     }
 
-    async fn wait(&self, mut awaited: PendingReply) -> Verdict {
+    async fn wait(&self, mut awaited: AwaitedReply) -> Verdict {
         loop {
             let (ticket, deadline) = match awaited {
-                PendingReply::Ready(verdict) => return verdict,
-                PendingReply::Barrier { ticket, deadline } => (ticket, deadline),
-                PendingReply::Verdict {
+                AwaitedReply::Ready(verdict) => return verdict,
+                AwaitedReply::Barrier { ticket, deadline } => (ticket, deadline),
+                AwaitedReply::Verdict {
                     mut ticket,
                     receiver,
                     deadline,
@@ -384,7 +384,7 @@ impl OwnerHandle {
         &self,
         mut ticket: TicketGuard,
         deadline: Instant,
-    ) -> Result<PendingReply, Verdict> {
+    ) -> Result<AwaitedReply, Verdict> {
         let Some(node) = self.node() else {
             return Err(ticket.expire());
         };
@@ -438,7 +438,7 @@ impl OwnerHandle {
 }
 
 /// What a command waits for.
-enum PendingReply {
+enum AwaitedReply {
     Ready(Verdict),
     Barrier {
         ticket: TicketGuard,
@@ -661,8 +661,8 @@ impl SessionOwner for OwnerState {
         self.owner.restore_disconnects(disconnects);
     }
 
-    fn pending_disconnects(&self) -> DisconnectTimes {
-        self.owner.pending_disconnects()
+    fn uncommitted_disconnects(&self) -> DisconnectTimes {
+        self.owner.uncommitted_disconnects()
     }
 
     fn on_loaded(&mut self, member: MemberId, incarnation: u64, _: &RegistrationDb) {

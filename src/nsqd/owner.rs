@@ -119,7 +119,7 @@ pub struct Owner {
     producers: SortedHashMap<Arc<ProducerId>, ProducerState>,
     /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
     /// grace period.
-    pending_disconnects: DisconnectTimes,
+    uncommitted_disconnects: DisconnectTimes,
     /// Queue of producers with names to compare.
     producer_queue: VecDeque<Arc<ProducerId>>,
     in_flight: VecDeque<InFlightBatch>,
@@ -204,7 +204,7 @@ impl Owner {
             sessions: BTreeMap::new(),
             closed_sessions: BTreeMap::new(),
             producers: SortedHashMap::default(),
-            pending_disconnects: DisconnectTimes::new(),
+            uncommitted_disconnects: DisconnectTimes::new(),
             producer_queue: VecDeque::new(),
             in_flight: VecDeque::new(),
             progress_at: Duration::ZERO,
@@ -307,7 +307,7 @@ impl Owner {
         self.in_flight.clear();
         self.progress_at = now.monotonic;
         if replaced {
-            self.pending_disconnects = self.pending_disconnects();
+            self.uncommitted_disconnects = self.uncommitted_disconnects();
             let sessions = std::mem::take(&mut self.sessions);
             self.effects.extend(
                 sessions

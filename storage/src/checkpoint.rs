@@ -71,7 +71,7 @@ struct Inner {
     gate: WriteGate,
     /// Locked while changes are collected or written.
     state: Mutex<CheckpointState>,
-    /// Notified when a pending write has finished.
+    /// Notified when a batch write has finished.
     write_finished: Condvar,
     /// Whether a snapshot that is being written should be abandoned.
     is_stopping: AtomicBool,
@@ -83,7 +83,7 @@ struct CheckpointState {
     dirty: DirtySet,
     /// Whether the table is frozen: nothing is written.
     is_frozen: bool,
-    /// Whether a pending write holds changes that are not in the table yet.
+    /// Whether a batch write holds changes that are not in the table yet.
     is_writing: bool,
     /// When a snapshot, which had just been written, found the files [mostly unused](is_mostly_unused).
     shrinkable_since: Option<Instant>,
@@ -194,7 +194,7 @@ impl CheckpointStore {
         !state.is_frozen && state.dirty.is_write_due(db)
     }
 
-    /// Takes the collected changes and the last applied state for a [write](PendingWrite), during which further changes
+    /// Takes the collected changes and the last applied state for a [write](BatchWrite), during which further changes
     /// may be collected. `db` is the registry last passed to [`record_changes`](Self::record_changes), unchanged since.
     /// Returns `None` if there is nothing to write, or the tables are frozen. Waits for the previous write to finish.
     ///
@@ -202,22 +202,17 @@ impl CheckpointStore {
     /// [`Error::Corrupt`] if the tables are damaged. The changes will never reach the tables, so the caller must
     /// [replace](Self::replace_damaged) the tables. [`Error::Io`] if they cannot be read or written; the member must
     /// stop then.
-    pub fn begin_write(&self, db: &RegistrationDb) -> Result<Option<PendingWrite>> {
+    pub fn begin_write(&self, db: &RegistrationDb) -> Result<Option<BatchWrite>> {
         let mut state = self.0.lock_when_idle();
         if state.is_frozen {
             return Ok(None);
         }
-        let pending = self.0.take_batch(&mut state, db);
-        let pending = close_if_failed(&self.0.gate, pending)?;
-        let Some(batch) = pending else {
+        let batch = self.0.take_batch(&mut state, db);
+        let Some(batch) = close_if_failed(&self.0.gate, batch)? else {
             return Ok(None);
         };
         state.is_writing = true;
-        Ok(Some(PendingWrite::new(
-            self,
-            state.table.rows.clone(),
-            batch,
-        )))
+        Ok(Some(BatchWrite::new(self, state.table.rows.clone(), batch)))
     }
 
     /// Writes the collected changes, and freezes the tables for a snapshot; `None` if they are already frozen. `db` is
@@ -335,7 +330,7 @@ impl Inner {
         self.gate.data_path()
     }
 
-    /// Waits until no write is pending, and returns the locked state.
+    /// Waits until no write is in progress, and returns the locked state.
     fn lock_when_idle(&self) -> MutexGuard<'_, CheckpointState> {
         let mut state = self.state.lock();
         self.write_finished
@@ -346,8 +341,8 @@ impl Inner {
     /// Writes the collected changes. If that fails, they are lost from memory, so all further
     /// writes must stop.
     fn write(&self, state: &mut CheckpointState, db: &RegistrationDb) -> Result<()> {
-        let pending = self.take_batch(state, db);
-        let result = pending.and_then(|pending| match pending {
+        let batch = self.take_batch(state, db);
+        let result = batch.and_then(|batch| match batch {
             Some(batch) => state.table.rows.apply_batch(batch),
             None => Ok(()),
         });
@@ -360,13 +355,11 @@ impl Inner {
         state: &mut CheckpointState,
         db: &RegistrationDb,
     ) -> Result<Option<Vec<KeyChange>>> {
-        let Some(pending) = state.dirty.take() else {
+        let Some(dirty) = state.dirty.take() else {
             return Ok(None);
         };
         let data_path = self.data_path();
-        let batch = catch_corruption(data_path, || {
-            state.table.build_batch(data_path, pending, db)
-        });
+        let batch = catch_corruption(data_path, || state.table.build_batch(data_path, dirty, db));
         batch
             .map(Some)
             .map_err(|error| to_corruption(data_path, error))
@@ -397,15 +390,15 @@ fn read_sealed(data_path: &Path, table: &Table, key: &[u8]) -> Result<Option<Vec
 
 /// A batch of changes, including the applied state that they lead to. It is written on drop at the latest, because no
 /// later changes may be written before it.
-pub struct PendingWrite {
+pub struct BatchWrite {
     store: CheckpointStore,
     rows: Table,
     batch: Option<Vec<KeyChange>>,
 }
 
-impl PendingWrite {
-    fn new(store: &CheckpointStore, rows: Table, batch: Vec<KeyChange>) -> PendingWrite {
-        PendingWrite {
+impl BatchWrite {
+    fn new(store: &CheckpointStore, rows: Table, batch: Vec<KeyChange>) -> BatchWrite {
+        BatchWrite {
             store: store.clone(),
             rows,
             batch: Some(batch),
@@ -432,7 +425,7 @@ impl PendingWrite {
     }
 }
 
-impl Drop for PendingWrite {
+impl Drop for BatchWrite {
     fn drop(&mut self) {
         // If this fails, the gate is closed, so the next write reports it.
         let _ = self.write();

@@ -30,7 +30,7 @@ pub const BOOT_HISTORY_FILE: &str = "starts";
 pub const KNOWN_PEERS_FILE: &str = "peers";
 
 /// The record with the nsqds whose disconnects could not be recorded in the log.
-pub const PENDING_DISCONNECTS_FILE: &str = "departed";
+pub const UNCOMMITTED_DISCONNECTS_FILE: &str = "departed";
 
 /// The prefix of a conversion's work directory. Only a directory with a marker file belongs to raftlookupd.
 pub(super) const CONVERSION_DIR_PREFIX: &str = "raftlookupd-conversion";
@@ -43,7 +43,7 @@ const RECORD_FILES: [&str; 7] = [
     hard_state::LEGACY_FILE_NAME,
     BOOT_HISTORY_FILE,
     KNOWN_PEERS_FILE,
-    PENDING_DISCONNECTS_FILE,
+    UNCOMMITTED_DISCONNECTS_FILE,
 ];
 
 /// The suffixes of a record's name while it is being replaced.

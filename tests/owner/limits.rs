@@ -140,7 +140,7 @@ fn an_nsqd_that_reconnects_while_its_member_loads_is_not_disconnected() {
     );
     let earlier = ["back", "gone"].map(|host| (Arc::new(nsqd(host)), 500));
     owner.restore_disconnects(earlier.into());
-    let departed: Vec<_> = owner.pending_disconnects().into_keys().collect();
+    let departed: Vec<_> = owner.uncommitted_disconnects().into_keys().collect();
     assert_eq!(departed, [Arc::new(nsqd("gone"))]);
 }
 

@@ -581,7 +581,7 @@ impl Scenario {
         if !self.lost_disconnects.remove(&id) {
             member
                 .owner
-                .restore_disconnects(old.owner.pending_disconnects());
+                .restore_disconnects(old.owner.uncommitted_disconnects());
         }
         member.load(self.now(), db, old.applied);
         assert_eq!(member.stage, BatcherStage::AwaitingClock);

@@ -47,7 +47,7 @@ struct PersistState {
 impl PendingDisconnects {
     /// Restores the disconnects that an earlier process could not commit. Called before the registry has loaded.
     pub(crate) fn load(data_path: &Path, owner: SharedOwner) -> PendingDisconnects {
-        let file = RecordFile::new(data_path.join(own_files::PENDING_DISCONNECTS_FILE));
+        let file = RecordFile::new(data_path.join(own_files::UNCOMMITTED_DISCONNECTS_FILE));
         let stored: DisconnectTimes = file.load().and_then(|bytes| match bytes {
             Some(bytes) => decode::<StoredDisconnects>(DESCRIPTION, &bytes),
             None => Ok(StoredDisconnects::new()),
@@ -87,7 +87,7 @@ impl PendingDisconnects {
     fn persist(&self, only_overdue: bool) -> Result<()> {
         // Held while writing, so that an older state never overwrites a newer one.
         let mut state = self.state.lock();
-        let current = self.owner.lock().pending_disconnects();
+        let current = self.owner.lock().uncommitted_disconnects();
         let mut wanted = current.clone();
         wanted.retain(|id, _| !only_overdue || state.previous.contains_key(id));
         state.previous = current;

@@ -43,7 +43,7 @@ impl Owner {
         self.last_session += 1;
         let session = SessionId(self.last_session);
         let id = self.intern_id(producer);
-        self.pending_disconnects.remove(&id);
+        self.uncommitted_disconnects.remove(&id);
         let started_at = self
             .local
             .map_or(now.monotonic, |local| local.started_at.max(now.monotonic));

@@ -275,8 +275,8 @@ const MAX_DISCONNECT_CHECKS_PER_TICK: usize = 512;
 impl Owner {
     /// The nsqds whose last session has ended, but whose disconnect is not recorded. Some of them may never have been
     /// recorded at all.
-    pub fn pending_disconnects(&self) -> DisconnectTimes {
-        let mut disconnects = self.pending_disconnects.clone();
+    pub fn uncommitted_disconnects(&self) -> DisconnectTimes {
+        let mut disconnects = self.uncommitted_disconnects.clone();
         // Whatever is unrecorded waits for a batch.
         if self.is_busy() {
             let ended = self
@@ -288,12 +288,12 @@ impl Owner {
         disconnects
     }
 
-    /// Restores the pending disconnects of an earlier process, except those of nsqds that have already reconnected.
+    /// Restores the uncommitted disconnects of an earlier process, except those of nsqds that have already reconnected.
     pub fn restore_disconnects(&mut self, disconnects: DisconnectTimes) {
         let earlier = disconnects
             .into_iter()
             .filter(|(id, _)| !self.producers.contains_key(id));
-        self.pending_disconnects.extend(earlier);
+        self.uncommitted_disconnects.extend(earlier);
     }
 
     /// Returns the disconnects of earlier incarnations that must still be recorded, and forgets the other ones.
@@ -303,7 +303,7 @@ impl Owner {
         db: &RegistrationDb,
     ) -> Vec<(Arc<ProducerId>, UnixMillis)> {
         let mut disconnects: Vec<_> = self
-            .pending_disconnects
+            .uncommitted_disconnects
             .iter()
             .take(MAX_DISCONNECT_CHECKS_PER_TICK)
             .map(|(id, ended)| (id.clone(), *ended))
@@ -313,7 +313,7 @@ impl Owner {
             // Otherwise, the nsqd has reconnected since, or its disconnect is recorded.
             let is_missing = recorded.is_some_and(|recorded| recorded.at <= *ended);
             if !is_missing {
-                self.pending_disconnects.remove(id);
+                self.uncommitted_disconnects.remove(id);
             }
             is_missing && !self.producers.contains_key(id)
         });

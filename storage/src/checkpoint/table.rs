@@ -97,13 +97,13 @@ impl RegistryTable {
     pub(super) fn build_batch(
         &mut self,
         data_path: &Path,
-        pending: DirtyBatch,
+        dirty: DirtyBatch,
         db: &RegistrationDb,
     ) -> Result<Vec<KeyChange>> {
         self.ensure_topic_index(data_path)?;
-        let mut batch: Vec<KeyChange> = pending.rows.into_iter().collect();
-        batch.extend(self.write_topics(db, pending.topics)?);
-        batch.push(self.head_row(&pending.applied_state, db)?);
+        let mut batch: Vec<KeyChange> = dirty.rows.into_iter().collect();
+        batch.extend(self.write_topics(db, dirty.topics)?);
+        batch.push(self.head_row(&dirty.applied_state, db)?);
         Ok(batch)
     }
 
@@ -368,8 +368,8 @@ mod tests {
             (MIN_CHANGES_PER_WRITE..MIN_CHANGES_PER_WRITE + 10).contains(&due),
             "{due}"
         );
-        let pending = dirty.take().unwrap();
-        assert!(pending.topics.len() > 1000 && pending.rows.len() == 1);
+        let batch = dirty.take().unwrap();
+        assert!(batch.topics.len() > 1000 && batch.rows.len() == 1);
         assert!(dirty.take().is_none());
     }
 

@@ -98,8 +98,8 @@ fn proposal(sequence: u64, events: Vec<Event>) -> Proposal {
 }
 
 fn write(store: &CheckpointStore, db: &RegistrationDb) {
-    if let Some(pending) = store.begin_write(db).unwrap() {
-        pending.finish().unwrap();
+    if let Some(write) = store.begin_write(db).unwrap() {
+        write.finish().unwrap();
     }
 }
 
@@ -126,13 +126,13 @@ fn changes_are_recorded_while_others_are_written() {
     );
     write(&store, &db);
     apply(&mut db, vec![create()]);
-    let pending = store.begin_write(&db).unwrap().unwrap();
+    let first = store.begin_write(&db).unwrap().unwrap();
     apply(&mut db, vec![Event::DeleteTopic { topic: topic() }]);
     apply(&mut db, vec![create()]);
     std::thread::scope(|threads| {
         // Waits until the first changes are written.
         let second = threads.spawn(|| write(&store, &db));
-        drop(pending);
+        drop(first);
         second.join().unwrap();
     });
     let loaded = store.load().unwrap().unwrap();
@@ -281,8 +281,8 @@ fn damage_detected_by_a_write_affects_only_the_tables() {
             });
             let applied = db.apply(&proposal(sequence, events.collect())).unwrap();
             let _is_due = store.record_changes(&db, applied.changes, b"mark");
-            let pending = store.begin_write(&db);
-            let written = pending.and_then(|pending| pending.map_or(Ok(()), PendingWrite::finish));
+            let write = store.begin_write(&db);
+            let written = write.and_then(|write| write.map_or(Ok(()), BatchWrite::finish));
             if let Err(error) = &written {
                 assert!(matches!(error, Error::Corrupt { .. }), "{name}: {error:?}");
                 store.replace_damaged(&db, b"mark").unwrap();

@@ -21,7 +21,7 @@ use crate::wal::hard_state::{HardState, HardStateFile, StoredVote};
 use crate::wal::record::{Position, Record};
 use crate::wal::recovery::{FindCoveringSnapshot, RecoveredLog, ScannedLog};
 use crate::wal::shared::SharedLog;
-use crate::wal::state::{EntryLocation, PendingWrite};
+use crate::wal::state::{EntryLocation, QueuedWrite};
 use crate::wal::{recovery, sync_thread};
 
 /// The log of one member. Clones share it.
@@ -120,7 +120,7 @@ impl RaftLog {
             state.add(*index, EntryLocation::Memory(bytes.clone()));
         }
         let callback = Box::new(callback);
-        shared.enqueue(state, PendingWrite::Append { entries, callback });
+        shared.enqueue(state, QueuedWrite::Append { entries, callback });
         Ok(())
     }
 
@@ -197,7 +197,7 @@ impl RaftLog {
         // Purged entries are gone already.
         let from = from.max(state.first_index());
         state.truncate(from);
-        shared.enqueue(state, PendingWrite::Truncate { from });
+        shared.enqueue(state, QueuedWrite::Truncate { from });
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl RaftLog {
         }
         let point = point.to_vec();
         state.purge(up_to, point.clone());
-        shared.enqueue(state, PendingWrite::Purge { up_to, point });
+        shared.enqueue(state, QueuedWrite::Purge { up_to, point });
         Ok(())
     }
 
@@ -227,7 +227,7 @@ impl RaftLog {
     pub fn hold_writes(&self) -> WriteHold {
         let released = Arc::new(AtomicBool::new(false));
         let shared = &*self.shared;
-        shared.enqueue(shared.state.lock(), PendingWrite::Hold(released.clone()));
+        shared.enqueue(shared.state.lock(), QueuedWrite::Hold(released.clone()));
         WriteHold {
             shared: self.shared.clone(),
             released,
@@ -268,7 +268,7 @@ impl RaftLog {
         let mut state = shared.state.lock();
         if state.committed.as_deref() != Some(bytes) {
             state.committed = Some(bytes.to_vec());
-            shared.enqueue(state, PendingWrite::Commit(bytes.to_vec()));
+            shared.enqueue(state, QueuedWrite::Commit(bytes.to_vec()));
         }
         Ok(())
     }
@@ -312,7 +312,7 @@ impl RaftLog {
         self.shared.sync_timer.current_sync_elapsed()
     }
 
-    /// Tells the sync thread to write and sync pending changes, save the hard state, and exit.
+    /// Tells the sync thread to write and sync the queued changes, save the hard state, and exit.
     pub(crate) fn shut_down(&self) {
         self.shared.state.lock().is_closing = true;
         self.shared.wakeup.notify_one();

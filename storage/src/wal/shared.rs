@@ -13,7 +13,7 @@ use crate::wal::hard_state::HardStateFile;
 use crate::wal::record::Record;
 use crate::wal::segments::Segments;
 use crate::wal::shared::writer::Writer;
-use crate::wal::state::{EntryLocation, LogState, PendingWrite, SegmentLocation};
+use crate::wal::state::{EntryLocation, LogState, QueuedWrite, SegmentLocation};
 use crate::wal::sync_timer::SyncTimer;
 
 /// The parts of an open log, each behind its lock.
@@ -57,9 +57,9 @@ impl SharedLog {
     }
 
     /// Passes a change to the sync thread. The change must already be applied to `state`.
-    pub(super) fn enqueue(&self, mut state: MutexGuard<'_, LogState>, change: PendingWrite) {
+    pub(super) fn enqueue(&self, mut state: MutexGuard<'_, LogState>, change: QueuedWrite) {
         self.update_gauges(&state);
-        let can_wait = state.is_lingering && matches!(change, PendingWrite::Commit(_));
+        let can_wait = state.is_lingering && matches!(change, QueuedWrite::Commit(_));
         state.queue.push_back(change);
         // The thread locks the state as soon as it wakes.
         drop(state);

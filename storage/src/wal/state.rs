@@ -41,7 +41,7 @@ impl EntryLocation {
 }
 
 /// A change that is visible to readers, but not written yet.
-pub(super) enum PendingWrite {
+pub(super) enum QueuedWrite {
     Append {
         entries: Vec<(u64, Arc<Vec<u8>>)>,
         callback: AppendCallback,
@@ -58,7 +58,7 @@ pub(super) enum PendingWrite {
     Hold(Arc<AtomicBool>),
 }
 
-/// The entries of the log, and the pending work of the sync thread.
+/// The entries of the log, and the queued work of the sync thread.
 #[derive(Default)]
 pub(super) struct LogState {
     /// The live entries: those above the purge point.
@@ -72,7 +72,7 @@ pub(super) struct LogState {
     /// The number of truncations so far. Entry locations that were read before a truncation are invalid after it.
     pub(super) truncation_count: u64,
     /// The changes that the thread has yet to write, in order.
-    pub(super) queue: VecDeque<PendingWrite>,
+    pub(super) queue: VecDeque<QueuedWrite>,
     /// Whether the sync thread will check the queue within milliseconds without being woken. Until then, a committed
     /// position waits for a change of another kind.
     pub(super) is_lingering: bool,
@@ -82,12 +82,12 @@ pub(super) struct LogState {
 
 impl LogState {
     /// Takes the changes that may be written now.
-    pub(super) fn take_writable(&mut self) -> Vec<PendingWrite> {
-        let is_held = |change: &PendingWrite| match change {
-            PendingWrite::Hold(released) => !released.load(Ordering::Acquire),
+    pub(super) fn take_writable(&mut self) -> Vec<QueuedWrite> {
+        let is_held = |change: &QueuedWrite| match change {
+            QueuedWrite::Hold(released) => !released.load(Ordering::Acquire),
             _ => false,
         };
-        let is_commit = |change: &PendingWrite| matches!(change, PendingWrite::Commit(_));
+        let is_commit = |change: &QueuedWrite| matches!(change, QueuedWrite::Commit(_));
         if self.is_lingering && self.queue.iter().all(is_commit) {
             return Vec::new();
         }
@@ -277,7 +277,7 @@ mod tests {
         assert_eq!(state.first_needed_segment(9), Some(3));
         state.truncate(6);
         assert_eq!(state.first_needed_segment(9), Some(9));
-        state.queue.push_back(PendingWrite::Truncate { from: 6 });
+        state.queue.push_back(QueuedWrite::Truncate { from: 6 });
         assert_eq!(state.first_needed_segment(9), None);
     }
 
@@ -285,9 +285,9 @@ mod tests {
     fn writes_after_a_hold_wait_for_its_release() {
         let mut state = LogState::default();
         let released = Arc::new(AtomicBool::new(false));
-        state.queue.push_back(PendingWrite::Truncate { from: 6 });
-        state.queue.push_back(PendingWrite::Hold(released.clone()));
-        state.queue.push_back(PendingWrite::Truncate { from: 5 });
+        state.queue.push_back(QueuedWrite::Truncate { from: 6 });
+        state.queue.push_back(QueuedWrite::Hold(released.clone()));
+        state.queue.push_back(QueuedWrite::Truncate { from: 5 });
         assert_eq!(state.take_writable().len(), 1);
         assert_eq!(state.take_writable().len(), 0);
         released.store(true, Ordering::Release);
@@ -300,11 +300,11 @@ mod tests {
             is_lingering: true,
             ..LogState::default()
         };
-        state.queue.push_back(PendingWrite::Commit(vec![1]));
+        state.queue.push_back(QueuedWrite::Commit(vec![1]));
         assert_eq!(state.take_writable().len(), 0);
-        state.queue.push_back(PendingWrite::Truncate { from: 6 });
+        state.queue.push_back(QueuedWrite::Truncate { from: 6 });
         assert_eq!(state.take_writable().len(), 2);
-        state.queue.push_back(PendingWrite::Commit(vec![2]));
+        state.queue.push_back(QueuedWrite::Commit(vec![2]));
         state.is_lingering = false;
         assert_eq!(state.take_writable().len(), 1);
     }

@@ -6,7 +6,7 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use super::shared::SharedLog;
-use super::state::{LogState, PendingWrite};
+use super::state::{LogState, QueuedWrite};
 use crate::error::{Error, Result};
 
 /// How long the stored durable index may lag behind new entries. Also the interval between probes of a slow disk.
@@ -42,7 +42,7 @@ impl Drop for StopOnDrop {
             std::mem::take(&mut state.queue)
         };
         for change in unwritten {
-            if let PendingWrite::Append { callback, .. } = change {
+            if let QueuedWrite::Append { callback, .. } = change {
                 callback(Err(IoError::other("the store was closed")));
             }
         }
@@ -51,7 +51,7 @@ impl Drop for StopOnDrop {
 
 /// The next job, most urgent first.
 enum Job {
-    Write(Vec<PendingWrite>),
+    Write(Vec<QueuedWrite>),
     SaveHardState,
     /// Remove the oldest segment. All segments before `first_needed_segment` are obsolete.
     RemoveOldestSegment {
@@ -163,13 +163,13 @@ impl SyncThread {
     }
 
     /// Writes these changes, and syncs once for all appends among them.
-    fn write(&mut self, changes: Vec<PendingWrite>) -> Result<()> {
+    fn write(&mut self, changes: Vec<QueuedWrite>) -> Result<()> {
         let mut callbacks = Vec::new();
         let mut result = Ok(());
         let mut writer = self.shared.writer.lock();
         for change in changes {
             result = result.and_then(|()| writer.add_change(&self.shared, &change));
-            if let PendingWrite::Append { callback, .. } = change {
+            if let QueuedWrite::Append { callback, .. } = change {
                 callbacks.push(callback);
             }
         }

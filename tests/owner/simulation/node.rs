@@ -61,7 +61,7 @@ pub struct Node {
     pub excuses: Exemptions,
     checkpoint: (RegistrationDb, usize),
     /// The disconnects that are stored on disk, because they are not committed yet.
-    pending_disconnects: DisconnectTimes,
+    uncommitted_disconnects: DisconnectTimes,
     incarnation: u64,
     is_proposal_scheduled: bool,
 }
@@ -102,7 +102,7 @@ impl Node {
             rng,
             excuses: Exemptions::default(),
             checkpoint: (RegistrationDb::new(), 0),
-            pending_disconnects: DisconnectTimes::new(),
+            uncommitted_disconnects: DisconnectTimes::new(),
             incarnation: 0,
             is_proposal_scheduled: false,
         }
@@ -138,7 +138,7 @@ impl World {
         node.member = Member::new(id, incarnation, self.conditions.settings());
         node.member
             .owner
-            .restore_disconnects(node.pending_disconnects.clone());
+            .restore_disconnects(node.uncommitted_disconnects.clone());
         trace!(
             self,
             "m{} starts as incarnation {incarnation} of {id}",
@@ -276,7 +276,7 @@ impl World {
         node.member.incarnation = 0;
         node.incarnation = 0;
         node.checkpoint = (RegistrationDb::new(), 0);
-        node.pending_disconnects.clear();
+        node.uncommitted_disconnects.clear();
         node.is_isolated = false;
         self.membership.insert(self.last_member_id);
         self.checker.record_replacement(node_index);
@@ -309,7 +309,7 @@ impl World {
         member.is_woken |=
             (self.now.saturating_sub(TICK_INTERVAL)..=self.now).contains(&node.read_only_until);
         member.owner.tick(now, member.db.as_ref(), has_quorum);
-        node.pending_disconnects = member.owner.pending_disconnects();
+        node.uncommitted_disconnects = member.owner.uncommitted_disconnects();
         self.apply_effects(node_index);
         let process = self.process_id(node_index);
         self.schedule(TICK_INTERVAL, SimEvent::Tick(process));

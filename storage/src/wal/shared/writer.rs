@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::wal::record::{Position, Record, SYNCED_RECORD_BYTES};
 use crate::wal::segments::{self, MAX_SEGMENT_BYTES};
 use crate::wal::shared::SharedLog;
-use crate::wal::state::{PendingWrite, SegmentLocation};
+use crate::wal::state::{QueuedWrite, SegmentLocation};
 
 /// The buffer capacity that is kept between writes.
 const MAX_RETAINED_BUFFER_BYTES: usize = 64 << 10;
@@ -79,10 +79,10 @@ impl Writer {
     pub(in crate::wal) fn add_change(
         &mut self,
         log: &SharedLog,
-        change: &PendingWrite,
+        change: &QueuedWrite,
     ) -> Result<()> {
         match change {
-            PendingWrite::Append { entries, .. } => {
+            QueuedWrite::Append { entries, .. } => {
                 let entry = |index, synced, bytes| Record::Entry {
                     index,
                     synced_offset: synced,
@@ -105,7 +105,7 @@ impl Writer {
                 }
                 self.last_index = entries.last().map(|(index, _)| *index).max(self.last_index);
             }
-            PendingWrite::Truncate { from } => {
+            QueuedWrite::Truncate { from } => {
                 log.gate
                     .close_if_failed(log.hard_state.lower_durable_index(*from))?;
                 self.add_record(log, &Record::Truncated { from: *from })?;
@@ -114,7 +114,7 @@ impl Writer {
                 // removed entries would reappear. Damage in an earlier segment is always detected.
                 self.rotate_segment(log)?;
             }
-            PendingWrite::Purge { up_to, point } => {
+            QueuedWrite::Purge { up_to, point } => {
                 self.add_record(
                     log,
                     &Record::Purged {
@@ -125,11 +125,11 @@ impl Writer {
                 self.purged = Some((*up_to, point.clone()));
                 self.last_index = self.last_index.max(Some(*up_to));
             }
-            PendingWrite::Commit(bytes) => {
+            QueuedWrite::Commit(bytes) => {
                 self.add_record(log, &Record::Committed(bytes))?;
                 self.committed = Some(bytes.clone());
             }
-            PendingWrite::Hold(_) => {}
+            QueuedWrite::Hold(_) => {}
         }
         Ok(())
     }
