@@ -10,8 +10,7 @@
 //! the table is *frozen*: it stays unchanged while it is copied into a file, and changes are collected in the meantime.
 
 pub(crate) mod expendable;
-pub(super) mod format_3;
-mod sled_engine;
+pub(crate) mod sled_engine;
 mod table;
 mod topic_blocks;
 
@@ -43,10 +42,10 @@ const SHRINKING_FILE_DESCRIPTORS: usize = 16;
 pub(crate) const DIR: &str = expendable::DIR;
 
 /// The name of the registry's table.
-const TABLE_NAME: &str = "registrations";
+pub(crate) const TABLE_NAME: &str = "registrations";
 
 /// Earlier formats put a number into the table's name, and stored that number under this key.
-const LEGACY_TABLE_NUMBER_KEY: &[u8] = b"generation";
+pub(crate) const LEGACY_TABLE_NUMBER_KEY: &[u8] = b"generation";
 
 const REASON_HASH_MISMATCH: &str = "registry rows are missing or changed";
 
@@ -374,7 +373,7 @@ fn to_corruption(data_path: &Path, error: Error) -> Error {
     }
 }
 
-fn read_sealed(data_path: &Path, table: &Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+pub(crate) fn read_sealed(data_path: &Path, table: &Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
     let Some(sealed) = table.get(key)? else {
         return Ok(None);
     };

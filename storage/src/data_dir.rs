@@ -11,13 +11,12 @@
 //! | `snapshots/` | the last two snapshots of the registry |
 //! | `sled/` | the *tables*: a checkpoint of the registry, which can be rebuilt from snapshot and log |
 //! | `sled.damaged/` | the tables that were set aside last |
-//! | `set-aside-1/` | the member's data before it started over, or before a [`conversion`] |
+//! | `set-aside-1/` | the member's data before it started over, or before a [conversion](crate::legacy) |
 //! | `raftlookupd-conversion-1/` | an unfinished conversion |
 //!
 //! Other crates store their own records beside these: [`own_files`](crate::own_files) lists everything.
 
-pub mod conversion;
-mod layout;
+pub(crate) mod layout;
 mod loading;
 
 use std::path::{Path, PathBuf};
@@ -96,7 +95,7 @@ pub struct Store {
     format: u32,
     /// The reason why the existing tables could not be opened.
     tables_lost_reason: Option<String>,
-    /// The registry, if it was loaded to [convert](conversion) the data path.
+    /// The registry, if it was loaded to convert the data path.
     preloaded_registry: Mutex<Option<LoadedRegistry>>,
     /// `None` after the thread has ended.
     sync_thread: Option<JoinHandle<Result<()>>>,

@@ -29,17 +29,17 @@
 //! [`encoding`] prefixes every stored or sent value with a version. [`error`] defines and counts the errors.
 //! [`compact_map`] is an ordered map that saves memory while it is small, and [`sorted_hash_map`] is an ordered map
 //! with fast lookups when it is large. [`histogram`] counts durations and sizes for metrics, and [`memory`] measures
-//! the process.
+//! the process. [`legacy`] converts data paths of format 3.
 //!
-//! Imports point one way: the data directory uses all other modules except backups; backups use snapshots; snapshots
-//! use the registry and the file handling; the WAL uses the file handling; the registry and the file handling use none
-//! of these.
+//! Imports point one way: `legacy` uses the data directory, which uses all other modules except backups; backups use
+//! snapshots; snapshots use the registry and the file handling; the WAL uses the file handling; the registry and the
+//! file handling use none of these.
 //!
 //! # Decisions
 //! - **The log is not in sled**, but in append-only files. Every write waits for an fsync of the log at the leader and
 //!   at a follower. sled needs a flush on another thread, and `sync_file_range`, before the `fdatasync` that makes data
 //!   durable. Atomic changes of many rows, sled's strength, are useful only for the registry.
-//! - **sled never has the only copy.** In 150 simulated power failures under load, it left unreadable pages 17 times.
+//! - **sled never has the only copy.** A power failure under load can leave it with unreadable pages.
 //!   It refuses to open after an interrupted write to its own files, and can open a damaged file with rows missing.
 //!   So the tables carry a hash over all rows, and are rebuilt from a snapshot file and the log if they do not match
 //!   it.
@@ -73,6 +73,7 @@ pub mod own_files;
 mod golden_bytes;
 pub mod data_dir;
 pub mod histogram;
+pub mod legacy;
 pub mod memory;
 pub mod panics;
 pub mod registry;

@@ -9,12 +9,10 @@
 //! - [`history`]: what is remembered of past changes.
 //! - [`db`]: the [`RegistrationDb`](db::RegistrationDb), which applies events and answers queries.
 //! - [`rows`]: the registry as ordered keys and small values, whose hashes add up to the state hash.
-//! - [`format_3`]: the rows and events of a legacy format, which is only read.
 
 pub mod db;
 pub mod event;
 pub mod feature_level;
-pub mod format_3;
 pub mod history;
 pub mod rows;
 pub mod values;

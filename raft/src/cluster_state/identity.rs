@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use raftlookupd_storage::data_dir::{Store, conversion};
+use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::{decode, encode};
+use raftlookupd_storage::legacy::conversion;
 use raftlookupd_storage::own_files;
 use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::registry::values::MemberId;

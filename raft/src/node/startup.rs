@@ -18,7 +18,7 @@ use crate::consensus::log_store::log_info;
 use crate::error::{Error, Result};
 use crate::membership::bootstrap;
 use crate::node::rpc_handler::RpcHandler;
-use crate::offline::recovery::format_3::convert_if_single_member;
+use crate::offline::recovery::legacy::convert_if_single_member;
 use crate::peer::client::PeerClient;
 use crate::peer::connection::{Resolver, tcp_connector};
 use crate::peer::identity::handshake::LocalIdentity;

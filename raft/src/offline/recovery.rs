@@ -4,9 +4,9 @@
 //! only member keeps its whole log, so every acknowledged write that this member had received survives. The member
 //! keeps its node id, unless it was being removed. The other members must be added again, with empty data paths.
 //!
-//! This is also the way to upgrade a cluster whose data paths must be converted (`format_3`).
+//! This is also the way to upgrade a cluster whose data paths must be converted (`legacy`).
 
-pub(crate) mod format_3;
+pub(crate) mod legacy;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ use crate::consensus::state_machine::StateMachine;
 use crate::error::{Error, Result};
 use crate::peer::verifier;
 use crate::types::{Entry, LeaderId, LogId, PeerNode, StoredMembership};
-use format_3::LegacyMember;
+use legacy::LegacyMember;
 
 /// The contents of a data path.
 #[derive(Debug, Clone)]

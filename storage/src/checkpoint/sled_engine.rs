@@ -51,7 +51,7 @@ const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All tables of one data path. Clones share them.
 #[derive(Clone)]
-pub(super) struct Engine(Arc<Inner>);
+pub(crate) struct Engine(Arc<Inner>);
 
 struct Inner {
     // Declared first: fields are dropped in order, and the gate, which holds the data path's lock, must be dropped
@@ -63,7 +63,7 @@ struct Inner {
 
 impl Engine {
     /// Opens or creates the tables in a subdirectory of the gate's data path.
-    pub(super) fn open(gate: &WriteGate) -> Result<Engine> {
+    pub(crate) fn open(gate: &WriteGate) -> Result<Engine> {
         let data_path = gate.data_path();
         let dir = data_path.join(DIR);
         remove_leftovers(&dir)?;
@@ -84,7 +84,7 @@ impl Engine {
     }
 
     /// Opens the table with this name, creating it if necessary.
-    pub(super) fn table(&self, name: &str) -> Result<Table> {
+    pub(crate) fn table(&self, name: &str) -> Result<Table> {
         let tree = self
             .0
             .db
@@ -130,7 +130,7 @@ impl Engine {
 }
 
 /// Turns a panic into [`Error::Corrupt`]: sled has assertions that a damaged file violates.
-pub(super) fn catch_corruption<T>(data_path: &Path, read: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(crate) fn catch_corruption<T>(data_path: &Path, read: impl FnOnce() -> Result<T>) -> Result<T> {
     crate::panics::catch(read).unwrap_or_else(|reason| {
         let what = format!("reading it failed unexpectedly ({reason})");
         Err(Error::corrupt(data_path, what))

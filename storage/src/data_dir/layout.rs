@@ -20,7 +20,7 @@ pub(super) const LOCK_FILE: &str = own_files::LOCK_FILE;
 pub const FORMAT_FILE: &str = own_files::FORMAT_FILE;
 
 /// The lock of a data path. It is released when the last clone of the file is closed, or the process exits.
-pub(super) struct DataPathLock<'a> {
+pub(crate) struct DataPathLock<'a> {
     data_path: &'a Path,
     file: File,
     /// Whether the file did not exist before.
@@ -28,7 +28,7 @@ pub(super) struct DataPathLock<'a> {
 }
 
 /// Locks the data path.
-pub(super) fn lock(data_path: &Path) -> Result<DataPathLock<'_>> {
+pub(crate) fn lock(data_path: &Path) -> Result<DataPathLock<'_>> {
     let path = data_path.join(LOCK_FILE);
     loop {
         let is_new = !path.exists();
@@ -60,7 +60,7 @@ pub(super) fn lock(data_path: &Path) -> Result<DataPathLock<'_>> {
 
 impl DataPathLock<'_> {
     /// Returns the right to write to the data path.
-    pub(super) fn gate(&self) -> Result<WriteGate> {
+    pub(crate) fn gate(&self) -> Result<WriteGate> {
         let file = self
             .file
             .try_clone()
@@ -133,7 +133,7 @@ pub(super) fn create_missing(data_path: &Path, found: &Layout) -> Result<()> {
 }
 
 /// Opens the hard state of a data path that was checked.
-pub(super) fn open_hard_state(data_path: &Path) -> Result<HardStateFile> {
+pub(crate) fn open_hard_state(data_path: &Path) -> Result<HardStateFile> {
     let hard_state = HardStateFile::load(data_path)?;
     hard_state.ok_or_else(|| Error::corrupt(data_path, format!("`{HARD_STATE_FILE}` is missing")))
 }
@@ -195,7 +195,7 @@ pub fn begin_setting_aside(data_path: &Path) -> Result<PathBuf> {
 }
 
 /// The first unused name for a set-aside directory.
-pub(super) fn next_set_aside_name(data_path: &Path) -> String {
+pub(crate) fn next_set_aside_name(data_path: &Path) -> String {
     let mut names = (1..).map(|number: u32| format!("{SET_ASIDE_PREFIX}{number}"));
     let is_unused = |name: &String| {
         !data_path.join(name).exists() && !data_path.join(name.clone() + UNFINISHED_SUFFIX).exists()

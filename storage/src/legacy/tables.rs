@@ -1,7 +1,7 @@
 //! Reads the tables of data format 3.
 
-use super::sled_engine::{Engine, catch_corruption};
-use super::{LEGACY_TABLE_NUMBER_KEY, TABLE_NAME, read_sealed};
+use crate::checkpoint::sled_engine::{Engine, catch_corruption};
+use crate::checkpoint::{LEGACY_TABLE_NUMBER_KEY, TABLE_NAME, read_sealed};
 use crate::encoding::{decode, from_version_1};
 use crate::error::{Error, Result};
 use crate::fs::write_gate::WriteGate;
@@ -9,16 +9,16 @@ use crate::fs::write_gate::WriteGate;
 const HEAD_KEY: &[u8] = b"h";
 
 /// A registry as it was stored.
-pub(crate) struct LegacyTable {
+pub(super) struct LegacyTable {
     /// The registry's position in the log.
-    pub(crate) applied_state: Vec<u8>,
-    pub(crate) state_hash: u128,
+    pub(super) applied_state: Vec<u8>,
+    pub(super) state_hash: u128,
     /// All rows, in the order of their keys.
-    pub(crate) rows: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(super) rows: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// Reads the tables in the gate's data path; `None` if nothing was ever applied.
-pub(crate) fn read(gate: &WriteGate) -> Result<Option<LegacyTable>> {
+pub(super) fn read(gate: &WriteGate) -> Result<Option<LegacyTable>> {
     let data_path = gate.data_path();
     let engine = Engine::open(gate)?;
     catch_corruption(data_path, || {

@@ -1,5 +1,4 @@
-//! Replaces the contents of a data path of format 3, which commit 2cfbf0c wrote. Only a copy of them is
-//! opened, and nothing is deleted.
+//! Replaces the contents of a data path of format 3. Only a copy of them is opened, and nothing is deleted.
 //!
 //! | step | the work directory | `format` in the data path | after an interruption |
 //! |--:|---|---|---|
@@ -16,7 +15,6 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use crate::checkpoint;
-use crate::checkpoint::format_3 as tables;
 use crate::data_dir::layout;
 use crate::data_dir::layout::next_set_aside_name;
 use crate::encoding::from_version_1;
@@ -24,8 +22,9 @@ use crate::error::{Error, Result};
 use crate::fs::durable::{create_private_dir, list_file_names, sync_dir};
 use crate::fs::record_file::RecordFile;
 use crate::fs::write_gate::WriteGate;
-use crate::own_files::{CONVERSION_DIR_PREFIX, FORMAT_FILE, IDENTITY_FILE};
-use crate::registry::format_3::LegacyRegistry;
+use crate::legacy::registry::LegacyRegistry;
+use crate::legacy::tables;
+use crate::own_files::{CONVERSION_DIR_PREFIX, FORMAT_FILE, IDENTITY_FILE, LOCK_FILE};
 use crate::wal::hard_state::LEGACY_FILE_NAME as HARD_STATE_FILE;
 use crate::wal::segments::DIR as LOG_DIR;
 use crate::wal::{RaftLog, StoredVote};
@@ -243,7 +242,7 @@ fn swap_contents(
     // The old files have been moved, so each new file is either still in `new` or already in the data path.
     if new.exists() {
         let mut names = list_file_names(&new)?;
-        names.retain(|name| name != layout::LOCK_FILE);
+        names.retain(|name| name != LOCK_FILE);
         names.sort_by_key(|name| name == FORMAT_FILE);
         for name in names {
             rename(&new.join(&name), &data_path.join(&name))?;

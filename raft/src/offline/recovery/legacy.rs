@@ -1,4 +1,4 @@
-//! Converts the data path of a member of format 3, which commit 2cfbf0c wrote.
+//! Converts the data path of a member of format 3.
 //!
 //! The only member of a cluster is converted when it starts. In a larger cluster, another member may have a newer log,
 //! and this version cannot communicate with members of the old version. So the operator chooses the data path that
@@ -8,10 +8,10 @@ use std::path::Path;
 
 use openraft::{Membership, StoredMembership as Stored};
 use raftlookupd_storage::data_dir::Store;
-use raftlookupd_storage::data_dir::conversion::{Conversion, LEGACY_FORMAT_VERSION};
 use raftlookupd_storage::encoding::decode;
+use raftlookupd_storage::legacy::conversion::{Conversion, LEGACY_FORMAT_VERSION};
+use raftlookupd_storage::legacy::registry::LegacyProposal;
 use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
-use raftlookupd_storage::registry::format_3::LegacyProposal;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::Deserialize;
 

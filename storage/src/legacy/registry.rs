@@ -1,4 +1,4 @@
-//! Rebuilds a registry of data format 3, which commit 2cfbf0c wrote. PURE.
+//! Rebuilds a registry of data format 3. PURE.
 //!
 //! That version recorded sessions, this one records producers. So its rows and events are translated to
 //! events of this version, and applied to an empty registry. Names without producers are pinned: that
@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::db::RegistrationDb;
-use super::event::{Event, MemberBatch, Proposal, Refusal};
-use super::rows::{ProducerNumber, row_hash};
-use super::values::{MemberId, PeerInfo, ProducerId, UnixMillis, is_ephemeral};
 use crate::encoding::{decode, encode, from_version_1};
 use crate::error::{Error, Result};
+use crate::registry::db::RegistrationDb;
+use crate::registry::event::{Event, MemberBatch, Proposal, Refusal};
+use crate::registry::rows::{ProducerNumber, row_hash};
+use crate::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis, is_ephemeral};
 
 /// The content of a log entry.
 #[derive(Deserialize)]

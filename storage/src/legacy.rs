@@ -1,0 +1,11 @@
+//! Converts data paths of format 3, which only a development build before 0.1.0 wrote.
+//!
+//! No other module of this crate depends on this one. In reading order:
+//!
+//! - [`conversion`]: reads the old contents, and replaces them in steps that survive an interruption.
+//! - `tables`: reads the old rows from sled.
+//! - [`registry`]: translates the old rows and events into a registry of the current format.
+
+pub mod conversion;
+pub mod registry;
+mod tables;
