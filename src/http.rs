@@ -7,7 +7,7 @@
 //! - `query` parses the query string by Go's rules; `read` provides the registry with the requested consistency.
 //! - `watching` repeats a read when its topic changes, for `/watch` and long polls.
 //! - `ui/` has the files of the web UI.
-//! - `openapi` (tests only) generates `openapi.json` and `docs/http.md` from the source.
+//! - `tests::openapi` generates `openapi.json` and `docs/http.md` from the source.
 //! - `audit` records who changed what.
 //! - `client_quirks` adapts responses that some clients would misinterpret.
 //! - `AppState` is shared by all requests; handlers return a `response` or an `error`.
@@ -23,8 +23,6 @@ mod explanation;
 mod handlers;
 pub(crate) mod limits;
 pub mod listing;
-#[cfg(test)]
-mod openapi;
 mod query;
 mod read;
 mod response;

@@ -1,5 +1,7 @@
 //! Tests the routes, limits and metrics of the interface, without sockets or a registry.
 
+mod openapi;
+
 use std::io::Read;
 use std::pin::Pin;
 use std::task::{Context as TaskContext, Poll};
@@ -25,7 +27,7 @@ use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
 
 /// A member that never loads, and a client.
-pub(super) struct TestMember {
+struct TestMember {
     interface: HttpInterface,
     client: ClientSocket,
     _connection: (Arc<TcpStream>, TcpStream),
@@ -33,7 +35,7 @@ pub(super) struct TestMember {
 }
 
 impl TestMember {
-    pub(super) async fn new() -> TestMember {
+    async fn new() -> TestMember {
         TestMember::with_auth(None).await
     }
 
@@ -82,7 +84,7 @@ impl TestMember {
     }
 
     /// The method and path of each route, as the responses to OPTIONS list them.
-    pub(super) async fn routes(&self) -> Vec<(String, &'static str)> {
+    async fn routes(&self) -> Vec<(String, &'static str)> {
         let mut routes = Vec::new();
         for path in self.paths() {
             let options = self.request("OPTIONS", path, Body::empty()).await;
@@ -96,7 +98,7 @@ impl TestMember {
         routes
     }
 
-    pub(super) async fn request(&self, method: &str, target: &str, body: Body) -> TestResponse {
+    async fn request(&self, method: &str, target: &str, body: Body) -> TestResponse {
         let request = Request::builder().method(method).uri(target);
         self.send(request.body(body).unwrap()).await
     }
@@ -116,14 +118,14 @@ impl TestMember {
     }
 }
 
-pub(super) struct TestResponse {
-    pub(super) status: u16,
+struct TestResponse {
+    status: u16,
     headers: HeaderMap,
-    pub(super) body: String,
+    body: String,
 }
 
 impl TestResponse {
-    pub(super) fn header(&self, name: &str) -> &str {
+    fn header(&self, name: &str) -> &str {
         let value = self.headers.get(name);
         value.map_or("", |value| std::str::from_utf8(value.as_bytes()).unwrap())
     }
@@ -529,7 +531,7 @@ async fn only_the_log_level_endpoint_uses_the_body() {
 }
 
 /// A member with a token of each scope, and an expired one with all.
-pub(super) async fn member_with_tokens(anonymous: &str) -> TestMember {
+async fn member_with_tokens(anonymous: &str) -> TestMember {
     let entry = |name: &str, scopes: &str, rest: &str| {
         let hash = crate::auth::hash_token(name);
         format!("[tokens.{name}]\nhash = \"{hash}\"\nscopes = [{scopes}]\n{rest}\n")

@@ -61,20 +61,17 @@
 pub mod backup;
 pub mod checkpoint;
 pub mod compact_map;
+pub mod data_dir;
 pub mod encoding;
 pub mod error;
 pub mod fs;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/checks/storage.rs"]
 pub mod fuzzing;
-pub mod own_files;
-#[cfg(test)]
-#[rustfmt::skip] // one line for each value
-mod golden_bytes;
-pub mod data_dir;
 pub mod histogram;
 pub mod legacy;
 pub mod memory;
+pub mod own_files;
 pub mod panics;
 pub mod registry;
 pub mod snapshot;
@@ -85,3 +82,9 @@ pub mod wal;
 pub use error::{Error, ErrorClass, Result};
 pub use fs::record_file;
 pub use registry::{event, feature_level, history, rows};
+
+#[cfg(test)]
+mod tests {
+    #[rustfmt::skip] // one line for each value
+    mod golden_bytes;
+}
