@@ -52,6 +52,10 @@ pub struct Requester {
 }
 
 /// What nsqd reports about itself in IDENTIFY, beyond its [`ProducerId`].
+///
+/// **The encoding is frozen: never add, remove or reorder a field.** Fields are encoded by position in log entries,
+/// rows, snapshots and backups, and their bytes are part of the state hash. A new IDENTIFY field needs a new event and a
+/// new kind of row, as `CONTRIBUTING.md` describes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PeerInfo {
     /// The host's name.
