@@ -1,6 +1,7 @@
-//! Wraps sled: ordered tables of bytes, atomic batches, and one `sync`. Only the checkpoint uses it.
+//! Wraps sled: ordered tables of bytes, atomic batches, and one `sync`. Only the checkpoint and `legacy` use it.
 //!
-//! Replacing sled means rewriting this file. The checkpoint relies on these guarantees:
+//! To replace sled, rewrite this file. `expendable` and `own_files` also know sled's files, and `topic_blocks` is shaped
+//! by its size limits. The checkpoint relies on these guarantees:
 //!
 //! - A write is visible to every handle at once. Writes reach the disk in the order in which they
 //!   were made, so a crash loses a suffix of them.
