@@ -76,7 +76,7 @@ macro_rules! rpcs {
         /// The response to the [`Request`] of the same name.
         #[derive(Debug, Serialize, Deserialize)]
         pub(crate) enum Response {
-            /// The request failed, and had no effect.
+            /// The request failed. It may still have had an effect: see [`RemoteError`].
             Error(RemoteError),
             $($(#[$doc])* $name($response),)*
         }
@@ -165,13 +165,18 @@ rpcs! {
 /// exhaust the stack. They are sent as [`RemoteError`] instead.
 pub(crate) type RaftResponse<T> = Result<T, Infallible>;
 
-/// The error with which a member responds to a request. The request had no effect.
+/// The error with which a member responds to a request.
+///
+/// An error does not prove that nothing was changed, so do not report that to a client unless the handler of the request
+/// promises it. In particular, the outcome is unknown after [`NotLeader`](Self::NotLeader). And a member that refuses
+/// entries may have accepted the leader's vote, or appended the entries without syncing them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum RemoteError {
     /// The member belongs to the cluster, but is not ready yet.
     #[error("it is still loading")]
     Loading,
-    /// The request needs a leader with a quorum.
+    /// The request needs a leader with a quorum. The member may have lost its leadership or its quorum after it appended
+    /// the change, which can then still be committed. Retry the request to learn its outcome.
     #[error("it is not the leader, or has no quorum")]
     NotLeader,
     /// A running member already has this name.
