@@ -20,6 +20,9 @@ openraft::declare_raft_types!(
 );
 
 /// The data recorded in the membership for each member.
+///
+/// **The encoding is frozen: never add, remove or reorder a field.** Fields are encoded by position in log entries,
+/// snapshots, identity files and peer messages. Record further facts about a member with a new event.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerNode {
     /// The member's name. A replacement keeps the name, but not the id.
