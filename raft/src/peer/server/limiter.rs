@@ -5,6 +5,9 @@
 //! however many other clients are connected. Authentication takes longer, so authenticated connections compete only
 //! with each other. After the handshake, a member's connection moves to the slots reserved for that member. There the
 //! newest connection evicts the oldest, since a crashed member leaves connections behind.
+//!
+//! Unlike the client ports, this port does not count an IPv6 /64 as one client. Members usually share their /64 with
+//! their neighbours, so one neighbour's connections could then evict a member's handshake.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
