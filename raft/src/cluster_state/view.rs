@@ -59,13 +59,13 @@ pub(crate) fn is_majority(count: usize, total: usize) -> bool {
 impl ClusterView {
     /// Creates the view of this member. `election_timeout` is the lower bound.
     pub(crate) fn new(
-        me: MemberId,
+        own_id: MemberId,
         metrics: watch::Receiver<ServerMetrics>,
         contacts: Arc<Contacts>,
         election_timeout: Duration,
     ) -> Self {
         ClusterView {
-            own_id: me,
+            own_id,
             metrics,
             contacts,
             leader_loss_timeout: election_timeout.saturating_mul(LEADER_LOSS_TIMEOUT_FACTOR),

@@ -75,14 +75,14 @@ pub(crate) struct RaftCore {
 
 impl ElectionCore for RaftCore {
     async fn election_state(&self) -> Option<ElectionState> {
-        let me = self.own_id;
+        let own_id = self.own_id;
         let election_state = self
             .raft
             .with_raft_state(move |state| {
                 let last_leader_contact = state.vote_last_modified();
                 let voters = state.membership_state.effective().get_joint_config();
                 ElectionState {
-                    own_id: me,
+                    own_id,
                     is_leader: state.server_state == ServerState::Leader,
                     vote: *state.vote_ref(),
                     since_leader_contact: last_leader_contact
@@ -187,10 +187,10 @@ impl<C: ElectionCore> ElectionDriver<C> {
                         .saturating_add(self.policy.leader_lease)
             };
             departed = departed.filter(|departed| departed.leader == leader && is_silent(departed));
-            let candidacy = PriorityInputs {
+            let inputs = PriorityInputs {
                 is_transferee: departed.is_some_and(|departed| departed.is_transferee),
                 is_stepping_down: self.step_down.is_stepping_down(),
-                was_slow: self.step_down.has_low_priority(),
+                has_low_priority: self.step_down.has_low_priority(),
                 accepts_writes: resource_limits.disk_state().accepts_writes(),
                 is_reachable_by_quorum: self.policy.is_reachable_by_quorum(
                     &election_state,
@@ -201,7 +201,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
             let election_timeout = self.policy.election_timeout(
                 &election_state,
                 departed.is_some(),
-                candidacy.priority(),
+                inputs.priority(),
             );
             // A new leader appends an entry. Without room for it, the member would stop instead of serving reads.
             let election_timeout =
@@ -307,16 +307,18 @@ impl<C: ElectionCore> ElectionDriver<C> {
             if Instant::now() >= next_pre_vote_at {
                 next_pre_vote_at =
                     Instant::now() + self.policy.pre_vote_retry_interval(&election_state);
-                let last_log = election_state.last_log_id;
+                let last_log_id = election_state.last_log_id;
                 for (id, node) in self.nodes(&campaign.missing_pre_votes()) {
-                    if !self.comparisons.differs(id) && pre_votes_in_flight.insert(id) {
-                        calls.spawn(self.request_pre_vote(id, node, last_log, deadline));
+                    if !self.comparisons.has_different_registry(id)
+                        && pre_votes_in_flight.insert(id)
+                    {
+                        calls.spawn(self.request_pre_vote(id, node, last_log_id, deadline));
                     }
                 }
             }
             tokio::select! {
                 biased;
-                Some(Ok(handle_pre_vote)) = calls.join_next() => match handle_pre_vote {
+                Some(Ok(response)) = calls.join_next() => match response {
                     VoterResponse::PreVoteGranted(voter, vote) => campaign.record_pre_vote(voter, vote),
                     VoterResponse::VoteGranted(voter) => campaign.record_vote(voter),
                     VoterResponse::PreVoteDenied(voter) => {
@@ -326,15 +328,15 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 },
                 () = tokio::time::sleep_until(next_pre_vote_at.min(deadline)) => {}
             }
-            let Some(now) = self.core.election_state().await else {
+            let Some(current) = self.core.election_state().await else {
                 break;
             };
             // The disk may have recovered.
-            deadline = deadline.min(started_at + self.policy.campaign_timeout(&now));
+            deadline = deadline.min(started_at + self.policy.campaign_timeout(&current));
             if Instant::now() >= deadline {
                 break;
             }
-            election_state = now;
+            election_state = current;
         }
         *self.early_vote_round.vote() = None;
     }
@@ -350,21 +352,14 @@ impl<C: ElectionCore> ElectionDriver<C> {
         &self,
         id: MemberId,
         node: PeerNode,
-        last_log: Option<LogId>,
+        last_log_id: Option<LogId>,
         deadline: Instant,
     ) -> impl Future<Output = VoterResponse> + Send + 'static {
         let peers = self.peers.clone();
         async move {
             let remaining = deadline.saturating_duration_since(Instant::now());
             match peers
-                .call(
-                    id,
-                    &node,
-                    PreVoteRequest {
-                        last_log_id: last_log,
-                    },
-                    remaining,
-                )
+                .call(id, &node, PreVoteRequest { last_log_id }, remaining)
                 .await
             {
                 Ok(PreVoteResponse {
@@ -412,7 +407,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
         let granted =
             self.policy
                 .grants_pre_vote(&election_state, is_stepping_down, request.last_log_id)
-                && !self.comparisons.differs(candidate);
+                && !self.comparisons.has_different_registry(candidate);
         tracing::trace!(
             candidate,
             agrees = granted,

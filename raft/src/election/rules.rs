@@ -281,7 +281,7 @@ pub(crate) struct PriorityInputs {
     /// Whether it is transferring its leadership, or stepping down.
     pub(crate) is_stepping_down: bool,
     /// Whether it has stepped down because of slow writes or broken links within [`LOW_PRIORITY_PERIOD`].
-    pub(crate) was_slow: bool,
+    pub(crate) has_low_priority: bool,
     /// Whether its disk and its memory have space, and its disk does not hang.
     pub(crate) accepts_writes: bool,
     /// See [`ElectionPolicy::is_reachable_by_quorum`].
@@ -294,7 +294,7 @@ impl PriorityInputs {
             Priority::First
         } else if self.is_stepping_down {
             Priority::Never
-        } else if self.was_slow || !self.accepts_writes || !self.is_reachable_by_quorum {
+        } else if self.has_low_priority || !self.accepts_writes || !self.is_reachable_by_quorum {
             Priority::Last
         } else {
             Priority::ById

@@ -108,11 +108,8 @@ impl ChangeForwarder {
             return tokio::time::timeout(timeout, changed).await.ok();
         }
         let (id, leader) = self.view.remote_leader()?;
-        let sent = self.clock.now();
-        let change = TimedChangeRequest {
-            change,
-            sent_at: sent,
-        };
+        let sent_at = self.clock.now();
+        let change = TimedChangeRequest { change, sent_at };
         match self.peers.call(id, &leader, change, timeout).await {
             Ok(changed) => Some(Ok(changed)),
             Err(CallError::Remote(remote_error)) => Some(Err(remote_error)),

@@ -337,7 +337,7 @@ impl ReportCollector {
         {
             self.reports.record_progress(progress);
         }
-        if let Some(theirs) = report.state {
+        if let Some(theirs) = report.state_hash {
             self.compare(id, node, theirs, APPLY_TIMEOUT).await;
         }
     }
@@ -429,7 +429,7 @@ impl ComparisonTracker {
 
     /// Whether a peer had another registry in its latest comparison. Two such members do not elect each other: the
     /// winner would append entries of its own history to the other's log.
-    pub(crate) fn differs(&self, id: MemberId) -> bool {
+    pub(crate) fn has_different_registry(&self, id: MemberId) -> bool {
         self.lock().differing_members.contains_key(&id)
     }
 
@@ -754,7 +754,7 @@ mod tests {
         let is_fenced = || is_diverged(&report.lock(), &view);
         report.record_fork(2, "m2", false);
         assert!(
-            report.differs(2) && !is_fenced(),
+            report.has_different_registry(2) && !is_fenced(),
             "it has only been elected"
         );
         report.record_fork(2, "m2", true);

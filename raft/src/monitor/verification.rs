@@ -123,7 +123,7 @@ impl<R: FetchReadIndex> StateVerification<R> {
                         obstacles.lock().remove(&node.name);
                         return Some(id);
                     }
-                    if collector.reports.comparisons.differs(id) {
+                    if collector.reports.comparisons.has_different_registry(id) {
                         "its registry differs".into()
                     } else {
                         format!(

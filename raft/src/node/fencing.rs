@@ -101,12 +101,12 @@ impl OpenedMember {
         for address in addresses {
             let verifier = self.verifier.clone();
             // A peer that does not cover this record says so, before any leader can send this member a snapshot.
-            let known = known_addresses
+            let record = known_addresses
                 .get(&address)
                 .and_then(|id| verifier.peer_record(*id));
             handshakes.spawn(async move {
                 // The handshake itself fences this process if the response calls for it.
-                if let Err(error) = verifier.identify(&address, known).await {
+                if let Err(error) = verifier.identify(&address, record).await {
                     tracing::debug!(address, %error, "could not ask a peer whether this member is fenced");
                 }
             });
@@ -160,20 +160,22 @@ async fn relearn_from(
     witness: &str,
 ) -> Result<()> {
     let display_path = opened.config.data_path.display().to_string();
-    let me = &opened.local_identity;
-    let own = me.cluster_node_id().map_or(0, |node_id| node_id.id);
+    let local_identity = &opened.local_identity;
+    let own = local_identity
+        .cluster_node_id()
+        .map_or(0, |node_id| node_id.id);
     // The log of a history from which this member has forked must not be mixed with its own.
     evidence.retain(|_, other| {
-        !other
-            .record
-            .is_some_and(|known| !me.covers_peer_record(&known) && me.has_forked(&known))
+        !other.record.is_some_and(|record| {
+            !local_identity.covers_peer_record(&record) && local_identity.has_forked(&record)
+        })
     });
     let store = opened.close().await;
     run_blocking(move || {
-        let known: Vec<_> = evidence.values().filter_map(|other| other.record).collect();
+        let records: Vec<_> = evidence.values().filter_map(|other| other.record).collect();
         let mut logs = vec![log_info(&store.log())?];
         logs.extend(evidence.into_values().map(|other| other.log));
-        relearn(&store, own, &known, &logs)?;
+        relearn(&store, own, &records, &logs)?;
         Ok(store.close()?)
     })
     .await?;
@@ -187,8 +189,11 @@ async fn relearn_from(
 }
 
 /// Stops the member when this process is fenced.
-pub(crate) async fn stop_when_fenced(me: Arc<LocalIdentity>, fatal_sender: FatalSender) {
-    let mut receiver = me.fence_reason();
+pub(crate) async fn stop_when_fenced(
+    local_identity: Arc<LocalIdentity>,
+    fatal_sender: FatalSender,
+) {
+    let mut receiver = local_identity.fence_reason();
     let fence_reason = receiver.wait_for(Option::is_some).await;
     if let Some(fence_reason) = fence_reason
         .ok()
@@ -312,17 +317,17 @@ async fn collect_evidence_at(
         requests.spawn(async move {
             let peer = verifier.identify(&address, None).await.ok()?;
             let node_id = peer.identity.cluster_node_id?;
-            let other =
+            let is_other_member =
                 own.is_some_and(|own| own.cluster == node_id.cluster && own.id != node_id.id);
-            if !other {
+            if !is_other_member {
                 return None;
             }
             let log = peers
                 .call_address(&address, LogInfoRequest, CONNECT_AND_RPC_TIMEOUT)
                 .await
                 .ok()?;
-            let known = peer.record;
-            Some((node_id.id, PeerEvidence { record: known, log }))
+            let record = peer.record;
+            Some((node_id.id, PeerEvidence { record, log }))
         });
     }
     requests.join_all().await.into_iter().flatten().collect()

@@ -130,9 +130,9 @@ impl ForkMonitor {
     /// Repeats the handshake with each peer with which a conflict is recorded. An old conflict proves nothing: the
     /// operator may have replaced the peer since.
     async fn check_conflicts(&self) -> Conflicts {
-        let me = self.peers.local_identity();
+        let local_identity = self.peers.local_identity();
         let mut handshakes = JoinSet::new();
-        for (id, address) in me.conflicts() {
+        for (id, address) in local_identity.conflicts() {
             let verifier = self.verifier.clone();
             handshakes.spawn(async move {
                 let outcome = verifier.identify(&address, verifier.peer_record(id)).await;
@@ -156,7 +156,7 @@ impl ForkMonitor {
                 // Silence resolves nothing.
                 Err(_) if self.view.is_member(id) => continue,
                 Ok(_) | Err(_) => {
-                    me.forget_conflict(id);
+                    local_identity.forget_conflict(id);
                     self.harmless_since.lock().remove(&id);
                     continue;
                 }

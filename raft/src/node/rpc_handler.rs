@@ -55,13 +55,13 @@ pub(crate) struct RpcHandler {
 
 impl RpcHandler {
     pub(crate) fn new(
-        me: Arc<LocalIdentity>,
+        local_identity: Arc<LocalIdentity>,
         hello: Hello,
         verifier: Arc<PeerVerifier>,
         initial_log: LogInfo,
     ) -> Self {
         RpcHandler {
-            local_identity: me,
+            local_identity,
             hello,
             verifier,
             initial_log,
@@ -106,7 +106,7 @@ impl RpcHandler {
 
     /// This member's name and instance, and its cluster if there is one.
     fn hello_response(&self) -> HelloResponse {
-        let formed = self.node.get().and_then(|node| {
+        let cluster = self.node.get().and_then(|node| {
             let members: Vec<_> = node.view.nodes().into_iter().collect();
             (!members.is_empty()).then_some(ClusterInfo {
                 id: node.own_membership.cluster,
@@ -122,7 +122,7 @@ impl RpcHandler {
                 .cluster_node_id()
                 .map(|node_id| node_id.cluster),
             is_loaded: self.node.get().is_some(),
-            cluster: formed,
+            cluster,
         }
     }
 
@@ -214,7 +214,8 @@ impl RpcHandler {
                 Response::Lease(node.read_index_with_lease(from, leader).await)
             }
             Request::ConfirmLeader(_) | Request::HoldVote(_)
-                if node.reports.comparisons.differs(from) && !node.state.is_diverged() =>
+                if node.reports.comparisons.has_different_registry(from)
+                    && !node.state.is_diverged() =>
             {
                 // The leader may not know that a majority differs from it. Both must not serve linearizable reads.
                 let reason = "its registry differs from the leader's";
@@ -250,11 +251,8 @@ impl RpcHandler {
             Request::Change(change) => {
                 Response::Change(node.membership.apply_operator_change(change).await?)
             }
-            Request::TimedChange(TimedChangeRequest {
-                change,
-                sent_at: sent,
-            }) => {
-                if is_expired(sent, node.clock.now()) {
+            Request::TimedChange(TimedChangeRequest { change, sent_at }) => {
+                if is_expired(sent_at, node.clock.now()) {
                     let reason = "the change arrived too late: retry it";
                     return Err(RemoteError::Rejected(reason.into()));
                 }
@@ -428,9 +426,12 @@ impl RpcService for RpcHandler {
             // While this member loads, it may not know the caller's address, so it cannot verify the process.
             RemoteCaller::Member {
                 id,
-                boot_id: start,
-                is_known: known,
-            } => self.verifier.is_verified(id, start) || !(known || self.peer_node(id).is_some()),
+                boot_id,
+                is_known,
+            } => {
+                self.verifier.is_verified(id, boot_id)
+                    || !(is_known || self.peer_node(id).is_some())
+            }
             RemoteCaller::Guest => true,
         }
     }
@@ -451,7 +452,7 @@ impl Node {
             settings: self.reports.settings.for_peers(),
             grace_cutoff: self.reports.own_grace_cutoff(self.view.own_id()),
             tcp_address: self.config.tcp_address.clone(),
-            state: Some(self.state_hash_response()),
+            state_hash: Some(self.state_hash_response()),
             progress: self.membership.progress().ok(),
         }
     }
@@ -595,15 +596,17 @@ impl Node {
         leader: LeaderId,
     ) -> Option<LeaseResponse> {
         let (read_state, received_at) = (&self.read_index_source.read_state, Instant::now());
-        let point = self.read_index(from, leader).await?;
-        let is_leased = self.config.read_lease
+        let read_index = self.read_index(from, leader).await?;
+        let is_lease_granted = self.config.read_lease
             && read_state.hold_vote(leader)
             && (self.is_quorum_with(from)
                 || read_state.leases().has_lease_requested_since(received_at))
-            && read_state.leases().grant(from, point.index, Instant::now());
+            && read_state
+                .leases()
+                .grant(from, read_index.index, Instant::now());
         Some(LeaseResponse {
-            read_index: point,
-            is_lease_granted: is_leased,
+            read_index,
+            is_lease_granted,
         })
     }
 

@@ -437,7 +437,7 @@ pub(crate) struct MemberReport {
     /// `host:port` at which nsqds reach the member.
     pub(crate) tcp_address: String,
     /// The state hash of the member's registry, for comparison.
-    pub(crate) state: Option<StateHashResponse>,
+    pub(crate) state_hash: Option<StateHashResponse>,
     /// The progress of all members, if it leads.
     pub(crate) progress: Option<Vec<ReplicationProgress>>,
 }

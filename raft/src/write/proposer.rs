@@ -223,7 +223,8 @@ impl Proposer {
                 continue;
             }
             self.drop_expired_requests(&mut next);
-            must_confirm_leadership = !propose(&log, next, &self.stats).await;
+            let is_committed = propose(&log, next, &self.stats).await;
+            must_confirm_leadership = !is_committed;
         }
     }
 
@@ -259,11 +260,10 @@ impl Proposer {
 /// Proposes the collected batches as one entry, and responds to the callers. Returns whether the entry was committed.
 async fn propose(log: &impl EntryWriter, next: NextEntry, stats: &ProposalStats) -> bool {
     let (batches, waiters): (Vec<_>, Vec<_>) = next.batches.into_values().unzip();
-    let (own, own_waiters): (Vec<_>, Vec<_>) = next.leader_events.into_iter().unzip();
-    let own = own.concat();
+    let (leader_events, leader_waiters): (Vec<_>, Vec<_>) = next.leader_events.into_iter().unzip();
     let entry = Proposal {
         batches,
-        leader_events: own,
+        leader_events: leader_events.concat(),
     };
     let started_at = Instant::now();
     stats.record_proposed(&entry, next.oldest_write_at.unwrap_or(started_at));
@@ -279,7 +279,7 @@ async fn propose(log: &impl EntryWriter, next: NextEntry, stats: &ProposalStats)
         // The member may have stopped waiting; it will retry the batch.
         let _ = waiter.send(response);
     }
-    for waiter in own_waiters {
+    for waiter in leader_waiters {
         let response = committed.then_some(()).ok_or(RemoteError::NotLeader);
         let _ = waiter.send(response);
     }

@@ -312,12 +312,10 @@ impl Pool {
         let (
             connection,
             HandshakeOutcome {
-                identity,
-                refusal: rejection,
-                ..
+                identity, refusal, ..
             },
         ) = result?;
-        if let Some(refusal) = rejection {
+        if let Some(refusal) = refusal {
             let peer = identity.name;
             return Err(DialError::Rejected { peer, refusal });
         }

@@ -56,7 +56,7 @@ impl FetchReadIndex for ReadIndexClient {
         let leader = self.source.voted_for()?;
         let requested_at = Instant::now();
         let wants_lease = self.use_leases && self.source.read_state.hold_vote(leader);
-        let (index, is_leased) = if leader.node_id == self.source.view.own_id() {
+        let (index, is_lease_granted) = if leader.node_id == self.source.view.own_id() {
             (
                 self.confirm_with_quorum(leader, wants_lease).await?,
                 wants_lease,
@@ -76,7 +76,7 @@ impl FetchReadIndex for ReadIndexClient {
         if applied.is_some_and(|applied| applied.index >= index && applied.leader_id < leader) {
             return None;
         }
-        if is_leased {
+        if is_lease_granted {
             self.source
                 .read_state
                 .leases()
@@ -133,23 +133,22 @@ impl ReadIndexClient {
             let response = self
                 .peers
                 .call(id, &node, ReadIndexRequest { leader }, timeout);
-            let is_leased = false;
-            let unleased = |point| LeaseResponse {
-                read_index: point,
-                is_lease_granted: is_leased,
+            let unleased = |read_index| LeaseResponse {
+                read_index,
+                is_lease_granted: false,
             };
-            response.await.map(|point| point.map(unleased))
+            response.await.map(|read_index| read_index.map(unleased))
         };
         match response {
             Ok(Some(LeaseResponse {
-                read_index: point,
-                is_lease_granted: is_leased,
+                read_index,
+                is_lease_granted,
             })) => {
                 // The response may have sat in the socket buffer while this process was suspended.
                 if requested_at.elapsed() < timeout {
-                    self.clock.adopt(point.time);
+                    self.clock.adopt(read_index.time);
                 }
-                Some((point.index, is_leased))
+                Some((read_index.index, is_lease_granted))
             }
             Ok(None) => None,
             Err(error) => {
@@ -175,7 +174,7 @@ impl ReadIndexClient {
         let mut rest = Some(&others[first..]);
         let mut hedge_timer = pin!(tokio::time::sleep(HEDGE_DELAY));
         // Stops at a quorum. Later responses are skipped when they arrive.
-        let enough = poll_fn(|context| {
+        let has_quorum = poll_fn(|context| {
             loop {
                 let mut refused = false;
                 in_flight.retain_mut(|response| match response.as_mut().poll(context) {
@@ -203,7 +202,7 @@ impl ReadIndexClient {
         })
         .await;
         *self.last_responders.lock() = confirmed;
-        enough.then_some(index)
+        has_quorum.then_some(index)
     }
 
     fn request_confirmations<'a>(

@@ -68,7 +68,7 @@ impl World {
         let candidacy = PriorityInputs {
             is_transferee: false,
             is_stepping_down: self.is_stepping_down(member),
-            was_slow: self.now < self.members[member].low_priority_until,
+            has_low_priority: self.now < self.members[member].low_priority_until,
             accepts_writes: true,
             is_reachable_by_quorum: self.policy.is_reachable_by_quorum(
                 &state,
