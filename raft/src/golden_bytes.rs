@@ -21,7 +21,7 @@ use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProg
 use crate::cluster_state::identity::{Identity, OwnMembership};
 use crate::health::{CommonSetting, RaisedAlarm};
 use crate::consensus::applied_state::AppliedState;
-use crate::node::pending_disconnects;
+use crate::node::uncommitted_disconnects;
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
 use crate::peer::identity::handshake::{ConnectionRefusal, HandshakeRequest, PeerIdentity, ClusterNodeId, Recipient, HandshakeResponse, send};
 use crate::peer::identity::boot_history::{PeerRecord, BootHistory, AckWatermark};
@@ -71,7 +71,7 @@ fn stored_values_are_unchanged() {
     let mut known_peers = KnownPeers::default();
     known_peers.record_process(2, 5, "b", "h2:4162");
     let nsqd = ProducerId { broadcast_address: "h1".into(), tcp_port: 4150 };
-    let departed: pending_disconnects::StoredDisconnects = vec![(nsqd, 1000)];
+    let departed: uncommitted_disconnects::StoredDisconnects = vec![(nsqd, 1000)];
     check(&[
         line(entry(EntryPayload::Blank), b"\x02\x02\x01\t\x00"),
         line(entry(EntryPayload::Normal(proposal)), b"\x02\x02\x01\t\x01\x01\x01\x02\x03\xfb\xe8\x03\x01\x0e\x00"),

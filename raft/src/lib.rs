@@ -104,7 +104,7 @@ pub use runtime::is_panic_fatal;
 pub use tasks::Tasks;
 pub use write::latency::registration_timeout;
 pub use write::proposer::ProposalCounts;
-pub use write::requests::PendingEvent;
+pub use write::requests::SubmittedEvent;
 
 /// The log store and the state machine, for openraft's test suite.
 pub mod log {

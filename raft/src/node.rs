@@ -8,18 +8,18 @@
 //! - `fencing`: stops a process whose data was cloned or restored from an older copy, and lets it rejoin.
 //! - `forks`: handles restored members that have continued from their copies.
 //! - `quorum_confirmation`: confirms that the cluster works without a member, before that member gives up its data.
-//! - `pending_disconnects`: disconnects of nsqds that could not be recorded before a restart.
+//! - `uncommitted_disconnects`: disconnects of nsqds that could not be recorded before a restart.
 //! - `status`: this member's status and metrics.
 
 mod fencing;
 mod forks;
 pub(crate) mod handle;
 mod lifecycle;
-pub(crate) mod pending_disconnects;
 mod quorum_confirmation;
 mod rpc_handler;
 mod startup;
 pub(crate) mod status;
+pub(crate) mod uncommitted_disconnects;
 
 use std::sync::Arc;
 
@@ -56,8 +56,8 @@ use crate::write::batcher::{Batcher, LeaderClient};
 use crate::write::proposer::Proposer;
 use crate::write::resource_limits::ResourceLimits;
 use forks::ForkMonitor;
-use pending_disconnects::PendingDisconnects;
 use quorum_confirmation::QuorumConfirmer;
+use uncommitted_disconnects::UncommittedDisconnects;
 
 /// A running member of a cluster.
 pub(crate) struct Node {
@@ -79,7 +79,7 @@ pub(crate) struct Node {
     pub(crate) snapshots: SnapshotFiles,
     pub(crate) state: Arc<RegistryState>,
     pub(crate) resource_limits: Arc<ResourceLimits>,
-    pub(crate) pending_disconnects: Arc<PendingDisconnects>,
+    pub(crate) uncommitted_disconnects: Arc<UncommittedDisconnects>,
     /// Whether the registry's tables were damaged at startup.
     pub(crate) was_rebuilt: bool,
     /// Damage that is found later.

@@ -24,7 +24,7 @@ pub(super) struct CheckpointWriter {
     store: CheckpointStore,
     state: Arc<RegistryState>,
     /// The write that is in progress while further entries are applied.
-    pending_write: Option<JoinHandle<Result<()>>>,
+    running_write: Option<JoinHandle<Result<()>>>,
     scrub_report: Arc<ScrubReport>,
 }
 
@@ -37,7 +37,7 @@ impl CheckpointWriter {
         CheckpointWriter {
             store,
             state,
-            pending_write: None,
+            running_write: None,
             scrub_report,
         }
     }
@@ -56,17 +56,16 @@ impl CheckpointWriter {
             return Ok(());
         }
         self.wait_for_write().await?;
-        let pending = block_in_place(|| {
+        let write = block_in_place(|| {
             self.with_intact_tables(applied_state, |db| self.store.begin_write(db))
         })?;
-        self.pending_write =
-            pending.map(|pending| tokio::task::spawn_blocking(move || pending.finish()));
+        self.running_write = write.map(|write| tokio::task::spawn_blocking(move || write.finish()));
         Ok(())
     }
 
     /// Waits for the write in progress.
     pub(super) async fn wait_for_write(&mut self) -> Result<()> {
-        let Some(writing) = self.pending_write.take() else {
+        let Some(writing) = self.running_write.take() else {
             return Ok(());
         };
         let lost = |_| Error::invariant("the registry's changes were not written");
@@ -209,7 +208,7 @@ mod tests {
             path: dir.path().into(),
             what: "a page cannot be read".into(),
         };
-        tables.pending_write = Some(tokio::spawn(async { Err(damage) }));
+        tables.running_write = Some(tokio::spawn(async { Err(damage) }));
         tables.record_changes(apply(2), b"2").await.unwrap();
         assert_eq!(scrub_report.counts().table_damage, 1);
         assert!(dir.path().join("sled.damaged").exists());
@@ -224,7 +223,7 @@ mod tests {
         );
         // An I/O error, unlike damage, is fatal.
         let failure = Error::io("write to", dir.path())(std::io::Error::from_raw_os_error(5));
-        tables.pending_write = Some(tokio::spawn(async { Err(failure) }));
+        tables.running_write = Some(tokio::spawn(async { Err(failure) }));
         assert!(tables.record_changes(apply(4), b"4").await.is_err());
     }
 }

@@ -23,7 +23,7 @@ use crate::node::status::{MemberStatus, NodeMetrics, Status};
 use crate::offline::backup::{self, BackupSource, ReadyBackup};
 use crate::owner::SharedOwner;
 use crate::runtime::RaftRuntime;
-use crate::write::requests::PendingEvent;
+use crate::write::requests::SubmittedEvent;
 use crate::write::resource_limits::SpaceLevel;
 
 /// A handle to the Raft node of a running member. Cheap to clone.
@@ -82,7 +82,7 @@ impl NodeHandle {
     ///
     /// # Errors
     /// [`Error::LevelTooLow`], [`Error::QueueFull`] or [`Error::Stopping`]. The event was not queued.
-    pub fn submit(&self, event: Event, client: Option<Requester>) -> Result<PendingEvent> {
+    pub fn submit(&self, event: Event, client: Option<Requester>) -> Result<SubmittedEvent> {
         self.node.feature_levels.check_supported(&event)?;
         self.node.batcher.submit(event, client)
     }
@@ -114,11 +114,11 @@ impl NodeHandle {
         }
         // Fails early if there is no quorum.
         self.barrier(timeout).await?;
-        let mut pending = self.submit(event, client)?;
+        let mut submitted = self.submit(event, client)?;
         let remaining = timeout.saturating_sub(started.elapsed());
-        match tokio::time::timeout(remaining, &mut pending).await {
+        match tokio::time::timeout(remaining, &mut submitted).await {
             Ok(result) => result,
-            Err(_) if pending.withdraw() => Err(Error::NoQuorum),
+            Err(_) if submitted.withdraw() => Err(Error::NoQuorum),
             Err(_) => Err(Error::OutcomeUnknown),
         }
     }

@@ -99,11 +99,11 @@ impl Node {
         }
         let store = store.lock().take();
         let Some(store) = store else { return };
-        let (verifier, pending_disconnects) =
-            (self.verifier.clone(), self.pending_disconnects.clone());
+        let (verifier, uncommitted_disconnects) =
+            (self.verifier.clone(), self.uncommitted_disconnects.clone());
         let closed = run_blocking(move || {
             let peers_stored = verifier.persist();
-            let disconnects_stored = pending_disconnects.persist_all();
+            let disconnects_stored = uncommitted_disconnects.persist_all();
             store.close()?;
             peers_stored?;
             disconnects_stored
@@ -241,7 +241,7 @@ impl Node {
         let (me, verifier) = (self.local_identity.clone(), self.verifier.clone());
         tasks.spawn(stop_when_fenced(me, fatal_sender.clone()));
         tasks.spawn(persist_known_peers_periodically(verifier, state.clone()));
-        tasks.spawn(self.pending_disconnects.clone().persist_periodically());
+        tasks.spawn(self.uncommitted_disconnects.clone().persist_periodically());
         tasks.spawn(self.report_collector().run());
     }
 

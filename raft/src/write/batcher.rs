@@ -29,7 +29,7 @@ use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
 use crate::write::latency::{WriteLatency, registration_timeout};
 use crate::write::proposer::Proposer;
-use crate::write::requests::{BatchRequests, PendingEvent, RequestQueue, Waiter, withdraw};
+use crate::write::requests::{BatchRequests, RequestQueue, SubmittedEvent, Waiter, withdraw};
 use crate::write::resource_limits::{ResourceLimits, SpaceLevel};
 
 /// The size of one batch. The entry that carries it must reach the followers within a heartbeat
@@ -134,10 +134,10 @@ impl Batcher {
     }
 
     /// Queues an event after the earlier requests. `client` is recorded in the history.
-    pub(crate) fn submit(&self, event: Event, client: Option<Requester>) -> Result<PendingEvent> {
-        let pending = self.requests.push(event, client)?;
+    pub(crate) fn submit(&self, event: Event, client: Option<Requester>) -> Result<SubmittedEvent> {
+        let submitted = self.requests.push(event, client)?;
         self.wakeup.notify_one();
-        Ok(pending)
+        Ok(submitted)
     }
 
     /// Triggers a batch, even an empty one, which ends this member's absence.
@@ -203,15 +203,15 @@ impl Batcher {
         let mut sequence = FENCE_SEQUENCE;
         loop {
             sequence += 1;
-            let Some(mut pending_batch) = self.next_batch(deps, incarnation, sequence).await else {
+            let Some(mut in_flight) = self.next_batch(deps, incarnation, sequence).await else {
                 return true;
             };
-            let Some(result) = self.submit_until_decided(deps, &mut pending_batch).await else {
+            let Some(result) = self.submit_until_decided(deps, &mut in_flight).await else {
                 return true;
             };
             match result {
                 BatchResult::Applied { refused } => {
-                    self.complete_batch(deps, pending_batch, &refused);
+                    self.complete_batch(deps, in_flight, &refused);
                 }
                 BatchResult::Superseded => return !self.handle_superseded(deps).await,
             }
@@ -243,12 +243,12 @@ impl Batcher {
             at: deps.clock.now(),
             events: Vec::new(),
         };
-        let mut pending_batch = InFlightBatch {
+        let mut in_flight = InFlightBatch {
             batch,
             waiters: Vec::new(),
         };
         deps.state.set_proposing_incarnation(incarnation);
-        match self.submit_until_decided(deps, &mut pending_batch).await {
+        match self.submit_until_decided(deps, &mut in_flight).await {
             Some(BatchResult::Applied { .. }) => true,
             Some(BatchResult::Superseded) => self.handle_superseded(deps).await,
             None => false,
@@ -339,13 +339,13 @@ impl Batcher {
     async fn submit_until_decided(
         &self,
         deps: &BatcherDeps<impl BatchSink>,
-        pending_batch: &mut InFlightBatch,
+        in_flight: &mut InFlightBatch,
     ) -> Option<BatchResult> {
         loop {
-            pending_batch.prepare_send(&deps.clock);
+            in_flight.prepare_send(&deps.clock);
             let leader = deps.view.leader();
             let result = tokio::select! {
-                result = deps.sink.submit(&pending_batch.batch) => result,
+                result = deps.sink.submit(&in_flight.batch) => result,
                 () = deps.view.wait_for_other_leader(leader) => continue,
             };
             if let Some(result) = result {
@@ -365,18 +365,18 @@ impl Batcher {
     fn complete_batch(
         &self,
         deps: &BatcherDeps<impl BatchSink>,
-        pending_batch: InFlightBatch,
+        in_flight: InFlightBatch,
         refused: &[(u32, Refusal)],
     ) {
-        let count = pending_batch.batch.events.len();
+        let count = in_flight.batch.events.len();
         self.in_flight_events.store(0, Ordering::Relaxed);
         self.committed_events
             .fetch_add(count as u64, Ordering::Relaxed);
-        let batch = &pending_batch.batch;
+        let batch = &in_flight.batch;
         let mut owner = deps.owner.lock();
         owner.on_committed(batch.incarnation, batch.sequence, refused);
         drop(owner);
-        for (position, waiter) in pending_batch.waiters {
+        for (position, waiter) in in_flight.waiters {
             let refusal = refused
                 .iter()
                 .find(|(refused, _)| usize::try_from(*refused).is_ok_and(|at| at == position));

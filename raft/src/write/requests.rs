@@ -49,13 +49,13 @@ pub(crate) struct BatchRequests {
 /// A future for the outcome of a request, which is `Ok` once the request is committed. Dropping the future withdraws
 /// the request.
 #[derive(Debug)]
-pub struct PendingEvent {
+pub struct SubmittedEvent {
     outcome: oneshot::Receiver<std::result::Result<(), Refusal>>,
     id: u64,
     requests: RequestQueue,
 }
 
-impl PendingEvent {
+impl SubmittedEvent {
     /// Cancels the request. Returns `true` if it was still queued, so it will certainly not be
     /// proposed.
     pub(crate) fn withdraw(&mut self) -> bool {
@@ -70,13 +70,13 @@ impl PendingEvent {
     }
 }
 
-impl Drop for PendingEvent {
+impl Drop for SubmittedEvent {
     fn drop(&mut self) {
         self.withdraw();
     }
 }
 
-impl Future for PendingEvent {
+impl Future for SubmittedEvent {
     type Output = Result<()>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
@@ -116,10 +116,10 @@ struct QueuedRequest {
 
 impl RequestQueue {
     /// Queues a request, for as long as its client waits.
-    pub(crate) fn push(&self, event: Event, client: Option<Requester>) -> Result<PendingEvent> {
+    pub(crate) fn push(&self, event: Event, client: Option<Requester>) -> Result<SubmittedEvent> {
         let (waiter, outcome) = oneshot::channel();
         let id = self.enqueue(event, client, Some(waiter))?;
-        Ok(PendingEvent {
+        Ok(SubmittedEvent {
             outcome,
             id,
             requests: self.clone(),
@@ -329,7 +329,7 @@ mod tests {
         let mut kept = Vec::new();
         let refused = loop {
             match requests.push(create_topic(&"t".repeat(64)), None) {
-                Ok(pending) => kept.push(pending),
+                Ok(submitted) => kept.push(submitted),
                 Err(error) => break error,
             }
         };

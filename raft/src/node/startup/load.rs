@@ -30,8 +30,8 @@ use crate::membership::changes::MembershipCoordinator;
 use crate::monitor::reports::{Reports, SettingsComparison, SlowWritesCheck};
 use crate::node::Node;
 use crate::node::forks::ForkMonitor;
-use crate::node::pending_disconnects::PendingDisconnects;
 use crate::node::quorum_confirmation::QuorumConfirmer;
+use crate::node::uncommitted_disconnects::UncommittedDisconnects;
 use crate::owner::SharedOwner;
 use crate::read::barrier::{Barrier, ReadIndexClient, ReadIndexSource};
 use crate::read::clock::{ClusterClock, start_time};
@@ -87,14 +87,16 @@ impl OpenedMember {
             self.local_identity.clone(),
         );
         let incarnations = incarnation.subscribe();
-        // The owner must have its pending disconnects before it learns that the registry has loaded.
-        let pending_disconnects = PendingDisconnects::load(self.store.data_path(), owner.clone());
+        // The owner must have its uncommitted disconnects before it learns that the registry has loaded.
+        let uncommitted_disconnects =
+            UncommittedDisconnects::load(self.store.data_path(), owner.clone());
         state_machine.attach_owner(own.id, owner.clone(), incarnation);
 
         let consensus = self.start_raft(own.id, log, state_machine).await?;
         let reads = self.start_reads(&consensus, reader_runtime);
         let writes = self.start_writes(&consensus, &reads, owner, incarnations);
-        let node = Arc::new(self.build_node(own, consensus, reads, writes, pending_disconnects));
+        let node =
+            Arc::new(self.build_node(own, consensus, reads, writes, uncommitted_disconnects));
         self.server.service().set_node(node.clone());
         Ok((node, self.store, self.tasks))
     }
@@ -221,7 +223,7 @@ impl OpenedMember {
         consensus: Consensus,
         reads: Reads,
         writes: Writes,
-        pending_disconnects: PendingDisconnects,
+        uncommitted_disconnects: UncommittedDisconnects,
     ) -> Node {
         let leadership_transfer = Arc::new(self.leadership_transfer(&consensus, &writes));
         let reports = Arc::new(self.reports(&consensus, &writes));
@@ -251,7 +253,7 @@ impl OpenedMember {
             snapshots: self.store.snapshots(),
             state: consensus.state,
             resource_limits: self.resource_limits.clone(),
-            pending_disconnects: Arc::new(pending_disconnects),
+            uncommitted_disconnects: Arc::new(uncommitted_disconnects),
             was_rebuilt: consensus.was_rebuilt,
             scrub_report: consensus.scrub_report,
             batcher: writes.batcher,

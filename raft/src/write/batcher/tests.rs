@@ -150,7 +150,7 @@ impl Fixture {
         settle().await;
     }
 
-    fn submit(&self, topic: &str) -> PendingEvent {
+    fn submit(&self, topic: &str) -> SubmittedEvent {
         self.batcher.submit(create_topic(topic), None).unwrap()
     }
 }
@@ -299,7 +299,7 @@ fn requests_beyond_the_limit_are_refused() {
         let mut kept = Vec::new();
         let refused = loop {
             match fixture.batcher.submit(create_topic(&"t".repeat(64)), None) {
-                Ok(pending) => kept.push(pending),
+                Ok(submitted) => kept.push(submitted),
                 Err(error) => break error,
             }
         };

@@ -19,7 +19,7 @@ use crate::owner::{DisconnectTimes, SharedOwner};
 use crate::runtime::run_blocking;
 
 /// Names the file in error messages.
-const DESCRIPTION: &str = "the pending disconnects";
+const DESCRIPTION: &str = "the uncommitted disconnects";
 
 /// How long a disconnect may stay uncommitted before it is stored. With a quorum, the commit takes milliseconds.
 const PERSIST_DELAY: Duration = Duration::from_millis(250);
@@ -31,7 +31,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 pub(crate) type StoredDisconnects = Vec<(ProducerId, UnixMillis)>;
 
 /// Keeps the file in sync with the owner's uncommitted disconnects.
-pub(crate) struct PendingDisconnects {
+pub(crate) struct UncommittedDisconnects {
     owner: SharedOwner,
     file: RecordFile,
     state: Mutex<PersistState>,
@@ -44,9 +44,9 @@ struct PersistState {
     previous: DisconnectTimes,
 }
 
-impl PendingDisconnects {
+impl UncommittedDisconnects {
     /// Restores the disconnects that an earlier process could not commit. Called before the registry has loaded.
-    pub(crate) fn load(data_path: &Path, owner: SharedOwner) -> PendingDisconnects {
+    pub(crate) fn load(data_path: &Path, owner: SharedOwner) -> UncommittedDisconnects {
         let file = RecordFile::new(data_path.join(own_files::UNCOMMITTED_DISCONNECTS_FILE));
         let stored: DisconnectTimes = file.load().and_then(|bytes| match bytes {
             Some(bytes) => decode::<StoredDisconnects>(DESCRIPTION, &bytes),
@@ -60,7 +60,7 @@ impl PendingDisconnects {
             stored,
             previous: DisconnectTimes::new(),
         });
-        PendingDisconnects { owner, file, state }
+        UncommittedDisconnects { owner, file, state }
     }
 
     /// Stores uncommitted disconnects for as long as the member runs.
