@@ -489,7 +489,10 @@ impl CommitProbe {
 /// Monitors the quorum and the write latency of this member while it leads.
 pub(crate) struct LeaderMonitor {
     pub(crate) policy: ElectionPolicy,
-    pub(crate) probe: CommitProbe,
+    pub(crate) view: ClusterView,
+    pub(crate) peers: PeerClient,
+    pub(crate) step_down: Arc<StepDownState>,
+    pub(crate) commit_probe: CommitProbe,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
 }
@@ -497,7 +500,7 @@ pub(crate) struct LeaderMonitor {
 impl LeaderMonitor {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        let (view, step_down) = (&self.probe.view, &self.leadership_transfer.step_down);
+        let (view, step_down) = (&self.view, &self.step_down);
         let mut check = LeaderCheck::new(Instant::now());
         // While the cluster has no quorum, its leader may step down every few seconds.
         let warnings = LogRateLimiter::default();
@@ -551,7 +554,7 @@ impl LeaderMonitor {
     }
 
     fn state(&self) -> LeaderState {
-        let view = &self.probe.view;
+        let view = &self.view;
         LeaderState {
             own_id: view.own_id(),
             voters: view.voter_sets(),
@@ -564,8 +567,8 @@ impl LeaderMonitor {
     async fn find_faster_voter(&self) -> Option<String> {
         let duration = self.policy.commit_probe_duration();
         let mut probes = JoinSet::new();
-        for (id, node) in self.probe.view.other_voters() {
-            let peers = self.probe.peers.clone();
+        for (id, node) in self.view.other_voters() {
+            let peers = self.peers.clone();
             probes.spawn(async move {
                 let deadline = duration + PROBE_RESULT_TIMEOUT;
                 let count = peers
@@ -574,7 +577,7 @@ impl LeaderMonitor {
                 (count.unwrap_or(0), node.name)
             });
         }
-        let own = self.probe.run(duration).await;
+        let own = self.commit_probe.run(duration).await;
         let (best, name) = probes.join_all().await.into_iter().max()?;
         tracing::debug!(own, best, name, "writes are slow: compared the members");
         rules::should_step_down(own, best).then_some(name)

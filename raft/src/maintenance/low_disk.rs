@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::election::transfer::TransferError;
+use crate::election::transfer::{LeadershipTransfer, TransferError};
 use crate::membership::changes::MembershipCoordinator;
-use crate::peer::client::RPC_TIMEOUT;
+use crate::peer::client::{PeerClient, RPC_TIMEOUT};
 use crate::peer::message::DiskStateRequest;
 use crate::write::batcher::Batcher;
 use crate::write::resource_limits::ResourceLimits;
@@ -26,6 +27,9 @@ const TRANSFER_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Watches this member's disk and the leader's.
 pub(crate) struct LowDiskMonitor {
+    pub(crate) view: ClusterView,
+    pub(crate) peers: PeerClient,
+    pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
     pub(crate) resource_limits: Arc<ResourceLimits>,
     pub(crate) state: Arc<RegistryState>,
     pub(crate) membership: Arc<MembershipCoordinator>,
@@ -38,10 +42,8 @@ impl LowDiskMonitor {
         let mut not_before = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let view = &self.membership.view;
-            if let Some((leader, node)) = view.remote_leader() {
+            if let Some((leader, node)) = self.view.remote_leader() {
                 if let Ok(disk) = self
-                    .membership
                     .peers
                     .call(leader, &node, DiskStateRequest, RPC_TIMEOUT)
                     .await
@@ -55,7 +57,7 @@ impl LowDiskMonitor {
             }
             self.resource_limits.set_leader_low_on_space(false);
             if let Some(reason) = self.reason_to_step_down()
-                && view.is_leader()
+                && self.view.is_leader()
                 && Instant::now() >= not_before
             {
                 not_before = Instant::now() + self.transfer_leadership(reason).await;
@@ -76,7 +78,7 @@ impl LowDiskMonitor {
     /// Transfers leadership to another voter. Returns the pause before the next attempt.
     async fn transfer_leadership(&self, reason: &str) -> Duration {
         let _changing = self.membership.change_lock.lock().await;
-        match self.membership.leadership_transfer.transfer(None).await {
+        match self.leadership_transfer.transfer(None).await {
             Ok(_) => {
                 tracing::info!("transferred leadership: {reason}");
                 Duration::ZERO

@@ -40,44 +40,21 @@ const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The leader's side of membership changes.
 pub(crate) struct MembershipCoordinator {
-    pub(super) hello: Hello,
-    cluster: u128,
-    pub(super) raft: Raft,
+    pub(crate) hello: Hello,
+    pub(crate) cluster: u128,
+    pub(crate) raft: Raft,
     pub(crate) view: ClusterView,
     pub(crate) peers: PeerClient,
-    pub(super) state: Arc<RegistryState>,
-    pub(super) proposer: Arc<Proposer>,
+    pub(crate) state: Arc<RegistryState>,
+    pub(crate) proposer: Arc<Proposer>,
     pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
-    pub(super) read_index_client: Arc<ReadIndexClient>,
+    pub(crate) read_index_client: Arc<ReadIndexClient>,
     pub(crate) change_lock: Mutex<()>,
     /// Whether this member listens for connections from other members.
-    is_listening: bool,
+    pub(crate) is_listening: bool,
 }
 
 impl MembershipCoordinator {
-    pub(crate) fn new(
-        hello: Hello,
-        cluster: u128,
-        state: Arc<RegistryState>,
-        leadership_transfer: Arc<LeadershipTransfer>,
-        read_index_client: Arc<ReadIndexClient>,
-        is_listening: bool,
-    ) -> Self {
-        MembershipCoordinator {
-            hello,
-            cluster,
-            raft: leadership_transfer.raft.clone(),
-            view: leadership_transfer.view.clone(),
-            peers: leadership_transfer.peers.clone(),
-            proposer: leadership_transfer.proposer.clone(),
-            state,
-            leadership_transfer,
-            read_index_client,
-            change_lock: Mutex::const_new(()),
-            is_listening,
-        }
-    }
-
     /// Admits a member with an empty data path as a learner. The member must have been announced, or replace a member
     /// of the same name that has lost its disk. A retried request returns the same id.
     pub(crate) async fn admit_learner(&self, node: PeerNode) -> RpcResult<JoinResponse> {

@@ -263,6 +263,7 @@ impl Reports {
 /// Polls the other members for their reports.
 #[derive(Clone)]
 pub(crate) struct ReportCollector {
+    pub(crate) view: ClusterView,
     pub(crate) feature_levels: FeatureLevels,
     pub(crate) peers: PeerClient,
     pub(crate) state: Arc<RegistryState>,
@@ -286,8 +287,8 @@ impl ReportCollector {
     }
 
     async fn collect(&self) {
-        let mut members = self.feature_levels.view.nodes();
-        let me = self.feature_levels.view.own_id();
+        let mut members = self.view.nodes();
+        let me = self.view.own_id();
         members.remove(&me);
         self.reports
             .retain(|id| id == me || members.contains_key(&id));
@@ -306,7 +307,7 @@ impl ReportCollector {
 
     pub(super) fn fence_if_diverged(&self) {
         let compared = &self.reports.comparisons;
-        compared.fence_if_diverged(&self.state, &self.feature_levels.view);
+        compared.fence_if_diverged(&self.state, &self.view);
     }
 
     async fn fetch_report(&self, id: MemberId, node: &PeerNode) {
@@ -331,7 +332,7 @@ impl ReportCollector {
         self.reports.record_tcp_address(id, report.tcp_address);
         self.reports.peer_alarms.lock().insert(id, report.alarms);
         // A former leader may not know yet that it was replaced.
-        let leader = self.feature_levels.view.remote_leader();
+        let leader = self.view.remote_leader();
         if let Some(progress) = report.progress
             && leader.is_some_and(|(leader, _)| leader == id)
         {
@@ -668,10 +669,6 @@ mod tests {
                     _ => Response::Error(RemoteError::Loading),
                 })
             });
-            let feature_levels = FeatureLevels {
-                view: FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view(),
-                ..current_levels()
-            };
             let dir = tempfile::tempdir().unwrap();
             let resource_limits =
                 Arc::new(ResourceLimits::new(dir.path().into(), Some(0), Some(0)));
@@ -686,7 +683,8 @@ mod tests {
             );
             let reports = Arc::new(reports);
             let collector = ReportCollector {
-                feature_levels,
+                view: FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view(),
+                feature_levels: current_levels(),
                 peers,
                 state: empty_registry().0,
                 reports: reports.clone(),

@@ -62,7 +62,7 @@ impl<R: FetchReadIndex> StateVerification<R> {
             return;
         }
         let this = Arc::new(self);
-        let view = &this.collector.feature_levels.view;
+        let view = &this.collector.view;
         let (mut comparisons, mut compared_peers) = (JoinSet::new(), BTreeSet::new());
         let mut matching = BTreeSet::from([view.own_id()]);
         let (obstacles, mut log_at) = (Obstacles::default(), Instant::now() + WAITING_LOG_DELAY);
@@ -106,7 +106,7 @@ impl<R: FetchReadIndex> StateVerification<R> {
         obstacles: Obstacles,
     ) -> Option<MemberId> {
         let collector = &self.collector;
-        let view = &collector.feature_levels.view;
+        let view = &collector.view;
         let mut backoff = MIN_BACKOFF;
         loop {
             let (node, leader) = (view.node(id)?, view.leader());
@@ -153,7 +153,7 @@ impl<R: FetchReadIndex> StateVerification<R> {
     /// The leader, if it is another member and provides a read index, which shows that its own registry is verified.
     async fn verified_leader(&self) -> Option<MemberId> {
         let collector = &self.collector;
-        let view = &collector.feature_levels.view;
+        let view = &collector.view;
         let (leader, node) = view.remote_leader()?;
         let applied = collector.state.applied_index();
         let index = self.read_index_client.fetch_read_index().await?;
@@ -187,7 +187,6 @@ mod tests {
     //! Tests member 1, which has started with ten entries and follows member 2, in virtual time.
 
     use super::*;
-    use crate::cluster_state::feature_levels::FeatureLevels;
     use crate::config::UnusableFiles;
     use crate::consensus::registry_state::AppliedPoint;
     use crate::monitor::reports::{Reports, SettingsComparison};
@@ -245,10 +244,8 @@ mod tests {
         );
         let verification = StateVerification {
             collector: ReportCollector {
-                feature_levels: FeatureLevels {
-                    view: metrics.view(),
-                    ..current_levels()
-                },
+                view: metrics.view(),
+                feature_levels: current_levels(),
                 peers,
                 state: state.clone(),
                 reports: Arc::new(reports),

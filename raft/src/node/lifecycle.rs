@@ -269,6 +269,9 @@ impl Node {
         let set_hanging = move |is_hanging| resource_limits.set_sync_hanging(is_hanging);
         tasks.spawn(monitor_store(log, self.fatal_sender.clone(), set_hanging));
         let low_disk = LowDiskMonitor {
+            view: self.view.clone(),
+            peers: self.peers.clone(),
+            leadership_transfer: self.leadership_transfer.clone(),
             resource_limits: self.resource_limits.clone(),
             state: self.state.clone(),
             membership: self.membership.clone(),
@@ -287,7 +290,10 @@ impl Node {
         tasks.spawn(self.elections.clone().run(self.resource_limits.clone()));
         let leader_monitor = LeaderMonitor {
             policy: self.elections.policy,
-            probe: self.commit_probe(),
+            view: view.clone(),
+            peers: peers.clone(),
+            step_down: self.step_down.clone(),
+            commit_probe: self.commit_probe(),
             proposer: self.proposer.clone(),
             leadership_transfer: self.leadership_transfer.clone(),
         };
@@ -326,6 +332,7 @@ impl Node {
 
     fn report_collector(&self) -> ReportCollector {
         ReportCollector {
+            view: self.view.clone(),
             state: self.state.clone(),
             feature_levels: self.feature_levels.clone(),
             peers: self.peers.clone(),

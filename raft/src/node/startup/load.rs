@@ -228,14 +228,19 @@ impl OpenedMember {
         let leadership_transfer = Arc::new(self.leadership_transfer(&consensus, &writes));
         let reports = Arc::new(self.reports(&consensus, &writes));
         let elections = Arc::new(self.election_driver(&consensus, &reports));
-        let membership = MembershipCoordinator::new(
-            self.hello.clone(),
-            own.cluster,
-            consensus.state.clone(),
-            leadership_transfer.clone(),
-            reads.client,
-            self.is_listening,
-        );
+        let membership = MembershipCoordinator {
+            hello: self.hello.clone(),
+            cluster: own.cluster,
+            raft: consensus.raft.clone(),
+            view: consensus.view.clone(),
+            peers: self.peers.clone(),
+            state: consensus.state.clone(),
+            proposer: writes.proposer.clone(),
+            leadership_transfer: leadership_transfer.clone(),
+            read_index_client: reads.client,
+            change_lock: Default::default(),
+            is_listening: self.is_listening,
+        };
         Node {
             config: self.config.clone(),
             own_membership: own,
@@ -268,6 +273,7 @@ impl OpenedMember {
             membership: Arc::new(membership),
             leadership_transfer,
             leader_contact: elections.leader_contact.clone(),
+            step_down: consensus.step_down,
             elections,
             reports,
             is_caught_up: watch::Sender::new(false),
