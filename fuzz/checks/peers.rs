@@ -111,7 +111,7 @@ mod tests {
         Hello, HelloResponse, JoinRequest, KeepAliveResponse, ReadIndexRequest, ReadIndexResponse,
         RemoteError, SubmitBatchRequest,
     };
-    use crate::testing::{create_topic, local_identity, node};
+    use crate::tests::fixtures::{create_topic, local_identity, node};
     use crate::types::{SnapshotMeta, StoredMembership, Vote};
 
     #[test]

@@ -65,9 +65,6 @@ pub mod error;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/checks/peers.rs"]
 pub mod fuzzing;
-#[cfg(test)]
-#[rustfmt::skip] // one line for each value
-mod golden_bytes;
 pub mod health;
 mod maintenance;
 mod membership;
@@ -81,8 +78,6 @@ mod peer;
 mod read;
 mod runtime;
 mod tasks;
-#[cfg(test)]
-mod testing;
 pub mod types;
 mod write;
 
@@ -117,4 +112,11 @@ pub mod storage {
         Error, Result, backup, compact_map, data_dir, error, event, fs, histogram, history, memory,
         own_files, panics, registry, snapshot, sorted_hash_map,
     };
+}
+
+#[cfg(test)]
+mod tests {
+    pub(crate) mod fixtures;
+    #[rustfmt::skip] // one line for each value
+    mod golden_bytes;
 }

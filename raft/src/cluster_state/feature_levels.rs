@@ -81,7 +81,7 @@ impl FeatureLevels {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FakeMetrics, current_levels, local_identity, run};
+    use crate::tests::fixtures::{FakeMetrics, current_levels, local_identity, run};
 
     #[test]
     fn only_a_member_that_has_reported_a_lower_level_holds_an_event_back() {

@@ -318,7 +318,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::testing::{FakeMetrics, run, settle};
+    use crate::tests::fixtures::{FakeMetrics, run, settle};
 
     fn view(configs: &[&[MemberId]], leader: Option<MemberId>) -> ClusterView {
         FakeMetrics::new(configs, leader).view()

@@ -147,7 +147,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::testing::{create_topic, run};
+    use crate::tests::fixtures::{create_topic, run};
 
     /// The tables of an empty registry.
     fn tables_in(store: &Store) -> CheckpointWriter {

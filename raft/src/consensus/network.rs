@@ -479,7 +479,7 @@ mod tests {
 
     use super::*;
     use crate::peer::message::{RemoteError, Request, Response, StateHashResponse};
-    use crate::testing::{empty_verifier, fake_peers, node, run};
+    use crate::tests::fixtures::{empty_verifier, fake_peers, node, run};
 
     /// The commit indexes that have reached member 2.
     type SentCommitIndexes = Arc<Mutex<Vec<Option<u64>>>>;

@@ -273,7 +273,7 @@ mod tests {
     use raftlookupd_storage::registry::db::ProposalApplier;
 
     use super::*;
-    use crate::testing::create_topic;
+    use crate::tests::fixtures::create_topic;
 
     #[test]
     fn the_last_entries_are_remembered() {

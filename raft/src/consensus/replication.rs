@@ -330,7 +330,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::testing::settle;
+    use crate::tests::fixtures::settle;
     use crate::types::{Entry, LeaderId};
 
     type Outcome = Result<AppendResponse, String>;

@@ -618,7 +618,7 @@ mod tests {
     use crate::config::BootstrapMode;
     use crate::owner::{BatchBudget, SessionOwner};
     use crate::peer::identity::handshake::LocalIdentity;
-    use crate::testing::{create_topic, run};
+    use crate::tests::fixtures::{create_topic, run};
     use crate::types::LeaderId;
 
     /// Records up to which index the log is known to be committed when its batches are reported.

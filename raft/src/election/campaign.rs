@@ -595,7 +595,7 @@ mod tests {
 
     use super::*;
     use crate::peer::message::{HelloResponse, Request, Response};
-    use crate::testing::{FakeMetrics, empty_verifier, fake_peers, run, settle};
+    use crate::tests::fixtures::{FakeMetrics, empty_verifier, fake_peers, run, settle};
 
     const POLICY: ElectionPolicy = ElectionPolicy {
         leader_lease: Duration::from_millis(400),

@@ -253,7 +253,7 @@ mod tests {
     use crate::consensus::registry_state::AppliedPoint;
     use crate::peer::message::{KeepAliveResponse, Request, Response};
     use crate::tasks::Tasks;
-    use crate::testing::{
+    use crate::tests::fixtures::{
         FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run, settle,
     };
     use crate::write::proposer::EntryWriter;

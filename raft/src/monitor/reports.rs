@@ -605,7 +605,7 @@ mod tests {
     use crate::consensus::registry_state::AppliedPoint;
     use crate::peer::message::MemberReport;
     use crate::peer::message::{RemoteError, Response};
-    use crate::testing::{FakeMetrics, current_levels, empty_registry, fake_peers, run};
+    use crate::tests::fixtures::{FakeMetrics, current_levels, empty_registry, fake_peers, run};
     use crate::types::{LeaderId, LogId};
 
     const PROGRESS: [ReplicationProgress; 1] = [ReplicationProgress {

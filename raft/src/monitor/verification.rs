@@ -191,7 +191,7 @@ mod tests {
     use crate::consensus::registry_state::AppliedPoint;
     use crate::monitor::reports::{Reports, SettingsComparison};
     use crate::peer::message::{RemoteError, Response, StateHashResponse};
-    use crate::testing::{
+    use crate::tests::fixtures::{
         FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run,
     };
     use crate::write::resource_limits::ResourceLimits;

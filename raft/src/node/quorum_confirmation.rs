@@ -218,7 +218,7 @@ mod tests {
     use super::*;
     use crate::consensus::read_state::ReadState;
     use crate::peer::message::{Request, Response, StateHashResponse};
-    use crate::testing::{FakeMetrics, applied_point, empty_registry, fake_peers, run};
+    use crate::tests::fixtures::{FakeMetrics, applied_point, empty_registry, fake_peers, run};
     use crate::types::Vote;
 
     #[derive(Debug, Clone, Copy, PartialEq)]

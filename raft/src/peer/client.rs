@@ -359,7 +359,7 @@ mod tests {
 
     use super::*;
     use crate::peer::message::Request;
-    use crate::testing::{fake_peers, node, run};
+    use crate::tests::fixtures::{fake_peers, node, run};
     use crate::types::Vote;
 
     #[test]

@@ -126,7 +126,7 @@ mod tests {
 
     use super::*;
     use crate::consensus::registry_state::AppliedPoint;
-    use crate::testing::{FakeMetrics, applied_point, empty_registry, run};
+    use crate::tests::fixtures::{FakeMetrics, applied_point, empty_registry, run};
 
     const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -110,7 +110,7 @@ mod tests {
     use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 
     use super::*;
-    use crate::testing::create_topic;
+    use crate::tests::fixtures::create_topic;
 
     const HOUR: u64 = 3_600_000;
 

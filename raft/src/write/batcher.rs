@@ -465,7 +465,7 @@ mod leader_client_tests {
     use super::*;
     use crate::peer::message::{RemoteError, Request, Response};
     use crate::read::clock::ClusterClock;
-    use crate::testing::{FakeMetrics, current_levels, fake_peers, run};
+    use crate::tests::fixtures::{FakeMetrics, current_levels, fake_peers, run};
     use crate::write::proposer::EntryWriter;
 
     /// Commits every entry, or none in time.

@@ -465,7 +465,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::testing::{FakeMetrics, create_topic, current_levels, run, settle};
+    use crate::tests::fixtures::{FakeMetrics, create_topic, current_levels, run, settle};
 
     /// A proposed entry, and the sender for its outcome.
     type Proposed = (Proposal, oneshot::Sender<Option<Vec<BatchResult>>>);
@@ -619,7 +619,7 @@ mod tests {
                 view: FakeMetrics::new(&[&[1, 2]], Some(1)).view(),
                 ..current_levels()
             };
-            let mut older = crate::testing::local_identity(2).identity();
+            let mut older = crate::tests::fixtures::local_identity(2).identity();
             older.feature_level -= 1;
             feature_levels
                 .verifier

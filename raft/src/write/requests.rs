@@ -299,7 +299,7 @@ mod tests {
     use raftlookupd_storage::registry::db::RegistrationDb;
 
     use super::*;
-    use crate::testing::create_topic;
+    use crate::tests::fixtures::create_topic;
 
     #[test]
     fn a_request_withdrawn_in_time_leaves_nothing_behind() {

@@ -75,7 +75,7 @@ mod tests {
 
     use super::*;
     use crate::peer::message::{RemoteError, Request, Response};
-    use crate::testing::{FakeMetrics, fake_peers, run};
+    use crate::tests::fixtures::{FakeMetrics, fake_peers, run};
 
     #[derive(Debug, Clone, Copy, PartialEq)]
     enum Voter {

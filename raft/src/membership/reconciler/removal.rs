@@ -100,7 +100,7 @@ mod tests {
 
     use super::*;
     use crate::peer::message::{ClusterInfo, HelloResponse, Request, Response};
-    use crate::testing::{FakeMetrics, fake_peers, node, run};
+    use crate::tests::fixtures::{FakeMetrics, fake_peers, node, run};
 
     const CLUSTER: u128 = 7;
 

@@ -15,7 +15,7 @@ use crate::consensus::log_store::LogStore;
 use crate::consensus::network::Network;
 use crate::consensus::replication::ReadSignals;
 use crate::consensus::state_machine::StateMachine;
-use crate::testing::{empty_verifier, fake_peers, node, run_in_real_time};
+use crate::tests::fixtures::{empty_verifier, fake_peers, node, run_in_real_time};
 use crate::types::{Entry, LeaderId, LogId, Vote};
 
 /// Longer than any response takes that does not wait for the disk.

@@ -156,6 +156,8 @@ impl KnownPeers {
 
 #[cfg(test)]
 mod tests {
+    mod model;
+
     use super::*;
 
     fn watermark_at(term: u64, next_index: u64) -> AckWatermark {
@@ -209,6 +211,3 @@ mod tests {
         );
     }
 }
-
-#[cfg(test)]
-mod model;

@@ -301,7 +301,7 @@ impl ReadIndexSource {
 }
 
 #[cfg(test)]
-mod client_tests;
-
-#[cfg(test)]
-mod source_tests;
+mod tests {
+    mod client;
+    mod source;
+}

@@ -5,7 +5,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::consensus::registry_state::AppliedPoint;
-use crate::testing::{FakeMetrics, applied_point, empty_registry, run, settle};
+use crate::tests::fixtures::{FakeMetrics, applied_point, empty_registry, run, settle};
 
 /// Ends a round, with this read index or without one.
 type Outcome = oneshot::Sender<Option<u64>>;

@@ -13,7 +13,7 @@ use super::*;
 use crate::error::Error;
 use crate::owner::SessionOwner;
 use crate::read::barrier::{FetchReadIndex, ReadIndexSource};
-use crate::testing::{FakeMetrics, create_topic, empty_registry, run, settle};
+use crate::tests::fixtures::{FakeMetrics, create_topic, empty_registry, run, settle};
 use crate::write::resource_limits::SpaceLevel;
 
 /// A submitted batch, and the sender for its outcome. Dropping the sender makes the leader hang.

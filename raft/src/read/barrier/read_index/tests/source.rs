@@ -1,7 +1,7 @@
 //! Tests the read index of member 1, given its vote, log and view.
 
-use super::*;
-use crate::testing::{FakeMetrics, applied_point, empty_registry};
+use crate::read::barrier::read_index::*;
+use crate::tests::fixtures::{FakeMetrics, applied_point, empty_registry};
 use crate::types::Vote;
 
 const FIRST: LeaderId = LeaderId {

@@ -4,7 +4,7 @@
 //! change, append a variant instead, or raise a format as docs/upgrading.md describes. A new variant needs a
 //! new line.
 
-#[path = "../../storage/src/tests/golden_bytes/lines.rs"]
+#[path = "../../../storage/src/tests/golden_bytes/lines.rs"]
 mod lines;
 
 use std::collections::BTreeMap;

@@ -14,8 +14,8 @@ mod forks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{KnownPeers, StoredPeers};
 use crate::peer::identity::boot_history::{AckWatermark, BootHistory};
+use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
 use crate::types::{LeaderId, LogId};
 
 const SEEDS: u64 = 3_000;

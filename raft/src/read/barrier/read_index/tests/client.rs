@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::*;
 use crate::peer::message::{ReadIndexResponse, Request, Response};
-use crate::testing::{FakeMetrics, applied_point, empty_registry, fake_peers, run};
+use crate::read::barrier::read_index::*;
+use crate::tests::fixtures::{FakeMetrics, applied_point, empty_registry, fake_peers, run};
 use crate::types::Vote;
 
 const LEADER: LeaderId = LeaderId {
