@@ -198,6 +198,8 @@ impl<C: ElectionCore> ElectionDriver<C> {
                     started,
                 ),
             };
+            // Voters campaign one after the other, so that they do not split the vote. If the leader is known to be
+            // gone, there is no need to allow for a late heartbeat.
             let election_timeout = self.policy.election_timeout(
                 &election_state,
                 departed.is_some(),
@@ -210,6 +212,8 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 election_timeout.saturating_sub(election_state.since_leader_contact)
             });
             if remaining == Some(Duration::ZERO) {
+                // A failed campaign is repeated at once. That disturbs nobody, because no term rises before a quorum
+                // has granted its pre-votes.
                 self.campaign(election_state).await;
                 continue;
             }
@@ -225,6 +229,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
                     };
                     departed = self.on_step_down(step_down, &election_state).await.or(departed);
                 }
+                // Silence may be a delay, but a refused connection shows that the leader's process has ended.
                 () = tokio::time::sleep(probe_after.max(self.heartbeat_interval / 4)), if should_probe => {
                     if probe_after.is_zero() && self.is_process_down(leader.node_id).await {
                         departed = Some(DepartedLeader::new(leader, false));
@@ -250,7 +255,8 @@ impl<C: ElectionCore> ElectionDriver<C> {
         }
         let is_transferee = step_down.transferee == Some(election_state.own_id);
         if is_transferee && election_state.is_quorum_with(step_down.leader) {
-            // The leader votes for its transferee at once.
+            // The leader votes for its transferee at once, and no other vote is needed. Otherwise this member has to wait,
+            // because the other followers deny their votes until the lease has expired.
             tracing::info!("taking over leadership");
             self.core.start_election().await;
             return None;
@@ -277,7 +283,8 @@ impl<C: ElectionCore> ElectionDriver<C> {
             .local_identity()
             .may_vote_for(election_state.last_log_id)
         {
-            // It lacks entries that it may have acknowledged.
+            // This member was restored, and lacks entries that it may have acknowledged. As the leader, it would overwrite
+            // them. The pause keeps the caller from spinning.
             tokio::time::sleep(self.policy.leader_lease).await;
             return;
         }
@@ -291,12 +298,18 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 ElectionStep::Wait => {}
                 ElectionStep::GiveUp => break,
                 ElectionStep::StartElection => {
+                    // Only now does this member raise its term. Normally a quorum has stored its vote already, and
+                    // grants openraft's requests without a sync. openraft counts the votes itself, so safety does not
+                    // depend on our count.
                     let silent_ms = election_state.since_leader_contact.as_millis();
                     tracing::info!(silent_ms, "there is no leader: starting an election");
                     self.core.start_election().await;
                     break;
                 }
                 ElectionStep::RequestVotes(voters) => {
+                    // A quorum has granted the pre-vote. Collect the real votes here, because openraft would not wait
+                    // for a slow disk. Until the campaign ends, deny lower candidates: openraft does not know about
+                    // this candidacy yet, and would help to elect a leader that this member is about to depose.
                     *self.early_vote_round.vote() = campaign.early_vote();
                     let request = VoteRequest::new(campaign.vote, election_state.last_log_id);
                     for (id, node) in self.nodes(&voters) {
@@ -304,11 +317,15 @@ impl<C: ElectionCore> ElectionDriver<C> {
                     }
                 }
             }
+            // The lease expires at a different moment at each voter, so ask those again that have denied the pre-vote.
+            // A pre-vote changes nothing at the voter (thesis, 9.6).
             if Instant::now() >= next_pre_vote_at {
                 next_pre_vote_at =
                     Instant::now() + self.policy.pre_vote_retry_interval(&election_state);
                 let last_log_id = election_state.last_log_id;
                 for (id, node) in self.nodes(&campaign.missing_pre_votes()) {
+                    // A voter with another registry must not elect this member, whose entries would then be appended to
+                    // a different history.
                     if !self.comparisons.has_different_registry(id)
                         && pre_votes_in_flight.insert(id)
                     {
@@ -328,10 +345,11 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 },
                 () = tokio::time::sleep_until(next_pre_vote_at.min(deadline)) => {}
             }
+            // A leader or another candidate may have reached openraft meanwhile, so decide each step on fresh state.
             let Some(current) = self.core.election_state().await else {
                 break;
             };
-            // The disk may have recovered.
+            // A slow disk extends the timeout. If it has recovered, do not keep waiting for a voter that is gone.
             deadline = deadline.min(started_at + self.policy.campaign_timeout(&current));
             if Instant::now() >= deadline {
                 break;
@@ -388,6 +406,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 .await
             {
                 Ok(response) if response.vote_granted => {
+                    // The voter has this vote on disk. If it ever returns without it, its data path was rolled back.
                     verifier.raise_watermark(id, AckWatermark::new(candidate, 0));
                     VoterResponse::VoteGranted(id)
                 }
@@ -515,6 +534,7 @@ impl LeaderMonitor {
                 last_well_connected = Instant::now();
             }
             if !view.is_leader() || step_down.is_stepping_down() {
+                // The check starts over with each leadership, so that followers have time to get in contact.
                 check = LeaderCheck::new(Instant::now());
                 continue;
             }
@@ -529,6 +549,8 @@ impl LeaderMonitor {
                     "no quorum is in contact with this member in both directions".into()
                 }
                 LeaderAction::ProbeCommits => {
+                    // If all members are slow, an election would only add an outage. So step down only for a voter that
+                    // is measurably faster.
                     let Some(faster) = self.find_faster_voter().await.filter(|_| view.is_leader())
                     else {
                         continue;
@@ -541,6 +563,8 @@ impl LeaderMonitor {
             if is_logged {
                 tracing::warn!(reason, "stepping down as leader");
             }
+            // This member goes silent, so that the leases of its followers expire. It keeps its term, and resumes if
+            // nobody is elected, because it may be the only voter whose log can win.
             if !self
                 .leadership_transfer
                 .step_down(self.policy.step_down_timeout())

@@ -374,17 +374,24 @@ impl Campaign {
         state: &ElectionState,
     ) -> ElectionStep {
         let own = state.vote.leader_id;
+        // The vote that this campaign asks for is useless once the member's own vote has reached it. A returning leader
+        // ends the campaign only before early votes were requested: a voter that has granted one rejects that leader,
+        // so the election has to be completed.
         if own >= self.vote.leader_id
             || !(self.early_vote().is_some() || policy.is_leaderless(state))
         {
             return ElectionStep::GiveUp;
         }
+        // Without a quorum of pre-votes, no term may rise, or a partitioned member would depose a working leader.
         if !self.is_quorum(&self.pre_votes) {
             return ElectionStep::Wait;
         }
+        // With a stale term, early votes would be denied. The election fails too, but openraft learns the voters' term
+        // from it, and the next campaign asks for a higher one.
         if self.has_stale_term || self.is_quorum(&self.votes) {
             return ElectionStep::StartElection;
         }
+        // Only voters that have granted the pre-vote are asked, each once. The others may still follow a leader.
         let voters: Vec<MemberId> = self
             .pre_votes
             .difference(&self.vote_requests)
