@@ -67,15 +67,18 @@ pub(super) async fn open_and_join(
     let config = Arc::new(config);
     loop {
         let mut opened = OpenedMember::open(config.clone(), listener.as_ref()).await?;
+        // Raft has not started yet, so a process that is fenced here has neither voted nor acknowledged anything.
         match opened.check_fencing().await {
             None => {
                 let own = opened.bootstrap_or_join().await?;
                 return Ok((opened, own));
             }
             Some(fence_reason @ FenceReason::DuplicateNode { .. }) => {
+                // Only the operator knows which of the two processes should run, so the data stays untouched.
                 return Err(Error::Membership(describe_fence_reason(&fence_reason)));
             }
             Some(FenceReason::RolledBack { reported_by }) => {
+                // Either outcome changes the data path, so the next iteration opens and checks it again.
                 recover_from_rollback(opened, &reported_by).await?;
             }
         }
@@ -122,21 +125,29 @@ async fn recover_from_rollback(opened: OpenedMember, witness: &str) -> Result<()
     let started_at = Instant::now();
     let mut last_logged: Option<Instant> = None;
     loop {
+        // Prefer to rejoin as a new member, which has no forgotten votes. That is safe only if the cluster does not
+        // need this member's data or vote, which the leader must confirm in a new round.
         let addresses = peer_addresses(hello, &opened.verifier);
         let reason = match request_confirmation(&opened.peers, hello, addresses).await {
             Ok(leader) => {
+                // Only the decision is stored here. The files are moved when the data path is opened again, which also
+                // completes the move after a crash.
                 set_aside_at_next_start(config, witness, &leader).await?;
                 let store = opened.close().await;
                 return run_blocking(move || Ok(store.close()?)).await;
             }
             Err(reason) => reason,
         };
+        // Without a leader, the others may need this member's vote, for example because they were restored too.
+        // Relearning needs all other voters, because any one of them may be the only one that knows a vote or an entry
+        // that this member has lost. If a leader responded and refused, keep waiting.
         if matches!(reason, Unconfirmed::NoLeader)
             && started_at.elapsed() > RELEARN_DELAY
             && let Some(evidence) = collect_evidence(&opened).await
         {
             return relearn_from(opened, evidence, witness).await;
         }
+        // Neither way is safe yet. Wait for more members, or for the operator.
         if last_logged.is_none_or(|at| at.elapsed() > WAITING_LOG_INTERVAL) {
             last_logged = Some(Instant::now());
             let rollback = describe_rollback(&hello.name, witness);
@@ -170,11 +181,14 @@ async fn relearn_from(
             !local_identity.covers_peer_record(&record) && local_identity.has_forked(&record)
         })
     });
+    // Stop serving peers first, because the handshakes use the boot history that is about to be replaced.
     let store = opened.close().await;
     run_blocking(move || {
         let records: Vec<_> = evidence.values().filter_map(|other| other.record).collect();
         let mut logs = vec![log_info(&store.log())?];
         logs.extend(evidence.into_values().map(|other| other.log));
+        // From here on, this member votes only in terms after all of theirs, and only for a log that is at least as up
+        // to date as the newest of them. That covers whatever it has forgotten.
         relearn(&store, own, &records, &logs)?;
         Ok(store.close()?)
     })
@@ -284,6 +298,7 @@ pub(crate) struct PeerEvidence {
 async fn collect_evidence(opened: &OpenedMember) -> Option<BTreeMap<MemberId, PeerEvidence>> {
     let addresses = peer_addresses(&opened.hello, &opened.verifier);
     let mut evidence = collect_evidence_at(opened, &addresses).await;
+    // This member's own list of voters is as old as its copy, so use the list of the peer with the newest log.
     let voters = |evidence: &BTreeMap<MemberId, PeerEvidence>| {
         let loaded = evidence
             .values()

@@ -153,7 +153,10 @@ impl QuorumConfirmer {
             .committed_leader()
             .filter(|_| view.confirmed_leader() == Some(view.own_id()))
             .ok_or(RemoteError::NotLeader)?;
+        // The read index covers every acknowledged write, so a voter that has the leader's registry at this index lacks
+        // nothing that the departing member could have.
         let index = source.read_index(leader).ok_or(RemoteError::NotLeader)?;
+        // One round at a time, so that each round knows who has been allowed to leave.
         let mut departing = self.departing.lock().await;
         departing.retain(|id, since| view.is_member(*id) && since.elapsed() < DEPARTURE_TIMEOUT);
         let counts = |id: &MemberId| *id != member && !departing.contains_key(id);
@@ -166,6 +169,8 @@ impl QuorumConfirmer {
                 (result == Ok(Some(true))).then_some(id)
             });
         }
+        // The quorum is a majority of all voters, including those that do not count. A leader never confirms its own
+        // departure, because its registry is the one that the voters are compared with.
         while member == view.own_id() || !source.is_quorum(&confirmed) {
             let Some(voter) = calls.join_next().await else {
                 return Err(RemoteError::Rejected(format!(
@@ -176,6 +181,7 @@ impl QuorumConfirmer {
             };
             confirmed.extend(voter.ok().flatten());
         }
+        // Recorded before the response is sent, because the member may leave as soon as it has the response.
         departing.insert(member, Instant::now());
         Ok(())
     }

@@ -161,6 +161,8 @@ impl ReadIndexClient {
     /// Returns the read index once a quorum has confirmed this leader. With `wants_lease`, the quorum also holds its
     /// votes.
     async fn confirm_with_quorum(&self, leader: LeaderId, wants_lease: bool) -> Option<u64> {
+        // Take the index first. A quorum that still follows this leader afterwards proves that no later leader had
+        // committed anything when the read began.
         let index = self.source.read_index(leader)?;
         let mut confirmed = BTreeSet::from([self.source.view.own_id()]);
         if self.source.is_quorum(&confirmed) {
@@ -169,6 +171,8 @@ impl ReadIndexClient {
         let mut others = self.source.view.other_voters();
         let last_responders = self.last_responders.lock().clone();
         let is_quorum = |members: &BTreeSet<MemberId>| self.source.is_quorum(members);
+        // Ask only as many voters as a quorum needs, and prefer those that responded last time. This saves messages on
+        // every read.
         let first = order_by_responsiveness(&mut others, &last_responders, &confirmed, is_quorum);
         let mut in_flight = self.request_confirmations(&others[..first], leader, wants_lease);
         let mut rest = Some(&others[first..]);
@@ -188,6 +192,8 @@ impl ReadIndexClient {
                 if self.source.is_quorum(&confirmed) {
                     return Poll::Ready(true);
                 }
+                // Ask all other voters as soon as one refuses or is late, so that a dead voter costs only a short
+                // delay.
                 let should_hedge = refused
                     || in_flight.is_empty()
                     || hedge_timer.as_mut().poll(context).is_ready();
