@@ -327,6 +327,8 @@ impl RpcHandler {
             // would depose the leader as soon as there is space again.
             request.entries.clear();
         }
+        // The leader has on disk what it announces as committed. If it ever returns with less, its data path was rolled
+        // back.
         self.verifier
             .raise_watermark(from, announced_watermark(&request));
         let (leader, last) = (request.vote.leader_id, last_log_id(&request));
@@ -336,6 +338,8 @@ impl RpcHandler {
             if let Some(space_error) = space_error {
                 return Err(space_error);
             }
+            // Raised before the response is sent, so that the leader's record of this member is never ahead of the
+            // member's own.
             let watermark = AckWatermark::new(leader, acknowledged_end(&response, last));
             self.local_identity.raise_watermark(watermark);
         }

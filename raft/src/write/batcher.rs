@@ -174,6 +174,8 @@ impl Batcher {
     async fn run(self: Arc<Self>, deps: BatcherDeps<impl BatchSink>) {
         let mut incarnations = deps.incarnation.clone();
         loop {
+            // A snapshot skips entries, so the owner no longer knows the outcome of its batch in flight. A new
+            // incarnation abandons that batch, and fences it so that it cannot be applied late.
             let incarnation = *incarnations.borrow_and_update();
             let ended = tokio::select! {
                 biased;
@@ -202,6 +204,8 @@ impl Batcher {
         }
         let mut sequence = FENCE_SEQUENCE;
         loop {
+            // The number rises only after the outcome of the previous batch is known. So batches are applied in order,
+            // and the registry needs to remember only the last number to recognize a retry.
             sequence += 1;
             let Some(mut in_flight) = self.next_batch(deps, incarnation, sequence).await else {
                 return true;
@@ -213,6 +217,8 @@ impl Batcher {
                 BatchResult::Applied { refused } => {
                     self.complete_batch(deps, in_flight, &refused);
                 }
+                // The registry has a later batch of this member, or its removal. This process cannot have sent that
+                // batch, so it must not propose anything else.
                 BatchResult::Superseded => return !self.handle_superseded(deps).await,
             }
         }
@@ -326,6 +332,7 @@ impl Batcher {
                 };
                 return Some(InFlightBatch { batch, waiters });
             }
+            // The owner compares a limited number of names per call, so it may have found nothing yet.
             if has_more {
                 tokio::task::yield_now().await;
             } else {
@@ -342,6 +349,8 @@ impl Batcher {
         in_flight: &mut InFlightBatch,
     ) -> Option<BatchResult> {
         loop {
+            // Every attempt has the same sequence number. An earlier attempt may still be committed, but only the first
+            // one in the log is applied.
             in_flight.prepare_send(&deps.clock);
             let leader = deps.view.leader();
             let result = tokio::select! {
@@ -351,6 +360,7 @@ impl Batcher {
             if let Some(result) = result {
                 return Some(result);
             }
+            // No error proves that the batch is not in a log, so it can be neither dropped nor reported as refused.
             if self.requests.is_closed() {
                 return None;
             }

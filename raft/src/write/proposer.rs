@@ -209,19 +209,25 @@ impl Proposer {
     async fn run(self: Arc<Self>, log: impl EntryWriter) {
         let mut must_confirm_leadership = false;
         loop {
+            // The flag is read under this lock, so once `pause_and_drain` has got the lock, no further entry is
+            // proposed.
             let proposing = self.in_flight_lock.lock().await;
             let is_paused = self.is_paused.load(Ordering::Acquire);
+            // After an entry without an outcome, this leader may have lost its quorum. It must confirm the quorum
+            // before it appends more, or every retry would add an entry that cannot be committed.
             if is_paused || (must_confirm_leadership && !log.confirm_leadership().await) {
                 drop(proposing);
                 self.reject_waiting().await;
                 continue;
             }
+            // Everything that has arrived during the previous entry shares one entry, and so one sync at each member.
             let mut next = std::mem::take(&mut *self.next_entry.lock());
             if next.batches.is_empty() && next.leader_events.is_empty() {
                 drop(proposing);
                 self.wakeup.notified().await;
                 continue;
             }
+            // This is the last chance, because a request that is in the log cannot be withdrawn.
             self.drop_expired_requests(&mut next);
             let is_committed = propose(&log, next, &self.stats).await;
             must_confirm_leadership = !is_committed;
@@ -273,6 +279,8 @@ async fn propose(log: &impl EntryWriter, next: NextEntry, stats: &ProposalStats)
         .flatten();
     let committed = written.is_some();
     stats.record_outcome(committed, started_at.elapsed());
+    // Without a result, the entry may still be committed, even by the next leader. `NotLeader` makes the members retry,
+    // and the registry applies each batch only once.
     let mut results = written.unwrap_or_default().into_iter().map(Ok);
     for waiter in waiters {
         let response = results.next().unwrap_or(Err(RemoteError::NotLeader));
