@@ -127,6 +127,12 @@ pub struct RegisteredNsqd<S: Default = String> {
     /// The source address and port of each connection from the nsqd to the responding member. More than one entry can
     /// mean that two nsqds announce the same address.
     pub connections: Vec<String>,
+    /// Whether the responding member has not committed the nsqd's connection, or one of its topics, yet.
+    #[serde(default)]
+    pub pending: bool,
+    /// The nsqd's topics whose registration the responding member has not committed yet, sorted.
+    #[serde(default)]
+    pub pending_topics: Vec<S>,
 }
 
 /// The response of `/prometheus/targets`: the nsqds, in the format of Prometheus's `http_sd_configs`.

@@ -447,12 +447,16 @@ pub(super) fn write_nsqds(
         let names = members
             .iter()
             .filter_map(|id| explain_context.names.get(id));
+        let pending = pending.nsqds.get(&nsqd.id);
+        let pending_topics = pending.iter().flat_map(|pending| pending.topics.keys());
         BodyWriter::write_json(
             writer,
             &RegisteredNsqd {
                 producer: Producer::from(nsqd.view()),
                 members: names.map(String::as_str).collect(),
                 connections,
+                pending: pending.is_some(),
+                pending_topics: pending_topics.map(|topic| &**topic).collect(),
             },
         );
     };

@@ -35,7 +35,7 @@ pub enum PendingScope {
     Topics,
     /// All nsqds, with their topics.
     Nodes,
-    /// The nsqds that are connected to this member.
+    /// The nsqds that are connected to this member, with their topics.
     Connections,
 }
 
@@ -78,7 +78,8 @@ pub enum Doubt {
 pub struct PendingNsqd {
     /// The nsqd, as its newest session describes it.
     pub producer: OwnedProducer,
-    /// In [`PendingScope::Nodes`], its missing topics, each with whether a tombstone hides the nsqd there.
+    /// In [`PendingScope::Nodes`] and [`PendingScope::Connections`], its missing topics, each with whether a tombstone
+    /// hides the nsqd there.
     pub topics: BTreeMap<Arc<str>, bool>,
 }
 
@@ -313,9 +314,6 @@ impl PendingScan {
         after: Option<&Arc<str>>,
         db: &RegistrationDb,
     ) -> Vec<Arc<str>> {
-        if self.scope == PendingScope::Connections {
-            return Vec::new();
-        }
         let (topic, id, context) = (self.scope.topic(), wanted.id, self.context);
         let page = wanted.next_page(topic, after, MAX_SCAN_STEP);
         for name in &page {
