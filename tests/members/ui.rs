@@ -32,18 +32,30 @@ fn the_ui_follows_the_cluster() {
     let mut h2 = cluster.members[other].connect_nsqd("h2");
     h2.register_with_retry("orders", "");
     browser.wait_for_texts(&["live", "h1:4150", "h2:4150"]);
-    browser.evaluate("location.hash = '#/explain/orders/h2:4150'");
+    browser.evaluate(
+        "document.querySelector('#explain input').value = 'h2:4150'; \
+         document.querySelector('#explain button').click()",
+    );
     browser.wait_for_texts(&["h2:4150 is listed for orders: it is connected to"]);
-    browser.evaluate("location.hash = '#/explain/orders'");
-    browser.wait_for_texts(&["orders lists 2 of the 2 producers", "h1:4150", "h2:4150"]);
     browser.evaluate("location.hash = '#/'");
-    browser.wait_for_texts(&["degraded", "2 of 3", "is unreachable", "still work"]);
+    browser.wait_for_texts(&[
+        "degraded",
+        "2 of 3",
+        "voter",
+        "is unreachable",
+        "still work",
+    ]);
     assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 
     cluster.members[other].kill();
     browser.wait_for_texts(&["No quorum.", "Lookups still work", "1 of 3"]);
     browser.evaluate("location.hash = '#/topics/orders'");
-    browser.wait_for_texts(&["No quorum.", "stale by", "h1:4150"]);
+    browser.wait_for_texts(&[
+        "No quorum.",
+        "stale by",
+        "h1:4150",
+        "last known to be connected",
+    ]);
 
     browser.evaluate("location.hash = '#/'");
     browser.wait_for_texts(&["1 of 3"]);
@@ -52,6 +64,42 @@ fn the_ui_follows_the_cluster() {
         browser.evaluate("document.body.innerText.includes('1 of 3')") == false
     });
     browser.wait_for_texts(&["state unknown"]);
+}
+
+#[test]
+fn the_ui_marks_pending_nsqds_in_every_view() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let mut cluster = Cluster::start(3, &[]);
+    let [mut h1, mut h2] = ["h1", "h2"].map(|host| cluster.members[0].connect_nsqd(host));
+    h1.register_with_retry("orders", "");
+    h2.register_with_retry("orders", "");
+    cluster.members[1].kill();
+    cluster.members[2].kill();
+    // h1 is committed, h2 has a pending topic, and nothing of h3 is committed.
+    let mut h3 = cluster.members[0].connect_nsqd("h3");
+    h2.register("refunds", "").unwrap();
+    h3.register("orders", "").unwrap();
+
+    browser.open(&ui_url(&cluster.members[0], ""));
+    browser.wait_for_texts(&["3 2 pending"]);
+    for (view, expected) in [
+        ("nsqds", "h2:4150,h3:4150"),
+        ("nsqds/h2:4150", "h2:4150,refunds"),
+        ("topics", "orders,refunds"),
+        ("topics/orders", "h3:4150"),
+        ("explain/orders/h3:4150", "h3:4150"),
+    ] {
+        browser.evaluate(&format!("location.hash = '#/{view}'"));
+        let marked = "[...document.querySelectorAll('main h1, main tbody tr')]\
+                      .filter((line) => line.querySelector('.tag') && /pending/.test(line.innerText))\
+                      .map((line) => line.innerText.split(/\\s/)[0]).join()";
+        wait_until(&format!("{view} marks {expected}"), || {
+            browser.evaluate(marked) == expected
+        });
+    }
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 }
 
 #[test]
@@ -78,6 +126,7 @@ fn the_ui_shows_who_changed_what() {
         "/topic/create?topic=reports",
         "/topic/create?topic=archive",
         "/topic/pin?topic=archive",
+        "/declare?set=shop&topic=orders&channel=billing",
     ] {
         assert_eq!(member.post(target).unwrap().status, 200, "{target}");
     }
@@ -98,8 +147,10 @@ fn the_ui_shows_who_changed_what() {
          state.dispatchEvent(new Event('input', { bubbles: true }))",
     );
     browser.wait_for_texts(&["No event matches."]);
+    browser.evaluate("location.hash = '#/topics'");
+    browser.wait_for_texts(&["idle pinned", "idle declared"]);
     browser.evaluate("location.hash = '#/idle'");
-    browser.wait_for_texts(&["They are removed after 30 d", "Pinned", "archive"]);
+    browser.wait_for_texts(&["They are removed after 30 days", "Pinned", "archive"]);
     assert_eq!(browser.evaluate("document.title"), "Idle · a");
     assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 }

@@ -1,11 +1,14 @@
 // Formats numbers, times and addresses for display.
 
-/** A duration in its largest unit: `4 s`, `2 min`, `3 h`, `5 d`. */
+/** A duration, rounded to its largest unit: `4 s`, `2 min`, `3 h`, `5 days`. */
 export function duration(millis) {
   const seconds = Math.floor(millis / 1000);
-  for (const [unit, length] of [["d", 86400], ["h", 3600], ["min", 60]]) {
+  if (seconds >= 86400) {
+    return count(Math.round(seconds / 86400), "day");
+  }
+  for (const [unit, length] of [["h", 3600], ["min", 60]]) {
     if (seconds >= length) {
-      return `${Math.floor(seconds / length)} ${unit}`;
+      return `${Math.round(seconds / length)} ${unit}`;
     }
   }
   return `${seconds} s`;

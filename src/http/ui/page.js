@@ -74,15 +74,16 @@ function pathSegments() {
 
 /**
  * Polls an endpoint while the tab is visible, until the signal aborts, and calls `onResult(json, error)` with each
- * result. Returns a function that triggers the next request early.
+ * result. Skips a request if `getParameters` returns null. Returns a function that triggers the next request early.
  */
 function poll(signal, path, onResult, getParameters = () => ({})) {
   let wake = () => {};
   const run = async () => {
     while (!signal.aborted) {
       const start = performance.now();
-      if (!document.hidden) {
-        const result = await getJson(path, getParameters()).then(({ json }) => [json], (error) => [undefined, error]);
+      const parameters = getParameters();
+      if (!document.hidden && parameters) {
+        const result = await getJson(path, parameters).then(({ json }) => [json], (error) => [undefined, error]);
         if (!signal.aborted) {
           onResult(...result);
           render();
@@ -109,7 +110,16 @@ const pollNodes = (signal) => poll(signal, "nodes", (json) => {
   state.nodes = json?.producers ?? state.nodes;
 });
 
-const pollTopicList = (signal) => watchTopicList(signal, (topics) => update({ topics }));
+const pollNsqds = (signal, getParameters) => poll(signal, "nsqds", (json) => {
+  state.nsqds = json?.nsqds ?? state.nsqds;
+}, getParameters);
+
+/** For views that need the list of nsqds only to mark the pending ones. The list is long in a large fleet. */
+const pollPendingNsqds = (signal) => pollNsqds(signal, () => (state.status?.pending_registrations > 0 ? {} : null));
+
+const pollPins = (signal) => poll(signal, "pinned", (json) => {
+  state.pins = json?.pinned ?? state.pins;
+});
 
 const EXPLAIN_ERRORS = {
   TOPIC_NOT_FOUND: "This topic does not exist.",
@@ -168,12 +178,15 @@ async function pollChannelCounts(signal) {
 const routes = {
   ""(signal) {
     pollBackupTime(signal);
+    pollPendingNsqds(signal);
     return views.cluster;
   },
   topics(signal, topicName) {
+    pollPins(signal);
     if (topicName === undefined) {
-      pollTopicList(signal);
+      watchTopicList(signal, (topics) => update({ topics }));
       pollNodes(signal);
+      pollPendingNsqds(signal);
       pollChannelCounts(signal);
       return views.topics;
     }
@@ -190,9 +203,7 @@ const routes = {
   },
   nsqds(signal, nsqdAddress) {
     pollNodes(signal);
-    poll(signal, "nsqds", (json) => {
-      state.nsqds = json?.nsqds ?? state.nsqds;
-    });
+    pollNsqds(signal);
     if (nsqdAddress === undefined) {
       return views.nsqds;
     }
@@ -217,12 +228,11 @@ const routes = {
     return views.events;
   },
   explain(signal, topicName, nsqdAddress) {
-    Object.assign(state, { topicName, nsqdAddress });
-    pollTopicList(signal);
-    pollNodes(signal);
-    if (topicName) {
-      pollExplanation(signal, { topic: topicName, ...(nsqdAddress && { producer: nsqdAddress }) });
+    if (nsqdAddress === undefined) {
+      return routes.topics(signal, topicName);
     }
+    Object.assign(state, { topicName, nsqdAddress });
+    pollExplanation(signal, { topic: topicName, producer: nsqdAddress });
     return views.explain;
   },
 };
@@ -235,8 +245,9 @@ function navigate() {
   resetTables();
   const [section = "", ...names] = pathSegments();
   const route = Object.hasOwn(routes, section) ? section : "";
+  const tab = route === "explain" ? "topics" : route;
   for (const link of document.querySelectorAll("nav a")) {
-    if (link.getAttribute("href") === `#/${route}`) {
+    if (link.getAttribute("href") === `#/${tab}`) {
       link.setAttribute("aria-current", "page");
     } else {
       link.removeAttribute("aria-current");
@@ -266,14 +277,7 @@ function submitToken(fields) {
 }
 
 function submitExplain(fields) {
-  const names = ["topic", "nsqd"].map((name) => fields.get(name).trim()).filter(Boolean);
-  const hash = `#/explain/${names.map(encodeURIComponent).join("/")}`;
-  if (location.hash === hash) {
-    navigate();
-    content.focus();
-  } else {
-    location.hash = hash;
-  }
+  location.hash = `#/explain/${[state.topicName, fields.get("nsqd").trim()].map(encodeURIComponent).join("/")}`;
 }
 
 content.addEventListener("submit", (event) => {

@@ -8,9 +8,6 @@ import { PAGE_SIZE, table } from "./table.js";
 /** A secondary table gets a filter when it has at least this many rows. */
 const MIN_ROWS_FOR_FILTER = 10;
 
-/** The maximum number of suggestions for a field of the explain form. */
-const MAX_SUGGESTIONS = 200;
-
 /** The maximum number of nsqds that a row of the topic list names. */
 const MAX_NSQDS_PER_ROW = 3;
 
@@ -28,6 +25,7 @@ const tag = (severity, text) => h("span", { class: `tag ${severity}` }, text);
 const banner = (severity, ...children) => h("p", { class: `banner ${severity}` }, ...children);
 const field = (label, value, severity) => h("div", { class: severity }, h("dt", {}, label), h("dd", {}, value));
 const listingTag = (isListed) => (isListed ? tag("good", "listed") : tag("warning", "hidden"));
+const pendingTag = (isPending) => isPending && [" ", tag("warning", "pending")];
 
 /** Isolates the host, so that a right-to-left host name does not move the port. */
 function hostAndPort(text) {
@@ -38,6 +36,11 @@ function hostAndPort(text) {
 /** Renders the `quoted` parts of a server message as code. Not for messages that contain an nsqd's address. */
 function withCode(message) {
   return message.split(/`([^`]+)`/).map((part, index) => (index % 2 === 1 ? h("code", {}, part) : part));
+}
+
+/** The entries of /nsqds with a pending registration. The entries are out of date once nothing is pending. */
+function pendingNsqds({ status, nsqds = [] }) {
+  return status?.pending_registrations > 0 ? nsqds.filter((nsqd) => nsqd.pending) : [];
 }
 
 // Cluster health
@@ -200,7 +203,7 @@ export function cluster(state) {
       field("Failure tolerance", tolerance ?? "unknown", isQuorumAtRisk(health) && severity),
       field("Topics", number(status.topics)),
       field("Channels", number(status.channels)),
-      field("nsqds", number(status.producers))),
+      field("nsqds", nsqdCount(state))),
     h("h2", {}, "Members"),
     h("ul", { class: "members" }, members.map((member) => memberCard(member, state))),
     h("h2", {}, "This member"),
@@ -218,6 +221,12 @@ export function cluster(state) {
   ];
 }
 
+/** The registry does not count an nsqd that is not committed, but the list of nsqds has it. */
+function nsqdCount(state) {
+  const pending = pendingNsqds(state).length;
+  return pending > 0 ? [number(state.nsqds.length), " ", tag("warning", `${number(pending)} pending`)] : number(state.status.producers);
+}
+
 function slowestWrite({ slowest_write_ms: millis, writes_slow: isSlow }) {
   return millis === null ? "no writes yet" : `${number(millis)} ms${isSlow ? " (too slow)" : ""}`;
 }
@@ -232,8 +241,7 @@ function lastBackup(time) {
 function memberCard(member, { health, status, healthError }) {
   const isLocal = member.id === status.id;
   const severity = isReachable(member, health, status) ? "good" : health.quorum ? "warning" : "critical";
-  const isFollower = member.role === "voter" && health.quorum && severity === "good";
-  const role = member.leader ? "leader" : isFollower ? "follower" : member.role;
+  const role = member.leader ? "leader" : member.role;
   const contactMs = isStalled(member, health, status) ? ownContactMs(member, status) : lastContactMs(member, status);
   const isContactShown = !member.leader && !(isLocal && contactMs === null);
   // While this member does not respond, its last report says nothing about who is reachable now.
@@ -285,14 +293,36 @@ export function channelCount({ channelCounts }, topicName) {
   return channelCounts.has(topicName) ? number(channelCounts.get(topicName).count) : "…";
 }
 
+/** Returns a function that gives the reasons why a topic does not expire. A pinned channel also keeps its topic. */
+function exemptionLookup({ pins = [] }) {
+  const byTopic = new Map();
+  for (const { topic: name, channel, set } of pins) {
+    const reason = set ? "declared" : channel ? "channel pinned" : "pinned";
+    byTopic.set(name, (byTopic.get(name) ?? new Set()).add(reason));
+  }
+  return (name) => [...byTopic.get(name) ?? []].sort();
+}
+
+const exemptionTags = (reasons) => reasons.map((reason) => [" ", tag("neutral", reason)]);
+
 /** All topics, with their nsqds. */
 export function topics(state) {
   const { topics: names, nodes } = state;
   if (!names) {
     return [h("h1", {}, "Topics"), loading("topics")];
   }
-  const registeredBy = ({ nsqds, tombstones }) => [
-    nsqds.slice(0, MAX_NSQDS_PER_ROW).map((node, index) => [index > 0 && ", ", nsqdLink(address(node))]),
+  const exemptionsOf = exemptionLookup(state);
+  const pendingTopics = new Map(pendingNsqds(state).map((nsqd) => [address(nsqd), new Set(nsqd.pending_topics)]));
+  const isPendingAt = (node, name) => pendingTopics.get(address(node))?.has(name);
+  const pendingCount = ({ name, nsqds }) => nsqds.filter((node) => isPendingAt(node, name)).length;
+  const stateTags = (entry) => [
+    entry.nsqds.length > 0 ? tag("good", "in use") : tag("neutral", "idle"),
+    pendingCount(entry) > 0 && [" ", tag("warning", `${number(pendingCount(entry))} pending`)],
+    exemptionTags(exemptionsOf(entry.name)),
+  ];
+  const registeredBy = ({ name, nsqds, tombstones }) => [
+    nsqds.slice(0, MAX_NSQDS_PER_ROW)
+      .map((node, index) => [index > 0 && ", ", nsqdLink(address(node)), pendingTag(isPendingAt(node, name))]),
     nsqds.length > MAX_NSQDS_PER_ROW && ` and ${number(nsqds.length - MAX_NSQDS_PER_ROW)} more`,
     tombstones > 0 && [" ", tag("warning", `${number(tombstones)} tombstoned`)],
   ];
@@ -306,11 +336,14 @@ export function topics(state) {
       sortBy: "Topic",
       searchText: ({ name }) => name,
       states: {
-        "without nsqds": ({ nsqds }) => Boolean(nodes) && nsqds.length === 0,
+        idle: ({ nsqds }) => Boolean(nodes) && nsqds.length === 0,
+        "pinned or declared": ({ name }) => exemptionsOf(name).length > 0,
+        "with pending nsqds": (entry) => pendingCount(entry) > 0,
         "with tombstones": ({ tombstones }) => tombstones > 0,
       },
       columns: [
         { label: "Topic", cell: ({ name }) => topicLink(name), sortKey: ({ name }) => name },
+        { label: "State", cell: (entry) => (nodes ? stateTags(entry) : "…") },
         // Not sortable, because the counts are fetched only for the current page.
         { label: "Channels", numeric: true, cell: ({ name }) => h("span", { "data-channels-of": name }, channelCount(state, name)) },
         { label: "nsqds", numeric: true, cell: ({ nsqds }) => (nodes ? number(nsqds.length) : "…"), sortKey: ({ nsqds }) => nsqds.length },
@@ -325,7 +358,7 @@ export function topic(state) {
   const { topicName, lookup, explanation, events } = state;
   const heading = [
     breadcrumb("#/topics", "Topics"),
-    h("h1", {}, topicName, " ", freshnessTag(state), explanation?.topic.pinned && [" ", tag("neutral", "pinned")]),
+    h("h1", {}, topicName, " ", freshnessTag(state), exemptionTags(exemptionLookup(state)(topicName))),
   ];
   if (!lookup) {
     return [heading, loading("the topic")];
@@ -343,7 +376,11 @@ export function topic(state) {
     h("h2", {}, "Channels"),
     channelList(lookup.channels),
     h("h2", {}, "nsqds"),
-    explanation ? producerTable(state, (nsqdAddress) => route("nsqds", nsqdAddress)) : loading("nsqds"),
+    explanation ? producerTable(state) : loading("nsqds"),
+    h("form", { id: "explain" },
+      h("label", {}, "Is an nsqd missing? Enter its address to find out why.",
+        h("input", { name: "nsqd", required: true, placeholder: "host:4150", autocomplete: "off", spellcheck: "false" })),
+      h("button", {}, "Explain")),
     recentEvents(events),
   ];
 }
@@ -375,14 +412,26 @@ function freshnessTag({ isLive, health, status }) {
   return isLive ? tag("good", "live") : tag("neutral", "connecting");
 }
 
-/** The nsqds of a topic, with the reason why each is listed or hidden. `hrefOf` gives the link of an nsqd. */
-function producerTable(state, hrefOf) {
-  const { producers, summary, topic: { name, former_producers: former, deleted_channels: deleted } } = state.explanation;
+/** The members to which the registry has a connection of an nsqd from /explain. */
+function memberNames(producer) {
   const isConnected = (connection) => !connection.inherited && connection.away_ms === null
     && connection.disconnected_ms === null && connection.hidden !== "not_registered";
-  const memberNames = (producer) => producer.members.filter(isConnected).map((member) => member.name);
+  return producer.members.filter(isConnected).map((member) => member.name);
+}
+
+/** Why an nsqd is listed or hidden. Without a quorum, the registry cannot record that a member has become unreachable. */
+function producerSummary(producer, state) {
+  const unreachable = unreachableMembers(state);
+  const isOutdated = memberNames(producer).some((name) => unreachable.includes(name));
+  return isOutdated ? producer.summary.replace("it is connected to", "it was last known to be connected to") : producer.summary;
+}
+
+/** The nsqds of a topic, with the reason why each is listed or hidden. */
+function producerTable(state) {
+  const { producers, summary, topic: { name, former_producers: former, deleted_channels: deleted } } = state.explanation;
   // The summary starts by naming the nsqd and the topic, which the table already shows.
-  const reason = (producer) => producer.summary.split(` for ${name}: `)[1] ?? producer.summary;
+  const reason = (producer) => link(route("explain", name, address(producer)),
+    producerSummary(producer, state).split(` for ${name}: `)[1] ?? producer.summary);
   const departure = ({ unregistered_ms: unregistered, disconnected_ms: disconnected }) => (
     unregistered === null ? `disconnected ${ago(disconnected)}` : `unregistered the topic ${ago(unregistered)}`);
   return h("div", {},
@@ -402,10 +451,10 @@ function producerTable(state, hrefOf) {
         disconnected: (producer) => producer.disconnected_ms !== null,
       },
       columns: [
-        { label: "nsqd", cell: (producer) => link(hrefOf(address(producer)), hostAndPort(address(producer))), sortKey: address },
+        { label: "nsqd", cell: (producer) => nsqdLink(address(producer)), sortKey: address },
         {
           label: "State",
-          cell: (producer) => [listingTag(producer.listed), producer.pending && [" ", tag("warning", "pending")]],
+          cell: (producer) => [listingTag(producer.listed), pendingTag(producer.pending)],
           sortKey: (producer) => Number(producer.listed),
         },
         { label: "Reason", cell: reason },
@@ -418,10 +467,10 @@ function producerTable(state, hrefOf) {
 
 // nsqds
 
-/** Returns a function that gives the member names of an nsqd from /nodes, or undefined if they are not known yet. */
-function memberLookup({ nsqds }) {
+/** Returns a function that gives the entry of /nsqds for an entry of /nodes, or undefined if it is not known yet. */
+function nsqdLookup({ nsqds }) {
   const key = (nsqd) => `${address(nsqd)}:${nsqd.http_port}`;
-  const byKey = new Map(nsqds?.map((nsqd) => [key(nsqd), nsqd.members]));
+  const byKey = new Map(nsqds?.map((nsqd) => [key(nsqd), nsqd]));
   return (node) => byKey.get(key(node));
 }
 
@@ -431,7 +480,8 @@ export function nsqds(state) {
   if (!nodes) {
     return [h("h1", {}, "nsqds"), loading("nsqds")];
   }
-  const membersOf = memberLookup(state);
+  const nsqdOf = nsqdLookup(state);
+  const membersOf = (node) => nsqdOf(node)?.members;
   const unreachable = unreachableMembers(state);
   const reachableCount = (node) => membersOf(node)?.filter((name) => !unreachable.includes(name)).length;
   const tombstones = (node) => node.tombstones.filter(Boolean).length;
@@ -445,11 +495,12 @@ export function nsqds(state) {
       sortBy: "nsqd",
       searchText: (node) => `${address(node)} ${node.hostname}`,
       states: {
+        pending: (node) => nsqdOf(node)?.pending,
         "with tombstones": (node) => tombstones(node) > 0,
         "with fewer than 2 members": (node) => reachableCount(node) < 2,
       },
       columns: [
-        { label: "nsqd", cell: (node) => nsqdLink(address(node)), sortKey: address },
+        { label: "nsqd", cell: (node) => [nsqdLink(address(node)), pendingTag(nsqdOf(node)?.pending)], sortKey: address },
         { label: "Hostname", cell: (node) => node.hostname, sortKey: (node) => node.hostname },
         { label: "Members", cell: (node) => memberTags(membersOf(node), state), sortKey: (node) => reachableCount(node) ?? 0 },
         { label: "Version", cell: (node) => node.version, sortKey: (node) => node.version },
@@ -464,20 +515,23 @@ export function nsqds(state) {
 /** One nsqd and its topics. */
 export function nsqd(state) {
   const { nsqdAddress, nodes, events } = state;
-  const heading = [breadcrumb("#/nsqds", "nsqds"), h("h1", {}, hostAndPort(nsqdAddress))];
+  const node = nodes?.find((candidate) => address(candidate) === nsqdAddress);
+  const { members, pending, pending_topics: pendingNames } = (node && nsqdLookup(state)(node)) ?? {};
+  const heading = [breadcrumb("#/nsqds", "nsqds"), h("h1", {}, hostAndPort(nsqdAddress), pendingTag(pending))];
   if (!nodes) {
     return [heading, loading("the nsqd")];
   }
-  const node = nodes.find((candidate) => address(candidate) === nsqdAddress);
   if (!node) {
-    const advice = ["To find out why, open one of its topics or use ", link("#/explain", "Explain"), "."];
+    const advice = ["To find out why, open one of its ", link("#/topics", "topics"), "."];
     return [heading, banner("warning", "This nsqd is not connected. ", advice), recentEvents(events)];
   }
+  const pendingTopics = new Set(pendingNames);
   return [
     heading,
+    h("div", {}, pending && banner("warning", "Some registrations of this nsqd are not committed yet, so other members may not list them.")),
     h("dl", { class: "details" },
       field("Hostname", node.hostname),
-      field("Members", memberTags(memberLookup(state)(node), state)),
+      field("Members", memberTags(members, state)),
       field("Version", node.version),
       field("HTTP address", statsLink(node.broadcast_address, node.http_port, `${node.broadcast_address}:${node.http_port}`)),
       field("Topics", number(node.topics.length))),
@@ -492,7 +546,11 @@ export function nsqd(state) {
       minItemsForFilter: MIN_ROWS_FOR_FILTER,
       columns: [
         { label: "Topic", cell: ({ name }) => topicLink(name), sortKey: ({ name }) => name },
-        { label: "State", cell: ({ isListed }) => listingTag(isListed), sortKey: ({ isListed }) => Number(isListed) },
+        {
+          label: "State",
+          cell: ({ name, isListed }) => [listingTag(isListed), pendingTag(pendingTopics.has(name))],
+          sortKey: ({ isListed }) => Number(isListed),
+        },
         { label: "Reason", cell: ({ name }) => link(route("explain", name, nsqdAddress), "Explain") },
       ],
     }),
@@ -562,7 +620,7 @@ export function idle({ idleNames }) {
     { label: "Topic", cell: ({ topic }) => topicLink(topic), sortKey: ({ topic }) => topic },
     { label: "Channel", cell: ({ channel }) => channel ?? "–", sortKey: ({ channel }) => channel ?? "" },
   ];
-  const exemption = ({ set }) => (set ? `declared in set ${set}` : "pinned");
+  const exemption = ({ set }) => (set ? `declared by ${set}` : "pinned");
   const retention = idleNames.retention_ms === null
     ? "They are kept indefinitely."
     : `They are removed after ${duration(idleNames.retention_ms)}, unless they are pinned or declared.`;
@@ -579,7 +637,7 @@ export function idle({ idleNames }) {
       columns: [
         ...nameColumns,
         { label: "Idle for", cell: (entry) => duration(entry.idle_ms), sortKey: (entry) => entry.idle_ms },
-        { label: "Expires", cell: (entry) => (entry.left_ms === null ? "never" : `in ${duration(entry.left_ms)}`) },
+        { label: "Removed", cell: (entry) => (entry.left_ms === null ? "never" : `in ${duration(entry.left_ms)}`) },
       ],
     }),
     h("h2", {}, "Pinned and declared"),
@@ -597,38 +655,24 @@ export function idle({ idleNames }) {
 
 // Explain
 
-/** Why a topic lists or hides its nsqds, or one particular nsqd. */
+/** Why a topic lists or hides one nsqd, and that nsqd's connections. */
 export function explain(state) {
-  const { topicName, nsqdAddress, topics: names = [], nodes = [] } = state;
-  const input = (attributes) => h("input", { ...attributes, autocomplete: "off", spellcheck: "false" });
-  const suggestions = (id, values) => h("datalist", { id }, values.slice(0, MAX_SUGGESTIONS).map((value) => h("option", { value })));
-  return [
-    h("h1", {}, "Why is an nsqd listed or hidden?"),
-    h("form", { id: "explain" },
-      h("label", {}, "Topic", input({ name: "topic", required: true, list: "topics", value: topicName })),
-      h("label", {}, "nsqd (optional)", input({ name: "nsqd", list: "nsqds", value: nsqdAddress, placeholder: "host:4150" })),
-      h("button", {}, "Explain"),
-      suggestions("topics", names),
-      suggestions("nsqds", nodes.map(address))),
-    topicName && explainResult(state),
-  ];
-}
-
-function explainResult(state) {
   const { topicName, nsqdAddress, explanation, explainError } = state;
+  const producer = explanation?.producers[0];
+  const heading = [
+    breadcrumb(route("topics", topicName), topicName),
+    h("h1", {}, hostAndPort(nsqdAddress), pendingTag(producer?.pending)),
+  ];
   if (explainError) {
-    return banner("warning", withCode(explainError));
+    return [heading, banner("warning", withCode(explainError))];
   }
-  if (!explanation) {
-    return loading("the explanation");
+  if (!producer) {
+    return [heading, loading("the explanation")];
   }
-  const { producers, summary } = explanation;
-  const areAllListed = producers.length > 0 && producers.every((producer) => producer.listed);
   return [
-    banner(areAllListed ? "good" : "warning", `${summary}.`),
-    producers.length > 0 && nsqdAddress
-      ? connectionTable(producers[0].members, state)
-      : producerTable(state, (producerAddress) => route("explain", topicName, producerAddress)),
+    heading,
+    banner(producer.listed && !producer.pending ? "good" : "warning", `${producerSummary(producer, state)}.`),
+    connectionTable(producer.members, state),
   ];
 }
 
