@@ -157,7 +157,7 @@ pub(super) enum BackupSubcommand {
         /// The backup file, or - for standard input
         file: PathBuf,
     },
-    /// Prints a backup's topics, channels and producers as JSON
+    /// Prints a backup's topics, channels and nsqds as JSON
     Export {
         /// The backup file, or - for standard input
         file: PathBuf,

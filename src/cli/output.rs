@@ -85,7 +85,7 @@ pub(super) fn format_registry_size(topics: usize, channels: usize, producers: us
     let counts = [
         (topics, "topic"),
         (channels, "channel"),
-        (producers, "producer"),
+        (producers, "nsqd"),
     ];
     counts
         .map(|(count, noun)| pluralize(count, noun))

@@ -80,7 +80,7 @@ Example:
   raftlookupd status --endpoints=host1:4161,host2:4161
 Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.")]
     Status,
-    /// Shows the producers and channels of a topic, as consumers see them
+    /// Shows the nsqds and channels of a topic, as consumers see them
     #[command(after_help = "\
 Example:
   raftlookupd lookup orders")]
@@ -89,7 +89,7 @@ Example:
         #[arg(value_parser = parse_topic_or_channel)]
         topic: String,
     },
-    /// Prints the producers and channels of a topic, then each change, until interrupted
+    /// Prints the nsqds and channels of a topic, then each change, until interrupted
     ///
     /// With --output=json, each line is a complete lookup response.
     #[command(after_help = "\

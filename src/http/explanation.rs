@@ -225,7 +225,7 @@ fn explain_connection(
     }
 }
 
-/// `orders lists 2 of the 3 producers that have registered it`.
+/// `orders has 3 nsqds, and lists 2 of them`.
 pub(in crate::http) fn topic_summary(
     topic: &str,
     listed: usize,
@@ -235,13 +235,13 @@ pub(in crate::http) fn topic_summary(
     match registered {
         0 => {
             let kept = match retention {
-                RetentionStatus::Pinned => "; it is kept, because it is pinned".into(),
+                RetentionStatus::Pinned => "; it is kept, because it is pinned or declared".into(),
                 RetentionStatus::Idle {
                     remaining_ms: Some(left),
                     ..
                 } => {
                     format!(
-                        "; it is removed in {} unless a producer registers it",
+                        "; it is removed in {} unless an nsqd registers it",
                         format_seconds(left)
                     )
                 }
@@ -250,13 +250,11 @@ pub(in crate::http) fn topic_summary(
                 }
                 | RetentionStatus::InUse => String::new(),
             };
-            format!("{topic} lists no producer: none has registered it{kept}")
+            format!("{topic} has no nsqd{kept}")
         }
-        1 if listed == 1 => format!("{topic} lists the one producer that has registered it"),
-        1 => format!("{topic} lists no producer: the one that has registered it is hidden"),
-        _ => {
-            format!("{topic} lists {listed} of the {registered} producers that have registered it")
-        }
+        1 if listed == 1 => format!("{topic} has 1 nsqd, which is listed"),
+        1 => format!("{topic} has 1 nsqd, which is hidden"),
+        _ => format!("{topic} has {registered} nsqds, and lists {listed} of them"),
     }
 }
 
@@ -734,14 +732,10 @@ mod tests {
     #[test]
     fn summarizes_topics() {
         for (listed, registered, expected) in [
-            (0, 0, "lists no producer: none has registered it"),
-            (1, 1, "lists the one producer that has registered it"),
-            (
-                0,
-                1,
-                "lists no producer: the one that has registered it is hidden",
-            ),
-            (2, 3, "lists 2 of the 3 producers that have registered it"),
+            (0, 0, "has no nsqd"),
+            (1, 1, "has 1 nsqd, which is listed"),
+            (0, 1, "has 1 nsqd, which is hidden"),
+            (2, 3, "has 3 nsqds, and lists 2 of them"),
         ] {
             let sentence = topic_summary("orders", listed, registered, RetentionStatus::InUse);
             assert_eq!(sentence, format!("orders {expected}"));
@@ -753,16 +747,16 @@ mod tests {
         for (retention, expected) in [
             (
                 RetentionStatus::Pinned,
-                "; it is kept, because it is pinned",
+                "; it is kept, because it is pinned or declared",
             ),
             (
                 idle(Some(3_600_000)),
-                "; it is removed in 1h0m0s unless a producer registers it",
+                "; it is removed in 1h0m0s unless an nsqd registers it",
             ),
             (idle(None), ""),
         ] {
             let sentence = topic_summary("orders", 0, 0, retention);
-            let begin = "orders lists no producer: none has registered it";
+            let begin = "orders has no nsqd";
             assert_eq!(sentence, format!("{begin}{expected}"));
         }
     }

@@ -46,7 +46,7 @@ fn a_producer_whose_member_is_down_is_explained() {
         assert!(summary.starts_with(still), "{summary}");
         assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
         let topic = explain(member, "/explain?topic=orders");
-        let summary = "orders lists the one producer that has registered it";
+        let summary = "orders has 1 nsqd, which is listed";
         assert_eq!(topic["summary"], summary);
         assert_eq!(topic["producers"][0]["members"][0]["name"], "a", "{topic}");
     }

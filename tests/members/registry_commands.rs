@@ -26,7 +26,7 @@ fn commands_show_and_change_the_registry() {
     assert_eq!(stdout_of("channels orders"), "billing\n");
     for line in ["lookup orders", "nodes"] {
         let table = stdout_of(line);
-        assert!(table.contains("\nh1:4150   4151  h1 "), "{table}");
+        assert!(table.contains("\nh1:4150  4151  h1 "), "{table}");
     }
     let found = run("lookup orders --output=json").expect_code(0).json();
     assert_eq!(found["producers"][0]["broadcast_address"], "h1");
@@ -39,7 +39,7 @@ fn commands_show_and_change_the_registry() {
     let expected = "h1:4150 is not listed for orders: it is tombstoned for another ";
     assert!(hidden.starts_with(expected), "{hidden}");
     let empty = stdout_of("lookup orders");
-    assert!(empty.starts_with("no producers"), "{empty}");
+    assert!(empty.starts_with("no nsqds"), "{empty}");
     assert!(stdout_of("explain orders").contains(expected));
     run("tombstone orders h9:4150").expect_code(5);
 
@@ -57,7 +57,7 @@ fn commands_show_and_change_the_registry() {
 
     wait_until("healthy", || run("status").code == Some(0));
     let status = stdout_of("status");
-    let counts = "\nregistry: 1 topic, 1 channel, 1 producer\nfailure tolerance: 1\n";
+    let counts = "\nregistry: 1 topic, 1 channel, 1 nsqd\nfailure tolerance: 1\n";
     assert!(status.contains(counts), "{status}");
 }
 

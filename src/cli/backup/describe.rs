@@ -115,7 +115,7 @@ impl Description {
             ),
             ("topics", self.topics.to_string()),
             ("channels", self.channels.to_string()),
-            ("producers", self.producers.to_string()),
+            ("nsqds", self.producers.to_string()),
             ("state hash", self.state_hash.clone()),
             ("bytes", self.bytes.to_string()),
         ];

@@ -65,9 +65,9 @@ impl Lookup {
             self.channels.join(", ")
         };
         let producers = if self.producers.is_empty() {
-            format!("no producers; raftlookupd explain {topic} shows why\n")
+            format!("no nsqds; raftlookupd explain {topic} shows why\n")
         } else {
-            let mut rows = vec![["PRODUCER", "HTTP", "HOSTNAME", "VERSION"].map(String::from)];
+            let mut rows = vec![["NSQD", "HTTP", "HOSTNAME", "VERSION"].map(String::from)];
             rows.extend(self.producers.iter().map(Producer::table_cells));
             format_table(&rows)
         };
@@ -78,7 +78,7 @@ impl Lookup {
 impl Nodes {
     pub(super) fn to_text(&self) -> String {
         let header = [
-            "PRODUCER",
+            "NSQD",
             "HTTP",
             "HOSTNAME",
             "VERSION",
