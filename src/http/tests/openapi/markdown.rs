@@ -17,6 +17,11 @@ const COMMON_ERRORS: [&str; 8] = [
     "UNAUTHORIZED",
 ];
 
+/// An argument that this many routes have is explained only once.
+const MIN_ROUTES_OF_COMMON_ARGUMENT: usize = 3;
+
+const ARGUMENTS_HEADER: &str = "\n| Argument | Description |\n|---|---|\n";
+
 const INTRODUCTION: &str = "\
 # HTTP API
 
@@ -27,12 +32,9 @@ generate a client, use the OpenAPI document at `GET /openapi.json`.
 
 - Pass arguments in the query string, even with POST.
 - Responses are JSON unless the route says otherwise. Fields whose names end in `_ms` are in milliseconds.
-- Routes, arguments and fields are never removed and never change their meaning. New fields may be added, so ignore any
-  that you do not know. In the OpenAPI document, `x-since` names the release that introduced a route or field.
-- Do not parse `reason`, `summary` or `complaints`: their wording can change.
-- Without a quorum, responses can be stale. See [consistency](compatibility.md#consistency).
-- If the member runs with `--auth-file`, a request needs a token with the scope listed below. See
-  [tokens](security.md#tokens-for-http).
+- The API is [stable](upgrading.md#what-you-can-rely-on), except for the wording of `reason`, `summary` and `complaints`.
+  Ignore fields that you do not know. In the OpenAPI document, `x-since` names the release that introduced a route or field.
+- If the member runs with `--auth-file`, a request needs the route's [scope](security.md#scopes).
 - Each route lists its own error codes. [Errors](#errors) explains them, along with those that any route can return.
 ";
 
@@ -141,8 +143,9 @@ struct Route<'a> {
 
 pub(super) fn render(description: &Value) -> String {
     let routes = routes(description);
+    let common = common_argument_rows(&routes);
     let mut sections = String::new();
-    let mut page = format!("{INTRODUCTION}\n| Route | Scope | Description |\n|---|---|---|\n");
+    let mut page = format!("{INTRODUCTION}\n| Group | Routes |\n|---|---|\n");
     for group in items(&description["tags"]) {
         let title = as_str(&group["name"]);
         let _ = writeln!(
@@ -153,23 +156,51 @@ pub(super) fn render(description: &Value) -> String {
         for (_, example) in EXAMPLES.iter().filter(|(name, _)| *name == title) {
             let _ = writeln!(sections, "\n{example}");
         }
+        let mut links = Vec::new();
         for route in routes
             .iter()
             .filter(|route| route.operation["tags"][0] == group["name"])
         {
-            let section = route_section(description, route);
-            let name = if section.is_empty() {
-                format!("`{}`", route.name)
-            } else {
-                format!("[`{}`](#{})", route.name, anchor(&route.name))
-            };
-            let scope = as_str(&route.operation["security"][0]["token"][0]);
-            let summary = trim_full_stop(as_str(&route.operation["summary"]));
-            let _ = writeln!(page, "| {name} | {scope} | {summary} |");
-            sections += &section;
+            let path = route.name.split(' ').next_back().unwrap_or_default();
+            links.push(format!("[`{path}`](#{})", anchor(&route.name)));
+            sections += &route_section(description, route, &common);
+        }
+        // A path with two methods gets one link, because its sections are adjacent.
+        links.dedup_by_key(|link| link.split('(').next().map(String::from));
+        let _ = writeln!(
+            page,
+            "| [{title}](#{}) | {} |",
+            anchor(title),
+            links.join(", ")
+        );
+    }
+    page += "\n## Common arguments\n\nSeveral routes accept these arguments. See also \
+             [consistency](compatibility.md#lookups) and [long polls](watching.md#long-polls).\n";
+    page += ARGUMENTS_HEADER;
+    page.extend(common);
+    page + &sections + &errors_table(&routes)
+}
+
+fn common_argument_rows(routes: &[Route<'_>]) -> BTreeSet<String> {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    for route in routes {
+        for argument in items(&route.operation["parameters"]) {
+            *counts.entry(argument_row(argument)).or_default() += 1;
         }
     }
-    page + &sections + &errors_table(&routes)
+    counts.retain(|_, count| *count >= MIN_ROUTES_OF_COMMON_ARGUMENT);
+    counts.into_keys().collect()
+}
+
+fn argument_row(argument: &Value) -> String {
+    let name = as_str(&argument["name"]);
+    let suffix = if argument["required"] == true {
+        " (required)"
+    } else {
+        ""
+    };
+    let meaning = trim_full_stop(as_str(&argument["description"]));
+    format!("| `{name}`{suffix} | {meaning} |\n")
 }
 
 fn routes(description: &Value) -> Vec<Route<'_>> {
@@ -216,25 +247,26 @@ fn errors_table(routes: &[Route<'_>]) -> String {
     table
 }
 
-/// The arguments, response fields and errors of a route; empty if it has none.
-fn route_section(description: &Value, route: &Route<'_>) -> String {
-    let mut section = String::new();
-    let mut arguments = String::new();
-    for argument in items(&route.operation["parameters"]) {
-        let required = if argument["required"] == true {
-            "yes"
-        } else {
-            "no"
-        };
-        let name = as_str(&argument["name"]);
-        let meaning = trim_full_stop(as_str(&argument["description"]));
-        let _ = writeln!(arguments, "| `{name}` | {required} | {meaning} |");
+/// The summary, scope, arguments, response fields and errors of a route.
+fn route_section(description: &Value, route: &Route<'_>, common_rows: &BTreeSet<String>) -> String {
+    let summary = as_str(&route.operation["summary"]);
+    let mut section = format!("\n### {}\n\n{summary}", route.name);
+    if let Some(scope) = route.operation["security"][0]["token"][0].as_str() {
+        let _ = write!(section, " Scope: `{scope}`.");
     }
-    if !arguments.is_empty() {
-        let _ = write!(
-            section,
-            "\n| Argument | Required | Description |\n|---|---|---|\n{arguments}"
-        );
+    let (common, own): (Vec<_>, Vec<_>) = items(&route.operation["parameters"])
+        .partition(|argument| common_rows.contains(&argument_row(argument)));
+    if !common.is_empty() {
+        let names = common
+            .iter()
+            .map(|argument| format!("`{}`", as_str(&argument["name"])));
+        let names = Vec::from_iter(names).join(", ");
+        let _ = write!(section, "\n[Common arguments](#common-arguments): {names}.");
+    }
+    section += "\n";
+    if !own.is_empty() {
+        section += ARGUMENTS_HEADER;
+        section.extend(own.into_iter().map(argument_row));
     }
     let mut rows = String::new();
     let schema = &route.operation["responses"]["200"]["content"]["application/json"]["schema"];
@@ -255,12 +287,7 @@ fn route_section(description: &Value, route: &Route<'_>) -> String {
     if !errors.is_empty() {
         let _ = writeln!(section, "\nErrors: {}", Vec::from_iter(errors).join(", "));
     }
-    if section.is_empty() {
-        section
-    } else {
-        let summary = as_str(&route.operation["summary"]);
-        format!("\n### {}\n\n{summary}\n{section}", route.name)
-    }
+    section
 }
 
 /// Lists the fields of a type, and those of the types within.
@@ -283,7 +310,17 @@ fn write_field_rows(description: &Value, schema: &Value, path: &str, rows: &mut 
         );
     }
     // `required` has the order of the response, unlike `properties`.
-    for name in items(&schema["required"]).map(as_str) {
+    let mut names: Vec<&str> = items(&schema["required"]).map(as_str).collect();
+    let producer = &description["components"]["schemas"]["Producer"];
+    let shared: Vec<&str> = items(&producer["required"]).map(as_str).collect();
+    if schema != producer && names.starts_with(&shared) {
+        let _ = writeln!(
+            rows,
+            "| `{path}.*` | The fields of `producers[]` in [`GET /lookup`](#get-lookup), and those below |"
+        );
+        names.drain(..shared.len());
+    }
+    for name in names {
         let field = &schema["properties"][name];
         let dot = if path.is_empty() { "" } else { "." };
         let path = format!("{path}{dot}{name}");
