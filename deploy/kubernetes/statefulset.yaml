@@ -47,8 +47,10 @@ spec:
             - --broadcast-address=$(POD_NAME).raftlookupd.$(POD_NAMESPACE).svc
             - --initial-cluster=raftlookupd-0=raftlookupd-0.raftlookupd.$(POD_NAMESPACE).svc:4162,raftlookupd-1=raftlookupd-1.raftlookupd.$(POD_NAMESPACE).svc:4162,raftlookupd-2=raftlookupd-2.raftlookupd.$(POD_NAMESPACE).svc:4162
             - --data-path=/data
-            - --fast-nsqd-start=on
           env:
+            # Not a flag, so that a rollback of only the image works: earlier releases ignore unknown variables.
+            - name: RAFTLOOKUPD_FAST_NSQD_START
+              value: "on"
             - name: POD_NAME
               valueFrom:
                 fieldRef:

@@ -85,7 +85,6 @@ spec:
             - --initial-cluster={{ include "raftlookupd.initialCluster" . }}
             - --peer-address=0.0.0.0:4162
             - --data-path=/data
-            - --fast-nsqd-start=on
             {{- if $secrets.cluster }}
             - --cluster-secret-file=/secrets/cluster/secret
             {{- end }}
@@ -106,6 +105,9 @@ spec:
             - {{ . | quote }}
             {{- end }}
           env:
+            # Not a flag, so that a rollback of only the image works: earlier releases ignore unknown variables.
+            - name: RAFTLOOKUPD_FAST_NSQD_START
+              value: "on"
             - name: POD_NAME
               valueFrom:
                 fieldRef:
