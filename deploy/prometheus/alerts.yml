@@ -1,5 +1,5 @@
 # Alerts for raftlookupd. Scrape each cluster as one job, with a name that begins with raftlookupd.
-# Each alert links to its runbook in docs/monitoring.md.
+# The annotation "runbook" names a section of the manual, which is in the repository and in /usr/share/doc/raftlookupd.
 groups:
   - name: raftlookupd
     rules:
@@ -10,7 +10,7 @@ groups:
           severity: critical
         annotations:
           summary: "No member of {{ $labels.job }} responds"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdallmembersdown
+          runbook: docs/monitoring.md#raftlookupdallmembersdown
 
       # Service discovery drops targets that do not exist, such as unscheduled pods, so `up` is missing instead of 0.
       # The first part names the jobs that had targets within a day. The second part fires if no job has any.
@@ -23,7 +23,7 @@ groups:
           severity: critical
         annotations:
           summary: "Prometheus finds no members of {{ or $labels.job `any raftlookupd cluster` }}"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdtargetsmissing
+          runbook: docs/monitoring.md#raftlookupdtargetsmissing
 
       - alert: RaftlookupdMemberDown
         expr: up{job=~"raftlookupd.*"} == 0
@@ -32,7 +32,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not respond"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdmemberdown
+          runbook: docs/monitoring.md#raftlookupdmemberdown
 
       - alert: RaftlookupdNoLeader
         expr: max by (job) (nsqlookup_raft_has_leader) == 0
@@ -41,7 +41,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} has no leader with a quorum: registrations wait, lookups may be stale"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdnoleader
+          runbook: docs/monitoring.md#raftlookupdnoleader
 
       - alert: RaftlookupdNoFailureTolerance
         expr: |
@@ -52,7 +52,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} will lose its quorum if one more member fails"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdnofailuretolerance
+          runbook: docs/monitoring.md#raftlookupdnofailuretolerance
 
       - alert: RaftlookupdReadsDegraded
         expr: sum by (job, instance) (rate(nsqlookup_reads_total{consistency="degraded"}[1m])) > 0
@@ -61,7 +61,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} serves stale lookups because it reaches no quorum"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdreadsdegraded
+          runbook: docs/monitoring.md#raftlookupdreadsdegraded
 
       - alert: RaftlookupdSelfCheckFails
         expr: nsqlookup_alarm{type=~"reads_fail|writes_fail"} == 1
@@ -70,7 +70,7 @@ groups:
           severity: critical
         annotations:
           summary: "Reads or writes fail at {{ $labels.instance }}, although it has a leader"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdselfcheckfails
+          runbook: docs/monitoring.md#raftlookupdselfcheckfails
 
       - alert: RaftlookupdLinkBroken
         expr: nsqlookup_peer_link_broken == 1
@@ -79,7 +79,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot open a new connection to {{ $labels.peer }}"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdlinkbroken
+          runbook: docs/monitoring.md#raftlookupdlinkbroken
 
       - alert: RaftlookupdHistoryForked
         expr: nsqlookup_alarm{type=~"forked|rolled_back"} == 1
@@ -88,7 +88,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} conflicts with a peer, because a member was restored from an older copy"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdhistoryforked
+          runbook: docs/monitoring.md#raftlookupdhistoryforked
 
       - alert: RaftlookupdLeaderChanges
         expr: max by (job) (increase(nsqlookup_raft_leader_changes_total[15m])) > 3
@@ -96,7 +96,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} changed its leader {{ $value | humanize }} times in 15 minutes"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdleaderchanges
+          runbook: docs/monitoring.md#raftlookupdleaderchanges
 
       - alert: RaftlookupdFailedProposals
         expr: sum by (job) (rate(nsqlookup_raft_proposals_total{result!="committed"}[5m])) > 0.1
@@ -105,7 +105,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} fails to commit {{ $value | humanize }} proposals per second"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdfailedproposals
+          runbook: docs/monitoring.md#raftlookupdfailedproposals
 
       - alert: RaftlookupdSlowDisk
         expr: |
@@ -116,7 +116,7 @@ groups:
           severity: warning
         annotations:
           summary: "Disk syncs at {{ $labels.instance }} take {{ $value | humanizeDuration }}"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdslowdisk
+          runbook: docs/monitoring.md#raftlookupdslowdisk
 
       - alert: RaftlookupdSlowCommits
         expr: |
@@ -127,7 +127,7 @@ groups:
           severity: warning
         annotations:
           summary: "Commits in {{ $labels.job }} take {{ $value | humanizeDuration }}"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdslowcommits
+          runbook: docs/monitoring.md#raftlookupdslowcommits
 
       - alert: RaftlookupdWritesSlow
         expr: nsqlookup_writes_slow == 1
@@ -136,7 +136,7 @@ groups:
           severity: critical
         annotations:
           summary: "Registrations at {{ $labels.instance }} are not committed in time"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdwritesslow
+          runbook: docs/monitoring.md#raftlookupdwritesslow
 
       - alert: RaftlookupdDiskHangs
         expr: nsqlookup_alarm{type="disk_hangs"} == 1
@@ -145,7 +145,7 @@ groups:
           severity: critical
         annotations:
           summary: "A disk sync at {{ $labels.instance }} does not finish"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddiskhangs
+          runbook: docs/monitoring.md#raftlookupddiskhangs
 
       - alert: RaftlookupdDiskLow
         expr: nsqlookup_disk_free_bytes < 512 * 1024 * 1024
@@ -154,7 +154,7 @@ groups:
           severity: warning
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B free"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddisklow
+          runbook: docs/monitoring.md#raftlookupddisklow
 
       - alert: RaftlookupdReadOnly
         expr: nsqlookup_read_only == 1
@@ -163,7 +163,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} refuses writes because its disk or memory is almost full"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdreadonly
+          runbook: docs/monitoring.md#raftlookupdreadonly
 
       - alert: RaftlookupdDamageFound
         expr: sum by (job, instance) (increase(nsqlookup_scrub_damage_total[1h])) > 0
@@ -171,7 +171,7 @@ groups:
           severity: warning
         annotations:
           summary: "The disk of {{ $labels.instance }} had damaged files, which the member has replaced"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddamagefound
+          runbook: docs/monitoring.md#raftlookupddamagefound
 
       - alert: RaftlookupdDiskErrors
         expr: sum by (job, instance) (increase(nsqlookup_storage_errors_total[15m])) > 0
@@ -179,7 +179,7 @@ groups:
           severity: warning
         annotations:
           summary: "The disk of {{ $labels.instance }} reports errors"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddiskerrors
+          runbook: docs/monitoring.md#raftlookupddiskerrors
 
       - alert: RaftlookupdStateDiffers
         expr: nsqlookup_alarm{type="state_differs"} == 1
@@ -187,7 +187,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} does not have the same registry as another member"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdstatediffers
+          runbook: docs/monitoring.md#raftlookupdstatediffers
 
       - alert: RaftlookupdSettingsDiffer
         expr: nsqlookup_alarm{type="settings_differ"} == 1
@@ -196,7 +196,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not have the same settings as another member"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsettingsdiffer
+          runbook: docs/monitoring.md#raftlookupdsettingsdiffer
 
       # Every member reports on all, so this also names a new member that is not scraped yet.
       - alert: RaftlookupdSecuritySettingsDiffer
@@ -206,7 +206,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.member }} does not have the same security settings as the other members"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsecuritysettingsdiffer
+          runbook: docs/monitoring.md#raftlookupdsecuritysettingsdiffer
 
       - alert: RaftlookupdMemberBehind
         expr: max by (job, peer) (nsqlookup_peer_lag_entries) > 10000
@@ -215,7 +215,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.peer }} is behind by {{ $value | humanize }} log entries"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdmemberbehind
+          runbook: docs/monitoring.md#raftlookupdmemberbehind
 
       - alert: RaftlookupdSessionsDropped
         expr: |
@@ -226,7 +226,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has lost more than half of its nsqd connections"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsessionsdropped
+          runbook: docs/monitoring.md#raftlookupdsessionsdropped
 
       - alert: RaftlookupdBackupsFail
         expr: nsqlookup_alarm{type="backups_fail"} == 1
@@ -235,7 +235,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot write scheduled backups"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdbackupsfail
+          runbook: docs/monitoring.md#raftlookupdbackupsfail
 
       - alert: RaftlookupdFileUnusable
         expr: nsqlookup_alarm{type="file_unusable"} == 1
@@ -244,7 +244,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot use a changed file, and would not start again"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdfileunusable
+          runbook: docs/monitoring.md#raftlookupdfileunusable
 
       - alert: RaftlookupdBackupOld
         expr: |
@@ -253,7 +253,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has not written a scheduled backup for {{ $value | humanizeDuration }}"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdbackupold
+          runbook: docs/monitoring.md#raftlookupdbackupold
 
       - alert: RaftlookupdCertificateExpires
         expr: nsqlookup_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -261,4 +261,4 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate in --{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdcertificateexpires
+          runbook: docs/monitoring.md#raftlookupdcertificateexpires

@@ -29,7 +29,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "No member of raftlookupd responds"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdallmembersdown
+              runbook: docs/monitoring.md#raftlookupdallmembersdown
       - eval_time: 5m
         alertname: RaftlookupdTargetsMissing
         exp_alerts: []
@@ -58,7 +58,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "Prometheus finds no members of raftlookupd"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdtargetsmissing
+              runbook: docs/monitoring.md#raftlookupdtargetsmissing
       - eval_time: 8m
         alertname: RaftlookupdTargetsMissing
         exp_alerts: []
@@ -77,7 +77,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "Prometheus finds no members of raftlookupd"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdtargetsmissing
+              runbook: docs/monitoring.md#raftlookupdtargetsmissing
 
   - interval: 30s
     name: RaftlookupdTargetsMissing without any history
@@ -95,7 +95,7 @@ tests:
               severity: critical
             exp_annotations:
               summary: "Prometheus finds no members of any raftlookupd cluster"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdtargetsmissing
+              runbook: docs/monitoring.md#raftlookupdtargetsmissing
 
   - interval: 30s
     name: RaftlookupdMemberDown
@@ -117,7 +117,7 @@ tests:
               instance: b:4161
             exp_annotations:
               summary: "b:4161 does not respond"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdmemberdown
+              runbook: docs/monitoring.md#raftlookupdmemberdown
 
   - interval: 30s
     name: RaftlookupdNoLeader
@@ -138,7 +138,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd has no leader with a quorum: registrations wait, lookups may be stale"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdnoleader
+              runbook: docs/monitoring.md#raftlookupdnoleader
 
   - interval: 30s
     name: RaftlookupdNoFailureTolerance
@@ -163,7 +163,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd will lose its quorum if one more member fails"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdnofailuretolerance
+              runbook: docs/monitoring.md#raftlookupdnofailuretolerance
 
   - interval: 30s
     name: RaftlookupdLeaderChanges
@@ -182,7 +182,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd changed its leader 5 times in 15 minutes"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdleaderchanges
+              runbook: docs/monitoring.md#raftlookupdleaderchanges
 
   - interval: 30s
     name: RaftlookupdFailedProposals
@@ -203,7 +203,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd fails to commit 1 proposals per second"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdfailedproposals
+              runbook: docs/monitoring.md#raftlookupdfailedproposals
 
   - interval: 30s
     name: RaftlookupdSlowDisk
@@ -233,7 +233,7 @@ tests:
               instance: b:4161
             exp_annotations:
               summary: "Disk syncs at b:4161 take 990.1ms"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdslowdisk
+              runbook: docs/monitoring.md#raftlookupdslowdisk
 
   - interval: 30s
     name: RaftlookupdSlowCommits
@@ -256,7 +256,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "Commits in raftlookupd take 497.5ms"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdslowcommits
+              runbook: docs/monitoring.md#raftlookupdslowcommits
 
   - interval: 30s
     name: RaftlookupdWritesSlow
@@ -278,7 +278,7 @@ tests:
               instance: a:4161
             exp_annotations:
               summary: "Registrations at a:4161 are not committed in time"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdwritesslow
+              runbook: docs/monitoring.md#raftlookupdwritesslow
 
   - interval: 30s
     name: RaftlookupdDiskHangs
@@ -299,7 +299,7 @@ tests:
               type: disk_hangs
             exp_annotations:
               summary: "A disk sync at a:4161 does not finish"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddiskhangs
+              runbook: docs/monitoring.md#raftlookupddiskhangs
 
   - interval: 30s
     name: RaftlookupdDiskLow
@@ -319,7 +319,7 @@ tests:
               instance: a:4161
             exp_annotations:
               summary: "The disk of a:4161 has 256MiB free"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddisklow
+              runbook: docs/monitoring.md#raftlookupddisklow
 
   - interval: 30s
     name: RaftlookupdReadOnly
@@ -339,7 +339,7 @@ tests:
               instance: a:4161
             exp_annotations:
               summary: "a:4161 refuses writes because its disk or memory is almost full"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdreadonly
+              runbook: docs/monitoring.md#raftlookupdreadonly
 
   - interval: 30s
     name: RaftlookupdDamageFound
@@ -361,7 +361,7 @@ tests:
               instance: a:4161
             exp_annotations:
               summary: "The disk of a:4161 had damaged files, which the member has replaced"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddamagefound
+              runbook: docs/monitoring.md#raftlookupddamagefound
 
   - interval: 30s
     name: RaftlookupdDiskErrors
@@ -383,7 +383,7 @@ tests:
               instance: a:4161
             exp_annotations:
               summary: "The disk of a:4161 reports errors"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddiskerrors
+              runbook: docs/monitoring.md#raftlookupddiskerrors
 
   - interval: 30s
     name: RaftlookupdStateDiffers
@@ -406,7 +406,7 @@ tests:
               type: state_differs
             exp_annotations:
               summary: "a:4161 does not have the same registry as another member"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdstatediffers
+              runbook: docs/monitoring.md#raftlookupdstatediffers
 
   - interval: 1m
     name: RaftlookupdSettingsDiffer
@@ -427,7 +427,7 @@ tests:
               type: settings_differ
             exp_annotations:
               summary: "a:4161 does not have the same settings as another member"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsettingsdiffer
+              runbook: docs/monitoring.md#raftlookupdsettingsdiffer
 
   - interval: 1m
     name: RaftlookupdSecuritySettingsDiffer
@@ -451,7 +451,7 @@ tests:
               member: d
             exp_annotations:
               summary: "d does not have the same security settings as the other members"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsecuritysettingsdiffer
+              runbook: docs/monitoring.md#raftlookupdsecuritysettingsdiffer
 
   - interval: 30s
     name: RaftlookupdMemberBehind
@@ -473,7 +473,7 @@ tests:
               peer: b
             exp_annotations:
               summary: "b is behind by 20k log entries"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdmemberbehind
+              runbook: docs/monitoring.md#raftlookupdmemberbehind
 
   - interval: 30s
     name: RaftlookupdSessionsDropped
@@ -494,7 +494,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd has lost more than half of its nsqd connections"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsessionsdropped
+              runbook: docs/monitoring.md#raftlookupdsessionsdropped
 
   - interval: 30s
     name: RaftlookupdBackupsFail
@@ -515,7 +515,7 @@ tests:
               type: backups_fail
             exp_annotations:
               summary: "a:4161 cannot write scheduled backups"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdbackupsfail
+              runbook: docs/monitoring.md#raftlookupdbackupsfail
 
   - interval: 30s
     name: RaftlookupdReadsDegraded
@@ -535,7 +535,7 @@ tests:
               instance: a:4161
             exp_annotations:
               summary: "a:4161 serves stale lookups because it reaches no quorum"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdreadsdegraded
+              runbook: docs/monitoring.md#raftlookupdreadsdegraded
 
   - interval: 30s
     name: RaftlookupdSelfCheckFails
@@ -556,7 +556,7 @@ tests:
               type: reads_fail
             exp_annotations:
               summary: "Reads or writes fail at a:4161, although it has a leader"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdselfcheckfails
+              runbook: docs/monitoring.md#raftlookupdselfcheckfails
 
   - interval: 30s
     name: RaftlookupdLinkBroken
@@ -577,7 +577,7 @@ tests:
               peer: b
             exp_annotations:
               summary: "a:4161 cannot open a new connection to b"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdlinkbroken
+              runbook: docs/monitoring.md#raftlookupdlinkbroken
 
   - interval: 30s
     name: RaftlookupdHistoryForked
@@ -598,7 +598,7 @@ tests:
               type: forked
             exp_annotations:
               summary: "a:4161 conflicts with a peer, because a member was restored from an older copy"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdhistoryforked
+              runbook: docs/monitoring.md#raftlookupdhistoryforked
 
   - interval: 30s
     name: RaftlookupdFileUnusable
@@ -619,7 +619,7 @@ tests:
               type: file_unusable
             exp_annotations:
               summary: "a:4161 cannot use a changed file, and would not start again"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdfileunusable
+              runbook: docs/monitoring.md#raftlookupdfileunusable
 
   - interval: 30s
     name: RaftlookupdBackupOld
@@ -640,7 +640,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd has not written a scheduled backup for 2d 1h 0m 0s"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdbackupold
+              runbook: docs/monitoring.md#raftlookupdbackupold
 
   - interval: 1h
     name: RaftlookupdCertificateExpires
@@ -663,4 +663,4 @@ tests:
               file: tls-cert
             exp_annotations:
               summary: "The certificate in --tls-cert of a:4161 expires in 13d 12h 0m 0s"
-              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdcertificateexpires
+              runbook: docs/monitoring.md#raftlookupdcertificateexpires

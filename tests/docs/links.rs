@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::markdown::Page;
-use crate::{page_paths, parse_page, repo_root};
+use crate::{page_paths, parse_page, read_repo_file, repo_root};
 
 #[test]
 fn links_have_targets() {
@@ -20,6 +20,20 @@ fn links_have_targets() {
         })
         .collect();
     assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn each_alert_names_its_own_runbook() {
+    let rules = read_repo_file("deploy/prometheus/alerts.yml");
+    let page = parse_page("docs/monitoring.md");
+    let alerts: Vec<&str> = rules.split("- alert: ").skip(1).collect();
+    assert!(!alerts.is_empty());
+    for alert in alerts {
+        let anchor = alert.lines().next().unwrap().to_lowercase();
+        let annotation = format!("runbook: docs/monitoring.md#{anchor}\n");
+        assert!(alert.contains(&annotation), "{alert}");
+        assert!(has_anchor(&page, &anchor), "{anchor}");
+    }
 }
 
 fn has_target(from: &str, page: &Page, link: &str) -> bool {
