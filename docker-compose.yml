@@ -1,22 +1,7 @@
-# Starts three members, an nsqd and nsqadmin. The first build takes several minutes.
+# A demo with three members, an nsqd and nsqadmin. "Docker Compose" in docs/installation.md shows how to use it.
 #
-#   docker compose up --build --detach
-#   docker compose exec lookupd-a raftlookupd status
-#
-# Publish a message, kill any member, and consume the message. The consumer runs in a container, because lookups return
-# the address nsqd:4150, which only resolves in the network of these containers.
-#
-#   curl -d hello 'http://127.0.0.1:4151/pub?topic=orders'
-#   docker compose kill lookupd-a
-#   docker compose exec nsqd nsq_tail --topic=orders -n 1 --lookupd-http-address=lookupd-b:4161
-#
-# Each member has a web UI, at http://127.0.0.1:4161/ui and at the ports 4261 and 4361. nsqadmin is at
-# http://127.0.0.1:4171. With `docker compose --profile monitoring up`, Grafana shows the dashboards at
-# http://127.0.0.1:3000 and Prometheus the alerts at http://127.0.0.1:9090/alerts.
-#
-# Nothing here requires authentication, so all ports are published on 127.0.0.1 only. All members run on one host, so
-# this demonstrates the loss of a member, not of a machine. `docker compose down --volumes` removes the containers and
-# their data.
+# Nothing here requires authentication, so all ports are published on 127.0.0.1 only. Port 4160 is not published: an nsqd
+# on the host could not resolve the members' names to fetch the channels of a new topic.
 
 x-member: &member
   # Each member gets its own tag for the same image. Parallel builds of one tag can fail with "already exists".
@@ -30,19 +15,19 @@ services:
     <<: *member
     command: raftlookupd --name=a --broadcast-address=lookupd-a
     volumes: ["data-a:/data"]
-    ports: ["127.0.0.1:4160:4160", "127.0.0.1:4161:4161"]
+    ports: ["127.0.0.1:4161:4161"]
 
   lookupd-b:
     <<: *member
     command: raftlookupd --name=b --broadcast-address=lookupd-b
     volumes: ["data-b:/data"]
-    ports: ["127.0.0.1:4260:4160", "127.0.0.1:4261:4161"]
+    ports: ["127.0.0.1:4261:4161"]
 
   lookupd-c:
     <<: *member
     command: raftlookupd --name=c --broadcast-address=lookupd-c
     volumes: ["data-c:/data"]
-    ports: ["127.0.0.1:4360:4160", "127.0.0.1:4361:4161"]
+    ports: ["127.0.0.1:4361:4161"]
 
   nsqd:
     image: nsqio/nsq:v1.3.0
