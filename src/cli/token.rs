@@ -19,7 +19,7 @@ const TOKEN_PREFIX: &str = "rlk_";
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  raftlookupd token prometheus --scope=read >> /etc/raftlookupd-auth.toml
+  raftlookupd token prometheus --scope=read >> /etc/raftlookupd/auth.toml
   raftlookupd token deploy --scope=read,write --expires=8760h")]
 pub(super) struct TokenCommand {
     /// Name of the token, shown in the log and the event history
