@@ -190,12 +190,16 @@ fn the_reference_has_every_setting() {
     let usage = config::usage();
     let (_, after_heading) = usage.split_once("with one dash or two:").unwrap();
     let (flags, _) = after_heading.split_once("\nEach flag can also").unwrap();
-    let rows = flags.split("\n  -").skip(1).map(setting_row);
-    let table: String = rows.collect();
-    assert!(
-        read_repo_file("docs/reference.md").contains(&table),
-        "the table of settings in docs/reference.md must be:\n{table}"
-    );
+    let entries = flags.split("\n  -").skip(1);
+    let (own, of_nsqlookupd): (Vec<&str>, Vec<&str>) =
+        entries.partition(|entry| entry.starts_with('-'));
+    for entries in [of_nsqlookupd, own] {
+        let table: String = entries.into_iter().map(setting_row).collect();
+        assert!(
+            read_repo_file("docs/reference.md").contains(&format!("---|\n{table}\n")),
+            "docs/reference.md must have this table of settings:\n{table}"
+        );
+    }
 }
 
 /// Formats a table row from a flag's entry in the usage text, which is given without its first dash.

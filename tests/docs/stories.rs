@@ -35,13 +35,8 @@ const UNSHARE_COMMAND: [&str; 9] = [
 const DOCUMENTED_PORTS: [u16; 4] = [4150, 4160, 4161, 4162];
 
 /// Pages whose commands only build, test or publish.
-const PAGES_WITHOUT_STORY: [&str; 5] = [
-    "CONTRIBUTING.md",
-    "SECURITY.md",
-    "docs/performance.md",
-    "docs/testing.md",
-    "docs/upgrading.md",
-];
+const PAGES_WITHOUT_STORY: [&str; 3] =
+    ["CONTRIBUTING.md", "docs/performance.md", "docs/testing.md"];
 
 macro_rules! stories {
     ($($name:ident $file:literal)*) => {

@@ -84,7 +84,7 @@ fn trim_trailing_zeros(dir: &Path) {
     }
 }
 
-/// Writes the fixture of this version; see docs/upgrading.md.
+/// Writes the fixture of this version; see CONTRIBUTING.md.
 #[test]
 #[ignore = "writes into tests/fixtures"]
 fn write_fixture() {

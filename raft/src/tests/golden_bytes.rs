@@ -1,7 +1,7 @@
 //! Compares everything that members store or send with the bytes of released versions.
 //!
 //! If a line fails, this version cannot read existing data, or talk to members of other versions. Undo the
-//! change, append a variant instead, or raise a format as docs/upgrading.md describes. A new variant needs a
+//! change, append a variant instead, or raise a format as CONTRIBUTING.md describes. A new variant needs a
 //! new line.
 
 #[path = "../../../storage/src/tests/golden_bytes/lines.rs"]

@@ -1,7 +1,7 @@
 //! Compares everything that is stored or sent with the bytes of released versions.
 //!
 //! If a line fails, this version cannot read existing data, or talk to members of other versions. Undo the
-//! change, append a variant instead, or raise a format as docs/upgrading.md describes. A new variant needs a
+//! change, append a variant instead, or raise a format as CONTRIBUTING.md describes. A new variant needs a
 //! new line.
 
 mod lines;

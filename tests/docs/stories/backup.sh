@@ -2,7 +2,6 @@
 cluster '--backup-folder'
 run 'raftlookupd backup raftlookupd.backup'
 run 'raftlookupd backup verify'
-run 'raftlookupd backup export'
 
 # Restore
 lose host1 host2 host3

@@ -10,6 +10,6 @@ each run 'systemctl enable --now raftlookupd'
 shows 'raftlookupd status' 'healthy'
 
 skip 'systemd-sysusers' 'changes the machine'
-skip 'docker build' 'needs Docker'
+skip 'docker run' 'needs Docker'
 skip 'docker compose up' 'needs Docker; see tests/compose'
 skip 'docker compose kill' 'needs Docker; see tests/compose'

@@ -8,9 +8,6 @@ run 'raftlookupd nsqds'
 each run 'systemctl restart raftlookupd'
 run 'cluster transfer-leader'
 
-# Probes
-shows 'readyz?sync&verbose' 'readyz check passed'
-
 # What changed, and who did it
 nsqd_with nsqd1 orders billing
 shows 'raftlookupd events' 'channel billing of orders was created by nsqd nsqd1:4150'

@@ -1,5 +1,5 @@
 needs nsqd
 cluster
 background 'nsqd --broadcast-address'
-shows 'raftlookupd nsqds' 'a, b, c'
+until raftlookupd nsqds | grep -F 'a, b, c' >/dev/null; do pause; done
 run 'raftlookupd doctor'

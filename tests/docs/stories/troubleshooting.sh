@@ -2,7 +2,6 @@
 command[$host]=raftlookupd
 begin
 ready host1
-run 'raftlookupd status'
 
 # An nsqd is not listed
 nsqd_with nsqd1 orders billing
