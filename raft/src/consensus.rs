@@ -12,6 +12,30 @@
 //! - `read_lease`: when a read needs no ReadIndex round, and which votes and entries wait for the lease; pure.
 //! - `store_monitor`: takes snapshots, purges the log, and scrubs the data on disk.
 //! - `blocking`: keeps disk access off Raft's thread.
+//!
+//! # What we assume about openraft 0.9.25
+//!
+//! openraft does not promise the following behaviour, so check each row before you change its version. All of these
+//! tests run the real openraft. Those without a path are in `consensus/tests.rs`.
+//!
+//! | assumption | what relies on it | test |
+//! |---|---|---|
+//! | The core handles messages in order, and finishes the storage calls of one before the next. So `with_raft_state` sees the effects of all earlier messages. | `election::campaign` | `an_election_is_stored_before_it_is_visible_or_announced` |
+//! | A triggered election asks for the next term, and stores the vote before it sends requests. A response may take up to `election_timeout_min`. | early votes, ack watermarks | the same |
+//! | A vote is granted only after `save_vote` has returned. | read leases, ack watermarks | `a_vote_is_granted_when_it_is_durable` in `node/rpc_handler/tests.rs` |
+//! | A repeated vote request is granted again. Within a term, a candidate with a higher node id replaces one with a lower id. | early votes, ack watermarks | `votes_are_repeatable_and_ordered_by_term_and_node_id` |
+//! | A follower denies votes for `election_timeout_max` after each message from its leader, even with elections disabled. | the timeouts in `election::rules` | `a_follower_denies_votes_until_the_lease_has_expired` |
+//! | A leader's own lease starts with its election and is never renewed, so it votes for its transferee. | `election::transfer` | `an_established_leader_votes_for_a_candidate_with_its_log` |
+//! | An idle leader sends a heartbeat every 1.5 heartbeat intervals. | the probe of a silent leader | `heartbeats_are_sent_every_one_and_a_half_intervals` |
+//! | A member that starts with an uncommitted vote for itself neither leads nor campaigns. | `durable_index`, relearning | `an_uncommitted_vote_makes_no_leader_at_the_start` |
+//! | A leader steps down for an uncommitted vote in a higher term. | `network::adoptable_vote` | `a_leader_steps_down_for_an_uncommitted_higher_vote` |
+//! | `client_write` returns only after `apply`, and the core keeps running while `apply` waits. So entries may be reported as flushed early. | `durable_index` | `a_committed_write_is_not_acknowledged_before_it_is_applied` |
+//! | An AppendEntries call that is dropped after one heartbeat interval is repeated on the same connection object. | `replication` | `slow_links_only_add_latency` in `tests/members/partitions.rs` |
+//! | Only the metadata of a built snapshot is used. The snapshot for a follower comes from `get_current_snapshot`. | `state_machine` | `a_lagging_member_catches_up_from_a_snapshot` in `tests/members/failover.rs` |
+//! | A built snapshot without a position is ignored, and the next trigger builds another. | postponed snapshots | `a_lack_of_file_descriptors_postpones_snapshots_and_scrubs` in `tests/members/snapshot_files.rs` |
+//! | Setting the new voters again completes a joint configuration that was interrupted. | `membership::changes` | `an_interrupted_removal_leaves_no_joint_configuration` in `tests/members/membership.rs` |
+//! | After `SetNodes`, replication to that member restarts with its new address and instance. | joining and moving members | `a_member_joins_only_once_it_is_announced` in `raft/tests/membership.rs` |
+//! | The serde encodings of its entries, votes, memberships and messages do not change. | stored data, rolling upgrades | `golden_bytes` |
 
 pub(crate) mod applied_state;
 mod blocking;
@@ -27,3 +51,6 @@ pub(crate) mod replication;
 pub mod state_machine;
 pub(crate) mod store_monitor;
 pub(crate) mod validation;
+
+#[cfg(test)]
+mod tests;
