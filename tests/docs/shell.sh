@@ -32,7 +32,8 @@ cd terminal
 
 # --- Blocks
 
-# Enters it until all of its commands succeed: on a busy machine, members may lose their leader for a moment.
+# Enters it, and expects all of its commands to succeed. On a busy machine, members may lose their leader for a moment,
+# so one failure in a story is forgiven.
 run() { # BLOCK
   local failed=yes
   enter "$1"
@@ -41,7 +42,7 @@ run() { # BLOCK
   while [ -n "$failed" ]; do
     failed=
     eval "$text" >"$output" 2>&1 </dev/null
-    [ -z "$failed" ] || pause
+    [ -z "$failed" ] || forgive_once
   done
   trap - ERR
   set -e
@@ -228,6 +229,13 @@ place() {
 # A new file for what a command prints.
 output() {
   echo "$world/output/$EPOCHREALTIME on $host"
+}
+
+# Waits for an election to end, or fails the story if it has done so before.
+forgive_once() {
+  [ -z "${has_forgiven-}" ] || exit 1
+  has_forgiven=yes
+  sleep 5
 }
 
 pause() {
