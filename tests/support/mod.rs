@@ -42,6 +42,9 @@ use parking_lot::Mutex;
 /// Much longer than any condition takes.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Sends a signal by its name, such as `HUP`. Uses the shell, because minimal systems have no `kill` program.
 pub fn signal(name: &str, pid: u32) {
     let pid = pid.to_string();
@@ -61,8 +64,11 @@ pub fn wait_for<T>(description: &str, mut condition: impl FnMut() -> Option<T>) 
             started.elapsed() < WAIT_TIMEOUT,
             "timed out waiting: {description}"
         );
-        // Back off, so that a long wait does not take CPU time from other tests.
-        std::thread::sleep((started.elapsed() / 100).max(Duration::from_millis(5)));
+        // Most conditions send a request, which takes an unoptimized member milliseconds of CPU time. So back off,
+        // unless the time of the wait is being measured.
+        let divisor = if timing::is_timed_run() { 100 } else { 10 };
+        let interval = started.elapsed() / divisor;
+        std::thread::sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
     }
 }
 

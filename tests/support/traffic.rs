@@ -22,7 +22,7 @@ use super::wait_until;
 const MAX_LOOKUP_LATENCY: Duration = Duration::from_secs(1);
 
 /// Pause between two requests of a client, to leave CPU time for the members.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(4);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 struct TrafficState {
