@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use raftlookupd_raft as raft;
 use raftlookupd_raft::storage;
 use raftlookupd_raft::storage::data_dir::is_in_use;
+use raftlookupd_raft::storage::error::is_out_of_space;
 
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -102,10 +103,7 @@ pub(super) fn is_locked_error<T>(started: &Result<T>) -> bool {
 pub(super) fn disk_full_error<T>(started: &Result<T>) -> Option<&storage::Error> {
     match started {
         Err(Error::Start(raft::Error::Storage(error @ storage::Error::Io { source, .. })))
-            if matches!(
-                source.kind(),
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-            ) =>
+            if is_out_of_space(source) =>
         {
             Some(error)
         }

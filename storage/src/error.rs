@@ -214,12 +214,21 @@ fn is_read_action(action: &str) -> bool {
     matches!(action, "open" | "read" | "measure")
 }
 
-fn is_shortage(error: &std::io::Error) -> bool {
-    use ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
+/// Whether an operation failed because the disk is full, or the user's quota is exhausted.
+pub fn is_out_of_space(error: &std::io::Error) -> bool {
     matches!(
-        Errno::from_io_error(error),
-        Some(Errno::MFILE | Errno::NFILE)
-    ) || matches!(error.kind(), OutOfMemory | QuotaExceeded | StorageFull)
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
+}
+
+fn is_shortage(error: &std::io::Error) -> bool {
+    is_out_of_space(error)
+        || error.kind() == ErrorKind::OutOfMemory
+        || matches!(
+            Errno::from_io_error(error),
+            Some(Errno::MFILE | Errno::NFILE)
+        )
 }
 
 /// Whether a read failed because of the file itself. Failing disks report `EIO` more often than they return wrong

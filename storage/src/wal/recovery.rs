@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,7 +19,7 @@ use super::replay::Repair;
 use super::replay::{ReplayResult, replay};
 use super::segments::Segments;
 use super::state::{EntryLocation, LogState, SegmentLocation};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, is_out_of_space};
 use crate::fs::durable::{disk_space, read_uncached, sync_dir};
 use crate::fs::write_gate::WriteGate;
 use crate::wal::segments;
@@ -302,12 +301,7 @@ fn erase_from(file: &File, offset: u64, release_space: bool) -> std::io::Result<
     }
     match segments::write_zeros(file, offset..length) {
         // On a file system that copies on write, even overwriting needs space.
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-            ) =>
-        {
+        Err(error) if is_out_of_space(&error) => {
             file.set_len(offset)?;
             length = offset;
         }
