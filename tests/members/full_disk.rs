@@ -12,7 +12,7 @@ use crate::support::cli::run_cluster_command;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::skip::skip;
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 use tempfile::TempDir;
 
 /// By default, a member reserves a twentieth of the disk.
@@ -175,6 +175,34 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
         status(&member, "read_only") == false
     });
     nsqd.register_with_retry("once-more", "");
+}
+
+#[test]
+fn a_member_that_cannot_start_on_a_full_disk_lists_its_nsqds_and_waits_for_space() {
+    let Some(disk) = SmallDisk::mount() else {
+        skip("run as root on Linux, to mount a small file system");
+        return;
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
+    member.data_path = disk.dir.join("data");
+    // A new member has no log that could release space.
+    disk.fill(0);
+    member.start();
+    member.wait_for_log("registry is not loaded until space is freed");
+    let mut nsqd = member.connect_nsqd("h1");
+    let response = nsqd.register("orders", "").unwrap();
+    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+    let hosts = wait_for("the nsqd is listed", || member.lookup("orders"));
+    assert_eq!(hosts, ["h1"]);
+    let refused = member.get("/lookup?topic=mails").unwrap();
+    assert_eq!(refused.status, 503);
+    assert!(refused.body.contains("Free some disk space"), "{refused:?}");
+
+    disk.free_space();
+    wait_until("the registration is committed", || {
+        member.linearizable_topics() == Some(vec!["orders".into()])
+    });
 }
 
 /// Every write goes through the leader, so its full disk must not affect the whole cluster.
