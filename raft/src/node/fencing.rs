@@ -94,8 +94,8 @@ impl OpenedMember {
     }
 
     /// Performs a handshake with every known address, including this member's own, to find out whether this process is
-    /// fenced. Slow peers are not waited for, because every later connection begins with the same check.
-    async fn check_fencing(&self) -> Option<FenceReason> {
+    /// fenced. Silent peers are given up on, because every later connection begins with the same check.
+    async fn check_fencing(&mut self) -> Option<FenceReason> {
         self.identity.membership.as_ref()?;
         let mut addresses = peer_addresses(&self.hello, &self.verifier);
         addresses.insert(self.config.peer_broadcast_address.clone());
@@ -114,7 +114,9 @@ impl OpenedMember {
                 }
             });
         }
-        handshakes.join_all().await;
+        // Consumers get no registry meanwhile. The recovery from a rollback has no use for a slower peer either.
+        let responses = tokio::time::timeout(CONNECT_AND_RPC_TIMEOUT, handshakes.join_all());
+        self.has_silent_peers = responses.await.is_err();
         self.local_identity.fence_reason().borrow().clone()
     }
 }

@@ -54,7 +54,7 @@ impl Node {
         reader_runtime: Handle,
     ) -> Result<(Arc<Node>, Store)> {
         let (opened, own) = fencing::open_and_join(config).await?;
-        let is_listening = opened.is_listening;
+        let (is_listening, has_silent_peers) = (opened.is_listening, opened.has_silent_peers);
         let (node, store, mut tasks) = opened.load(own, owner, &reader_runtime).await?;
         if !is_listening {
             node.check_single_member().await?;
@@ -64,7 +64,7 @@ impl Node {
         tasks.spawn(node.fork_monitor.clone().run(node.fatal_sender.clone()));
         node.spawn_health_checks(&mut tasks);
         node.spawn_verification(&mut tasks);
-        node.spawn_catch_up(&mut tasks);
+        node.spawn_catch_up(&mut tasks, has_silent_peers);
         node.config.startup.set_waiting(
             "this member has not caught up with the cluster yet. It needs a leader with a quorum, and free disk \
              space",
@@ -177,17 +177,23 @@ impl Node {
     }
 
     /// Starts to wait for the cluster's data.
-    fn spawn_catch_up(&self, tasks: &mut Tasks) {
+    fn spawn_catch_up(&self, tasks: &mut Tasks, has_silent_peers: bool) {
+        // After seconds spent on silent peers, consumers must not also wait for an election. One election timeout is
+        // enough to hear from a leader that exists.
+        let election_timeouts = if has_silent_peers { 1 } else { 3 };
         let catch_up = CatchUp {
             read_index_client: self.read_index_client(),
             view: self.view.clone(),
             state: self.state.clone(),
             startup: self.config.startup.clone(),
-            leader_timeout: 3 * self.config.election_timeout.end,
+            leader_timeout: election_timeouts * self.config.election_timeout.end,
         };
-        let is_caught_up = self.is_caught_up.clone();
+        let (is_caught_up, barrier) = (self.is_caught_up.clone(), self.barrier.clone());
         tasks.spawn_finite(async move {
-            catch_up.run().await;
+            if !catch_up.run().await {
+                // Otherwise the first reads would wait for the same leader once more.
+                barrier.fail_fast();
+            }
             is_caught_up.send_replace(true);
         });
     }

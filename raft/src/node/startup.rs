@@ -43,6 +43,8 @@ pub(super) struct OpenedMember {
     pub(super) config: Arc<MemberConfig>,
     /// Whether this member listens for connections from other members.
     pub(super) is_listening: bool,
+    /// Whether the start has waited in vain for the handshake of a peer.
+    pub(super) has_silent_peers: bool,
     identity_file: IdentityFile,
     pub(super) identity: Identity,
     pub(super) store: Store,
@@ -143,6 +145,7 @@ impl OpenedMember {
         Ok(OpenedMember {
             config,
             is_listening,
+            has_silent_peers: false,
             identity_file,
             identity,
             store,

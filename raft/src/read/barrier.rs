@@ -104,6 +104,13 @@ impl Barrier {
         self.is_verified.load(Ordering::Relaxed)
     }
 
+    /// Makes requests fail immediately until a round succeeds, as after seconds of failed rounds.
+    pub(crate) fn fail_fast(&self) {
+        self.status.lock().failing_since = Instant::now().checked_sub(FAIL_FAST_THRESHOLD);
+        // Starts the probes.
+        self.waiter_arrived.notify_one();
+    }
+
     /// After `Ok`, a read includes everything acknowledged by any member before this call.
     pub(crate) async fn wait(&self, timeout: Duration) -> Result<()> {
         if self.source.state.is_diverged() {
@@ -119,7 +126,7 @@ impl Barrier {
     /// Like [`wait`](Self::wait), but ignores leases and waits for a round that begins after this call.
     pub(crate) async fn wait_for_next_round(&self, timeout: Duration) -> Result<()> {
         let failing_since = self.status.lock().failing_since;
-        if failing_since.is_some_and(|since| since.elapsed() > FAIL_FAST_THRESHOLD) {
+        if failing_since.is_some_and(|since| since.elapsed() >= FAIL_FAST_THRESHOLD) {
             return Err(Error::NoQuorum);
         }
         let (done, confirmed) = oneshot::channel();

@@ -48,8 +48,8 @@ pub(crate) struct CatchUp<R> {
 }
 
 impl<R: FetchReadIndex> CatchUp<R> {
-    /// Returns when this member may serve reads.
-    pub(crate) async fn run(self) {
+    /// Waits until this member may serve reads. Returns whether it has caught up.
+    pub(crate) async fn run(self) -> bool {
         let started_at = Instant::now();
         let (mut confirmed, mut last_logged) = (started_at, started_at);
         let mut target_index = None;
@@ -63,12 +63,12 @@ impl<R: FetchReadIndex> CatchUp<R> {
             if let Some(target_index) = target_index
                 && self.is_applied_soon(target_index).await
             {
-                return;
+                return true;
             }
             let is_voter = self.view.voters().contains(&self.view.own_id());
             // A member with another history may reject the leader's entries, and would then wait forever.
             if is_voter && self.state.is_diverged() {
-                return;
+                return false;
             }
             let has_leader_contact = self.last_leader_contact().max(Some(confirmed))
                 > Instant::now().checked_sub(self.leader_timeout);
@@ -76,7 +76,7 @@ impl<R: FetchReadIndex> CatchUp<R> {
             let has_data = is_voter && self.state.applied_log_id().is_some();
             if has_data && !has_leader_contact {
                 tracing::warn!("no leader yet: serving reads from local state, which may be stale");
-                return;
+                return false;
             }
             if self.state.applied_index() != applied {
                 (applied, applied_at) = (self.state.applied_index(), Instant::now());
@@ -87,7 +87,7 @@ impl<R: FetchReadIndex> CatchUp<R> {
                 tracing::warn!(
                     "not catching up with the leader: serving reads from local state, which may be stale"
                 );
-                return;
+                return false;
             }
             if last_logged.elapsed() >= WAITING_LOG_INTERVAL {
                 last_logged = Instant::now();
@@ -146,7 +146,7 @@ mod tests {
         applied: watch::Sender<AppliedPoint>,
         view: ClusterView,
         state: Arc<RegistryState>,
-        running: JoinHandle<()>,
+        running: JoinHandle<bool>,
     }
 
     impl Fixture {
@@ -204,6 +204,7 @@ mod tests {
                 }
                 fixture.applied.send_replace(applied_point(30));
                 assert!(fixture.is_ready_after(Duration::from_millis(1)).await);
+                assert!(fixture.running.await.unwrap());
             }
         });
     }
@@ -220,6 +221,7 @@ mod tests {
                     .await
             );
             assert!(fixture.is_ready_after(3 * RETRY_INTERVAL).await);
+            assert!(!fixture.running.await.unwrap());
             // The leader is lost halfway.
             let fixture = Fixture::voter_with_data();
             fixture.set_read_index(Some(10));

@@ -259,6 +259,23 @@ fn requests_are_refused_at_once_after_seconds_without_a_quorum() {
 }
 
 #[test]
+fn after_a_start_without_a_leader_requests_are_refused_until_a_probe_succeeds() {
+    run(async {
+        let mut fixture = Fixture::new();
+        settle().await;
+        fixture.barrier.fail_fast();
+        let refused = fixture.start_read(READ_TIMEOUT).await;
+        assert!(refused.is_finished());
+        assert!(matches!(refused.await.unwrap(), Err(Error::NoQuorum)));
+        fixture.round().await.send(Some(0)).unwrap();
+        settle().await;
+        let caller = fixture.start_read(READ_TIMEOUT).await;
+        fixture.round().await.send(Some(0)).unwrap();
+        assert!(is_ok(&caller.await.unwrap()));
+    });
+}
+
+#[test]
 fn probing_continues_until_a_round_succeeds() {
     run(async {
         let mut fixture = Fixture::new();
