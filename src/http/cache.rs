@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use raftlookupd_raft::storage::registry::db::Revision;
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 
-use crate::http::listing::{Listing, RegistrySource, Validity};
+use crate::http::listing::{Listing, PreviousResponse, RegistrySource, Validity, WrittenPage};
 use crate::http::response_pool::{BuiltBody, CHUNK_BYTES, MAX_CACHED_CHUNKS};
 use crate::nsqd::shared_scans::SharedPending;
 
@@ -97,6 +97,17 @@ impl ResponseCache {
         small.or_else(|| self.large.lock().get(query))
     }
 
+    /// Returns the latest large response of a listing, even if it is outdated.
+    pub(super) fn previous(&self, listing: &Listing) -> Option<PreviousResponse> {
+        let large = self.large.lock();
+        let Entry { body, validity, .. } = large.by_listing.get(listing)?;
+        Some(PreviousResponse {
+            body: body.clone(),
+            revision: validity.revision,
+            pages: validity.pages.clone(),
+        })
+    }
+
     /// Caches a response that was written under one lock.
     pub(super) fn insert_small(
         &self,
@@ -141,11 +152,15 @@ struct Entry {
 
 impl Entry {
     fn new(query: &CacheQuery<'_>, validity: Validity, body: &BuiltBody, bytes: usize) -> Entry {
+        let page_bytes: usize = validity.pages.iter().map(WrittenPage::size_bytes).sum();
         Entry {
             body: body.clone(),
             validity,
             pending: query.pending,
-            bytes: bytes + query.listing.topic().map_or(0, str::len) + ENTRY_OVERHEAD_BYTES,
+            bytes: bytes
+                + page_bytes
+                + query.listing.topic().map_or(0, str::len)
+                + ENTRY_OVERHEAD_BYTES,
         }
     }
 }

@@ -7,6 +7,8 @@
 //! Pending registrations are merged in. They are collected before the registry is read, so the registry may already
 //! contain some of them.
 
+mod reuse;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -28,7 +30,9 @@ use crate::http::error::HttpError;
 use crate::http::explanation::{ExplainContext, topic_summary};
 use crate::http::response_pool::{BodyWriter, BuildError, PoolKind};
 use crate::net::address::join_host_port;
-use crate::nsqd::owner::{PendingNsqd, PendingRegistrations, PendingScope};
+use crate::nsqd::owner::{Doubt, PendingNsqd, PendingRegistrations, PendingScope};
+use reuse::split_into_pages;
+pub(super) use reuse::{PreviousResponse, WrittenPage};
 
 /// Number of names or claims per page.
 const NAMES_PER_PAGE: usize = 500;
@@ -117,7 +121,14 @@ impl Listing {
     ) -> Option<(Vec<u8>, Option<Validity>)> {
         let mut body = Vec::new();
         let validity = self
-            .write(db, pending, PageSizes::default(), query_context, &mut body)
+            .write(
+                db,
+                pending,
+                None,
+                PageSizes::default(),
+                query_context,
+                &mut body,
+            )
             .ok()?;
         Some((body, validity))
     }
@@ -127,6 +138,7 @@ impl Listing {
         &self,
         source: &impl RegistrySource,
         pending: &PendingRegistrations,
+        previous: Option<&PreviousResponse>,
         sizes: PageSizes,
         query_context: QueryContext,
         writer: &mut impl BodyWriter,
@@ -135,7 +147,17 @@ impl Listing {
         let validity = source.read(|db| self.validity(db, query_context));
         match self {
             Listing::Lookup(topic) => {
-                write_lookup(source, pending, sizes, topic, query_context, writer)?;
+                let pages = write_lookup(
+                    source,
+                    pending,
+                    previous,
+                    sizes,
+                    topic,
+                    query_context,
+                    writer,
+                )?
+                .into();
+                return Ok(validity.map(|validity| Validity { pages, ..validity }));
             }
             Listing::Channels(topic) => write_channels(source, pending, sizes, topic, writer)?,
             Listing::Topics => write_topics(source, pending, sizes, writer)?,
@@ -159,6 +181,7 @@ impl Listing {
         Some(Validity {
             revision: db.revision(),
             time_range: query_context.now..expiry.unwrap_or(UnixMillis::MAX),
+            pages: Arc::default(),
         })
     }
 }
@@ -170,6 +193,8 @@ pub struct Validity {
     pub(super) revision: Revision,
     /// Within this range, no tombstone expires and no member that is away becomes hidden.
     pub(super) time_range: Range<UnixMillis>,
+    /// The pages of a lookup, each of which stays correct until one of its producers changes.
+    pub(super) pages: Arc<[WrittenPage]>,
 }
 
 /// The registry from which pages are read.
@@ -285,15 +310,16 @@ fn write_channels(
     Ok(())
 }
 
-/// GET /lookup.
+/// GET /lookup. Returns the pages that a later response may copy.
 fn write_lookup(
     source: &impl RegistrySource,
     pending: &PendingRegistrations,
+    previous: Option<&PreviousResponse>,
     sizes: PageSizes,
     topic: &str,
     query_context: QueryContext,
     writer: &mut impl BodyWriter,
-) -> Result<(), HttpError> {
+) -> Result<Vec<WrittenPage>, HttpError> {
     let listed = |db: &RegistrationDb, cursor| {
         db.listed_producers_after(topic, cursor, query_context, sizes.names)
     };
@@ -308,34 +334,84 @@ fn write_lookup(
         writer,
     )?;
     writer.write_raw(b",\"producers\":[");
-    let mut is_first = true;
-    let mut unlisted = unlisted_nsqds(pending);
+    // Pending registrations must be compared with each producer.
+    let previous = previous.filter(|_| pending.is_empty());
+    let mut merger = PendingMerger::new(pending);
+    let (mut is_first, mut pages) = (true, Vec::new());
     // The writer may wait for memory, which it must not do while the registry is locked.
-    let mut written = Vec::new();
-    let mut doubtful: BTreeMap<_, Vec<OwnedProducer>> = BTreeMap::new();
-    for items in numbers.unwrap_or_default().chunks(sizes.producers) {
-        written.clear();
-        source.read(|db| {
-            for view in db.listed_producers_among(topic, items, query_context) {
-                unlisted.remove(view.id);
-                if let Some(doubt) = pending.doubtful.get(view.id) {
-                    doubtful.entry(doubt).or_default().push(view.into());
-                } else if !pending.hidden.contains_key(view.id) {
-                    write_separator(&mut is_first, &mut written);
-                    write_producer(view, &mut written);
-                }
+    let mut json = Vec::new();
+    for producers in split_into_pages(&numbers.unwrap_or_default(), sizes.producers) {
+        json.clear();
+        let count = source.read(|db| {
+            if let Some(slices) = previous.and_then(|old| old.unchanged_page(producers, db)) {
+                slices.for_each(|slice| json.extend_from_slice(slice));
+                return producers.len();
             }
+            let views = db.listed_producers_among(topic, producers, query_context);
+            merger.write_page(views, &mut json)
         });
-        writer.write_raw(&written);
+        if count > 0 {
+            write_separator(&mut is_first, writer);
+        }
+        let start = writer.position();
+        writer.write_raw(&json);
         writer.end_page()?;
+        if count == producers.len() {
+            pages.push(WrittenPage {
+                producers: producers.into(),
+                bytes: start..writer.position(),
+            });
+        }
     }
-    let added = unlisted.values().map(|nsqd| &nsqd.producer);
-    for nsqd in added.chain(doubtful.values().flatten()) {
+    for nsqd in merger.remaining() {
         write_separator(&mut is_first, writer);
         write_producer(nsqd.view(), writer);
     }
     writer.write_raw(b"]}");
-    Ok(())
+    Ok(pages)
+}
+
+/// Applies pending registrations to the producers of a lookup.
+struct PendingMerger<'a> {
+    pending: &'a PendingRegistrations,
+    unlisted: BTreeMap<&'a ProducerId, &'a PendingNsqd>,
+    doubtful: BTreeMap<Doubt, Vec<OwnedProducer>>,
+}
+
+impl<'a> PendingMerger<'a> {
+    fn new(pending: &'a PendingRegistrations) -> Self {
+        PendingMerger {
+            pending,
+            unlisted: unlisted_nsqds(pending),
+            doubtful: BTreeMap::new(),
+        }
+    }
+
+    /// Writes the producers that are neither hidden nor doubtful, and returns their number.
+    fn write_page<'db>(
+        &mut self,
+        views: impl Iterator<Item = ProducerView<'db>>,
+        json: &mut Vec<u8>,
+    ) -> usize {
+        let mut count = 0;
+        for view in views {
+            self.unlisted.remove(view.id);
+            if let Some(doubt) = self.pending.doubtful.get(view.id) {
+                self.doubtful.entry(*doubt).or_default().push(view.into());
+            } else if !self.pending.hidden.contains_key(view.id) {
+                write_separator(&mut json.is_empty(), json);
+                write_producer(view, json);
+                count += 1;
+            }
+        }
+        count
+    }
+
+    /// The nsqds that follow the last page: the pending ones, and then the doubtful ones.
+    fn remaining(&self) -> impl Iterator<Item = &OwnedProducer> {
+        let added = self.unlisted.values().map(|nsqd| &nsqd.producer);
+        added.chain(self.doubtful.values().flatten())
+    }
 }
 
 /// Writes the JSON of a [`Producer`] by hand. The serializer would take most of the time of a large lookup, because it

@@ -215,9 +215,10 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         let pending = self.find_pending(state, scope).await?;
         let query = query.with_pending(&pending);
         let (source, query_context) = (self.source.clone(), self.query_context);
+        let previous = state.cache.previous(&listing);
         let build = move |writer: &mut PooledWriter| {
-            let sizes = PageSizes::default();
-            listing.write(&source, &pending, sizes, query_context, writer)
+            let (previous, sizes) = (previous.as_ref(), PageSizes::default());
+            listing.write(&source, &pending, previous, sizes, query_context, writer)
         };
         let (validity, body) = permit.build(build).await?;
         // Insert before the permit is released, so that the next request finds the response.

@@ -13,6 +13,7 @@
 mod readers;
 
 use std::io::{self, Write};
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -273,6 +274,9 @@ pub(super) trait BodyWriter: Write + Sized {
     /// Ends a page. Fails if an earlier write has failed, or the client no longer waits for the response.
     fn end_page(&mut self) -> Result<(), BuildError>;
 
+    /// The number of bytes written so far.
+    fn position(&self) -> usize;
+
     /// Appends bytes as they are.
     fn write_raw(&mut self, bytes: &[u8]) {
         // Errors are reported by `end_page`.
@@ -290,6 +294,10 @@ pub(super) trait BodyWriter: Write + Sized {
 impl BodyWriter for Vec<u8> {
     fn end_page(&mut self) -> Result<(), BuildError> {
         Ok(())
+    }
+
+    fn position(&self) -> usize {
+        self.len()
     }
 }
 
@@ -312,6 +320,11 @@ impl BodyWriter for PooledWriter {
             self.error = self.check_client();
         }
         self.error.map_or(Ok(()), Err)
+    }
+
+    fn position(&self) -> usize {
+        // Only the last chunk of a body is sealed before it is full.
+        self.chunks.len() * CHUNK_BYTES + self.current_chunk.len()
     }
 }
 
@@ -422,6 +435,17 @@ impl BuiltBody {
     /// The number of bytes that are still to be sent.
     pub(super) fn length(&self) -> u64 {
         self.remaining_bytes
+    }
+
+    /// The pieces that make up a range of these bytes.
+    pub(super) fn slices(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> {
+        let mut offset = 0;
+        self.chunks.as_slice().iter().filter_map(move |chunk| {
+            let start = range.start.saturating_sub(offset);
+            let end = range.end.saturating_sub(offset).min(chunk.len());
+            offset += chunk.len();
+            chunk.get(start..end).filter(|slice| !slice.is_empty())
+        })
     }
 }
 

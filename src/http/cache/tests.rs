@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use http_body_util::BodyExt;
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::db::{OwnedProducer, QueryContext, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    OwnedProducer, PRODUCERS_PER_REVISION, QueryContext, RegistrationDb,
+};
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -218,6 +220,7 @@ fn build_while_changing(
     let written = listing.write(
         &source,
         pending,
+        cache.previous(listing).as_ref(),
         PageSizes::default(),
         query_context,
         &mut body,
@@ -264,6 +267,85 @@ async fn a_cached_response_equals_a_fresh_one() {
         }
     }
     assert!(hits > 5_000 && hits_with_pending > 2_000, "{hits} hits");
+}
+
+/// Producers that no random event changes separate the others, so that each of those has a page of its own.
+fn registry_with_three_pages() -> TestRegistry {
+    let mut registry = TestRegistry::default();
+    for host in 0..3 {
+        let idle = (1..PRODUCERS_PER_REVISION).map(|number| 1_000 * number + host);
+        let attached = [host].into_iter().chain(idle);
+        let mut events: Vec<Event> = attached.map(|host| attach(producer(host), 0)).collect();
+        events.extend([host, 1_000 + host].map(|host| claim(producer(host), "a")));
+        registry.apply(1, events);
+    }
+    registry
+}
+
+/// Builds a large response with the pages of the previous one, and caches it in chunks that split the pages.
+fn rebuild(registry: &TestRegistry, cache: &ResponseCache, listing: &Listing) -> Option<Vec<u8>> {
+    let (pending, mut body) = (SharedPending::default(), Vec::new());
+    let validity = listing.write(
+        &registry.db,
+        &pending,
+        cache.previous(listing).as_ref(),
+        PageSizes::default(),
+        registry.query_context(),
+        &mut body,
+    );
+    let chunks: Vec<_> = body
+        .chunks(100)
+        .map(|chunk| chunk.to_vec().into())
+        .collect();
+    let query = registry.query(listing, &pending);
+    cache.insert_large(&query, validity.ok()??, &chunks.into());
+    Some(body)
+}
+
+#[test]
+fn a_response_with_copied_pages_equals_a_fresh_one() {
+    let listing = lookup("a");
+    for seed in 0..10 {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let (mut registry, cache) = (registry_with_three_pages(), ResponseCache::default());
+        for step in 0..100 {
+            registry.apply_random_change(rng);
+            if rng.random_bool(0.3) {
+                let pending = SharedPending::new(random_pending(rng), step);
+                build_while_changing(&mut registry, rng, &cache, &listing, &pending);
+            }
+            let no_pending = PendingRegistrations::new();
+            let fresh = listing.to_bytes(&registry.db, &no_pending, registry.query_context());
+            let rebuilt = rebuild(&registry, &cache, &listing);
+            assert_eq!(
+                rebuilt,
+                fresh.map(|(body, _)| body),
+                "seed {seed}, step {step}"
+            );
+        }
+    }
+}
+
+#[test]
+fn only_the_page_of_a_changed_producer_is_written_again() {
+    let (mut registry, cache) = (registry_with_three_pages(), ResponseCache::default());
+    let listing = lookup("a");
+    // In upper case, the copied pages can be told from those that are written again.
+    let marked = rebuild(&registry, &cache, &listing)
+        .unwrap()
+        .to_ascii_uppercase();
+    cache
+        .large
+        .lock()
+        .by_listing
+        .get_mut(&listing)
+        .unwrap()
+        .body = vec![marked.into()].into();
+    registry.apply(1, vec![attach(producer(1), 1)]);
+    let body = String::from_utf8(rebuild(&registry, &cache, &listing).unwrap()).unwrap();
+    for host in ["H0", "H1000", "h1", "h1001", "H2", "H1002"] {
+        assert!(body.contains(&format!("\"{host}\"")), "{host}: {body}");
+    }
 }
 
 /// Producer 0 has the topic `a`, and producer 1 has the topic `b`.
@@ -332,6 +414,7 @@ fn small_and_large_responses_have_separate_limits() {
     let validity = || Validity {
         revision: 0,
         time_range: 0..1,
+        pages: Arc::default(),
     };
     let body = |length| BuiltBody::from(vec![vec![b'x'; length].into()]);
     let nodes = registry.query(&Listing::Nodes, &no_pending);
@@ -384,6 +467,7 @@ fn polling_slightly_more_topics_than_fit_still_mostly_hits() {
         let validity = Validity {
             revision: 0,
             time_range: 0..1,
+            pages: Arc::default(),
         };
         cache.insert_small(&query, validity, &body);
     }

@@ -9,7 +9,6 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::api::{Channels, Lookup, Nodes, Registrations, Topics};
-use crate::nsqd::owner::Doubt;
 
 const QUERY_CONTEXT: QueryContext = QueryContext {
     now: 1_000,
@@ -174,6 +173,7 @@ fn write_with_page_size(
         .write(
             source,
             &PendingRegistrations::default(),
+            None,
             sizes,
             QUERY_CONTEXT,
             &mut body,

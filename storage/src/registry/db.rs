@@ -95,8 +95,8 @@ pub use queries::{
 };
 use retention::Retention;
 pub use retention::{IdleAgeKey, IdleName, RetentionStatus};
-pub use revisions::Revision;
 use revisions::Revisions;
+pub use revisions::{PRODUCERS_PER_REVISION, Revision};
 use topic::Topic;
 use topics::DeletedChannels;
 
