@@ -20,7 +20,7 @@ pub(crate) mod layout;
 mod loading;
 
 use std::path::{Path, PathBuf};
-use std::thread::JoinHandle;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
@@ -32,7 +32,7 @@ use crate::fs::durable::dir_size;
 use crate::fs::write_gate::WriteGate;
 use crate::registry::feature_level::CURRENT_LEVEL;
 use crate::snapshot::{self, SnapshotFiles};
-use crate::wal::{LogValue, RaftLog, segments};
+use crate::wal::{Disk, JoinWorker, LogValue, RaftLog, SystemDisk, segments};
 pub use layout::{FORMAT_FILE, begin_setting_aside, is_in_use, set_aside};
 pub use loading::LoadedRegistry;
 
@@ -98,7 +98,7 @@ pub struct Store {
     /// The registry, if it was loaded to convert the data path.
     preloaded_registry: Mutex<Option<LoadedRegistry>>,
     /// `None` after the thread has ended.
-    sync_thread: Option<JoinHandle<Result<()>>>,
+    sync_thread: Option<JoinWorker>,
 }
 
 impl Store {
@@ -123,23 +123,25 @@ impl Store {
         data_path: &Path,
         purge_point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
     ) -> Result<Store> {
-        Store::open_checked(data_path, purge_point_of, |_| Ok(()))
+        Store::open_checked(data_path, Arc::new(SystemDisk), purge_point_of, |_| Ok(()))
     }
 
     /// As [`open_with_repair`](Self::open_with_repair), but first passes the values in the log to `check`: all of them
     /// if the data path has an earlier format, otherwise only the newest. Nothing is written until they have passed, so
-    /// a data path that this version cannot use remains unchanged for the version that wrote it.
+    /// a data path that this version cannot use remains unchanged for the version that wrote it. `disk` runs the
+    /// writes of the log.
     ///
     /// # Errors
     /// As [`open_with_repair`](Self::open_with_repair), and those of `check`.
     pub fn open_checked(
         data_path: &Path,
+        disk: Arc<dyn Disk>,
         purge_point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
         check: impl Fn(LogValue<'_>) -> Result<()>,
     ) -> Result<Store> {
         create_private_dir(data_path)?;
         let lock = layout::lock(data_path)?;
-        let opened = Store::open_locked(lock.gate()?, purge_point_of, check);
+        let opened = Store::open_locked(lock.gate()?, disk, purge_point_of, check);
         if opened.is_err() {
             lock.remove_if_new();
         }
@@ -148,6 +150,7 @@ impl Store {
 
     fn open_locked(
         gate: WriteGate,
+        disk: Arc<dyn Disk>,
         purge_point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
         check: impl Fn(LogValue<'_>) -> Result<()>,
     ) -> Result<Store> {
@@ -174,7 +177,7 @@ impl Store {
         // From here on, existing files are changed.
         let hard_state = layout::open_hard_state(data_path)?;
         snapshots.prepare()?;
-        let (log, log_was_repaired) = RaftLog::open(&gate, hard_state, log)?;
+        let (log, log_was_repaired) = RaftLog::open(&gate, disk, hard_state, log)?;
         let mut tables_lost_reason = layout
             .tables_missing
             .then(|| loading::REASON_MISSING.into());
@@ -238,20 +241,15 @@ impl Store {
     }
 
     fn shut_down(&mut self) -> Result<()> {
-        let Some(thread) = self.sync_thread.take() else {
+        let Some(join_sync_thread) = self.sync_thread.take() else {
             return Ok(());
         };
         self.checkpoint.shut_down();
         self.log.shut_down();
-        let result = if thread.thread().id() == std::thread::current().id() {
-            // Dropped by an append's callback: the sync thread cannot wait for itself.
-            Ok(())
-        } else {
-            thread.join().unwrap_or_else(|_| {
-                let source = std::io::Error::other("the log's sync thread panicked");
-                Err(Error::io("sync", &self.data_path)(source))
-            })
-        };
+        let result = join_sync_thread().unwrap_or_else(|_| {
+            let source = std::io::Error::other("the log's sync thread panicked");
+            Err(Error::io("sync", &self.data_path)(source))
+        });
         let result = result.and(self.checkpoint.sync());
         self.gate.close("the store is closed");
         result

@@ -8,7 +8,7 @@
 //! A change takes effect in memory when the call returns. A background thread (`sync_thread`) writes all changes in the
 //! same order (`writer`), issues one fsync for all appends that have accumulated (group commit), and then calls their
 //! callbacks. The same thread removes segments that hold only purged entries, and advances the durable index in the
-//! hard state.
+//! hard state. The thread and its clock come from a [`Disk`].
 //!
 //! Opening the log replays all segments (`recovery`, `replay`), and repairs damage if no data was lost. Every sync is
 //! timed (`sync_timer`, `sync_estimate`), and [`RaftLog::scrub`] periodically verifies all segments.
@@ -23,6 +23,7 @@
 //!   position, so that they survive the removal of earlier segments.
 //! - After a failed write or sync, nothing is appended and no vote is saved until a restart.
 
+mod disk;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/checks/log_segment.rs"]
 pub(crate) mod fuzzing;
@@ -38,7 +39,9 @@ mod sync_estimate;
 mod sync_thread;
 mod sync_timer;
 
+pub use disk::{Disk, JoinWorker, SystemDisk};
 pub use hard_state::StoredVote;
 pub use raft_log::RaftLog;
 pub use recovery::LogValue;
 pub use sync_estimate::SyncEstimate;
+pub use sync_thread::{SyncJob, SyncWorker};

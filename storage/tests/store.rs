@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::support::{RegistryDriver, append, attach, claim, copy_dir, entry, load};
 use raftlookupd_storage::Error;
 use raftlookupd_storage::data_dir::{DiskUsage, FORMAT_VERSION, MIN_FORMAT_VERSION, Store};
 use raftlookupd_storage::record_file::RecordFile;
-use raftlookupd_storage::wal::{LogValue, StoredVote};
+use raftlookupd_storage::wal::{LogValue, StoredVote, SystemDisk};
 
 /// A store with entries up to `last` and a vote for `term`.
 fn write_store(path: &Path, last: u64, term: u64) {
@@ -152,7 +153,7 @@ fn a_path_that_is_refused_is_left_unchanged() {
                 }),
                 _ => Ok(()),
             };
-            let opened = Store::open_checked(&path, |_| Ok(None), unknown);
+            let opened = Store::open_checked(&path, Arc::new(SystemDisk), |_| Ok(None), unknown);
             assert!(opened.is_err(), "{name}");
             assert!(files(&path) == before, "{name}: it was changed");
         }
@@ -174,7 +175,8 @@ fn the_whole_log_is_checked_only_before_its_format_is_raised() {
             checked.update(|count| count + usize::from(matches!(value, LogValue::Entry(_))));
             Ok(())
         };
-        let store = Store::open_checked(dir.path(), |_| Ok(None), count).unwrap();
+        let store =
+            Store::open_checked(dir.path(), Arc::new(SystemDisk), |_| Ok(None), count).unwrap();
         store.close().unwrap();
         assert_eq!(checked.get(), expected, "format {format}");
     }

@@ -1,18 +1,24 @@
 //! Opens a data path, if this version can read its log.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use raftlookupd_storage::Result;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::decode;
-use raftlookupd_storage::wal::LogValue;
+use raftlookupd_storage::wal::{LogValue, SystemDisk};
 
 use crate::consensus::applied_state::AppliedState;
 use crate::types::{Entry, LogId};
 
 /// Opens a data path. A data path whose log this version cannot read is refused, and left unchanged.
 pub(crate) fn open(data_path: &Path) -> Result<Store> {
-    Store::open_checked(data_path, AppliedState::decode_purge_point, check_decodable)
+    Store::open_checked(
+        data_path,
+        Arc::new(SystemDisk),
+        AppliedState::decode_purge_point,
+        check_decodable,
+    )
 }
 
 /// Opens a data path for a running member, and converts it if it has an earlier format.

@@ -13,6 +13,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::checkpoint;
 use crate::data_dir::layout;
@@ -27,7 +28,7 @@ use crate::legacy::tables;
 use crate::own_files::{CONVERSION_DIR_PREFIX, FORMAT_FILE, IDENTITY_FILE, LOCK_FILE};
 use crate::wal::hard_state::LEGACY_FILE_NAME as HARD_STATE_FILE;
 use crate::wal::segments::DIR as LOG_DIR;
-use crate::wal::{RaftLog, StoredVote};
+use crate::wal::{RaftLog, StoredVote, SystemDisk};
 
 /// The format that is converted.
 pub const LEGACY_FORMAT_VERSION: u32 = 3;
@@ -124,7 +125,7 @@ impl Conversion {
         let gate = layout::lock(copy)?.gate()?;
         let applied_state = layout::open_hard_state(copy)?;
         let log = RaftLog::scan(copy, applied_state.get(), &|_| Ok(None))?;
-        let (log, _) = RaftLog::open(&gate, applied_state, log)?;
+        let (log, _) = RaftLog::open(&gate, Arc::new(SystemDisk), applied_state, log)?;
         let entries = log
             .read(0, u64::MAX, usize::MAX)?
             .into_iter()

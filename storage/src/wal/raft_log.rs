@@ -9,7 +9,6 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
@@ -17,12 +16,14 @@ use crate::fs::durable::evict_from_page_cache;
 use crate::fs::throttle::{MAX_READ_BYTES, Throttle};
 use crate::fs::write_gate::WriteGate;
 use crate::histogram::HistogramSnapshot;
+use crate::wal::disk::{Disk, JoinWorker};
 use crate::wal::hard_state::{HardState, HardStateFile, StoredVote};
 use crate::wal::record::{Position, Record};
+use crate::wal::recovery;
 use crate::wal::recovery::{FindCoveringSnapshot, RecoveredLog, ScannedLog};
 use crate::wal::shared::SharedLog;
 use crate::wal::state::{EntryLocation, QueuedWrite};
-use crate::wal::{recovery, sync_thread};
+use crate::wal::sync_thread::SyncWorker;
 
 /// The log of one member. Clones share it.
 #[derive(Clone)]
@@ -64,6 +65,7 @@ impl RaftLog {
     /// there was such damage.
     pub(crate) fn open(
         gate: &WriteGate,
+        disk: Arc<dyn Disk>,
         hard_state: HardStateFile,
         log: ScannedLog,
     ) -> Result<(RaftLog, bool)> {
@@ -75,7 +77,9 @@ impl RaftLog {
             writer,
             damage,
         } = recovered;
-        let shared = Arc::new(SharedLog::new(gate, hard_state, state, segments, writer));
+        let shared = Arc::new(SharedLog::new(
+            gate, disk, hard_state, state, segments, writer,
+        ));
         let log = RaftLog { shared };
         let Some(damage) = damage else {
             return Ok((log, false));
@@ -93,8 +97,13 @@ impl RaftLog {
     }
 
     /// Starts the thread that writes all changes.
-    pub(crate) fn start_sync_thread(&self) -> Result<JoinHandle<Result<()>>> {
-        sync_thread::start(self.shared.clone())
+    pub(crate) fn start_sync_thread(&self) -> Result<JoinWorker> {
+        let worker = SyncWorker::new(self.shared.clone());
+        let started = self.shared.disk.start_worker(worker);
+        started.map_err(Error::io(
+            "start a thread for",
+            self.shared.gate.data_path(),
+        ))
     }
 
     /// Appends entries with ascending indexes. They are readable when this returns. `callback` is called on another

@@ -3,12 +3,14 @@
 pub(super) mod writer;
 
 use std::io::{Error as IoError, ErrorKind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::error::{Error, Result};
 use crate::fs::write_gate::WriteGate;
+use crate::wal::disk::Disk;
 use crate::wal::hard_state::HardStateFile;
 use crate::wal::record::Record;
 use crate::wal::segments::Segments;
@@ -19,6 +21,7 @@ use crate::wal::sync_timer::SyncTimer;
 /// The parts of an open log, each behind its lock.
 pub(super) struct SharedLog {
     pub(super) gate: WriteGate,
+    pub(super) disk: Arc<dyn Disk>,
     pub(super) hard_state: HardStateFile,
     pub(super) segments: Segments,
     pub(super) sync_timer: SyncTimer,
@@ -36,6 +39,7 @@ pub(super) struct SharedLog {
 impl SharedLog {
     pub(super) fn new(
         gate: &WriteGate,
+        disk: Arc<dyn Disk>,
         hard_state: HardStateFile,
         state: LogState,
         segments: Segments,
@@ -45,7 +49,8 @@ impl SharedLog {
             gate: gate.clone(),
             hard_state,
             segments,
-            sync_timer: SyncTimer::new(),
+            sync_timer: SyncTimer::new(disk.clone()),
+            disk,
             writer: Mutex::new(writer),
             state: Mutex::new(state),
             wakeup: Condvar::new(),

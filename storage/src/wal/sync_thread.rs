@@ -2,12 +2,11 @@
 
 use std::io::Error as IoError;
 use std::sync::Arc;
-use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use super::shared::SharedLog;
 use super::state::{LogState, QueuedWrite};
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// How long the stored durable index may lag behind new entries. Also the interval between probes of a slow disk.
 const HARD_STATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,28 +15,47 @@ const HARD_STATE_INTERVAL: Duration = Duration::from_secs(1);
 /// a second time for each entry.
 const COMMIT_LINGER_PERIOD: Duration = Duration::from_millis(10);
 
-/// Starts the thread. It syncs everything and exits once `is_closing` is set.
-pub(super) fn start(shared: Arc<SharedLog>) -> Result<JoinHandle<Result<()>>> {
-    let data_path = shared.gate.data_path().to_path_buf();
-    Builder::new()
-        .name("log-sync".into())
-        .spawn(move || {
-            // Also runs after a panic. Without this thread nothing becomes durable, so waiting appends must fail.
-            let _stop = StopOnDrop(shared.clone());
-            SyncThread::new(shared).run()
-        })
-        .map_err(Error::io("start a thread for", &data_path))
+/// One unit of work for a [`SyncWorker`].
+pub struct SyncJob(Job);
+
+/// The kinds of jobs, most urgent first.
+enum Job {
+    Write(Vec<QueuedWrite>),
+    SaveHardState,
+    /// Remove the oldest segment. All segments before `first_needed_segment` are obsolete.
+    RemoveOldestSegment {
+        first_needed: u64,
+    },
 }
 
-struct StopOnDrop(Arc<SharedLog>);
+/// What the worker does next.
+enum Next {
+    Run(SyncJob),
+    /// Wait for a change, at most until this time.
+    Wait(Option<Instant>),
+    Shutdown,
+}
 
-impl Drop for StopOnDrop {
+/// The state of the sync thread. Dropping it fails all appends that are not written yet.
+pub struct SyncWorker {
+    shared: Arc<SharedLog>,
+    hard_state_due: Instant,
+    /// Until this time, a committed position is written only together with another change.
+    linger_deadline: Instant,
+    /// The index up to which entries are synced.
+    durable_index: Option<u64>,
+    /// The segments before this one are obsolete, and the purge or truncation that made them so is durable.
+    removable_before: u64,
+}
+
+impl Drop for SyncWorker {
+    /// Also runs after a panic. Without the worker nothing becomes durable, so waiting appends must fail.
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.gate.close("the log's sync thread panicked");
+            self.shared.gate.close("the log's sync thread panicked");
         }
         let unwritten = {
-            let mut state = self.0.state.lock();
+            let mut state = self.shared.state.lock();
             state.is_closing = true;
             std::mem::take(&mut state.queue)
         };
@@ -49,100 +67,101 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// The next job, most urgent first.
-enum Job {
-    Write(Vec<QueuedWrite>),
-    SaveHardState,
-    /// Remove the oldest segment. All segments before `first_needed_segment` are obsolete.
-    RemoveOldestSegment {
-        first_needed: u64,
-    },
-    Shutdown,
-}
-
-struct SyncThread {
-    shared: Arc<SharedLog>,
-    hard_state_due: Instant,
-    /// Until this time, a committed position is written only together with another change.
-    linger_deadline: Instant,
-    /// The index up to which entries are synced.
-    durable_index: Option<u64>,
-    /// The segments before this one are obsolete, and the purge or truncation that made them so is durable.
-    removable_before: u64,
-}
-
-impl SyncThread {
-    fn new(shared: Arc<SharedLog>) -> SyncThread {
+impl SyncWorker {
+    pub(super) fn new(shared: Arc<SharedLog>) -> SyncWorker {
         let durable_index = shared.writer.lock().durable_index();
-        SyncThread {
+        let now = shared.disk.now();
+        SyncWorker {
             shared,
-            hard_state_due: Instant::now() + HARD_STATE_INTERVAL,
-            linger_deadline: Instant::now(),
+            hard_state_due: now + HARD_STATE_INTERVAL,
+            linger_deadline: now,
             durable_index,
             removable_before: 0,
         }
     }
 
-    fn run(mut self) -> Result<()> {
+    /// Runs all jobs, and blocks the thread between them. Once the log is closing, syncs everything and returns.
+    ///
+    /// # Errors
+    /// [`Io`](crate::Error::Io) if the last sync fails, or an earlier one has failed.
+    pub fn run_until_closed(mut self) -> Result<()> {
+        while let Some(job) = self.wait_for_job() {
+            self.run(job);
+        }
+        self.shut_down()
+    }
+
+    /// Takes the job that is due, without waiting. It must be [run](Self::run) before the next one is taken.
+    pub fn take_job(&self) -> Option<SyncJob> {
+        match self.next(&mut self.shared.state.lock()) {
+            Next::Run(job) => Some(job),
+            Next::Wait(_) | Next::Shutdown => None,
+        }
+    }
+
+    /// Runs one job.
+    pub fn run(&mut self, job: SyncJob) {
+        let result = match job.0 {
+            Job::Write(changes) => self.write(changes),
+            Job::SaveHardState => {
+                // The log is still durable; only damage to its tail might go undetected. The write is retried after
+                // the next interval.
+                if let Err(error) = self.save_hard_state() {
+                    tracing::warn!(%error, "could not advance the durable mark; retrying");
+                }
+                Ok(())
+            }
+            Job::RemoveOldestSegment { first_needed } => self.remove_oldest_segment(first_needed),
+        };
+        if let Err(error) = result {
+            // Later appends fail with this reason, so the failure is reported.
+            tracing::error!(%error, "log writes stopped");
+            self.shared.gate.close(&error.to_string());
+        }
+    }
+
+    /// Returns `None` when the log is closing, and all changes are written.
+    fn wait_for_job(&self) -> Option<SyncJob> {
+        let mut state = self.shared.state.lock();
         loop {
-            let result = match self.next_job() {
-                Job::Write(changes) => self.write(changes),
-                Job::SaveHardState => {
-                    // The log is still durable; only damage to its tail might go undetected. The write is retried after
-                    // the next interval.
-                    if let Err(error) = self.save_hard_state() {
-                        tracing::warn!(%error, "could not advance the durable mark; retrying");
-                    }
-                    Ok(())
+            match self.next(&mut state) {
+                Next::Run(job) => return Some(job),
+                Next::Shutdown => return None,
+                Next::Wait(None) => self.shared.wakeup.wait(&mut state),
+                Next::Wait(Some(due)) => {
+                    self.shared.wakeup.wait_until(&mut state, due);
                 }
-                Job::RemoveOldestSegment { first_needed } => {
-                    self.remove_oldest_segment(first_needed)
-                }
-                Job::Shutdown => return self.shut_down(),
-            };
-            if let Err(error) = result {
-                // Later appends fail with this reason, so the failure is reported.
-                tracing::error!(%error, "log writes stopped");
-                self.shared.gate.close(&error.to_string());
             }
         }
     }
 
-    fn next_job(&self) -> Job {
-        let mut state = self.shared.state.lock();
-        loop {
-            let now = Instant::now();
-            let is_writable = self.shared.gate.check_open().is_ok();
-            let save_due =
-                (is_writable && self.needs_hard_state_write()).then_some(self.hard_state_due);
-            // Changes have priority, unless they have starved the hard state for a whole interval.
-            if save_due.is_some_and(|due| now >= due + HARD_STATE_INTERVAL) {
-                return Job::SaveHardState;
-            }
-            state.is_lingering = now < self.linger_deadline && !state.is_closing;
-            let changes = state.take_writable();
-            if !changes.is_empty() {
-                return Job::Write(changes);
-            }
-            if state.is_closing {
-                return Job::Shutdown;
-            }
-            if save_due.is_some_and(|due| now >= due) {
-                return Job::SaveHardState;
-            }
-            // One segment at a time, so that appends are not delayed.
-            if is_writable && let Some(first_needed) = self.first_needed_segment(&state) {
-                return Job::RemoveOldestSegment { first_needed };
-            }
-            let wake = &self.shared.wakeup;
-            let linger_deadline = state.is_lingering.then_some(self.linger_deadline);
-            match save_due.into_iter().chain(linger_deadline).min() {
-                None => wake.wait(&mut state),
-                Some(due) => {
-                    wake.wait_until(&mut state, due);
-                }
-            }
+    fn next(&self, state: &mut LogState) -> Next {
+        let run = |job| Next::Run(SyncJob(job));
+        let now = self.shared.disk.now();
+        let is_writable = self.shared.gate.check_open().is_ok();
+        let save_due =
+            (is_writable && self.needs_hard_state_write()).then_some(self.hard_state_due);
+        // Changes have priority, unless they have starved the hard state for a whole interval.
+        if save_due.is_some_and(|due| now >= due + HARD_STATE_INTERVAL) {
+            return run(Job::SaveHardState);
         }
+        state.is_lingering = now < self.linger_deadline && !state.is_closing;
+        let changes = state.take_writable();
+        if !changes.is_empty() {
+            return run(Job::Write(changes));
+        }
+        if state.is_closing {
+            return Next::Shutdown;
+        }
+        if save_due.is_some_and(|due| now >= due) {
+            return run(Job::SaveHardState);
+        }
+        // One segment at a time, so that appends are not delayed.
+        if is_writable && let Some(first_needed) = self.first_needed_segment(state) {
+            return run(Job::RemoveOldestSegment { first_needed });
+        }
+        let linger_deadline = state.is_lingering.then_some(self.linger_deadline);
+        Next::Wait(save_due.into_iter().chain(linger_deadline).min())
     }
 
     /// Whether the hard state must be written: because it lags, or to probe a disk that was slow. Without the probe, an
@@ -177,14 +196,14 @@ impl SyncThread {
             result = result.and_then(|()| writer.flush(&self.shared));
         } else {
             result = result.and_then(|()| writer.sync(&self.shared));
-            self.linger_deadline = Instant::now() + COMMIT_LINGER_PERIOD;
+            self.linger_deadline = self.shared.disk.now() + COMMIT_LINGER_PERIOD;
         }
         if !self
             .shared
             .hard_state
             .is_durable_index_below(self.durable_index)
         {
-            self.hard_state_due = Instant::now() + HARD_STATE_INTERVAL;
+            self.hard_state_due = self.shared.disk.now() + HARD_STATE_INTERVAL;
         }
         self.durable_index = writer.durable_index();
         drop(writer);
@@ -218,7 +237,7 @@ impl SyncThread {
             }
         });
         // Also postponed after a failure: syncs come first.
-        self.hard_state_due = Instant::now() + HARD_STATE_INTERVAL;
+        self.hard_state_due = self.shared.disk.now() + HARD_STATE_INTERVAL;
         result
     }
 

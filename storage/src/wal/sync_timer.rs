@@ -1,11 +1,13 @@
 //! Times the syncs of the log, for metrics, for the estimate of the next sync, and to detect a stalled disk.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use crate::histogram::{Histogram, HistogramSnapshot, LATENCY_BUCKETS_MICROS};
+use crate::wal::disk::Disk;
 use crate::wal::sync_estimate::SyncEstimate;
 
 /// A sync that takes longer is logged.
@@ -13,6 +15,7 @@ const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Times the syncs of segments, of which only one runs at a time. The estimate also includes syncs of the hard state.
 pub(super) struct SyncTimer {
+    disk: Arc<dyn Disk>,
     created_at: Instant,
     /// Microseconds from `created_at` to the start of the running sync, plus one; 0 if none is running.
     sync_start_micros: AtomicU64,
@@ -21,9 +24,10 @@ pub(super) struct SyncTimer {
 }
 
 impl SyncTimer {
-    pub(super) fn new() -> SyncTimer {
+    pub(super) fn new(disk: Arc<dyn Disk>) -> SyncTimer {
         SyncTimer {
-            created_at: Instant::now(),
+            created_at: disk.now(),
+            disk,
             sync_start_micros: AtomicU64::new(0),
             durations: Histogram::new(LATENCY_BUCKETS_MICROS),
             estimate: Mutex::default(),
@@ -32,20 +36,22 @@ impl SyncTimer {
 
     /// Runs a sync and records its duration.
     pub(super) fn measure<T>(&self, sync: impl FnOnce() -> T) -> T {
-        let started = Instant::now();
+        let started = self.disk.now();
         let since = micros(started.duration_since(self.created_at)).saturating_add(1);
         self.sync_start_micros.store(since, Ordering::Relaxed);
+        self.disk.before_sync();
         let result = sync();
         self.sync_start_micros.store(0, Ordering::Relaxed);
-        self.record(started.elapsed());
+        self.record(self.disk.now() - started);
         result
     }
 
     /// Runs a write of the hard state, which takes one sync, and adds its duration to the estimate.
     pub(super) fn measure_hard_state_write<T>(&self, write: impl FnOnce() -> T) -> T {
-        let started = Instant::now();
+        let started = self.disk.now();
+        self.disk.before_sync();
         let result = write();
-        self.estimate.lock().record(started.elapsed());
+        self.estimate.lock().record(self.disk.now() - started);
         result
     }
 
@@ -56,7 +62,7 @@ impl SyncTimer {
             .load(Ordering::Relaxed)
             .checked_sub(1)?;
         let since = Duration::from_micros(since);
-        Some(self.created_at.elapsed().saturating_sub(since))
+        Some((self.disk.now() - self.created_at).saturating_sub(since))
     }
 
     /// The distribution of sync durations, in microseconds.
@@ -80,8 +86,9 @@ fn micros(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wal::disk::SystemDisk;
     use std::fmt::Debug;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Mutex;
     use tracing::field::{Field, Visit};
     use tracing::span::{Attributes, Id, Record};
     use tracing::{Event, Metadata, Subscriber};
@@ -120,7 +127,7 @@ mod tests {
 
     #[test]
     fn a_slow_sync_is_logged_with_its_duration_and_counted() {
-        let (lines, timer) = (LogCapture::default(), SyncTimer::new());
+        let (lines, timer) = (LogCapture::default(), SyncTimer::new(Arc::new(SystemDisk)));
         tracing::subscriber::with_default(lines.clone(), || {
             timer.record(SLOW_SYNC_THRESHOLD);
             assert_eq!(*lines.0.lock().unwrap(), "");
@@ -134,7 +141,7 @@ mod tests {
 
     #[test]
     fn a_running_sync_reports_its_elapsed_time() {
-        let timer = SyncTimer::new();
+        let timer = SyncTimer::new(Arc::new(SystemDisk));
         assert_eq!(timer.current_sync_elapsed(), None);
         timer.measure(|| assert!(timer.current_sync_elapsed().is_some()));
         assert_eq!(timer.current_sync_elapsed(), None);
