@@ -4,7 +4,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`types`], [`error`], `config`, [`health`] | the types that all other modules share |
+//! | [`types`], [`error`], `config`, `environment`, [`health`] | the types that all other modules share |
 //! | [`NodeHandle`] | the interface for the rest of the program |
 //! | [`owner`] | the interface to this member's sessions, which the crate `raftlookupd` implements |
 //! | `write` | the path of an event from a member to the leader, and into the log |
@@ -61,6 +61,7 @@ mod cluster_state;
 mod config;
 mod consensus;
 mod election;
+mod environment;
 pub mod error;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/checks/peers.rs"]
@@ -86,6 +87,7 @@ pub use config::StartupStatus;
 pub use config::{BootstrapMode, MemberConfig, UnusableFiles};
 pub use consensus::registry_state::TopicWatch;
 pub use consensus::store_monitor::scrub::ScrubCounts;
+pub use environment::Environment;
 pub use error::{Error, Result};
 pub use membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 pub use monitor::reports::StateComparisons;
@@ -93,7 +95,10 @@ pub use networks::Networks;
 pub use node::handle::NodeHandle;
 pub use node::status::{MemberStatus, NodeMetrics, PeerMetrics, Status};
 pub use peer::auth::ClusterSecret;
-pub use peer::connection::{ConnectFuture, Security, Stream, Transport, connect_to_any};
+pub use peer::connection::{
+    AcceptFuture, ConnectFuture, Dialer, Listener, Security, Stream, TcpMss, Transport,
+    connect_to_any,
+};
 pub use peer::rate_limit::LogRateLimiter;
 pub use runtime::is_panic_fatal;
 pub use tasks::Tasks;

@@ -36,8 +36,12 @@ fn worker_threads() -> usize {
     (processors / 2).clamp(1, MAX_THREADS)
 }
 
-/// A runtime that shuts down when it is dropped, without waiting for running tasks.
-pub(crate) struct RaftRuntime(Option<Runtime>);
+/// The runtime of a member's tasks.
+pub(crate) struct RaftRuntime {
+    handle: Handle,
+    /// Shuts down when this is dropped, without waiting for running tasks. `None` if the runtime is the caller's.
+    owned: Option<Runtime>,
+}
 
 impl RaftRuntime {
     pub(crate) fn start() -> Result<Self> {
@@ -51,31 +55,35 @@ impl RaftRuntime {
             .map_err(|error| {
                 Error::Fatal(format!("could not start the threads for raft: {error}"))
             })?;
-        Ok(RaftRuntime(Some(runtime)))
+        Ok(RaftRuntime {
+            handle: runtime.handle().clone(),
+            owned: Some(runtime),
+        })
+    }
+
+    /// Uses the caller's runtime.
+    pub(crate) fn current() -> Self {
+        RaftRuntime {
+            handle: Handle::current(),
+            owned: None,
+        }
     }
 
     /// Runs a future on this runtime. Dropping the returned future cancels it.
     pub(crate) async fn run<T: Send + 'static>(
-        handle: &Handle,
+        &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T> {
-        let mut task = AbortOnDrop(handle.spawn(work));
+        let mut task = AbortOnDrop(self.handle.spawn(work));
         (&mut task.0)
             .await
             .map_err(|error| Error::Fatal(error.to_string()))
-    }
-
-    pub(crate) fn handle(&self) -> Result<Handle> {
-        let runtime = self.0.as_ref();
-        runtime
-            .map(|runtime| runtime.handle().clone())
-            .ok_or(Error::Stopping)
     }
 }
 
 impl Drop for RaftRuntime {
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.owned.take() {
             runtime.shutdown_background();
         }
     }
@@ -115,7 +123,7 @@ mod tests {
         let (sender, threads) = mpsc::channel();
         for _ in 0..4 * MAX_BLOCKING_THREADS {
             let (gate, sender) = (gate.clone(), sender.clone());
-            runtime.handle().unwrap().spawn_blocking(move || {
+            runtime.handle.spawn_blocking(move || {
                 drop(gate.read());
                 sender.send(std::thread::current().id()).unwrap();
             });

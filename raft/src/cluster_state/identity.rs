@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::{decode, encode};
@@ -17,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::config::BootstrapMode;
 use crate::error::{Error, Result};
-use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord, new_boot_id};
+use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord};
 use crate::peer::identity::handshake::{ClusterNodeId, LocalIdentity};
 use crate::peer::message::LogInfo;
 use crate::types::{LeaderId, PeerNode};
@@ -120,7 +119,7 @@ impl IncarnationCounter {
 
 /// Records this boot, with the watermark that earlier boots have left on disk. The record is durable when this returns,
 /// before any peer learns the boot id.
-pub(crate) fn record_boot(store: &Store) -> raftlookupd_storage::Result<BootHistory> {
+pub(crate) fn record_boot(store: &Store, boot_id: u64) -> raftlookupd_storage::Result<BootHistory> {
     let log = store.log();
     let (file, mut boot_history) = load_boot_history(store.data_path())?;
     // A snapshot is acknowledged before the purge of the log up to it is durable.
@@ -131,11 +130,7 @@ pub(crate) fn record_boot(store: &Store) -> raftlookupd_storage::Result<BootHist
         candidate: vote.map_or(0, |vote| vote.node_id),
         next_index: last.map_or(0, |last| last.saturating_add(1)),
     };
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    let now = u64::try_from(now.as_millis()).unwrap_or_default();
-    boot_history.record_boot(new_boot_id(now, rand::random()), on_disk);
+    boot_history.record_boot(boot_id, on_disk);
     file.save(&encode(BOOT_HISTORY_DESCRIPTION, &boot_history)?)?;
     Ok(boot_history)
 }
@@ -190,30 +185,25 @@ pub(crate) fn check_data_path(
     name: &str,
     bootstrap_mode: &BootstrapMode,
 ) -> Result<()> {
-    load_or_new(data_path, name, bootstrap_mode)?;
+    load_identity(data_path, name, bootstrap_mode)?;
     load_boot_history(data_path)?;
     Ok(())
 }
 
-fn load_or_new(data_path: &Path, name: &str, bootstrap_mode: &BootstrapMode) -> Result<Identity> {
-    let identity = match RecordFile::new(data_path.join(FILE_NAME)).load()? {
-        Some(bytes) => match decode("an identity", &bytes)? {
-            // The first start waited for the others, perhaps because its name was wrong.
-            stored @ Identity {
-                membership: None, ..
-            } => Identity {
-                name: name.to_string(),
-                ..stored
-            },
-            stored => stored,
-        },
-        None => Identity {
-            instance: rand::random(),
-            name: name.to_string(),
-            incarnation: 0,
-            membership: None,
-        },
+/// Reads the identity; `None` if the data path has none.
+fn load_identity(
+    data_path: &Path,
+    name: &str,
+    bootstrap_mode: &BootstrapMode,
+) -> Result<Option<Identity>> {
+    let Some(bytes) = RecordFile::new(data_path.join(FILE_NAME)).load()? else {
+        return Ok(None);
     };
+    let mut identity: Identity = decode("an identity", &bytes)?;
+    if identity.membership.is_none() {
+        // The first start waited for the others, perhaps because its name was wrong.
+        identity.name = name.to_string();
+    }
     if identity.name != name && *bootstrap_mode != BootstrapMode::SingleMember {
         return Err(Error::Membership(format!(
             "{} holds the data of member {:?}, but this member is called {name:?}: \
@@ -223,7 +213,7 @@ fn load_or_new(data_path: &Path, name: &str, bootstrap_mode: &BootstrapMode) -> 
             identity.name,
         )));
     }
-    Ok(identity)
+    Ok(Some(identity))
 }
 
 /// Whether a data path is empty, or belongs to a member that bootstrapped a cluster of one. A data path of format 3
@@ -249,8 +239,15 @@ impl IdentityFile {
         data_path: &Path,
         name: &str,
         bootstrap_mode: &BootstrapMode,
+        new_instance: u128,
     ) -> Result<(Self, Identity)> {
-        let mut identity = load_or_new(data_path, name, bootstrap_mode)?;
+        let stored = load_identity(data_path, name, bootstrap_mode)?;
+        let mut identity = stored.unwrap_or_else(|| Identity {
+            instance: new_instance,
+            name: name.to_string(),
+            incarnation: 0,
+            membership: None,
+        });
         identity.incarnation += 1;
         let opened = IdentityFile::new(data_path);
         opened.save(&identity)?;
@@ -285,7 +282,7 @@ mod tests {
     fn the_name_can_be_corrected_until_the_member_belongs_to_a_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let bootstrap_mode = BootstrapMode::InitialCluster(BTreeMap::new());
-        let open = |name| IdentityFile::open(dir.path(), name, &bootstrap_mode);
+        let open = |name| IdentityFile::open(dir.path(), name, &bootstrap_mode, rand::random());
         let (_, first) = open("a").unwrap();
         let (file, mut corrected) = open("b").unwrap();
         assert_eq!(corrected.name, "b");

@@ -6,24 +6,28 @@ use std::sync::Arc;
 use raftlookupd_storage::Result;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::decode;
-use raftlookupd_storage::wal::{LogValue, SystemDisk};
+use raftlookupd_storage::wal::{Disk, LogValue, SystemDisk};
 
 use crate::consensus::applied_state::AppliedState;
 use crate::types::{Entry, LogId};
 
 /// Opens a data path. A data path whose log this version cannot read is refused, and left unchanged.
 pub(crate) fn open(data_path: &Path) -> Result<Store> {
+    open_on(data_path, Arc::new(SystemDisk))
+}
+
+fn open_on(data_path: &Path, disk: Arc<dyn Disk>) -> Result<Store> {
     Store::open_checked(
         data_path,
-        Arc::new(SystemDisk),
+        disk,
         AppliedState::decode_purge_point,
         check_decodable,
     )
 }
 
 /// Opens a data path for a running member, and converts it if it has an earlier format.
-pub(crate) fn open_and_upgrade(data_path: &Path) -> Result<Store> {
-    let store = open(data_path)?;
+pub(crate) fn open_and_upgrade(data_path: &Path, disk: Arc<dyn Disk>) -> Result<Store> {
+    let store = open_on(data_path, disk)?;
     store.upgrade_format(AppliedState::decode_index)?;
     Ok(store)
 }

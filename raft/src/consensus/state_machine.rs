@@ -677,7 +677,7 @@ mod tests {
         let log = LogStore::new(store.log());
         let mut state_machine = StateMachine::load(&store, &log).unwrap();
         let (file, identity) =
-            IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember).unwrap();
+            IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember, 1).unwrap();
         let incarnation = identity.incarnation;
         let recorder = Arc::new(Mutex::new(RecordingOwner {
             read_state: log.read_state(),
@@ -726,7 +726,7 @@ mod tests {
             let log = LogStore::new(store.log());
             let mut state_machine = StateMachine::load(&store, &log).unwrap();
             let (file, identity) =
-                IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember).unwrap();
+                IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember, 1).unwrap();
             let first_incarnation = identity.incarnation;
             let recorder = Arc::new(Mutex::new(RecordingOwner {
                 read_state: log.read_state(),

@@ -38,9 +38,9 @@ const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Creates the membership of a new cluster of one.
-pub(crate) fn bootstrap_single_member(me: PeerNode) -> OwnMembership {
+pub(crate) fn bootstrap_single_member(cluster: u128, me: PeerNode) -> OwnMembership {
     OwnMembership {
-        cluster: rand::random(),
+        cluster,
         id: 1,
         initial_members: Some([(1, me)].into()),
     }
@@ -49,6 +49,7 @@ pub(crate) fn bootstrap_single_member(me: PeerNode) -> OwnMembership {
 /// Waits for the other members and bootstraps a cluster with them, or joins the cluster that they belong to. Waits
 /// indefinitely, and reports the reason in `startup`.
 pub(crate) async fn bootstrap_or_join(
+    new_cluster_id: u128,
     me: &Hello,
     address: &str,
     peers: &PeerClient,
@@ -84,7 +85,7 @@ pub(crate) async fn bootstrap_or_join(
         if let Some(fresh) = responses_if_all_fresh(me, &responses)?
             && first
         {
-            return Ok(new_cluster_membership(me, &fresh));
+            return Ok(new_cluster_membership(new_cluster_id, me, &fresh));
         }
         // A rejection says what to do, so it is logged immediately, and then periodically.
         if last_logged.elapsed() > WAITING_LOG_INTERVAL
@@ -190,7 +191,7 @@ async fn join(
 
 /// Creates the membership of a new cluster. Node ids follow the order of the names, so every member would assign the
 /// same ids.
-fn new_cluster_membership(me: &Hello, others: &[&HelloResponse]) -> OwnMembership {
+fn new_cluster_membership(cluster: u128, me: &Hello, others: &[&HelloResponse]) -> OwnMembership {
     let instance = |name: &str| {
         others
             .iter()
@@ -206,7 +207,7 @@ fn new_cluster_membership(me: &Hello, others: &[&HelloResponse]) -> OwnMembershi
         (id, node)
     });
     OwnMembership {
-        cluster: rand::random(),
+        cluster,
         id: 1,
         initial_members: Some(members.collect()),
     }

@@ -26,6 +26,7 @@ use crate::cluster_state::view::ClusterView;
 use crate::config::MemberConfig;
 use crate::consensus::log_store::log_info;
 use crate::consensus::registry_state::RegistryState;
+use crate::environment::Environment;
 use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::health::describe_rollback;
 use crate::node::forks::set_aside_at_next_start;
@@ -60,17 +61,16 @@ const KNOWN_PEERS_PERSIST_INTERVAL: Duration = Duration::from_secs(2);
 /// Opens the data path, and bootstraps or joins a cluster. If the peers' records show that the data path was rolled
 /// back, the member relearns its history from them, or sets the data aside and starts over.
 pub(super) async fn open_and_join(
-    mut config: MemberConfig,
+    environment: Environment,
+    config: MemberConfig,
 ) -> Result<(OpenedMember, OwnMembership)> {
-    // Taken out, so that the port is closed with the server.
-    let listener = config.peer_listener.take();
     let config = Arc::new(config);
     loop {
-        let mut opened = OpenedMember::open(config.clone(), listener.as_ref()).await?;
+        let mut opened = OpenedMember::open(&environment, config.clone()).await?;
         // Raft has not started yet, so a process that is fenced here has neither voted nor acknowledged anything.
         match opened.check_fencing().await {
             None => {
-                let own = opened.bootstrap_or_join().await?;
+                let own = opened.bootstrap_or_join(environment.random).await?;
                 return Ok((opened, own));
             }
             Some(fence_reason @ FenceReason::DuplicateNode { .. }) => {

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::config::MemberConfig;
 use crate::consensus::registry_state::TopicWatch;
+use crate::environment::Environment;
 use crate::error::{self, Error, Result};
 use crate::health::{Alarm, CommonSetting, Health, MemberHealth, Role, VoterChange, WriteTimes};
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
@@ -53,11 +54,35 @@ impl NodeHandle {
     /// # Errors
     /// [`Error::Storage`] if the data path cannot be used, [`Error::Membership`] if the cluster cannot be bootstrapped
     /// as configured, [`Error::Fatal`] if Raft does not start.
-    pub async fn start(config: MemberConfig, owner: SharedOwner) -> Result<NodeHandle> {
-        let runtime = RaftRuntime::start()?;
-        let handle = runtime.handle()?;
-        let (node, store) =
-            RaftRuntime::run(&handle, Node::start(config, owner, Handle::current())).await??;
+    pub async fn start(mut config: MemberConfig, owner: SharedOwner) -> Result<NodeHandle> {
+        let (runtime, listener) = (RaftRuntime::start()?, config.peer_listener.take());
+        let environment = runtime
+            .run(async { Environment::system(listener) })
+            .await??;
+        NodeHandle::start_on(runtime, environment, config, owner).await
+    }
+
+    /// As [`start`](Self::start), but for a simulation: the member uses this environment instead of
+    /// [`MemberConfig::peer_listener`] and the operating system, and runs all its tasks on the caller's runtime.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn start_in(
+        environment: Environment,
+        config: MemberConfig,
+        owner: SharedOwner,
+    ) -> Result<NodeHandle> {
+        NodeHandle::start_on(RaftRuntime::current(), environment, config, owner).await
+    }
+
+    async fn start_on(
+        runtime: RaftRuntime,
+        environment: Environment,
+        config: MemberConfig,
+        owner: SharedOwner,
+    ) -> Result<NodeHandle> {
+        let start = Node::start(environment, config, owner, Handle::current());
+        let (node, store) = runtime.run(start).await??;
         Ok(NodeHandle {
             node,
             store: Arc::new(Mutex::new(Some(store))),
@@ -430,12 +455,9 @@ impl NodeHandle {
     /// Transfers leadership if this member leads, stops, and closes the store. Queued events are
     /// dropped.
     pub async fn shutdown(&self) {
-        let Ok(handle) = self.runtime.handle() else {
-            return;
-        };
         let (node, store) = (self.node.clone(), self.store.clone());
         let stop = async move { node.stop(&store).await };
-        if let Err(error) = RaftRuntime::run(&handle, stop).await {
+        if let Err(error) = self.runtime.run(stop).await {
             tracing::warn!(%error, "did not stop cleanly; no acknowledged write is lost");
         }
     }

@@ -14,6 +14,7 @@ use crate::consensus::store_monitor::monitor_store;
 use crate::consensus::store_monitor::scrub::Scrubber;
 use crate::election::campaign::LeaderMonitor;
 use crate::election::transfer::transfer_before_shutdown;
+use crate::environment::Environment;
 use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::maintenance::expiry::{
     ExpiryTask, RetentionTask, slew_to_wall_clock, sweep_periodically,
@@ -49,11 +50,12 @@ const FAILURE_CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 impl Node {
     /// Opens the data path, bootstraps or joins a cluster, and starts to participate.
     pub(crate) async fn start(
+        environment: Environment,
         config: MemberConfig,
         owner: SharedOwner,
         reader_runtime: Handle,
     ) -> Result<(Arc<Node>, Store)> {
-        let (opened, own) = fencing::open_and_join(config).await?;
+        let (opened, own) = fencing::open_and_join(environment, config).await?;
         let (is_listening, has_silent_peers) = (opened.is_listening, opened.has_silent_peers);
         let (node, store, mut tasks) = opened.load(own, owner, &reader_runtime).await?;
         if !is_listening {

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raftlookupd_storage::data_dir::{FORMAT_FILE, Store};
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster_state::identity;
@@ -15,12 +14,14 @@ use crate::cluster_state::identity::{Identity, IdentityFile, OwnMembership, reco
 use crate::config::{BootstrapMode, MemberConfig};
 use crate::consensus::data_path;
 use crate::consensus::log_store::log_info;
+use crate::environment::Environment;
 use crate::error::{Error, Result};
 use crate::membership::bootstrap;
 use crate::node::rpc_handler::RpcHandler;
 use crate::offline::recovery::legacy::convert_if_single_member;
 use crate::peer::client::PeerClient;
-use crate::peer::connection::{Resolver, tcp_connector};
+use crate::peer::connection::{Listener, Resolver, tcp_connector};
+use crate::peer::identity::boot_history::new_boot_id;
 use crate::peer::identity::handshake::LocalIdentity;
 use crate::peer::message::Hello;
 use crate::peer::server::{ListenerConfig, Server};
@@ -61,7 +62,7 @@ pub(super) struct OpenedMember {
 }
 
 /// Derives the limits and the access rules of the peer port.
-fn listener_config(config: &MemberConfig, listener: TcpListener) -> ListenerConfig {
+fn listener_config(config: &MemberConfig, listener: Arc<dyn Listener>) -> ListenerConfig {
     let max_guests = (config.max_peer_connections / GUEST_SHARE_DIVISOR).max(MIN_GUESTS);
     ListenerConfig {
         listener,
@@ -75,29 +76,23 @@ fn listener_config(config: &MemberConfig, listener: TcpListener) -> ListenerConf
 impl OpenedMember {
     /// Opens the data path. From here on, the member responds to `Hello` requests.
     pub(super) async fn open(
+        environment: &Environment,
         config: Arc<MemberConfig>,
-        listener: Option<&std::net::TcpListener>,
     ) -> Result<OpenedMember> {
         // Invalid settings are refused before the data path is touched.
         config.openraft_config()?;
-        let data_path = config.data_path.clone();
-        let old = data_path.clone();
-        run_blocking(move || convert_if_single_member(&old)).await?;
-        check_complete(&data_path)?;
-        // Before anything is written.
-        identity::check_data_path(&data_path, &config.name, &config.bootstrap_mode)?;
-        verifier::check_readable(&data_path)?;
-        let store = run_blocking(move || Ok(data_path::open_and_upgrade(&data_path)?)).await?;
-        if !config.data_path.join(identity::FILE_NAME).exists() {
-            check_unused(&store)?;
-        }
+        let store = open_store(environment, &config).await?;
         let resource_limits = ResourceLimits::new(
             config.data_path.clone(),
             config.min_free_bytes,
             config.max_memory_bytes,
         );
-        let (identity_file, identity) =
-            IdentityFile::open(&config.data_path, &config.name, &config.bootstrap_mode)?;
+        let (identity_file, identity) = IdentityFile::open(
+            &config.data_path,
+            &config.name,
+            &config.bootstrap_mode,
+            (environment.random)(),
+        )?;
         if identity.name != config.name {
             let (name, given) = (&identity.name, &config.name);
             tracing::info!(
@@ -106,7 +101,8 @@ impl OpenedMember {
                 "the member keeps the name that is recorded in its data path"
             );
         }
-        let boot_history = record_boot(&store)?;
+        let boot_id = new_boot_id((config.wall_clock)(), (environment.random)() as u64);
+        let boot_history = record_boot(&store, boot_id)?;
         let me = Arc::new(LocalIdentity::with_boot_history(
             &identity.name,
             identity.instance,
@@ -122,7 +118,11 @@ impl OpenedMember {
             initial_cluster: config.bootstrap_mode.initial_cluster(),
         };
         let resolver = Resolver::system();
-        let connector = tcp_connector(resolver.clone(), config.security.clone());
+        let connector = tcp_connector(
+            resolver.clone(),
+            environment.dialer.clone(),
+            config.security.clone(),
+        );
         let own = hello
             .initial_cluster
             .iter()
@@ -137,14 +137,13 @@ impl OpenedMember {
         let service = RpcHandler::new(me.clone(), hello.clone(), verifier.clone(), initial_log);
         let server = Server::new(service);
         let (mut tasks, stop) = (Tasks::default(), CancellationToken::new());
-        let is_listening = listener.is_some();
-        if let Some(listener) = listener {
-            let listener_settings = listener_config(&config, clone_listener(listener)?);
+        if let Some(listener) = &environment.listener {
+            let listener_settings = listener_config(&config, listener.clone());
             tasks.spawn(server.clone().serve(listener_settings, stop.clone()));
         }
         Ok(OpenedMember {
             config,
-            is_listening,
+            is_listening: environment.listener.is_some(),
             has_silent_peers: false,
             identity_file,
             identity,
@@ -163,7 +162,10 @@ impl OpenedMember {
 
     /// Returns this member's cluster and node id: the stored ones, or new ones in a cluster that it bootstraps or
     /// joins. Waits indefinitely for the other members.
-    pub(super) async fn bootstrap_or_join(&mut self) -> Result<OwnMembership> {
+    pub(super) async fn bootstrap_or_join(
+        &mut self,
+        random: fn() -> u128,
+    ) -> Result<OwnMembership> {
         if let Some(own) = &self.identity.membership {
             return Ok(own.clone());
         }
@@ -171,13 +173,17 @@ impl OpenedMember {
         check_unused(&self.store)?;
         let address = &config.peer_broadcast_address;
         let own = match &config.bootstrap_mode {
-            BootstrapMode::SingleMember => bootstrap::bootstrap_single_member(PeerNode {
-                name: hello.name.clone(),
-                address: address.clone(),
-                instance: hello.instance,
-            }),
+            BootstrapMode::SingleMember => bootstrap::bootstrap_single_member(
+                random(),
+                PeerNode {
+                    name: hello.name.clone(),
+                    address: address.clone(),
+                    instance: hello.instance,
+                },
+            ),
             BootstrapMode::InitialCluster(_) => {
-                bootstrap::bootstrap_or_join(hello, address, &self.peers, &config.startup).await?
+                bootstrap::bootstrap_or_join(random(), hello, address, &self.peers, &config.startup)
+                    .await?
             }
         };
         self.identity.membership = Some(own.clone());
@@ -187,6 +193,23 @@ impl OpenedMember {
         config.startup.clear();
         Ok(own)
     }
+}
+
+/// Checks the data path, and opens its store.
+async fn open_store(environment: &Environment, config: &MemberConfig) -> Result<Store> {
+    let data_path = config.data_path.clone();
+    let old = data_path.clone();
+    run_blocking(move || convert_if_single_member(&old)).await?;
+    check_complete(&data_path)?;
+    // Before anything is written.
+    identity::check_data_path(&data_path, &config.name, &config.bootstrap_mode)?;
+    verifier::check_readable(&data_path)?;
+    let disk = environment.disk.clone();
+    let store = run_blocking(move || Ok(data_path::open_and_upgrade(&data_path, disk)?)).await?;
+    if !config.data_path.join(identity::FILE_NAME).exists() {
+        check_unused(&store)?;
+    }
+    Ok(store)
 }
 
 /// Refuses the log of a member whose identity is missing.
@@ -211,12 +234,4 @@ fn check_complete(data_path: &Path) -> Result<()> {
         path: data_path.to_path_buf(),
         what: "it has the identity of a member, but neither its log nor its votes".into(),
     }))
-}
-
-/// Duplicates the listener, so that the port stays bound if the member starts over.
-fn clone_listener(listener: &std::net::TcpListener) -> Result<TcpListener> {
-    let unusable = |error: std::io::Error| Error::Fatal(format!("peer listener: {error}"));
-    let listener = listener.try_clone().map_err(unusable)?;
-    listener.set_nonblocking(true).map_err(unusable)?;
-    TcpListener::from_std(listener).map_err(unusable)
 }

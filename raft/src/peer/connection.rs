@@ -12,12 +12,13 @@ mod tcp;
 
 use std::fmt::Debug;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -30,8 +31,7 @@ use crate::peer::identity::handshake::{
 };
 use crate::peer::message::{ConnectionClass, Release, Response};
 pub(crate) use resolver::Resolver;
-pub(crate) use tcp::TcpMss;
-pub use tcp::connect_to_any;
+pub use tcp::{TcpMss, connect_to_any};
 
 /// Limits the pipelined requests on one connection. The peer responds in order.
 const MAX_OUTSTANDING_REQUESTS: u32 = 64;
@@ -66,12 +66,12 @@ impl Security {
     /// Authenticates and encrypts an outgoing connection to this address.
     pub(crate) async fn connect(
         &self,
-        stream: TcpStream,
+        stream: Box<dyn Stream>,
         address: &str,
     ) -> io::Result<Box<dyn Stream>> {
         let stream: Box<dyn Stream> = match self.secret() {
             Some(secret) => Box::new(auth::authenticate_as_client(stream, &secret).await?),
-            None => Box::new(stream),
+            None => stream,
         };
         match &self.transport {
             Some(transport) => transport.connect(stream, address).await,
@@ -80,10 +80,10 @@ impl Security {
     }
 
     /// Authenticates and encrypts an incoming connection.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
+    pub(crate) async fn accept(&self, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
         let stream: Box<dyn Stream> = match self.secret() {
             Some(secret) => Box::new(auth::authenticate_as_server(stream, &secret).await?),
-            None => Box::new(stream),
+            None => stream,
         };
         match &self.transport {
             Some(transport) => transport.accept(stream).await,
@@ -115,21 +115,66 @@ pub trait Transport: Debug + Send + Sync {
     fn accept(&self, stream: Box<dyn Stream>) -> ConnectFuture;
 }
 
-/// Connects to an address.
+/// Opens a plain connection to one IP address.
+pub type Dialer = dyn Fn(SocketAddr, TcpMss) -> ConnectFuture + Send + Sync;
+
+/// Returns a dialer that uses the operating system's TCP.
+pub(crate) fn system_dialer() -> Arc<Dialer> {
+    Arc::new(|address, mss| {
+        Box::pin(async move { Ok(Box::new(tcp::connect(address, mss).await?) as Box<dyn Stream>) })
+    })
+}
+
+/// The next incoming connection, and the address that it comes from.
+pub type AcceptFuture<'a> =
+    Pin<Box<dyn Future<Output = io::Result<(Box<dyn Stream>, SocketAddr)>> + Send + 'a>>;
+
+/// Accepts plain connections.
+pub trait Listener: Send + Sync {
+    /// Waits for the next connection. Must be cancel safe.
+    fn accept(&self) -> AcceptFuture<'_>;
+}
+
+impl Listener for TcpListener {
+    fn accept(&self) -> AcceptFuture<'_> {
+        Box::pin(async {
+            let (stream, remote) = TcpListener::accept(self).await?;
+            if let Err(error) = stream.set_nodelay(true) {
+                tracing::debug!(%remote, %error, "could not set TCP_NODELAY");
+            }
+            Ok((Box::new(stream) as Box<dyn Stream>, remote))
+        })
+    }
+}
+
+/// Registers a bound socket with the current runtime.
+pub(crate) fn system_listener(socket: std::net::TcpListener) -> io::Result<Arc<dyn Listener>> {
+    socket.set_nonblocking(true)?;
+    Ok(Arc::new(TcpListener::from_std(socket)?))
+}
+
+/// Connects to a `host:port`, and secures the connection.
 pub(crate) type Connector = dyn Fn(String, TcpMss) -> ConnectFuture + Send + Sync;
 
 /// Returns a connector that uses TCP with these security settings.
-pub(crate) fn tcp_connector(resolver: Arc<Resolver>, security: Security) -> Arc<Connector> {
+pub(crate) fn tcp_connector(
+    resolver: Arc<Resolver>,
+    dialer: Arc<Dialer>,
+    security: Security,
+) -> Arc<Connector> {
     Arc::new(move |address, mss| {
-        let (resolver, security) = (resolver.clone(), security.clone());
+        let (resolver, dialer, security) = (resolver.clone(), dialer.clone(), security.clone());
         Box::pin(async move {
             let addresses = tokio::time::timeout(CONNECT_TIMEOUT, resolver.resolve(&address))
                 .await
                 .map_err(|_| timed_out("the name was not resolved", CONNECT_TIMEOUT))??;
-            let connect = |address| async move {
-                tokio::time::timeout(CONNECT_TIMEOUT, tcp::connect(address, mss))
-                    .await
-                    .map_err(|_| timed_out("no connection", CONNECT_TIMEOUT))?
+            let connect = |address| {
+                let connecting = tokio::time::timeout(CONNECT_TIMEOUT, dialer(address, mss));
+                async {
+                    connecting
+                        .await
+                        .map_err(|_| timed_out("no connection", CONNECT_TIMEOUT))?
+                }
             };
             let stream = connect_to_any(&addresses, connect).await?;
             tokio::time::timeout(

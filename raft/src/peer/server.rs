@@ -13,12 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::networks::Networks;
-use crate::peer::connection::Security;
+use crate::peer::connection::{Listener, Security, Stream};
 use crate::peer::frames::{FramedStream, encode_frame, set_request_id};
 use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{
@@ -86,7 +85,7 @@ impl DeniedConnections {
 
 /// The listener of a peer port, and the rules for who may connect.
 pub(crate) struct ListenerConfig {
-    pub(crate) listener: TcpListener,
+    pub(crate) listener: Arc<dyn Listener>,
     /// Further connections wait in the listen backlog, so that evicted connections that are not closed yet cannot use
     /// up the file descriptors.
     pub(crate) max_connections: usize,
@@ -153,9 +152,6 @@ impl<S: RpcService> Server<S> {
                         self.log_refusal(&client, remote, "the address is not in --peer-allow");
                         continue;
                     }
-                    if let Err(error) = stream.set_nodelay(true) {
-                        tracing::debug!(%remote, %error, "could not set TCP_NODELAY");
-                    }
                     let (server, security) = (self.clone(), security.clone());
                     let slot = limiter.acquire(remote.ip());
                     connections.spawn(async move {
@@ -178,7 +174,7 @@ impl<S: RpcService> Server<S> {
     /// Authenticates a connection, then serves it.
     async fn serve_socket(
         &self,
-        stream: TcpStream,
+        stream: Box<dyn Stream>,
         security: &Security,
         mut slot: Slot,
         remote: SocketAddr,

@@ -168,7 +168,7 @@ impl Fixture {
         let me = hello(name);
         let peers = self.client(&me);
         let address = address(name);
-        let formed = bootstrap_or_join(&me, &address, &peers, startup);
+        let formed = bootstrap_or_join(rand::random(), &me, &address, &peers, startup);
         tokio::time::timeout(Duration::from_secs(15), formed)
             .await
             .ok()

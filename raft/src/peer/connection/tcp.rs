@@ -22,7 +22,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum segment size of a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TcpMss {
+pub enum TcpMss {
     /// The size that the operating system negotiates.
     Default,
     /// A size that passes every network. Some tunnels and VPNs silently drop larger packets, so that heartbeats still
