@@ -26,6 +26,8 @@ RUN mkdir /skeleton \
 
 FROM toolchain AS build
 ARG PROFILE=release
+# Overrides the flags in .cargo/config.toml, which only tests need.
+ENV RUSTFLAGS=""
 COPY --from=skeleton /skeleton .
 RUN cargo build --profile "$PROFILE" --locked --package raftlookupd
 COPY . .

@@ -1,0 +1,81 @@
+//! Runs real members in a deterministic simulation, in which a seed replays a history exactly.
+//!
+//! Everything behind [`NodeHandle`](raftlookupd_raft::NodeHandle) is real: openraft, the peer protocol, elections,
+//! membership, fencing, the barrier, the log, snapshots and sled. Time, the network and the latency of the disks are
+//! virtual. Only one thread runs at a time, so the simulation finds no races between threads.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`histories`], [`scripts`] | random histories, and those that chance rarely finds |
+//! | [`properties`], [`clients`] | what must hold in every history |
+//! | [`world`], [`faults`], [`operator`] | the cluster, and what can be done to it |
+//! | [`process`], [`network`], [`disk`], [`context`] | the virtual machinery |
+
+mod clients;
+mod context;
+mod disk;
+mod faults;
+mod histories;
+mod network;
+mod operator;
+mod process;
+mod properties;
+mod scripts;
+mod world;
+
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use histories::play_random_history;
+
+/// The seeds that `SIM_FIRST` and `SIM_SEEDS` select, or else this many from 0.
+fn seeds(default_count: u64) -> Range<u64> {
+    let number = |variable| Some(std::env::var(variable).ok()?.parse::<u64>().unwrap());
+    let first = number("SIM_FIRST").unwrap_or(0);
+    first..first + number("SIM_SEEDS").unwrap_or(default_count)
+}
+
+/// Plays a history with each seed. The first seed that fails is played again, with a trace.
+fn check<T>(seeds: Range<u64>, history: impl Fn() -> T) {
+    let passes = |seed| {
+        context::reset(seed);
+        catch_unwind(AssertUnwindSafe(|| drop(history()))).is_ok()
+    };
+    let (mut failed, mut simulated) = (Vec::new(), 0);
+    for seed in seeds.clone() {
+        if !passes(seed) {
+            println!("seed {seed} has failed");
+            failed.push(seed);
+        }
+        simulated += context::now();
+    }
+    println!(
+        "seeds {seeds:?} have simulated {} s",
+        simulated / context::SECOND
+    );
+    if let Some(&seed) = failed.first() {
+        println!("the trace of seed {seed}:");
+        tracing::subscriber::with_default(context::tracer(), || passes(seed));
+        panic!("these seeds have failed: {failed:?}. Replay one with SIM_FIRST={seed} SIM_SEEDS=1");
+    }
+}
+
+#[test]
+fn all_properties_hold_in_random_histories() {
+    check(seeds(4), play_random_history);
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    for seed in seeds(1) {
+        let [first, second] = [(); 2].map(|()| {
+            context::reset(seed);
+            play_random_history().network.fingerprint()
+        });
+        println!("seed {seed}: {first:016x}");
+        assert_eq!(
+            first, second,
+            "the members sent different bytes, or at different times, with seed {seed}"
+        );
+    }
+}

@@ -1,0 +1,173 @@
+//! Simulates how long a member's disk takes. The files are real.
+//!
+//! A member's runtime has one thread for blocking work, the *disk thread*. That thread and the simulation take turns, so
+//! they never run at the same time: between its turns, the disk thread is blocked in a placeholder job or in a slow
+//! sync. The placeholder also keeps tokio from advancing the paused clock by itself.
+
+use std::cell::Cell;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use raftlookupd_storage::wal::{Disk, JoinWorker, SyncWorker};
+use tokio::runtime::Handle;
+
+use super::context::{Time, now};
+
+thread_local! {
+    static IS_DISK_THREAD: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The disk of one process.
+pub struct SimulatedDisk {
+    epoch: Instant,
+    state: Mutex<State>,
+    turn_changed: Condvar,
+    /// Writes the log, which has no thread of its own here. `None` while the log is not open.
+    worker: Arc<Mutex<Option<SyncWorker>>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// A copy of the virtual time, for the disk thread.
+    now: Time,
+    /// How long a sync takes. A change also applies to the running sync.
+    latency: Time,
+    /// Since when the disk thread has been in a slow sync.
+    sync_started_at: Option<Time>,
+    is_turn_of_disk_thread: bool,
+}
+
+impl SimulatedDisk {
+    /// Takes control of the runtime's only blocking thread.
+    pub fn attach(runtime: &Handle) -> Arc<SimulatedDisk> {
+        let disk = Arc::new(SimulatedDisk {
+            epoch: tokio::time::Instant::now().into_std(),
+            state: Mutex::default(),
+            turn_changed: Condvar::new(),
+            worker: Arc::default(),
+        });
+        disk.state.lock().is_turn_of_disk_thread = true;
+        disk.queue_placeholder(runtime);
+        disk.wait_for_turn(false);
+        disk
+    }
+
+    /// Runs the work that is due. Returns whether the disk thread has run.
+    pub fn tick(self: &Arc<Self>, runtime: &Handle, latency: Time) -> bool {
+        let mut state = self.state.lock();
+        (state.now, state.latency) = (now(), latency);
+        let sync_started_at = state.sync_started_at;
+        drop(state);
+        if let Some(started_at) = sync_started_at {
+            let is_finished = now() >= started_at + latency;
+            if is_finished {
+                self.give_turn();
+            }
+            return is_finished;
+        }
+        let has_queued_work = || runtime.metrics().blocking_queue_depth() > 0;
+        if !has_queued_work() {
+            self.start_log_job(runtime, latency);
+        }
+        let has_work = has_queued_work();
+        if has_work {
+            self.queue_placeholder(runtime);
+            self.give_turn();
+        }
+        has_work
+    }
+
+    /// Ends a crashed process's use of the disk. Work that the disk thread has been given still completes, but all other
+    /// changes of the log are lost, as in a power failure.
+    pub fn detach(self: &Arc<Self>, runtime: &Handle) {
+        let is_in_sync = {
+            let mut state = self.state.lock();
+            state.latency = 0;
+            state.sync_started_at.is_some()
+        };
+        if is_in_sync {
+            self.give_turn();
+        }
+        self.worker.lock().take();
+        self.queue_placeholder(runtime);
+        self.give_turn();
+        // The queued work may have opened a log.
+        self.worker.lock().take();
+        self.set_turn(true);
+    }
+
+    fn start_log_job(&self, runtime: &Handle, latency: Time) {
+        let Some(job) = self.worker.lock().as_ref().and_then(SyncWorker::take_job) else {
+            return;
+        };
+        let worker = self.worker.clone();
+        let run = move || worker.lock().as_mut().unwrap().run(job);
+        if latency == 0 {
+            // Saves two context switches.
+            run();
+        } else {
+            runtime.spawn_blocking(run);
+        }
+    }
+
+    /// Queues a job that ends the disk thread's turn after the work that is queued now.
+    fn queue_placeholder(self: &Arc<Self>, runtime: &Handle) {
+        let disk = self.clone();
+        runtime.spawn_blocking(move || {
+            IS_DISK_THREAD.set(true);
+            disk.end_turn();
+        });
+    }
+
+    /// Lets the disk thread run, and waits until it ends its turn.
+    fn give_turn(&self) {
+        self.set_turn(true);
+        self.wait_for_turn(false);
+    }
+
+    /// Lets the simulation run, and waits for the disk thread's next turn.
+    fn end_turn(&self) {
+        self.set_turn(false);
+        self.wait_for_turn(true);
+    }
+
+    fn set_turn(&self, is_disk_thread: bool) {
+        self.state.lock().is_turn_of_disk_thread = is_disk_thread;
+        self.turn_changed.notify_one();
+    }
+
+    fn wait_for_turn(&self, is_disk_thread: bool) {
+        self.turn_changed
+            .wait_while(&mut self.state.lock(), |state| {
+                state.is_turn_of_disk_thread != is_disk_thread
+            });
+    }
+}
+
+impl Disk for SimulatedDisk {
+    fn now(&self) -> Instant {
+        self.epoch + Duration::from_millis(self.state.lock().now)
+    }
+
+    fn before_sync(&self) {
+        let mut state = self.state.lock();
+        if state.latency > 0 && IS_DISK_THREAD.get() {
+            state.sync_started_at = Some(state.now);
+            drop(state);
+            self.end_turn();
+            self.state.lock().sync_started_at = None;
+        }
+    }
+
+    fn start_worker(&self, worker: SyncWorker) -> io::Result<JoinWorker> {
+        *self.worker.lock() = Some(worker);
+        let slot = self.worker.clone();
+        Ok(Box::new(move || {
+            // A start that fails drops its store, perhaps while the disk thread is using the worker.
+            let worker = slot.try_lock().and_then(|mut worker| worker.take());
+            Ok(worker.map_or(Ok(()), SyncWorker::run_until_closed))
+        }))
+    }
+}

@@ -1,0 +1,123 @@
+//! Breaks and repairs hosts, their links and their data paths.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::context::{HostId, Time, name};
+use super::network::{HOSTS, Link};
+use super::world::World;
+
+impl World {
+    pub fn crash(&mut self, host: HostId) {
+        tracing::info!("crash {}", name(host));
+        self.hosts[host].is_down |= self.hosts[host].process.is_some();
+        self.stop(host);
+    }
+
+    /// Stops a member as SIGTERM does.
+    pub fn shut_down(&mut self, host: HostId) {
+        tracing::info!("shut down {}", name(host));
+        self.wait_for(self.request(host, |node| async move {
+            node.announce_shutdown();
+            node.shutdown().await;
+        }));
+        self.crash(host);
+    }
+
+    pub fn pause(&mut self, host: HostId) {
+        tracing::info!("pause {}", name(host));
+        self.hosts[host].is_paused = true;
+    }
+
+    /// Makes each sync of a host take this long.
+    pub fn slow_disk(&mut self, host: HostId, latency: Time) {
+        tracing::info!("syncs of {} take {latency} ms", name(host));
+        self.hosts[host].disk_latency = latency;
+    }
+
+    pub fn break_link(&mut self, from: HostId, to: HostId, fault: LinkFault) {
+        tracing::info!("link from {} to {}: {fault:?}", name(from), name(to));
+        self.network.change_link(from, to, |link| match fault {
+            LinkFault::Cut => link.is_cut = true,
+            LinkFault::Block => link.is_blocked = true,
+            LinkFault::NoNewConnections => link.drops_new_connections = true,
+            LinkFault::NoLargePackets => link.drops_large_packets = true,
+            LinkFault::Delay(delay) => link.extra_delay = delay,
+            LinkFault::LossPercent(percent) => link.loss_percent = percent,
+        });
+    }
+
+    /// Ends all faults of a host and of its links.
+    pub fn repair(&mut self, id: HostId) {
+        tracing::info!("repair {}", name(id));
+        for other in 0..HOSTS {
+            for (from, to) in [(id, other), (other, id)] {
+                self.network
+                    .change_link(from, to, |link| *link = Link::default());
+            }
+        }
+        let host = &mut self.hosts[id];
+        (host.is_paused, host.disk_latency, host.repair_at) = (false, 0, None);
+        if host.is_down {
+            self.start(id);
+        }
+    }
+
+    /// Replaces the disk of a host, and starts its member.
+    pub fn wipe(&mut self, host: HostId) {
+        self.stop(host);
+        tracing::info!("wipe {}", name(host));
+        remove_dir(&self.data_path(host));
+        self.start(host);
+    }
+
+    /// Copies the data path of a member that is down.
+    pub fn take_copy(&mut self, host: HostId) {
+        tracing::info!("copy the data path of {}", name(host));
+        copy_dir(&self.data_path(host), &self.copy_path(host));
+    }
+
+    /// Puts the copy of a data path back, and starts its member.
+    pub fn restore(&mut self, host: HostId) {
+        self.stop(host);
+        tracing::info!("restore {} from its copy", name(host));
+        remove_dir(&self.data_path(host));
+        fs::rename(self.copy_path(host), self.data_path(host)).unwrap();
+        self.hosts[host].is_restored = true;
+        self.start(host);
+    }
+
+    fn copy_path(&self, host: HostId) -> PathBuf {
+        self.data_path(host).with_extension("copy")
+    }
+}
+
+/// A fault of one direction of a link: see [`Link`].
+#[derive(Debug, Clone, Copy)]
+pub enum LinkFault {
+    Cut,
+    Block,
+    NoNewConnections,
+    NoLargePackets,
+    Delay(Time),
+    LossPercent(u64),
+}
+
+fn remove_dir(dir: &Path) {
+    if dir.exists() {
+        fs::remove_dir_all(dir).unwrap();
+    }
+}
+
+/// Leaves out sled's files, which its own threads may still be changing. The member rebuilds them.
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_file() {
+            fs::copy(from, to).unwrap();
+        } else if entry.file_name() != "sled" {
+            copy_dir(&from, &to);
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Changes the membership like an operator, and tracks which voters the cluster may have.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftlookupd_raft::{AffectedMember, Error, MembershipChange};
+use tokio::sync::oneshot::Receiver;
+
+use super::context::{HostId, SECOND, Time, name, now};
+use super::network::address;
+use super::world::World;
+
+const CHANGE_TIMEOUT: Time = 5 * SECOND;
+
+type Response = Receiver<Result<AffectedMember, Error>>;
+
+/// A change of the voters whose outcome is not known yet.
+pub struct PendingChange {
+    voters: BTreeSet<HostId>,
+    response: Response,
+    requested_at: Time,
+}
+
+impl World {
+    /// Asks the member `at` to add a host, and starts that host with an empty data path.
+    pub fn add(&mut self, at: HostId, host: HostId) {
+        let (name, address) = (name(host), address(host).to_string());
+        if self.change_voters(at, host, MembershipChange::Add { name, address }) {
+            self.wipe(host);
+        }
+    }
+
+    pub fn remove(&mut self, at: HostId, host: HostId) {
+        let (member, force) = (name(host), false);
+        self.change_voters(at, host, MembershipChange::Remove { member, force });
+    }
+
+    pub fn transfer_leadership(&mut self, at: HostId, to: HostId) {
+        self.request_change(at, MembershipChange::TransferLeader { to: Some(name(to)) });
+    }
+
+    /// Requests a change that adds or removes `host`. Returns whether the request was sent.
+    fn change_voters(&mut self, at: HostId, host: HostId, change: MembershipChange) -> bool {
+        assert!(self.pending_change.is_none());
+        self.pending_change = self
+            .request_change(at, change)
+            .map(|response| PendingChange {
+                voters: &self.voters ^ &BTreeSet::from([host]),
+                response,
+                requested_at: now(),
+            });
+        self.pending_change.is_some()
+    }
+
+    fn request_change(&self, at: HostId, change: MembershipChange) -> Option<Response> {
+        self.request(at, |node| async move {
+            tracing::info!("cluster {change}");
+            let result = node
+                .change_membership(change.clone(), Duration::from_millis(CHANGE_TIMEOUT))
+                .await;
+            tracing::info!("cluster {change}: {result:?}");
+            result
+        })
+    }
+
+    /// The voters before and, if there is one, after the pending change.
+    pub fn possible_voters(&self) -> impl Iterator<Item = &BTreeSet<HostId>> {
+        let after = self.pending_change.as_ref().map(|change| &change.voters);
+        [&self.voters].into_iter().chain(after)
+    }
+
+    /// Whether these hosts are a quorum, whatever the outcome of the pending change.
+    pub fn is_quorum(&self, hosts: &[HostId]) -> bool {
+        self.possible_voters().all(|voters| {
+            2 * hosts.iter().filter(|host| voters.contains(host)).count() > voters.len()
+        })
+    }
+
+    /// Ends the pending change if it was refused, or if the leader has committed it.
+    pub fn update_voters(&mut self) {
+        let leader = self.leader();
+        let Some(change) = &mut self.pending_change else {
+            return;
+        };
+        let is_committed = leader.is_some_and(|(_, status)| {
+            let voters = status.members.iter().filter(|member| member.is_voter);
+            let names: BTreeSet<String> = voters.map(|member| member.name.clone()).collect();
+            status.applied_index == status.last_log_index
+                && names == change.voters.iter().copied().map(name).collect()
+        });
+        if is_committed {
+            self.voters = self.pending_change.take().unwrap().voters;
+        } else if let Ok(Err(Error::NoQuorum | Error::ChangeRejected(_))) =
+            change.response.try_recv()
+        {
+            self.abandon_change();
+        }
+    }
+
+    /// Ends a pending change that has left no trace. Call this only when the cluster reports that it is healthy.
+    pub fn abandon_lost_change(&mut self) {
+        let is_expired = |change: &PendingChange| now() > change.requested_at + 2 * CHANGE_TIMEOUT;
+        if self.pending_change.as_ref().is_some_and(is_expired) {
+            self.abandon_change();
+        }
+    }
+
+    fn abandon_change(&mut self) {
+        let change = self.pending_change.take().unwrap();
+        for host in &change.voters - &self.voters {
+            self.stop(host);
+            self.hosts[host].is_down = false;
+        }
+    }
+}

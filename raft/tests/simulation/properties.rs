@@ -1,0 +1,175 @@
+//! States what a cluster promises, apart from linearizability, which [`clients`](super::clients) checks.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use raftlookupd_raft::health::Health;
+use tokio::sync::oneshot::error::TryRecvError;
+
+use super::context::{HostId, SECOND, Time, name, now, shuffled};
+use super::network::HOSTS;
+use super::world::{CLIENT_TIMEOUT, World};
+
+/// The time in which a healthy majority must begin to accept writes.
+pub const RECOVERY_TIMEOUT: Time = 10 * SECOND;
+
+/// For how long it must then accept every write: longer than a leader takes to notice that it has no quorum.
+const STEADY_PERIOD: Time = 4 * SECOND;
+
+const PROBE_INTERVAL: Time = 250;
+
+/// The time in which the reported health must reflect a fault or its repair.
+pub const HEALTH_DELAY: Time = 15 * SECOND;
+
+/// A healthy cluster may be slow, but must respond within this time.
+const HEALTHY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl World {
+    /// **Liveness.** One of these members begins to accept every write within the limit.
+    pub fn require_writes(&mut self, members: &[HostId], limit: Time) {
+        tracing::info!("one of {members:?} must accept writes within {limit} ms");
+        let started_at = now();
+        let mut probes = Vec::new();
+        let mut steady_since: BTreeMap<HostId, Time> = BTreeMap::new();
+        while steady_since
+            .values()
+            .all(|since| now() < since + STEADY_PERIOD)
+        {
+            let is_in_time = now() <= started_at + limit;
+            assert!(
+                is_in_time || !steady_since.is_empty(),
+                "none of {members:?} accepts writes within {limit} ms"
+            );
+            if (now() - started_at).is_multiple_of(PROBE_INTERVAL) {
+                let probe = |&host| Some((host, now(), self.write(host, CLIENT_TIMEOUT)?));
+                probes.extend(members.iter().filter_map(probe));
+            }
+            self.tick();
+            probes.retain_mut(|(host, sent_at, response)| {
+                match response.try_recv() {
+                    Err(TryRecvError::Empty) => return true,
+                    Ok(true) if is_in_time => _ = steady_since.entry(*host).or_insert(now()),
+                    Ok(true) => {}
+                    // A write that was sent before the recovery may time out after it.
+                    Ok(false) | Err(TryRecvError::Closed) => {
+                        steady_since.retain(|steady, since| steady != host || sent_at < since);
+                    }
+                }
+                false
+            });
+        }
+    }
+
+    /// **Health returns.** Repairs all faults, after which every voter reports a healthy cluster within the limit.
+    pub fn require_recovery(&mut self, limit: Time) {
+        (0..HOSTS).for_each(|host| self.repair(host));
+        let deadline = now() + limit;
+        while let Some(problem) = self.find_problem() {
+            assert!(
+                now() < deadline,
+                "not healthy {limit} ms after the repair: {problem}"
+            );
+            self.run_for(PROBE_INTERVAL);
+        }
+        tracing::info!("the cluster is healthy");
+    }
+
+    fn find_problem(&mut self) -> Option<String> {
+        self.update_voters();
+        for host in self.voters.clone() {
+            let Some(health) = self.health(host) else {
+                return Some(format!("{} does not respond", name(host)));
+            };
+            if let Some(problem) = health.problems().pop() {
+                return Some(format!("{} reports: {problem}", name(host)));
+            }
+            if health.failure_tolerance != Some((self.voters.len() - 1) / 2) {
+                return Some(format!(
+                    "{} reports a failure tolerance of {:?}",
+                    name(host),
+                    health.failure_tolerance
+                ));
+            }
+        }
+        self.update_voters();
+        self.abandon_lost_change();
+        self.pending_change
+            .as_ref()
+            .map(|_| "a membership change has no outcome".into())
+    }
+
+    /// **Health is true.** If a voter reports a healthy cluster with a failure tolerance of n, then a write and a read
+    /// succeed at every voter, and the others accept writes after any n voters have crashed.
+    pub fn require_true_health(&mut self) {
+        let voters = shuffled(self.voters.clone());
+        let claims = voters.iter().filter_map(|host| {
+            self.health(*host)
+                .filter(Health::is_healthy)?
+                .failure_tolerance
+        });
+        let Some(tolerance) = claims.max() else {
+            return;
+        };
+        tracing::info!("checking the claim of health, with a failure tolerance of {tolerance}");
+        for &host in &voters {
+            for request in [World::write, World::read] {
+                let succeeded = self.wait_for(request(self, host, HEALTHY_RESPONSE_TIMEOUT));
+                assert_eq!(
+                    succeeded,
+                    Some(true),
+                    "a request fails at {} in a healthy cluster",
+                    name(host)
+                );
+            }
+        }
+        let (crashed, survivors) = voters.split_at(tolerance);
+        crashed.iter().for_each(|host| self.crash(*host));
+        let deadline = now() + RECOVERY_TIMEOUT;
+        while self.wait_for(self.write(survivors[0], HEALTHY_RESPONSE_TIMEOUT)) != Some(true) {
+            assert!(
+                now() < deadline,
+                "a failure tolerance of {tolerance} was reported, but writes fail"
+            );
+            self.run_for(PROBE_INTERVAL);
+        }
+    }
+
+    /// `None` if the member is down, paused or starting.
+    fn health(&mut self, host: HostId) -> Option<Health> {
+        self.inspect(host, |_| ())?;
+        self.wait_for(self.request(host, |node| async move {
+            node.health(Duration::from_secs(1)).await
+        }))
+    }
+
+    /// **Data is kept.** A member sets its data aside only if it was restored from a copy, and a quorum without it has
+    /// run since its process started.
+    pub fn check_data_is_kept(&mut self, host: HostId, started_at: Time) {
+        let set_aside = self.data_path(host).join("set-aside-1");
+        if !self.hosts[host].is_setting_aside && set_aside.with_extension("unfinished").exists() {
+            self.hosts[host].is_setting_aside = true;
+            assert!(
+                self.hosts[host].is_restored,
+                "{} sets its data aside, but lacks nothing",
+                name(host)
+            );
+            let has_run =
+                |other: &HostId| *other != host && self.hosts[*other].last_ran > started_at;
+            let others: Vec<HostId> = (0..HOSTS).filter(has_run).collect();
+            assert!(
+                self.is_quorum(&others),
+                "{} sets its data aside, but only {others:?} have run since it started",
+                name(host)
+            );
+        }
+        if self.hosts[host].is_setting_aside && set_aside.exists() {
+            // The next one will have the same name.
+            fs::remove_dir_all(set_aside).unwrap();
+            (
+                self.hosts[host].is_setting_aside,
+                self.hosts[host].is_restored,
+            ) = (false, false);
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Runs the hosts of a cluster and its clients in virtual time, and restarts members as a service manager would.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raftlookupd_raft::{BootstrapMode, Error, MemberConfig, NodeHandle, Security, Status};
+use tempfile::TempDir;
+use tokio::sync::oneshot::{Receiver, error::TryRecvError};
+
+use super::clients::Clients;
+use super::context::{self, HostId, SECOND, Time, between, choose, name, now, one_in};
+use super::network::{HOSTS, Network, address};
+use super::operator::PendingChange;
+use super::process::Process;
+
+/// The time that a member allows for a REGISTER.
+pub const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The wall clock at the start of a simulation.
+const EPOCH: u64 = 1_700_000_000_000;
+
+/// What stays the same during a simulation.
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    pub voters: usize,
+    pub read_lease: bool,
+    pub snapshot_count: u64,
+    /// The longest delay of a healthy link.
+    pub max_delay: Time,
+}
+
+impl Settings {
+    pub fn with_voters(voters: usize) -> Settings {
+        Settings {
+            voters,
+            read_lease: false,
+            snapshot_count: 5_000,
+            max_delay: 1,
+        }
+    }
+}
+
+/// A machine.
+#[derive(Default)]
+pub struct Host {
+    pub process: Option<Process>,
+    /// Whether a fault has ended its member, which a repair starts again.
+    pub is_down: bool,
+    pub is_paused: bool,
+    pub disk_latency: Time,
+    /// When its faults end.
+    pub repair_at: Option<Time>,
+    /// When its member last ran.
+    pub last_ran: Time,
+    /// Whether its data path is an older copy, which the member may set aside.
+    pub is_restored: bool,
+    /// Whether its member has begun to set its data aside, and has not finished.
+    pub is_setting_aside: bool,
+}
+
+pub struct World {
+    pub hosts: [Host; HOSTS],
+    pub network: Network,
+    pub clients: Clients,
+    /// Whether the clients have stopped their background requests.
+    pub is_idle: bool,
+    /// The voters before the pending change.
+    pub voters: BTreeSet<HostId>,
+    pub pending_change: Option<PendingChange>,
+    settings: Settings,
+    next_write_at: Time,
+    /// A member that is read in every millisecond, and until when.
+    read_burst: (HostId, Time),
+    dir: TempDir,
+}
+
+impl World {
+    /// Starts the members of a new cluster.
+    pub fn new(settings: Settings) -> World {
+        tracing::info!("{settings:?}");
+        let mut world = World {
+            hosts: Default::default(),
+            network: Network::new(settings.max_delay),
+            clients: Clients::default(),
+            is_idle: false,
+            voters: (0..settings.voters).collect(),
+            pending_change: None,
+            settings,
+            next_write_at: 0,
+            read_burst: (0, 0),
+            // Syncs to a real disk would take most of the time.
+            dir: tempfile::tempdir_in("/dev/shm")
+                .or_else(|_| tempfile::tempdir())
+                .unwrap(),
+        };
+        (0..settings.voters).for_each(|host| world.start(host));
+        world
+    }
+
+    pub fn data_path(&self, host: HostId) -> PathBuf {
+        self.dir.path().join(name(host))
+    }
+
+    pub fn start(&mut self, host: HostId) {
+        tracing::info!("start {}", name(host));
+        let listed = self.voters.iter().copied().chain([host]);
+        let listed = listed.map(|host| (name(host), address(host).to_string()));
+        // The timeouts are the program's defaults. Whatever depends on the real machine is off.
+        let config = MemberConfig {
+            name: name(host),
+            data_path: self.data_path(host),
+            peer_listener: None,
+            peer_broadcast_address: address(host).to_string(),
+            tcp_address: String::new(),
+            security: Security::default(),
+            bootstrap_mode: BootstrapMode::InitialCluster(listed.collect()),
+            max_peer_connections: 256,
+            peer_allow: None,
+            heartbeat_interval: Duration::from_millis(100),
+            election_timeout: Duration::from_millis(250)..Duration::from_millis(400),
+            read_lease: self.settings.read_lease,
+            member_timeout: Duration::from_secs(300),
+            wall_clock: || EPOCH + now(),
+            snapshot_count: self.settings.snapshot_count,
+            min_free_bytes: Some(0),
+            max_memory_bytes: Some(0),
+            scrub_interval: Duration::ZERO,
+            registration_retention: Duration::ZERO,
+            common_settings: Vec::new(),
+            startup: Default::default(),
+            unusable_files: Default::default(),
+        };
+        self.hosts[host].process = Some(Process::start(host, config, &self.network));
+        self.hosts[host].is_down = false;
+    }
+
+    /// Ends the process of a host, without warning.
+    pub fn stop(&mut self, host: HostId) {
+        if let Some(process) = self.hosts[host].process.take() {
+            let started_at = process.started_at;
+            drop(process);
+            self.check_data_is_kept(host, started_at);
+        }
+    }
+
+    pub fn run_for(&mut self, time: Time) {
+        (0..time).for_each(|_| self.tick());
+    }
+
+    /// Runs one millisecond.
+    pub fn tick(&mut self) {
+        context::advance_one_millisecond();
+        self.network.tick();
+        if !self.is_idle {
+            self.send_requests();
+        }
+        for host in 0..HOSTS {
+            if self.hosts[host].repair_at == Some(now()) {
+                self.repair(host);
+            }
+            self.tick_host(host);
+        }
+    }
+
+    fn tick_host(&mut self, id: HostId) {
+        let host = &mut self.hosts[id];
+        let Some(process) = host.process.as_mut().filter(|_| !host.is_paused) else {
+            return;
+        };
+        host.last_ran = now();
+        let (has_used_disk, started_at) = (process.tick(host.disk_latency), process.started_at);
+        match process.exit_error() {
+            None if has_used_disk => self.check_data_is_kept(id, started_at),
+            None => {}
+            Some(Error::DataPathOutdated(_)) => {
+                self.stop(id);
+                self.start(id);
+            }
+            Some(Error::Removed(_)) => {
+                let may_be_removed = self.possible_voters().any(|voters| !voters.contains(&id));
+                assert!(may_be_removed, "{} believes that it was removed", name(id));
+                self.stop(id);
+            }
+            Some(error) => panic!("{} has stopped: {error}", name(id)),
+        }
+    }
+
+    /// Sends about four writes a second to random members, and reads right after each acknowledgement.
+    fn send_requests(&mut self) {
+        if now() >= self.next_write_at {
+            self.next_write_at = now() + between(1..=500);
+            self.write(self.any_voter(), CLIENT_TIMEOUT);
+            self.read(self.any_voter(), CLIENT_TIMEOUT);
+            // A lease lasts a few milliseconds, so only a member that is read all the time has one during the write.
+            if self.settings.read_lease && one_in(4) {
+                self.read_burst = (self.any_voter(), now() + 12);
+            }
+        }
+        let (reader, until) = self.read_burst;
+        if now() < until {
+            self.read(reader, CLIENT_TIMEOUT);
+        } else if self.clients.take_new_ack() {
+            self.read(self.any_voter(), CLIENT_TIMEOUT);
+        }
+    }
+
+    pub fn any_voter(&self) -> HostId {
+        choose(&Vec::from_iter(self.voters.iter().copied()))
+    }
+
+    pub fn write(&self, host: HostId, timeout: Duration) -> Option<Receiver<bool>> {
+        self.request(host, |node| self.clients.clone().write(node, timeout))
+    }
+
+    pub fn read(&self, host: HostId, timeout: Duration) -> Option<Receiver<bool>> {
+        self.request(host, |node| self.clients.clone().read(node, timeout))
+    }
+
+    /// Sends a request to a member; `None` if the member is down or starting.
+    pub fn request<F>(
+        &self,
+        host: HostId,
+        request: impl FnOnce(NodeHandle) -> F,
+    ) -> Option<Receiver<F::Output>>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        self.hosts[host].process.as_ref()?.spawn(request)
+    }
+
+    /// Runs until a request has a response; `None` if its member ends, or does not respond for ten seconds.
+    pub fn wait_for<T>(&mut self, request: Option<Receiver<T>>) -> Option<T> {
+        let mut request = request?;
+        for _ in 0..10 * SECOND {
+            match request.try_recv() {
+                Err(TryRecvError::Empty) => self.tick(),
+                response => return response.ok(),
+            }
+        }
+        None
+    }
+
+    /// Reads the state of a member; `None` if the member is down, paused or starting.
+    pub fn inspect<T>(&self, host: HostId, query: impl FnOnce(&NodeHandle) -> T) -> Option<T> {
+        let host = &self.hosts[host];
+        host.process
+            .as_ref()
+            .filter(|_| !host.is_paused)?
+            .inspect(query)
+    }
+
+    /// The member that leads a quorum, and its status.
+    pub fn leader(&self) -> Option<(HostId, Status)> {
+        // Less than the leader lease, so no other member has been elected since.
+        let leads = |node: &NodeHandle| {
+            node.leads_with_quorum(Duration::from_millis(350))
+                .then(|| node.status())
+        };
+        (0..HOSTS).find_map(|host| Some((host, self.inspect(host, leads)??)))
+    }
+}
