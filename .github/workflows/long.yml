@@ -40,9 +40,6 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - name: Sessions
         run: SIM_SEEDS=50000 cargo test --release --locked --test owner simulation
-      - name: Elections
-        if: ${{ !cancelled() }}
-        run: SIM_SEEDS=2000 cargo test --release --locked --package raftlookupd-raft --lib simulation
       - name: Members
         if: ${{ !cancelled() }}
         run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd-raft --test all random_histories

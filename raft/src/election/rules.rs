@@ -26,11 +26,11 @@
 //! estimate](raftlookupd_storage::wal::SyncEstimate) that forgets past stalls, and
 //! [`must_withhold`](crate::consensus::network::must_withhold).
 //!
-//! The [`simulation`] refutes several simpler rules. If voters granted pre-votes before S, openraft would still deny
-//! their votes. If a leader stepped down whenever its writes are slow, or in favour of the member with the best
-//! connection, a cluster in which all members are slow would never settle. If a leader only stopped its heartbeats,
-//! retried entries would keep its followers from campaigning. The simulation's `scripts` have the counterexamples to
-//! simpler versions of the other rules.
+//! Several simpler rules do not work. If voters granted pre-votes before S, openraft would still deny their votes. If a
+//! leader stepped down whenever its writes are slow, or in favour of the member with the best connection, a cluster in
+//! which all members are slow would never settle. If a leader only stopped its heartbeats, retried entries would keep its
+//! followers from campaigning. `raft/tests/simulation/scripts.rs` has the counterexamples to simpler versions of the
+//! other rules.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,9 +42,6 @@ use crate::cluster_state::view::is_majority;
 use crate::health::PEER_SILENCE_TIMEOUT;
 use crate::peer::contacts::{ContactSnapshot, LastContact};
 use crate::types::{LeaderId, LogId, Vote};
-
-#[cfg(test)]
-mod simulation;
 
 /// A voter must be without a leader for this many times the duration of an fsync before it grants a pre-vote. An
 /// election takes three syncs.

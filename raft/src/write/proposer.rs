@@ -333,7 +333,7 @@ pub struct ProposalCounts {
 
 /// Finds the slowest write of about the last second, including those that still wait.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct SlowestWrite {
+struct SlowestWrite {
     /// When the oldest write that is not committed yet began to wait.
     waiting_since: Option<Instant>,
     /// Whether an entry is in progress.
@@ -346,14 +346,14 @@ pub(crate) struct SlowestWrite {
 
 impl SlowestWrite {
     /// Records that an entry is proposed whose oldest write has waited since this time.
-    pub(crate) fn record_proposed(&mut self, since: Instant, now: Instant) {
+    fn record_proposed(&mut self, since: Instant, now: Instant) {
         let waiting_since = self.waiting_since(now).unwrap_or(since);
         self.waiting_since = Some(waiting_since.min(since));
         self.is_in_flight = true;
     }
 
     /// Records that the entry is committed.
-    pub(crate) fn record_committed(&mut self, now: Instant) {
+    fn record_committed(&mut self, now: Instant) {
         self.is_in_flight = false;
         let elapsed = self
             .waiting_since
@@ -365,14 +365,14 @@ impl SlowestWrite {
     }
 
     /// Records that writes were refused for lack of a quorum, or that their outcome is unknown.
-    pub(crate) fn record_uncommitted(&mut self, now: Instant) {
+    fn record_uncommitted(&mut self, now: Instant) {
         self.waiting_since = Some(self.waiting_since(now).unwrap_or(now));
         self.is_in_flight = false;
         self.last_uncommitted_at = Some(now);
     }
 
     /// How long the slowest write took, or has waited so far.
-    pub(crate) fn get(&self, now: Instant) -> Duration {
+    fn get(&self, now: Instant) -> Duration {
         self.waiting_since(now)
             .map(|since| now.duration_since(since))
             .max(self.recent_slowest(now))
