@@ -74,7 +74,7 @@ jobs:
           sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
           chmod o+rx "$HOME"
 
-      # As root, because the tests of full and frozen disks mount file systems.
+      # As root, because the tests of full disks mount file systems.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
 
   # Enforces the times that the documentation promises.

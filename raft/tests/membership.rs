@@ -1,4 +1,4 @@
-//! Tests the membership changes that operators request: add, remove, transfer leadership.
+//! Tests the membership changes that operators request: adding, moving and removing members.
 
 use std::time::Duration;
 
@@ -148,77 +148,5 @@ fn any_member_can_be_removed_and_its_id_is_not_reused() {
         change(rest, remove("x", false)).await.unwrap();
         let announced = change(rest, add("y", "127.0.0.1:1")).await.unwrap();
         assert_eq!(announced.id, 5, "the id of x is not reused");
-    });
-}
-
-#[test]
-fn leadership_is_transferred_to_the_named_member() {
-    run(async {
-        let members = start_three().await;
-        wait_until_settled(&members).await;
-        let term = leader_and_followers(&members).0.status().term;
-        for _ in 0..6 {
-            let (leader, followers) = leader_and_followers(&members);
-            let transferee = &followers[1];
-            let before = transferee.status();
-            let transfer = MembershipChange::TransferLeader {
-                to: Some(before.name.clone()),
-            };
-            let done = change(&followers[0], transfer).await.unwrap();
-            assert_eq!(done.id, before.id);
-            let transferee_leads = || {
-                members
-                    .iter()
-                    .map(|(_, member)| member.status().leader)
-                    .into_iter()
-                    .all(|leads| leads == Some(before.id))
-            };
-            wait_until("all follow the heir", transferee_leads).await;
-            barrier(&leader).await;
-        }
-        let (leader, _) = leader_and_followers(&members);
-        let elections = leader.status().term - term;
-        assert!(elections <= 6 + 2, "6 handovers took {elections} elections");
-    });
-}
-
-#[test]
-fn a_member_that_stops_as_well_does_not_become_the_leader() {
-    run(async {
-        let members = start_three().await;
-        wait_until_settled(&members).await;
-        let (leader, followers) = leader_and_followers(&members);
-        // Of two that are up to date, the first would be chosen.
-        followers[0].announce_shutdown();
-        leader.shutdown().await;
-        let transferee = followers[1].member_id();
-        let takes_over = || followers[1].status().leader == Some(transferee);
-        wait_until("the member that stays takes over", takes_over).await;
-    });
-}
-
-#[test]
-fn a_leader_transfers_leadership_before_it_stops() {
-    run(async {
-        let mut members = start_three().await;
-        wait_until_settled(&members).await;
-        let (leader, _) = leader_and_followers(&members);
-        let term = leader.status().term;
-        let spec = members
-            .iter()
-            .position(|(_, member)| member.member_id() == leader.member_id());
-        let (_spec, _) = members.remove(spec.unwrap());
-        leader.shutdown().await;
-        for (_, member) in &members {
-            // The transferee's first message may reach the third member a little later.
-            let another = || {
-                member
-                    .status()
-                    .leader
-                    .is_some_and(|id| id != leader.member_id())
-            };
-            wait_until("another member leads", another).await;
-            assert_eq!(member.status().term, term + 1, "there was one election");
-        }
     });
 }

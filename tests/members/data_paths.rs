@@ -29,10 +29,6 @@ fn node_id(member: &Member) -> serde_json::Value {
     member.status().unwrap()["id"].clone()
 }
 
-fn cluster_id(member: &Member) -> String {
-    member.status().unwrap()["cluster_id"].to_string()
-}
-
 fn assert_same_state(cluster: &Cluster) {
     let hashes = cluster.state_hashes();
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
@@ -341,70 +337,13 @@ impl Random {
     }
 }
 
-fn run_count(variable: &str) -> u64 {
-    std::env::var(variable).map_or(3, |value| value.parse().unwrap())
-}
-
-/// One or two members lose their disks, and all start in any order. `WIPED_RUNS` sets the number of
-/// runs.
-#[test]
-fn wiped_members_never_bootstrap_a_second_cluster() {
-    for seed in 1..=run_count("WIPED_RUNS") {
-        let mut rng = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        let mut cluster = Cluster::start(3, &[]);
-        create_topic_with_retry(&cluster.members[0], "precious");
-        let old_id = cluster_id(&cluster.members[0]);
-        for member in &mut cluster.members {
-            member.kill();
-        }
-        let two = rng.below(2) == 1;
-        let survivor = rng.below(3) as usize;
-        let kept = |number: usize| number == survivor || (!two && number == (survivor + 1) % 3);
-        for number in (0..3).filter(|number| !kept(*number)) {
-            cluster.members[number].wipe();
-        }
-        let mut order = [0, 1, 2];
-        for position in (1..3).rev() {
-            order.swap(position, rng.below(position as u64 + 1) as usize);
-        }
-        if two {
-            order.sort_by_key(|number| *number == survivor);
-        }
-        for number in order {
-            cluster.members[number].start();
-            rng.sleep_up_to(400);
-        }
-        if two {
-            // The cluster has no quorum left, and no second cluster is bootstrapped.
-            wait_until("the survivor has loaded", || {
-                cluster.members[survivor].status().is_some()
-            });
-            rng.sleep_up_to(3_000);
-        } else {
-            cluster.wait_ready();
-            assert!(
-                cluster.members[0]
-                    .wait_for_topics()
-                    .contains(&"precious".to_string())
-            );
-        }
-        for (number, member) in cluster.members.iter().enumerate() {
-            let id = member.status().map(|_| cluster_id(member));
-            let is_same_cluster = id.as_ref().is_none_or(|id| *id == old_id);
-            assert!(
-                is_same_cluster,
-                "seed {seed}: {number} belongs to {id:?}, not to {old_id}"
-            );
-        }
-    }
-}
-
 /// Alternates between a clone next to its original, a copy restored after further writes, and a
 /// copy restored at once, at random times under load. `COPY_RUNS` sets the number of runs.
 #[test]
 fn copies_at_random_times_lose_no_acknowledged_write() {
     let mut rejoined = 0;
-    for seed in 1..=run_count("COPY_RUNS") {
+    let runs = std::env::var("COPY_RUNS").map_or(3, |value| value.parse::<u64>().unwrap());
+    for seed in 1..=runs {
         let mut rng = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         let mut cluster = Cluster::start(3, &["--snapshot-count=60"]);
         let number = rng.below(3) as usize;

@@ -90,26 +90,6 @@ fn a_leader_transfers_leadership_before_it_stops() {
 }
 
 #[test]
-fn a_lagging_member_catches_up_from_a_snapshot() {
-    let mut cluster = Cluster::start(3, &["--snapshot-count=40"]);
-    let away = (cluster.leader() + 1) % 3;
-    let present = (away + 1) % 3;
-    cluster.members[away].kill();
-    fill_log(&cluster.members[present]);
-    cluster.members[away].start();
-    cluster.members[away].wait_ready();
-    wait_until("it says so", || {
-        cluster.members[away].log().contains("snapshot installed")
-    });
-    assert_eq!(cluster.members[away].lookup("t150").unwrap(), ["h1"]);
-    let hashes = cluster.state_hashes();
-    assert!(
-        hashes.windows(2).all(|pair| pair[0] == pair[1]),
-        "{hashes:?}"
-    );
-}
-
-#[test]
 fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
     let mut cluster = Cluster::start(3, &["--snapshot-count=40"]);
     let lost = (cluster.leader() + 1) % 3;

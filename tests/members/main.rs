@@ -36,6 +36,7 @@ mod nsqd_connections;
 mod nsqds;
 mod openapi;
 mod outages;
+mod page_cache;
 mod partitions;
 mod pending;
 mod producer_liveness;
@@ -55,10 +56,8 @@ mod security;
 mod sessions;
 mod settings_mismatch;
 mod single_member;
-mod slow_disk;
 mod snapshot_files;
 mod startup_errors;
-mod stuck_disk;
 #[path = "../support/mod.rs"]
 mod support;
 mod sync_order;

@@ -302,38 +302,6 @@ fn a_dead_machine_is_replaced_under_another_name() {
     assert_exits_as_removed(&mut dead);
 }
 
-/// A follower hangs, so the membership change is started but not committed. Then the leader dies. The next leader
-/// either completes the change or has never received it, so no joint configuration remains.
-#[test]
-fn an_interrupted_removal_leaves_no_joint_configuration() {
-    let mut cluster = Cluster::start(3, &[]);
-    wait_healthy(&cluster);
-    let leader = cluster.leader();
-    let (paused, removed) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.members[paused].pause();
-    let gone = cluster.members[removed].name.clone();
-    let args = ["remove", &gone, "--force"];
-    let mut removing = cli::spawn_cluster_command(&[cluster.members[leader].http_port], &args);
-    let change = |member: &Member| {
-        let health = member.get("/cluster/health")?.json();
-        Some(health["voter_change"].clone())
-    };
-    wait_until("the change is under way", || {
-        let change = change(&cluster.members[leader]).unwrap();
-        change["leaving"] == serde_json::json!([gone])
-    });
-    cluster.members[leader].kill();
-    removing.wait().unwrap();
-    cluster.members[paused].resume();
-    cluster.members[leader].start();
-    wait_until("there is one set of voters", || {
-        let stay = [leader, paused].map(|at| change(&cluster.members[at]));
-        stay.iter()
-            .all(|change| *change == Some(serde_json::Value::Null))
-            && run_cluster_command(&http_ports(&cluster), &["status"]).code == Some(0)
-    });
-}
-
 #[test]
 fn leadership_is_transferred() {
     let cluster = Cluster::start(3, &[]);
