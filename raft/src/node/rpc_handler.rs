@@ -37,6 +37,7 @@ use crate::peer::message::{
 use crate::peer::rate_limit::LogRateLimiter;
 use crate::peer::server::RpcService;
 use crate::peer::verifier::PeerVerifier;
+use crate::read::barrier::LEADER_ROUND_TRIPS;
 use crate::types::{LeaderId, PeerNode, Raft, TypeConfig, Vote};
 use crate::write::requests::is_expired;
 use crate::write::resource_limits::SpaceLevel;
@@ -584,7 +585,7 @@ impl Node {
         let is_confirmed = self.is_quorum_with(from)
             || self
                 .barrier
-                .wait_for_next_round(self.view.rpc_timeout())
+                .wait_for_next_round(LEADER_ROUND_TRIPS * self.view.rpc_timeout())
                 .await
                 .is_ok();
         is_confirmed.then(|| ReadIndexResponse {

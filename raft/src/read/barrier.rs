@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Result};
 use crate::tasks::Tasks;
 
-pub(crate) use read_index::{ReadIndexClient, ReadIndexSource};
+pub(crate) use read_index::{LEADER_ROUND_TRIPS, ReadIndexClient, ReadIndexSource};
 
 /// Pause after the first failed round. A leadership transfer takes only a few milliseconds, so the pause starts short
 /// and grows while rounds fail.

@@ -292,6 +292,22 @@ fn a_leader_that_cannot_commit_in_time_steps_down() {
     }
 }
 
+/// A follower's read takes two or three round trips here, each of which is shorter than the election timeout.
+#[test]
+fn followers_serve_reads_in_a_distant_cluster_of_five() {
+    play(|world, leader, followers: [HostId; 4]| {
+        world.is_idle = true;
+        for follower in followers {
+            world.break_link(leader, follower, LinkFault::Delay(150));
+        }
+        for follower in followers {
+            let read = world.read(follower, 4 * CLIENT_TIMEOUT);
+            assert_eq!(world.wait_for(read), Some(true));
+        }
+        assert_eq!(world.leader().unwrap().0, leader);
+    });
+}
+
 #[test]
 fn a_dead_leader_is_replaced_after_its_lease() {
     play(|world, leader, [a, b]| {

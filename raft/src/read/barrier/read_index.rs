@@ -37,6 +37,9 @@ use crate::types::{LeaderId, PeerNode};
 /// the duration of a round.
 const HEDGE_DELAY: Duration = Duration::from_millis(5);
 
+/// The round trips that a leader may need to confirm a follower's read: the round in progress, and the next one.
+pub(crate) const LEADER_ROUND_TRIPS: u32 = 2;
+
 type ConfirmationFuture<'a> = Pin<Box<dyn Future<Output = Option<MemberId>> + Send + 'a>>;
 
 /// Obtains read indexes for one member, whether it leads or follows.
@@ -124,7 +127,14 @@ impl ReadIndexClient {
         wants_lease: bool,
     ) -> Option<(u64, bool)> {
         let (id, node) = (leader.node_id, self.source.view.node(leader.node_id)?);
-        let (requested_at, timeout) = (Instant::now(), self.source.view.rpc_timeout());
+        let (requested_at, rpc_timeout) = (Instant::now(), self.source.view.rpc_timeout());
+        // Unless the leader and this member are a quorum, the leader has to ask other voters before it responds.
+        let pair = BTreeSet::from([id, self.source.view.own_id()]);
+        let timeout = if self.source.is_quorum(&pair) {
+            rpc_timeout
+        } else {
+            (1 + LEADER_ROUND_TRIPS) * rpc_timeout
+        };
         let response = if wants_lease {
             self.peers
                 .call(id, &node, LeaseRequest { leader }, timeout)
@@ -145,7 +155,7 @@ impl ReadIndexClient {
                 is_lease_granted,
             })) => {
                 // The response may have sat in the socket buffer while this process was suspended.
-                if requested_at.elapsed() < timeout {
+                if requested_at.elapsed() < rpc_timeout {
                     self.clock.adopt(read_index.time);
                 }
                 Some((read_index.index, is_lease_granted))
