@@ -23,12 +23,41 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between checks that fail.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The alarm is raised once all checks under one leader have failed for this long, which is longer than a handover or a
+/// The alarm is raised once checks under one leader have kept failing for this long, which is longer than a handover or a
 /// burst of registrations takes.
 const MIN_FAILURE_PERIOD: Duration = Duration::from_secs(3);
 
+/// Checks must succeed for this long to end a series of failures. With a slow disk, only some of them fail.
+const MIN_SUCCESS_PERIOD: Duration = Duration::from_secs(3);
+
 /// The lower bound of the timeout of a check. It is about as long as clients wait.
 const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A series of failed checks.
+struct Failures {
+    first_at: Instant,
+    last_at: Instant,
+    last: Alarm,
+}
+
+impl Failures {
+    /// Adds the result of a check. Returns `None` if no series is in progress.
+    fn update(earlier: Option<Failures>, result: Result<(), Alarm>) -> Option<Failures> {
+        let now = Instant::now();
+        match result {
+            Ok(()) => earlier.filter(|earlier| now < earlier.last_at + MIN_SUCCESS_PERIOD),
+            Err(last) => Some(Failures {
+                first_at: earlier.map_or(now, |earlier| earlier.first_at),
+                last_at: now,
+                last,
+            }),
+        }
+    }
+
+    fn alarm(&self) -> Option<Alarm> {
+        (self.last_at >= self.first_at + MIN_FAILURE_PERIOD).then(|| self.last.clone())
+    }
+}
 
 /// Checks one member.
 pub(crate) struct SelfCheck {
@@ -43,24 +72,20 @@ pub(crate) struct SelfCheck {
 impl SelfCheck {
     /// Runs for as long as the member does.
     pub(crate) async fn run(self) {
-        let (mut first_failure, mut committed_events) = (None, 0);
+        let (mut failures, mut previous_leader, mut committed_events) = (None, None, 0);
         loop {
             // The lack of a leader, and a learner that catches up, are reported as problems of their own.
             let is_voter = self.view.voters().contains(&self.view.own_id());
             let leader = self.view.confirmed_leader().filter(|_| is_voter);
-            let failure = match leader {
-                Some(_) => self.check(&mut committed_events).await.err(),
-                None => None,
-            };
-            first_failure = failure.as_ref().map(|_| {
-                let earlier = first_failure.filter(|(under, _)| *under == leader);
-                earlier.unwrap_or((leader, Instant::now()))
-            });
-            let is_lasting =
-                first_failure.is_some_and(|(_, at)| at.elapsed() >= MIN_FAILURE_PERIOD);
-            self.reports
-                .set_alarm(AlarmSource::SelfCheck, failure.filter(|_| is_lasting));
-            let pause = first_failure.map_or(CHECK_INTERVAL, |_| RETRY_INTERVAL);
+            if std::mem::replace(&mut previous_leader, leader) != leader {
+                failures = None;
+            }
+            if leader.is_some() {
+                failures = Failures::update(failures, self.check(&mut committed_events).await);
+            }
+            let alarm = failures.as_ref().and_then(Failures::alarm);
+            self.reports.set_alarm(AlarmSource::SelfCheck, alarm);
+            let pause = failures.as_ref().map_or(CHECK_INTERVAL, |_| RETRY_INTERVAL);
             tokio::time::sleep(pause).await;
         }
     }

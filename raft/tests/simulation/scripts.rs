@@ -308,6 +308,19 @@ fn followers_serve_reads_in_a_distant_cluster_of_five() {
     });
 }
 
+/// With such a disk, a request that waits for one sync succeeds, and a request that waits for two fails.
+#[test]
+fn health_is_true_while_only_some_requests_fail_at_a_slow_follower() {
+    play(|world, _, [slow, _]| {
+        world.slow_disk(slow, 700);
+        world.run_for(HEALTH_DELAY);
+        for _ in 0..10 {
+            world.require_true_health();
+            world.run_for(SECOND / 2);
+        }
+    });
+}
+
 #[test]
 fn a_dead_leader_is_replaced_after_its_lease() {
     play(|world, leader, [a, b]| {
