@@ -147,8 +147,9 @@ fn the_printed_commands_reach_a_secure_cluster() {
         let output = Command::new("sh").args(["-c", &command]).output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    let status = run("raftlookupd status ", "");
-    assert!(status.contains("n3"), "{status}");
+    wait_until("status shows the last member", || {
+        run("raftlookupd status ", "").contains("n3")
+    });
     if Command::new("curl").arg("--version").output().is_err() {
         skip("install curl");
     } else {
