@@ -59,17 +59,19 @@ impl FetchReadIndex for ReadIndexClient {
         let leader = self.source.voted_for()?;
         let requested_at = Instant::now();
         let wants_lease = self.use_leases && self.source.read_state.hold_vote(leader);
+        let is_committed = self.source.committed_leader().is_some();
         let (index, is_lease_granted) = if leader.node_id == self.source.view.own_id() {
             (
                 self.confirm_with_quorum(leader, wants_lease).await?,
                 wants_lease,
             )
-        } else if self.source.committed_leader().is_some() {
+        } else if is_committed && self.is_quorum_with(leader.node_id) {
             self.request_from_leader(leader, wants_lease).await?
         } else {
-            // The leader may have been replaced while this member was down.
+            // The leader may have been replaced while this member was down. In a larger cluster, the request may also
+            // take longer than an election.
             tokio::select! {
-                response = self.request_from_leader(leader, false) => response?,
+                response = self.request_from_leader(leader, wants_lease && is_committed) => response?,
                 () = self.source.view.wait_for_other_leader(Some(leader.node_id)) => return None,
             }
         };
@@ -120,6 +122,12 @@ impl ReadIndexClient {
         }
     }
 
+    /// Whether this member and one other are a quorum.
+    fn is_quorum_with(&self, other: MemberId) -> bool {
+        let pair = BTreeSet::from([other, self.source.view.own_id()]);
+        self.source.is_quorum(&pair)
+    }
+
     /// Returns the leader's read index, and whether it comes with a lease.
     async fn request_from_leader(
         &self,
@@ -129,8 +137,7 @@ impl ReadIndexClient {
         let (id, node) = (leader.node_id, self.source.view.node(leader.node_id)?);
         let (requested_at, rpc_timeout) = (Instant::now(), self.source.view.rpc_timeout());
         // Unless the leader and this member are a quorum, the leader has to ask other voters before it responds.
-        let pair = BTreeSet::from([id, self.source.view.own_id()]);
-        let timeout = if self.source.is_quorum(&pair) {
+        let timeout = if self.is_quorum_with(id) {
             rpc_timeout
         } else {
             (1 + LEADER_ROUND_TRIPS) * rpc_timeout
