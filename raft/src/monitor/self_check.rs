@@ -27,6 +27,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// burst of registrations takes.
 const MIN_FAILURE_PERIOD: Duration = Duration::from_secs(3);
 
+/// Fewer failures in that time may be unrelated.
+const MIN_FAILURES: u32 = 3;
+
 /// Checks must succeed for this long to end a series of failures. With a slow disk, only some of them fail.
 const MIN_SUCCESS_PERIOD: Duration = Duration::from_secs(3);
 
@@ -35,6 +38,7 @@ const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A series of failed checks.
 struct Failures {
+    count: u32,
     first_at: Instant,
     last_at: Instant,
     last: Alarm,
@@ -47,6 +51,9 @@ impl Failures {
         match result {
             Ok(()) => earlier.filter(|earlier| now < earlier.last_at + MIN_SUCCESS_PERIOD),
             Err(last) => Some(Failures {
+                count: earlier
+                    .as_ref()
+                    .map_or(1, |earlier| earlier.count.saturating_add(1)),
                 first_at: earlier.map_or(now, |earlier| earlier.first_at),
                 last_at: now,
                 last,
@@ -55,7 +62,8 @@ impl Failures {
     }
 
     fn alarm(&self) -> Option<Alarm> {
-        (self.last_at >= self.first_at + MIN_FAILURE_PERIOD).then(|| self.last.clone())
+        let is_lasting = self.last_at >= self.first_at + MIN_FAILURE_PERIOD;
+        (is_lasting && self.count >= MIN_FAILURES).then(|| self.last.clone())
     }
 }
 
