@@ -30,10 +30,10 @@
 //! | A member that starts with an uncommitted vote for itself neither leads nor campaigns. | `durable_index`, relearning | `an_uncommitted_vote_makes_no_leader_at_the_start` |
 //! | A leader steps down for an uncommitted vote in a higher term. | `network::adoptable_vote` | `a_leader_steps_down_for_an_uncommitted_higher_vote` |
 //! | `client_write` returns only after `apply`, and the core keeps running while `apply` waits. So entries may be reported as flushed early. | `durable_index` | `a_committed_write_is_not_acknowledged_before_it_is_applied` |
-//! | An AppendEntries call that is dropped after one heartbeat interval is repeated on the same connection object. | `replication` | `slow_links_only_add_latency` in `tests/members/partitions.rs` |
-//! | Only the metadata of a built snapshot is used. The snapshot for a follower comes from `get_current_snapshot`. | `state_machine` | `a_lagging_member_catches_up_from_a_snapshot` in `tests/members/failover.rs` |
+//! | An AppendEntries call that is dropped after one heartbeat interval is repeated on the same connection object. | `replication` | `slow_members_elect_a_leader_that_stays` in `raft/tests/simulation/scripts.rs` |
+//! | Only the metadata of a built snapshot is used. The snapshot for a follower comes from `get_current_snapshot`. | `state_machine` | `a_member_that_lost_its_disk_rejoins_as_a_new_one` in `tests/members/failover.rs` |
 //! | A built snapshot without a position is ignored, and the next trigger builds another. | postponed snapshots | `a_lack_of_file_descriptors_postpones_snapshots_and_scrubs` in `tests/members/snapshot_files.rs` |
-//! | Setting the new voters again completes a joint configuration that was interrupted. | `membership::changes` | `an_interrupted_removal_leaves_no_joint_configuration` in `tests/members/membership.rs` |
+//! | Setting the new voters again completes a joint configuration that was interrupted. | `membership::changes` | `an_interrupted_removal_leaves_no_joint_configuration` in `raft/tests/simulation/scripts.rs` |
 //! | After `SetNodes`, replication to that member restarts with its new address and instance. | joining and moving members | `a_member_joins_only_once_it_is_announced` in `raft/tests/membership.rs` |
 //! | The serde encodings of its entries, votes, memberships and messages do not change. | stored data, rolling upgrades | `golden_bytes` |
 
