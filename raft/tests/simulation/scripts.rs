@@ -236,7 +236,7 @@ fn a_follower_that_returns_does_not_depose_the_leader() {
             &|world| {
                 [leader, other]
                     .into_iter()
-                    .for_each(|host| world.break_link(host, follower, LinkFault::Cut))
+                    .for_each(|host| world.break_link(host, follower, LinkFault::Cut));
             },
         ];
         for fault in faults {
