@@ -1,5 +1,7 @@
 //! Plays fixed histories. A quotation above a test is a simpler rule that loses liveness in its history.
 
+use std::time::Duration;
+
 use raftlookupd_raft::NodeHandle;
 
 use super::context::{FOREVER, HostId, SECOND, Time, between, now};
@@ -266,10 +268,9 @@ fn slow_members_elect_a_leader_that_stays() {
             let term = world.term(a);
             world.run_for(RECOVERY_TIMEOUT);
             assert_eq!(world.term(a), term);
-            assert_eq!(
-                world.wait_for(world.write(a, 10 * CLIENT_TIMEOUT)),
-                Some(true)
-            );
+            // A write waits for a barrier, the batch before it and its own batch, which take up to two seconds each.
+            let write = world.write(a, Duration::from_millis(RECOVERY_TIMEOUT));
+            assert_eq!(world.wait_for(write), Some(true));
         });
     }
 }
