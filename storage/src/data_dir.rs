@@ -177,7 +177,7 @@ impl Store {
         // From here on, existing files are changed.
         let hard_state = layout::open_hard_state(data_path)?;
         snapshots.prepare()?;
-        let (log, log_was_repaired) = RaftLog::open(&gate, disk, hard_state, log)?;
+        let (log, log_was_repaired) = RaftLog::open(&gate, disk.clone(), hard_state, log)?;
         let mut tables_lost_reason = layout
             .tables_missing
             .then(|| loading::REASON_MISSING.into());
@@ -191,7 +191,7 @@ impl Store {
             }
             opened => opened?,
         };
-        let sync_thread = log.start_sync_thread()?;
+        let sync_thread = log.start_sync_thread(&*disk)?;
         Ok(Store {
             data_path: data_path.to_path_buf(),
             log,

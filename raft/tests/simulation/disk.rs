@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use raftlookupd_storage::wal::{Disk, JoinWorker, SyncWorker};
+use raftlookupd_storage::wal::{Disk, JoinWorker, SyncClock, SyncWorker};
 use tokio::runtime::Handle;
 
 use super::context::{Time, now};
@@ -146,7 +146,7 @@ impl SimulatedDisk {
     }
 }
 
-impl Disk for SimulatedDisk {
+impl SyncClock for SimulatedDisk {
     fn now(&self) -> Instant {
         self.epoch + Duration::from_millis(self.state.lock().now)
     }
@@ -160,7 +160,9 @@ impl Disk for SimulatedDisk {
             self.state.lock().sync_started_at = None;
         }
     }
+}
 
+impl Disk for SimulatedDisk {
     fn start_worker(&self, worker: SyncWorker) -> io::Result<JoinWorker> {
         *self.worker.lock() = Some(worker);
         let slot = self.worker.clone();

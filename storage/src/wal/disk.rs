@@ -4,6 +4,7 @@ use std::io;
 use std::thread::Builder;
 use std::time::Instant;
 
+use super::sync_clock::SyncClock;
 use super::sync_thread::SyncWorker;
 use crate::error::Result;
 
@@ -12,13 +13,7 @@ use crate::error::Result;
 pub type JoinWorker = Box<dyn FnOnce() -> std::thread::Result<Result<()>> + Send + Sync>;
 
 /// Decides when the log is written, and how long a sync appears to take. The files are always real.
-pub trait Disk: Send + Sync {
-    /// The time by which syncs are measured and scheduled.
-    fn now(&self) -> Instant;
-
-    /// Called at the start of each measured sync. It may block, and the sync then takes that much longer.
-    fn before_sync(&self) {}
-
+pub trait Disk: SyncClock {
     /// Starts to run the jobs of a log.
     ///
     /// # Errors
@@ -29,11 +24,13 @@ pub trait Disk: Send + Sync {
 /// Uses the system's clock, and a thread for each log.
 pub struct SystemDisk;
 
-impl Disk for SystemDisk {
+impl SyncClock for SystemDisk {
     fn now(&self) -> Instant {
         Instant::now()
     }
+}
 
+impl Disk for SystemDisk {
     fn start_worker(&self, worker: SyncWorker) -> io::Result<JoinWorker> {
         let thread = Builder::new()
             .name("log-sync".into())

@@ -23,6 +23,7 @@ use crate::wal::recovery;
 use crate::wal::recovery::{FindCoveringSnapshot, RecoveredLog, ScannedLog};
 use crate::wal::shared::SharedLog;
 use crate::wal::state::{EntryLocation, QueuedWrite};
+use crate::wal::sync_clock::SyncClock;
 use crate::wal::sync_thread::SyncWorker;
 
 /// The log of one member. Clones share it.
@@ -65,7 +66,7 @@ impl RaftLog {
     /// there was such damage.
     pub(crate) fn open(
         gate: &WriteGate,
-        disk: Arc<dyn Disk>,
+        clock: Arc<dyn SyncClock>,
         hard_state: HardStateFile,
         log: ScannedLog,
     ) -> Result<(RaftLog, bool)> {
@@ -78,7 +79,7 @@ impl RaftLog {
             damage,
         } = recovered;
         let shared = Arc::new(SharedLog::new(
-            gate, disk, hard_state, state, segments, writer,
+            gate, clock, hard_state, state, segments, writer,
         ));
         let log = RaftLog { shared };
         let Some(damage) = damage else {
@@ -97,9 +98,9 @@ impl RaftLog {
     }
 
     /// Starts the thread that writes all changes.
-    pub(crate) fn start_sync_thread(&self) -> Result<JoinWorker> {
+    pub(crate) fn start_sync_thread(&self, disk: &dyn Disk) -> Result<JoinWorker> {
         let worker = SyncWorker::new(self.shared.clone());
-        let started = self.shared.disk.start_worker(worker);
+        let started = disk.start_worker(worker);
         started.map_err(Error::io(
             "start a thread for",
             self.shared.gate.data_path(),

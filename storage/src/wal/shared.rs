@@ -10,18 +10,18 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::error::{Error, Result};
 use crate::fs::write_gate::WriteGate;
-use crate::wal::disk::Disk;
 use crate::wal::hard_state::HardStateFile;
 use crate::wal::record::Record;
 use crate::wal::segments::Segments;
 use crate::wal::shared::writer::Writer;
 use crate::wal::state::{EntryLocation, LogState, QueuedWrite, SegmentLocation};
+use crate::wal::sync_clock::SyncClock;
 use crate::wal::sync_timer::SyncTimer;
 
 /// The parts of an open log, each behind its lock.
 pub(super) struct SharedLog {
     pub(super) gate: WriteGate,
-    pub(super) disk: Arc<dyn Disk>,
+    pub(super) clock: Arc<dyn SyncClock>,
     pub(super) hard_state: HardStateFile,
     pub(super) segments: Segments,
     pub(super) sync_timer: SyncTimer,
@@ -39,7 +39,7 @@ pub(super) struct SharedLog {
 impl SharedLog {
     pub(super) fn new(
         gate: &WriteGate,
-        disk: Arc<dyn Disk>,
+        clock: Arc<dyn SyncClock>,
         hard_state: HardStateFile,
         state: LogState,
         segments: Segments,
@@ -49,8 +49,8 @@ impl SharedLog {
             gate: gate.clone(),
             hard_state,
             segments,
-            sync_timer: SyncTimer::new(disk.clone()),
-            disk,
+            sync_timer: SyncTimer::new(clock.clone()),
+            clock,
             writer: Mutex::new(writer),
             state: Mutex::new(state),
             wakeup: Condvar::new(),

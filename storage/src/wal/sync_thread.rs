@@ -70,7 +70,7 @@ impl Drop for SyncWorker {
 impl SyncWorker {
     pub(super) fn new(shared: Arc<SharedLog>) -> SyncWorker {
         let durable_index = shared.writer.lock().durable_index();
-        let now = shared.disk.now();
+        let now = shared.clock.now();
         SyncWorker {
             shared,
             hard_state_due: now + HARD_STATE_INTERVAL,
@@ -137,7 +137,7 @@ impl SyncWorker {
 
     fn next(&self, state: &mut LogState) -> Next {
         let run = |job| Next::Run(SyncJob(job));
-        let now = self.shared.disk.now();
+        let now = self.shared.clock.now();
         let is_writable = self.shared.gate.check_open().is_ok();
         let save_due =
             (is_writable && self.needs_hard_state_write()).then_some(self.hard_state_due);
@@ -196,14 +196,14 @@ impl SyncWorker {
             result = result.and_then(|()| writer.flush(&self.shared));
         } else {
             result = result.and_then(|()| writer.sync(&self.shared));
-            self.linger_deadline = self.shared.disk.now() + COMMIT_LINGER_PERIOD;
+            self.linger_deadline = self.shared.clock.now() + COMMIT_LINGER_PERIOD;
         }
         if !self
             .shared
             .hard_state
             .is_durable_index_below(self.durable_index)
         {
-            self.hard_state_due = self.shared.disk.now() + HARD_STATE_INTERVAL;
+            self.hard_state_due = self.shared.clock.now() + HARD_STATE_INTERVAL;
         }
         self.durable_index = writer.durable_index();
         drop(writer);
@@ -237,7 +237,7 @@ impl SyncWorker {
             }
         });
         // Also postponed after a failure: syncs come first.
-        self.hard_state_due = self.shared.disk.now() + HARD_STATE_INTERVAL;
+        self.hard_state_due = self.shared.clock.now() + HARD_STATE_INTERVAL;
         result
     }
 

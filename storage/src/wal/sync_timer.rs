@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::histogram::{Histogram, HistogramSnapshot, LATENCY_BUCKETS_MICROS};
-use crate::wal::disk::Disk;
+use crate::wal::sync_clock::SyncClock;
 use crate::wal::sync_estimate::SyncEstimate;
 
 /// A sync that takes longer is logged.
@@ -15,7 +15,7 @@ const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Times the syncs of segments, of which only one runs at a time. The estimate also includes syncs of the hard state.
 pub(super) struct SyncTimer {
-    disk: Arc<dyn Disk>,
+    clock: Arc<dyn SyncClock>,
     created_at: Instant,
     /// Microseconds from `created_at` to the start of the running sync, plus one; 0 if none is running.
     sync_start_micros: AtomicU64,
@@ -24,10 +24,10 @@ pub(super) struct SyncTimer {
 }
 
 impl SyncTimer {
-    pub(super) fn new(disk: Arc<dyn Disk>) -> SyncTimer {
+    pub(super) fn new(clock: Arc<dyn SyncClock>) -> SyncTimer {
         SyncTimer {
-            created_at: disk.now(),
-            disk,
+            created_at: clock.now(),
+            clock,
             sync_start_micros: AtomicU64::new(0),
             durations: Histogram::new(LATENCY_BUCKETS_MICROS),
             estimate: Mutex::default(),
@@ -36,22 +36,22 @@ impl SyncTimer {
 
     /// Runs a sync and records its duration.
     pub(super) fn measure<T>(&self, sync: impl FnOnce() -> T) -> T {
-        let started = self.disk.now();
+        let started = self.clock.now();
         let since = micros(started.duration_since(self.created_at)).saturating_add(1);
         self.sync_start_micros.store(since, Ordering::Relaxed);
-        self.disk.before_sync();
+        self.clock.before_sync();
         let result = sync();
         self.sync_start_micros.store(0, Ordering::Relaxed);
-        self.record(self.disk.now() - started);
+        self.record(self.clock.now() - started);
         result
     }
 
     /// Runs a write of the hard state, which takes one sync, and adds its duration to the estimate.
     pub(super) fn measure_hard_state_write<T>(&self, write: impl FnOnce() -> T) -> T {
-        let started = self.disk.now();
-        self.disk.before_sync();
+        let started = self.clock.now();
+        self.clock.before_sync();
         let result = write();
-        self.estimate.lock().record(self.disk.now() - started);
+        self.estimate.lock().record(self.clock.now() - started);
         result
     }
 
@@ -62,7 +62,7 @@ impl SyncTimer {
             .load(Ordering::Relaxed)
             .checked_sub(1)?;
         let since = Duration::from_micros(since);
-        Some((self.disk.now() - self.created_at).saturating_sub(since))
+        Some((self.clock.now() - self.created_at).saturating_sub(since))
     }
 
     /// The distribution of sync durations, in microseconds.
