@@ -1,7 +1,6 @@
 //! Handles the requests of peers, by passing them to Raft, the proposer or the membership coordinator. Entries are
 //! acknowledged when they are durable.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -582,7 +581,7 @@ impl Node {
         if !self.barrier.is_verified() {
             return None;
         }
-        let is_confirmed = self.is_quorum_with(from)
+        let is_confirmed = self.read_index_source.is_quorum_with(from)
             || self
                 .barrier
                 .wait_for_next_round(LEADER_ROUND_TRIPS * self.view.rpc_timeout())
@@ -604,7 +603,7 @@ impl Node {
         let read_index = self.read_index(from, leader).await?;
         let is_lease_granted = self.config.read_lease
             && read_state.hold_vote(leader)
-            && (self.is_quorum_with(from)
+            && (self.read_index_source.is_quorum_with(from)
                 || read_state.leases().has_lease_requested_since(received_at))
             && read_state
                 .leases()
@@ -613,11 +612,6 @@ impl Node {
             read_index,
             is_lease_granted,
         })
-    }
-
-    fn is_quorum_with(&self, follower: MemberId) -> bool {
-        let both = BTreeSet::from([self.view.own_id(), follower]);
-        self.read_index_source.is_quorum(&both)
     }
 
     /// This member's status as the leader.

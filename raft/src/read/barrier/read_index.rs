@@ -65,7 +65,7 @@ impl FetchReadIndex for ReadIndexClient {
                 self.confirm_with_quorum(leader, wants_lease).await?,
                 wants_lease,
             )
-        } else if is_committed && self.is_quorum_with(leader.node_id) {
+        } else if is_committed && self.source.is_quorum_with(leader.node_id) {
             self.request_from_leader(leader, wants_lease).await?
         } else {
             // The leader may have been replaced while this member was down. In a larger cluster, the request may also
@@ -122,12 +122,6 @@ impl ReadIndexClient {
         }
     }
 
-    /// Whether this member and one other are a quorum.
-    fn is_quorum_with(&self, other: MemberId) -> bool {
-        let pair = BTreeSet::from([other, self.source.view.own_id()]);
-        self.source.is_quorum(&pair)
-    }
-
     /// Returns the leader's read index, and whether it comes with a lease.
     async fn request_from_leader(
         &self,
@@ -137,7 +131,7 @@ impl ReadIndexClient {
         let (id, node) = (leader.node_id, self.source.view.node(leader.node_id)?);
         let (requested_at, rpc_timeout) = (Instant::now(), self.source.view.rpc_timeout());
         // Unless the leader and this member are a quorum, the leader has to ask other voters before it responds.
-        let timeout = if self.is_quorum_with(id) {
+        let timeout = if self.source.is_quorum_with(id) {
             rpc_timeout
         } else {
             (1 + LEADER_ROUND_TRIPS) * rpc_timeout
@@ -320,6 +314,11 @@ impl ReadIndexSource {
         // No set of members is a quorum while the view does not show the newest membership.
         let is_newest = self.view.membership_index() >= self.read_state.membership_index();
         is_newest && self.view.is_quorum(confirmed)
+    }
+
+    /// Whether this member and one other are a quorum.
+    pub(crate) fn is_quorum_with(&self, other: MemberId) -> bool {
+        self.is_quorum(&BTreeSet::from([self.view.own_id(), other]))
     }
 }
 
