@@ -27,7 +27,7 @@ use crate::types::{LeaderId, LogId, PeerNode, Raft, TypeConfig, Vote};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 const VOTE_TIMEOUT: Duration = Duration::from_millis(300);
-const LEASE: Duration = Duration::from_millis(400);
+const LEASE_DURATION: Duration = Duration::from_millis(400);
 
 type RpcResult<T, E = openraft::error::Infallible> =
     Result<T, RPCError<MemberId, PeerNode, RaftError<MemberId, E>>>;
@@ -112,7 +112,7 @@ impl Fixture {
             enable_elect: false,
             heartbeat_interval: HEARTBEAT_INTERVAL.as_millis() as u64,
             election_timeout_min: VOTE_TIMEOUT.as_millis() as u64,
-            election_timeout_max: LEASE.as_millis() as u64,
+            election_timeout_max: LEASE_DURATION.as_millis() as u64,
             ..Config::default()
         };
         let peers = Arc::<Mutex<PeerState>>::default();
@@ -137,7 +137,7 @@ impl Fixture {
         let mut metrics = fixture.raft.metrics();
         let applied = metrics.wait_for(|metrics| metrics.last_applied == Some(log_id(1)));
         applied.await.unwrap();
-        sleep(2 * LEASE).await;
+        sleep(2 * LEASE_DURATION).await;
         fixture
     }
 
@@ -169,7 +169,7 @@ fn an_election_is_stored_before_it_is_visible_or_announced() {
         let stored = fixture.raft.with_raft_state(move |_| wal.vote().unwrap());
         let stored = stored.await.unwrap().unwrap();
         assert_eq!((stored.term, stored.node_id), (5, 1));
-        sleep(LEASE).await;
+        sleep(LEASE_DURATION).await;
         let expected = (Vote::new(5, 1), Some(5), VOTE_TIMEOUT);
         assert_eq!(fixture.peers.lock().vote_requests, [expected; 2]);
     });
@@ -198,7 +198,7 @@ fn a_follower_denies_votes_until_the_lease_has_expired() {
                 leader_commit: None,
             };
             fixture.raft.append_entries(heartbeat).await.unwrap();
-            sleep(LEASE - margin).await;
+            sleep(LEASE_DURATION - margin).await;
             assert!(!fixture.grants(5, 3).await);
         }
         sleep(2 * margin).await;
@@ -229,7 +229,7 @@ fn heartbeats_are_sent_every_one_and_a_half_intervals() {
 fn an_uncommitted_vote_makes_no_leader_at_the_start() {
     run_in_real_time(async {
         let fixture = Fixture::start(Vote::new(4, 1)).await;
-        sleep(10 * LEASE).await;
+        sleep(10 * LEASE_DURATION).await;
         let expected = (ServerState::Follower, Vote::new(4, 1));
         assert_eq!(fixture.state().await, expected);
     });
@@ -240,7 +240,7 @@ fn a_leader_steps_down_for_an_uncommitted_higher_vote() {
     run_in_real_time(async {
         let fixture = Fixture::start_as_leader().await;
         fixture.peers.lock().higher_vote = Some(Vote::new(5, 2));
-        sleep(LEASE).await;
+        sleep(LEASE_DURATION).await;
         let expected = (ServerState::Follower, Vote::new(5, 2));
         assert_eq!(fixture.state().await, expected);
     });
@@ -257,7 +257,9 @@ fn a_committed_write_is_not_acknowledged_before_it_is_applied() {
             leader_events: Vec::new(),
         };
         let mut response = pin!(fixture.raft.client_write(Arc::new(proposal)));
-        timeout(LEASE, response.as_mut()).await.unwrap_err();
+        timeout(LEASE_DURATION, response.as_mut())
+            .await
+            .unwrap_err();
         let committed = fixture.raft.with_raft_state(|state| state.committed);
         assert_eq!(committed.await.unwrap(), Some(log_id(2)));
         hold.release();
