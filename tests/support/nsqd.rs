@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Result, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
-use super::{back_off, wait_until};
+use super::{WAIT_TIMEOUT, back_off, wait_until};
 
 /// A session of a simulated nsqd.
 pub struct FakeNsqd {
@@ -16,7 +16,7 @@ impl FakeNsqd {
     pub fn connect(port: u16) -> Result<FakeNsqd> {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"  V1")?;
         Ok(FakeNsqd { stream })
     }
@@ -99,7 +99,7 @@ impl FakeNsqd {
 
     /// Closes the session with a long timeout, because the member may be paused.
     pub fn disconnect_with_long_timeout(self) {
-        let _ = self.set_timeout(Duration::from_secs(10));
+        let _ = self.set_timeout(WAIT_TIMEOUT);
         self.disconnect();
     }
 }
