@@ -135,12 +135,15 @@ fn prometheus_finds_the_nsqds() {
 
 #[test]
 fn each_alert_fires_when_it_should() {
-    let tests = deploy_path("prometheus/alerts_test.yml");
-    if let Some(tested) = promtool(&["test", "rules", tests.to_str().unwrap()], "") {
-        assert_passed(&tested);
+    let mut tests = String::new();
+    for file in ["alerts_test.yml", "alerts_long_test.yml"] {
+        let path = deploy_path(&format!("prometheus/{file}"));
+        if let Some(tested) = promtool(&["test", "rules", path.to_str().unwrap()], "") {
+            assert_passed(&tested);
+        }
+        tests += &std::fs::read_to_string(path).unwrap();
     }
     let alerts = std::fs::read_to_string(deploy_path("prometheus/alerts.yml")).unwrap();
-    let tests = std::fs::read_to_string(tests).unwrap();
     let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/monitoring.md");
     let guide = std::fs::read_to_string(guide).unwrap();
     let names: Vec<&str> = alerts
