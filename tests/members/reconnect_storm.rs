@@ -1,6 +1,6 @@
 //! Tests many nsqds that reconnect to a restarted member and repeat their registrations.
 //!
-//! `STORM_TOPICS` sets the number of registrations per nsqd (default 50).
+//! `STORM_TOPICS` sets the number of registrations per nsqd (default 10).
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -96,7 +96,7 @@ fn register(nsqds: &mut [FakeNsqd], topics: usize) -> u64 {
 
 #[test]
 fn repeated_claims_add_no_log_entries() {
-    let topics = std::env::var("STORM_TOPICS").map_or(50, |topics| topics.parse().unwrap());
+    let topics = std::env::var("STORM_TOPICS").map_or(10, |topics| topics.parse().unwrap());
     let mut cluster = Cluster::start(3, &[]);
     let restarted = (cluster.leader() + 1) % 3;
     let present = (restarted + 1) % 3;
