@@ -123,7 +123,7 @@ impl World {
             .find(|host| !self.voters.contains(host));
         let may_change = self.pending_change.is_none();
         match (step, spare) {
-            (Step::Break(fault), _) => self.break_for_a_while(fault),
+            (Step::Break(fault), _) => self.break_for_a_while(self.choose_victim(), fault),
             (Step::Transfer, _) => self.transfer_leadership(at, host),
             (Step::Add, Some(spare)) if may_change => self.add(at, spare),
             (Step::Remove, _) if may_change && self.voters.len() > 2 => self.remove(at, host),
@@ -147,8 +147,7 @@ impl World {
         leader.map_or_else(|| self.any_voter(), |(leader, _)| leader)
     }
 
-    fn break_for_a_while(&mut self, fault: Fault) {
-        let host = self.choose_victim();
+    fn break_for_a_while(&mut self, host: HostId, fault: Fault) {
         self.inject(host, fault);
         let duration = choose(&[between(1..=SECOND), between(SECOND..=8 * SECOND), FOREVER]);
         self.hosts[host].repair_at = Some(now() + duration);
@@ -203,6 +202,11 @@ impl World {
         }
         for _ in 0..between(0..=2) {
             self.take_step(Step::Break(choose(faults)), faults);
+        }
+        // Hosts that share a hypervisor fail together, before the leader can notice either failure.
+        if one_in(2) {
+            let neighbour = self.any_voter();
+            self.break_for_a_while(neighbour, choose(&[Fault::Crash, Fault::Pause]));
         }
         if is_restored {
             self.restore(host);
