@@ -224,8 +224,9 @@ impl NodeHandle {
     /// Changes the membership. The request is forwarded to the leader.
     ///
     /// # Errors
-    /// [`Error::UnknownMember`] or [`Error::ChangeRejected`], with the reason, if nothing was changed;
-    /// [`Error::NoQuorum`] if no leader was found in time; [`Error::OutcomeUnknown`] if the leader did not respond.
+    /// [`Error::UnknownMember`] or [`Error::ChangeRejected`], with the reason, if the leader refused the last attempt,
+    /// although an earlier attempt whose response was lost may have taken effect; [`Error::NoQuorum`] if no leader was
+    /// found in time; [`Error::OutcomeUnknown`] if the leader did not respond.
     pub async fn change_membership(
         &self,
         change: MembershipChange,

@@ -72,7 +72,7 @@ pub(crate) enum CallError {
     /// The peer's version does not know the request. Nothing was sent.
     #[error("it runs an older version, which does not know this request")]
     Unsupported,
-    /// The peer responded with an error. The call had no effect.
+    /// The peer responded with an error. The call may have had an effect: see [`RemoteError`].
     #[error("{0}")]
     Remote(RemoteError),
 }
@@ -108,14 +108,14 @@ pub(crate) struct PeerClient {
 impl PeerClient {
     /// Creates a client that presents this identity in its handshakes.
     pub(crate) fn new(
-        me: Arc<LocalIdentity>,
+        local: Arc<LocalIdentity>,
         connector: Arc<Connector>,
         verifier: Arc<PeerVerifier>,
     ) -> Self {
         let contacts = Arc::<Contacts>::default();
         PeerClient {
-            pool: Pool::new(me.clone(), connector.clone(), verifier, contacts.clone()),
-            local: me,
+            pool: Pool::new(local.clone(), connector.clone(), verifier, contacts.clone()),
+            local,
             connector,
             contacts,
             refusal_log_limiter: Arc::default(),
@@ -133,9 +133,12 @@ impl PeerClient {
 
     /// A client that stores nothing about the peers it reaches.
     #[cfg(test)]
-    pub(crate) fn without_storage(me: Arc<LocalIdentity>, connector: Arc<Connector>) -> Self {
-        let verifier = Arc::new(PeerVerifier::without_storage(me.clone(), connector.clone()));
-        PeerClient::new(me, connector, verifier)
+    pub(crate) fn without_storage(local: Arc<LocalIdentity>, connector: Arc<Connector>) -> Self {
+        let verifier = Arc::new(PeerVerifier::without_storage(
+            local.clone(),
+            connector.clone(),
+        ));
+        PeerClient::new(local, connector, verifier)
     }
 
     /// The identity of this process.
@@ -295,13 +298,13 @@ impl PeerClient {
                 .refusal_log_limiter
                 .allows(&format!("{name} {address} {refusal}"))
         {
-            let me = self.local.identity().name;
+            let own_name = self.local.identity().name;
             tracing::error!(
-                member = me,
+                member = own_name,
                 wanted = name,
                 address,
                 found,
-                refusal = refusal.describe(&me, found),
+                refusal = refusal.describe(&own_name, found),
                 "a peer refuses connections from this member"
             );
         }

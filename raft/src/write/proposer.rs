@@ -122,8 +122,8 @@ impl Proposer {
         response.await.unwrap_or(Err(RemoteError::NotLeader))
     }
 
-    /// Proposes the leader's own events, and waits until they are committed. After [`RemoteError::NotLeader`], they
-    /// will most likely never be committed.
+    /// Proposes the leader's own events, and waits until they are committed. After [`RemoteError::NotLeader`], the
+    /// outcome is unknown: they may still be committed, even by the next leader.
     pub(crate) async fn submit_leader_events(&self, mut events: Vec<Event>) -> RpcResult<()> {
         let needs_timestamp =
             |event: &Event| matches!(event, Event::RemoveMember { .. } | Event::Expire { .. });
