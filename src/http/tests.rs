@@ -31,7 +31,7 @@ struct TestMember {
     interface: HttpInterface,
     client: ClientSocket,
     _connection: (Arc<TcpStream>, TcpStream),
-    _registry: watch::Sender<Option<NodeHandle>>,
+    _node: watch::Sender<Option<NodeHandle>>,
 }
 
 impl TestMember {
@@ -73,7 +73,7 @@ impl TestMember {
             interface: HttpInterface::new(Arc::new(context)),
             client,
             _connection: (server, peer),
-            _registry: loaded,
+            _node: loaded,
         }
     }
 

@@ -103,14 +103,14 @@ impl OpenedMember {
         }
         let boot_id = new_boot_id((config.wall_clock)(), (environment.random)() as u64);
         let boot_history = record_boot(&store, boot_id)?;
-        let me = Arc::new(LocalIdentity::with_boot_history(
+        let local_identity = Arc::new(LocalIdentity::with_boot_history(
             &identity.name,
             identity.instance,
             boot_history,
         )?);
-        me.raise_incarnation(identity.incarnation);
+        local_identity.raise_incarnation(identity.incarnation);
         if let Some(own) = &identity.membership {
-            me.set_cluster_node_id(own.cluster_node_id());
+            local_identity.set_cluster_node_id(own.cluster_node_id());
         }
         let hello = Hello {
             name: identity.name.clone(),
@@ -128,13 +128,22 @@ impl OpenedMember {
             .iter()
             .filter(|(name, _)| *name == hello.name)
             .map(|(_, address)| address.clone());
-        me.set_addresses(own.chain([config.peer_broadcast_address.clone()]).collect());
+        local_identity.set_addresses(own.chain([config.peer_broadcast_address.clone()]).collect());
         let listed = hello.initial_cluster.iter().cloned().collect();
-        let verifier =
-            PeerVerifier::load(me.clone(), connector.clone(), listed, &config.data_path)?;
+        let verifier = PeerVerifier::load(
+            local_identity.clone(),
+            connector.clone(),
+            listed,
+            &config.data_path,
+        )?;
         let verifier = Arc::new(verifier);
         let initial_log = log_info(&store.log())?;
-        let service = RpcHandler::new(me.clone(), hello.clone(), verifier.clone(), initial_log);
+        let service = RpcHandler::new(
+            local_identity.clone(),
+            hello.clone(),
+            verifier.clone(),
+            initial_log,
+        );
         let server = Server::new(service);
         let (mut tasks, stop) = (Tasks::default(), CancellationToken::new());
         if let Some(listener) = &environment.listener {
@@ -150,9 +159,9 @@ impl OpenedMember {
             store,
             resource_limits: Arc::new(resource_limits),
             hello,
-            peers: PeerClient::new(me.clone(), connector, verifier.clone()),
+            peers: PeerClient::new(local_identity.clone(), connector, verifier.clone()),
             resolver,
-            local_identity: me,
+            local_identity,
             verifier,
             server,
             tasks,

@@ -97,8 +97,8 @@ pub fn create_topic(topic: &str) -> Event {
     }
 }
 
-pub fn topics(registry: &NodeHandle) -> Vec<String> {
-    registry.read(|db| db.topics().map(String::from).collect())
+pub fn topics(node: &NodeHandle) -> Vec<String> {
+    node.read(|db| db.topics().map(String::from).collect())
 }
 
 /// A member's sessions, controlled by the test.
@@ -215,9 +215,9 @@ impl MemberSpec {
             unusable_files: UnusableFiles::default(),
         };
         let owner = SharedOwner::new(self.sessions.clone(), Arc::new(Notify::new()));
-        let registry = NodeHandle::start(config, owner).await.unwrap();
-        registry.wait_until_caught_up().await;
-        registry
+        let node = NodeHandle::start(config, owner).await.unwrap();
+        node.wait_until_caught_up().await;
+        node
     }
 }
 
@@ -256,8 +256,8 @@ pub async fn start_all(specs: Vec<(MemberSpec, TcpListener)>) -> Vec<(MemberSpec
     let mut starting = tokio::task::JoinSet::new();
     for (spec, listener) in specs {
         starting.spawn(async move {
-            let registry = spec.start_with(listener).await;
-            (spec, registry)
+            let node = spec.start_with(listener).await;
+            (spec, node)
         });
     }
     let mut members = tokio::time::timeout(WAIT_TIMEOUT, starting.join_all())
