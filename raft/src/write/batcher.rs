@@ -219,7 +219,10 @@ impl Batcher {
                 }
                 // The registry has a later batch of this member, or its removal. This process cannot have sent that
                 // batch, so it must not propose anything else.
-                BatchResult::Superseded => return !self.handle_superseded(deps).await,
+                BatchResult::Superseded => {
+                    self.handle_superseded(deps).await;
+                    return true;
+                }
             }
         }
     }
@@ -256,13 +259,16 @@ impl Batcher {
         deps.state.set_proposing_incarnation(incarnation);
         match self.submit_until_decided(deps, &mut in_flight).await {
             Some(BatchResult::Applied { .. }) => true,
-            Some(BatchResult::Superseded) => self.handle_superseded(deps).await,
+            Some(BatchResult::Superseded) => {
+                self.handle_superseded(deps).await;
+                false
+            }
             None => false,
         }
     }
 
     /// Stops the member, because another process acts for it or it was removed.
-    async fn handle_superseded(&self, deps: &BatcherDeps<impl BatchSink>) -> bool {
+    async fn handle_superseded(&self, deps: &BatcherDeps<impl BatchSink>) {
         self.close();
         // The leader may have applied the removal before this member does.
         let removed = async {
@@ -284,7 +290,6 @@ impl Batcher {
             }
         };
         deps.fatal_sender.send_replace(Some(fatal_error));
-        false
     }
 
     /// Waits for events; `None` if the batcher is closed.
