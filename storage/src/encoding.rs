@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::error::{Error, Result};
 
 /// The version written by [`encode`].
-const VERSION: u8 = 2;
+pub(crate) const VERSION: u8 = 2;
 
 /// The maximum memory that one encoded byte can expand to: a `u128` may be encoded in a single byte.
 const MAX_MEMORY_PER_ENCODED_BYTE: usize = 16;
@@ -86,21 +86,6 @@ fn decode_with_limit<const MEMORY: usize, T: DeserializeOwned>(
 ) -> std::result::Result<(T, usize), bincode::error::DecodeError> {
     let config = bincode::config::standard().with_limit::<MEMORY>();
     bincode::serde::decode_from_slice(body, config)
-}
-
-/// Converts a value of encoding version 1, which data format 3 used. Only the version byte differs.
-///
-/// # Errors
-/// [`Error::Encoding`] for another version.
-pub fn from_version_1(what: &'static str, mut bytes: Vec<u8>) -> Result<Vec<u8>> {
-    match bytes.first_mut() {
-        Some(version @ 1) => *version = VERSION,
-        _ => {
-            let reason = "it does not have format version 1".into();
-            return Err(Error::Encoding { what, reason });
-        }
-    }
-    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -5,7 +5,9 @@
 //! - [`conversion`]: reads the old contents, and replaces them in steps that survive an interruption.
 //! - `tables`: reads the old rows from sled.
 //! - [`registry`]: translates the old rows and events into a registry of the current format.
+//! - `encoding`: converts the version byte of old values.
 
 pub mod conversion;
+mod encoding;
 pub mod registry;
 mod tables;

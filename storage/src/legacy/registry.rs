@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::encoding::{decode, encode, from_version_1};
+use crate::encoding::{decode, encode};
 use crate::error::{Error, Result};
+use crate::legacy::encoding::from_version_1;
 use crate::registry::db::RegistrationDb;
 use crate::registry::event::{Event, MemberBatch, Proposal, Refusal};
 use crate::registry::rows::{ProducerNumber, row_hash};

@@ -2,9 +2,10 @@
 
 use crate::checkpoint::sled_engine::{Engine, catch_corruption};
 use crate::checkpoint::{LEGACY_TABLE_NUMBER_KEY, TABLE_NAME, read_sealed};
-use crate::encoding::{decode, from_version_1};
+use crate::encoding::decode;
 use crate::error::{Error, Result};
 use crate::fs::write_gate::WriteGate;
+use crate::legacy::encoding::from_version_1;
 
 const HEAD_KEY: &[u8] = b"h";
 
