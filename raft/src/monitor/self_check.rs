@@ -125,3 +125,35 @@ impl SelfCheck {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixtures::run;
+
+    /// Whether the alarm is raised after these results, which are one second apart.
+    async fn raises_alarm(results: &str) -> bool {
+        let mut failures = None;
+        for result in results.chars() {
+            let result = match result {
+                '+' => Ok(()),
+                _ => Err(Alarm::ReadsFail(String::new())),
+            };
+            failures = Failures::update(failures, result);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        failures.is_some_and(|failures| failures.alarm().is_some())
+    }
+
+    #[test]
+    fn the_alarm_is_raised_while_some_checks_keep_failing() {
+        run(async {
+            for results in ["----", "-+-+-", "-+-+-++"] {
+                assert!(raises_alarm(results).await, "{results}");
+            }
+            for results in ["---", "-++-", "-+++-+++-", "----+++"] {
+                assert!(!raises_alarm(results).await, "{results}");
+            }
+        });
+    }
+}
