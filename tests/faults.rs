@@ -17,19 +17,15 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
-use support::certificates::CertificateAuthority;
-use support::cluster::Cluster;
 use support::fault_run::FaultRun;
 use support::faults::{Fault, FaultyCluster};
-use support::health_claims::wait_for_complaint;
-use support::majority_liveness::time_to_steady_writes;
 use support::multi_session_nsqd::run_two_session_nsqd;
 use support::short_lived_nsqds::run_short_lived_nsqds;
 use support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, is_timed_run};
+use support::wait_until;
 use support::workload::{
     FinalRegistrations, NsqdWriter, TOMBSTONE_LIFETIME_FLAG, lists_host, run_consumer, run_operator,
 };
-use support::{wait_for, wait_until};
 
 /// Number of nsqds that connect to one member each.
 const NSQD_COUNT: usize = 6;
@@ -71,43 +67,6 @@ fn history_is_linearizable_during_faults() {
 #[test]
 fn history_is_linearizable_during_faults_with_read_leases() {
     check_faults(true);
-}
-
-/// The proxies cannot tell the members apart under TLS, so this fault has a cluster of its own.
-#[test]
-fn health_is_true_while_the_certificate_of_the_leader_has_expired() {
-    let mut rng = StdRng::seed_from_u64(env_number("FAULT_SEED").unwrap_or(1));
-    let dir = tempfile::tempdir().unwrap();
-    let ca = CertificateAuthority::new(dir.path(), "ca");
-    let mut cluster = Cluster::prepare(3, &[]);
-    for member in &mut cluster.members {
-        member
-            .args
-            .extend(ca.issue(&member.name).peer_tls_flags(&ca.file));
-        member.start();
-    }
-    cluster.wait_until_healthy();
-    let leader = cluster.leader();
-    let others = [1, 2].map(|offset| (leader + offset) % 3);
-    let victim = &cluster.members[leader];
-    // A slow machine may read the certificate only after its expiry, and then keeps the previous one.
-    let mut lifetime = Duration::from_secs(2);
-    wait_for(
-        "the leader uses a certificate that is about to expire",
-        || {
-            lifetime *= 2;
-            ca.issue_short_lived(&victim.name, lifetime);
-            std::thread::sleep(lifetime);
-            victim.log().find("using the changed files")
-        },
-    );
-
-    wait_for_complaint(&cluster.members[others[0]], "certificate");
-    cluster.check_health_is_true(&[0, 1, 2], &mut rng);
-    wait_until("another member leads", || cluster.leader() != leader);
-    assert!(time_to_steady_writes(others.map(|other| &cluster.members[other])).is_some());
-    ca.issue(&cluster.members[leader].name);
-    cluster.check_health_is_good(&mut rng);
 }
 
 /// The faults of one test, in the order that the seed determines.

@@ -3,15 +3,19 @@
 
 use std::time::Duration;
 
+use crate::support::certificates::CertificateAuthority;
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::faults::FaultyCluster;
 use crate::support::health_claims::wait_for_complaint;
 use crate::support::http::Response;
+use crate::support::majority_liveness::time_to_steady_writes;
 use crate::support::member::Member;
 use crate::support::proxy::LinkState;
 use crate::support::timing::{assert_within, is_timed_run};
-use crate::support::wait_for;
+use crate::support::{wait_for, wait_until};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
 /// Deadline for a probe in every state of the member.
@@ -256,4 +260,41 @@ fn load_and_handovers_raise_no_false_alarm() {
             std::thread::sleep(Duration::from_millis(10));
         }
     });
+}
+
+/// The proxies cannot tell the members apart under TLS, so the fault test cannot inject this fault.
+#[test]
+fn health_is_true_while_the_certificate_of_the_leader_has_expired() {
+    let mut rng = StdRng::seed_from_u64(1);
+    let dir = tempfile::tempdir().unwrap();
+    let ca = CertificateAuthority::new(dir.path(), "ca");
+    let mut cluster = Cluster::prepare(3, &[]);
+    for member in &mut cluster.members {
+        member
+            .args
+            .extend(ca.issue(&member.name).peer_tls_flags(&ca.file));
+        member.start();
+    }
+    cluster.wait_until_healthy();
+    let leader = cluster.leader();
+    let others = [1, 2].map(|offset| (leader + offset) % 3);
+    let victim = &cluster.members[leader];
+    // A slow machine may read the certificate only after its expiry, and then keeps the previous one.
+    let mut lifetime = Duration::from_secs(2);
+    wait_for(
+        "the leader uses a certificate that is about to expire",
+        || {
+            lifetime *= 2;
+            ca.issue_short_lived(&victim.name, lifetime);
+            std::thread::sleep(lifetime);
+            victim.log().find("using the changed files")
+        },
+    );
+
+    wait_for_complaint(&cluster.members[others[0]], "certificate");
+    cluster.check_health_is_true(&[0, 1, 2], &mut rng);
+    wait_until("another member leads", || cluster.leader() != leader);
+    assert!(time_to_steady_writes(others.map(|other| &cluster.members[other])).is_some());
+    ca.issue(&cluster.members[leader].name);
+    cluster.check_health_is_good(&mut rng);
 }
