@@ -129,7 +129,7 @@ impl Batcher {
             committed_events: AtomicU64::new(0),
             in_flight_events: AtomicU64::new(0),
         });
-        tasks.spawn(batcher.clone().run(deps));
+        tasks.spawn_finite(batcher.clone().run(deps));
         batcher
     }
 

@@ -369,6 +369,21 @@ fn a_transfer_or_a_shutdown_of_the_leader_takes_one_election() {
     });
 }
 
+/// The batcher ends when the shutdown begins. The simulation fails if the member takes that for a fatal error.
+#[test]
+fn a_shutdown_with_a_slow_transfer_is_no_failure() {
+    play(|world, leader, followers: [HostId; 2]| {
+        world.is_idle = true;
+        world.run_for(SECOND);
+        for follower in followers {
+            world.slow_disk(follower, FOREVER);
+        }
+        let started_at = now();
+        world.shut_down(leader);
+        assert!(now() - started_at > 2 * SECOND);
+    });
+}
+
 /// A paused process receives no keep-alives, although the others send them.
 #[test]
 fn a_resumed_member_does_not_record_others_as_away() {
