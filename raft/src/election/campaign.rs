@@ -29,6 +29,7 @@ use crate::peer::message::{
 };
 use crate::peer::rate_limit::LogRateLimiter;
 use crate::peer::verifier::PeerVerifier;
+use crate::read::barrier::Barrier;
 use crate::types::{LeaderId, LogId, PeerNode, Raft, Vote};
 use crate::write::proposer::Proposer;
 use crate::write::resource_limits::ResourceLimits;
@@ -512,6 +513,7 @@ pub(crate) struct LeaderMonitor {
     pub(crate) peers: PeerClient,
     pub(crate) step_down: Arc<StepDownState>,
     pub(crate) commit_probe: CommitProbe,
+    pub(crate) barrier: Arc<Barrier>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
 }
@@ -583,7 +585,11 @@ impl LeaderMonitor {
             own_id: view.own_id(),
             voters: view.voter_sets(),
             contacts: view.contacts().snapshot(),
-            slowest_write: self.proposer.slowest_write_time(),
+            // Writes over HTTP wait for the barrier first. While that fails, the proposer sees none of them.
+            slowest_write: self
+                .proposer
+                .slowest_write_time()
+                .max(self.barrier.failing_for()),
         }
     }
 

@@ -17,7 +17,7 @@
 //! | there has never been a leader, or there is only one voter | S is zero |
 //! | a leader lacks a quorum of voters that *each* acknowledge its messages and send it requests | it steps down (check-quorum; thesis, 6.2), but only while a voter still hears from it. Otherwise it blocks no election |
 //! | new connections fail between the leader and a quorum, but work within a quorum of the other voters | it steps down, and campaigns last for a minute: see [`ClusterView::are_others_better_connected`](crate::cluster_state::view::ClusterView::are_others_better_connected) |
-//! | writes are slow at the leader for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
+//! | writes are slow or reads fail at the leader for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
 //! | a leader steps down | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it resumes and checks again, since it may have the longest log |
 //! | a leader transfers its leadership | the transferee campaigns first, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
 //!
@@ -420,7 +420,7 @@ pub(crate) struct LeaderState {
     /// The voters; two sets during a membership change.
     pub(crate) voters: Vec<BTreeSet<MemberId>>,
     pub(crate) contacts: ContactSnapshot,
-    /// The duration of the slowest write of the last second.
+    /// The duration of the slowest write of the last second, or for how long reads have failed if that is longer.
     pub(crate) slowest_write: Duration,
 }
 

@@ -302,6 +302,7 @@ impl Node {
             peers: peers.clone(),
             step_down: self.step_down.clone(),
             commit_probe: self.commit_probe(),
+            barrier: self.barrier.clone(),
             proposer: self.proposer.clone(),
             leadership_transfer: self.leadership_transfer.clone(),
         };

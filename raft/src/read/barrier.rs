@@ -125,8 +125,7 @@ impl Barrier {
 
     /// Like [`wait`](Self::wait), but ignores leases and waits for a round that begins after this call.
     pub(crate) async fn wait_for_next_round(&self, timeout: Duration) -> Result<()> {
-        let failing_since = self.status.lock().failing_since;
-        if failing_since.is_some_and(|since| since.elapsed() >= FAIL_FAST_THRESHOLD) {
+        if self.failing_for() >= FAIL_FAST_THRESHOLD {
             return Err(Error::NoQuorum);
         }
         let (done, confirmed) = oneshot::channel();
@@ -136,6 +135,12 @@ impl Barrier {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(Error::NoQuorum),
         }
+    }
+
+    /// For how long every round has failed; zero if the last one has succeeded.
+    pub(crate) fn failing_for(&self) -> Duration {
+        let failing_since = self.status.lock().failing_since;
+        failing_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// The last time at which this member is known to have been up to date, since it started.

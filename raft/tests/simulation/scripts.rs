@@ -309,6 +309,21 @@ fn followers_serve_reads_in_a_distant_cluster_of_five() {
     });
 }
 
+/// "A leader steps down if its commits are slow." Here, heartbeats arrive, but every barrier times out, so that no write
+/// is proposed.
+#[test]
+fn a_leader_that_is_too_distant_to_confirm_reads_steps_down() {
+    for delay in [150, 300] {
+        play(|world, leader, followers: [HostId; 2]| {
+            for follower in followers {
+                world.break_link(leader, follower, LinkFault::Delay(delay));
+                world.break_link(follower, leader, LinkFault::Delay(delay));
+            }
+            world.require_writes(&followers, RECOVERY_TIMEOUT);
+        });
+    }
+}
+
 /// With such a disk, a request that waits for one sync succeeds, and a request that waits for two fails.
 #[test]
 fn health_is_true_while_only_some_requests_fail_at_a_slow_follower() {
