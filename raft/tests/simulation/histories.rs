@@ -83,6 +83,8 @@ pub fn play_random_history() -> World {
         world.check_health();
     }
     world.require_recovery(HEALTH_DELAY);
+    // A member whose reads have been failing notices the repair only with its next probe.
+    world.run_for(SECOND / 4);
     world.require_true_health();
     world
 }

@@ -177,9 +177,15 @@ impl World {
                 self.stop(id);
                 self.start(id);
             }
-            Some(Error::Removed(_)) => {
+            // A member whose batch is refused before it hears of its removal names that as one of the possible causes.
+            Some(error @ (Error::Removed(_) | Error::Membership(_))) => {
+                let error = error.to_string();
                 let may_be_removed = self.possible_voters().any(|voters| !voters.contains(&id));
-                assert!(may_be_removed, "{} believes that it was removed", name(id));
+                assert!(
+                    may_be_removed && error.contains("removed"),
+                    "{} has stopped: {error}",
+                    name(id)
+                );
                 self.stop(id);
             }
             Some(error) => panic!("{} has stopped: {error}", name(id)),
