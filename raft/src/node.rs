@@ -49,7 +49,7 @@ use crate::peer::identity::handshake::LocalIdentity;
 use crate::peer::message::Hello;
 use crate::peer::server::DeniedConnections;
 use crate::peer::verifier::PeerVerifier;
-use crate::read::barrier::{Barrier, ReadIndexSource};
+use crate::read::barrier::{Barrier, ReadIndexClient, ReadIndexSource};
 use crate::read::clock::ClusterClock;
 use crate::types::Raft;
 use crate::write::batcher::{Batcher, LeaderClient};
@@ -120,9 +120,18 @@ impl Node {
         ChangeForwarder {
             view: self.view.clone(),
             membership: self.membership.clone(),
+            read_index_client: self.read_index_client(),
             peers: self.peers.clone(),
             clock: self.clock.clone(),
         }
+    }
+
+    fn read_index_client(&self) -> ReadIndexClient {
+        ReadIndexClient::new(
+            self.read_index_source.clone(),
+            self.clock.clone(),
+            self.peers.clone(),
+        )
     }
 
     /// Measures how fast this member could commit.

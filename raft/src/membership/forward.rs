@@ -11,7 +11,7 @@ use crate::membership::changes::{MembershipCoordinator, find_member};
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
 use crate::peer::message::{ProgressRequest, RemoteError, RpcResult, TimedChangeRequest};
-use crate::read::barrier::FetchReadIndex;
+use crate::read::barrier::{FetchReadIndex, ReadIndexClient};
 use crate::read::clock::ClusterClock;
 use crate::types::PeerNode;
 
@@ -25,6 +25,7 @@ const MIN_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct ChangeForwarder {
     pub(crate) view: ClusterView,
     pub(crate) membership: Arc<MembershipCoordinator>,
+    pub(crate) read_index_client: ReadIndexClient,
     pub(crate) peers: PeerClient,
     pub(crate) clock: Arc<ClusterClock>,
 }
@@ -76,13 +77,7 @@ impl ChangeForwarder {
     /// Waits until a leader provides a read index. Unlike a barrier, this does not wait for the entries, so it also
     /// works at a member that cannot store them.
     async fn wait_for_quorum(&self) {
-        while self
-            .membership
-            .read_index_client
-            .fetch_read_index()
-            .await
-            .is_none()
-        {
+        while self.read_index_client.fetch_read_index().await.is_none() {
             self.view.wait_for_leader_change(RETRY_INTERVAL).await;
         }
     }

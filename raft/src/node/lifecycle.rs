@@ -36,7 +36,6 @@ use crate::node::fencing::{
 };
 use crate::owner::SharedOwner;
 use crate::peer::message::PromoteRequest;
-use crate::read::barrier::ReadIndexClient;
 use crate::read::catch_up::CatchUp;
 use crate::runtime::run_blocking;
 use crate::tasks::Tasks;
@@ -329,14 +328,6 @@ impl Node {
             peers.clone(),
             fatal_sender.clone(),
         ));
-    }
-
-    fn read_index_client(&self) -> ReadIndexClient {
-        ReadIndexClient::new(
-            self.read_index_source.clone(),
-            self.clock.clone(),
-            self.peers.clone(),
-        )
     }
 
     fn report_collector(&self) -> ReportCollector {
