@@ -146,8 +146,8 @@ impl ExplainedProducer {
             listed: false,
             pending: true,
             summary: format!(
-                "{address} is not listed for {topic}: {member} knows that it no longer has the topic, but could not \
-                 commit that yet, so other members may still list it"
+                "{address} is not listed for {topic}: {member} knows that it no longer has the topic, but the registry \
+                 does not show that yet, so other members may still list it"
             ),
             ..self
         }

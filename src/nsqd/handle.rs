@@ -65,6 +65,8 @@ pub(crate) struct OwnerHandle {
 struct PendingSignals {
     /// Whether any registration may be pending.
     may_exist: AtomicBool,
+    /// See [`Owner::is_recovering`].
+    is_recovering: AtomicBool,
     /// See [`Owner::pending_revision`].
     revision: AtomicU64,
     /// The revision as of the last tick. Watchers are notified only once a tick, because a change wakes all of them.
@@ -221,9 +223,12 @@ impl OwnerHandle {
         self.lock().owner.remote_addresses(producer)
     }
 
-    /// Whether responses may differ from a registry in this state. Takes no lock.
+    /// Whether responses may differ from a registry in this state. Does not lock the owner.
     pub(crate) fn may_have_pending(&self, registry_state: RegistryState) -> bool {
-        registry_state == RegistryState::Stale || self.pending.may_exist.load(Ordering::Acquire)
+        registry_state == RegistryState::Stale
+            || self.pending.may_exist.load(Ordering::Acquire)
+            || self.pending.is_recovering.load(Ordering::Acquire)
+                && read_or_empty(self.node.borrow().as_ref(), RegistrationDb::has_releases)
     }
 
     /// Finds the pending registrations in a scope. Read the registry for the response afterwards.
@@ -568,6 +573,9 @@ impl OwnerState {
         self.pending
             .may_exist
             .store(self.owner.has_overdue(), Ordering::Release);
+        self.pending
+            .is_recovering
+            .store(self.owner.is_recovering(), Ordering::Release);
         self.pending
             .revision
             .store(self.owner.pending_revision(), Ordering::Release);

@@ -68,7 +68,7 @@
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
 //! - `tick`: timeouts and periodic checks.
 //! - While the member cannot commit, `overdue` tracks the affected producers, `wanted` has the rules for what responses
-//!   say about them, and `pending` applies these rules to one response.
+//!   say about them, and `pending` applies these rules to one response. `recovery` covers the time after an outage.
 
 mod batches;
 mod budget;
@@ -77,6 +77,7 @@ mod overdue;
 mod pending;
 mod producer;
 mod reconcile;
+mod recovery;
 mod replies;
 mod session;
 mod start;
@@ -136,6 +137,8 @@ pub struct Owner {
     commit_latency: LatencyTracker,
     barrier_latency: LatencyTracker,
     undecided_bytes: usize,
+    /// The last tick without a quorum, if it was recent.
+    outage_end: Option<Now>,
     grace: GracePeriod,
     /// The grace period has expired for nsqds whose last session ended at or before this time.
     grace_cutoff: UnixMillis,
@@ -217,6 +220,7 @@ impl Owner {
             commit_latency: LatencyTracker::default(),
             barrier_latency: LatencyTracker::default(),
             undecided_bytes: 0,
+            outage_end: None,
             grace: GracePeriod::default(),
             grace_cutoff: 0,
             inherited_cursor: None,

@@ -85,19 +85,6 @@ pub(crate) struct ExpiryTask {
 impl ExpiryTask {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        tokio::join!(self.expire_periodically(), self.expire_after_restarts());
-    }
-
-    /// A restarted member still claims the names that nsqds have unregistered while it was down. Until they expire,
-    /// consumers would create a deleted topic again, so they must not wait for the next check.
-    async fn expire_after_restarts(&self) {
-        loop {
-            self.proposer.wait_for_returned_member().await;
-            self.expire_names().await;
-        }
-    }
-
-    async fn expire_periodically(&self) {
         let started_at = Instant::now();
         let mut grace = GracePeriod::default();
         loop {

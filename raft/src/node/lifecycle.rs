@@ -46,6 +46,9 @@ const MEMBERSHIP_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the cause of a failed task may take to be reported. The store is checked once a second.
 const FAILURE_CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a member that has caught up waits for its fence before it serves reads.
+const FENCE_TIMEOUT: Duration = Duration::from_millis(500);
+
 impl Node {
     /// Opens the data path, bootstraps or joins a cluster, and starts to participate.
     pub(crate) async fn start(
@@ -190,8 +193,13 @@ impl Node {
             leader_timeout: election_timeouts * self.config.election_timeout.end,
         };
         let (is_caught_up, barrier) = (self.is_caught_up.clone(), self.barrier.clone());
+        let batcher = self.batcher.clone();
         tasks.spawn_finite(async move {
-            if !catch_up.run().await {
+            if catch_up.run().await {
+                // If this start has restored the quorum, the other members are only now committing what their nsqds
+                // sent during the outage. That takes fewer rounds than this member's fence.
+                let _ = tokio::time::timeout(FENCE_TIMEOUT, batcher.wait_for_fence()).await;
+            } else {
                 // Otherwise the first reads would wait for the same leader once more.
                 barrier.fail_fast();
             }

@@ -88,6 +88,8 @@ pub(crate) struct Batcher {
     wakeup: Arc<Notify>,
     /// Whether a batch must be proposed even if it is empty.
     force_batch: AtomicBool,
+    /// Set once the earlier incarnations are fenced, and this member has applied that.
+    has_fenced: watch::Sender<bool>,
     /// The number of events committed.
     committed_events: AtomicU64,
     /// The number of events in the batch in flight.
@@ -126,6 +128,7 @@ impl Batcher {
             requests: RequestQueue::default(),
             wakeup: deps.owner.waker().clone(),
             force_batch: AtomicBool::new(false),
+            has_fenced: watch::Sender::new(false),
             committed_events: AtomicU64::new(0),
             in_flight_events: AtomicU64::new(0),
         });
@@ -156,6 +159,12 @@ impl Batcher {
         self.requests.push_detached(event, client)?;
         self.wakeup.notify_one();
         Ok(())
+    }
+
+    /// Waits until this process has committed and applied its first batch, which fences the earlier incarnations.
+    pub(crate) async fn wait_for_fence(&self) {
+        // Cannot fail: `self` has the sender.
+        let _ = self.has_fenced.subscribe().wait_for(|it| *it).await;
     }
 
     /// Accepts no more requests and sends no more batches.
@@ -202,6 +211,7 @@ impl Batcher {
         if !self.wait_for_barrier(deps).await {
             return true;
         }
+        self.has_fenced.send_replace(true);
         let mut sequence = FENCE_SEQUENCE;
         loop {
             // The number rises only after the outcome of the previous batch is known. So batches are applied in order,

@@ -76,7 +76,6 @@ pub(crate) struct Proposer {
     clock: Arc<ClusterClock>,
     next_entry: Mutex<NextEntry>,
     wakeup: Notify,
-    member_returned: Notify,
     is_paused: AtomicBool,
     /// Locked while an entry is in flight.
     in_flight_lock: tokio::sync::Mutex<()>,
@@ -98,7 +97,6 @@ impl Proposer {
             clock,
             next_entry: Mutex::default(),
             wakeup: Notify::new(),
-            member_returned: Notify::new(),
             is_paused: AtomicBool::new(false),
             in_flight_lock: tokio::sync::Mutex::const_new(()),
             stats: ProposalStats::default(),
@@ -118,22 +116,10 @@ impl Proposer {
     ) -> RpcResult<BatchResult> {
         self.withdraw_unsupported(&mut batch.events);
         self.check_supported(&batch.events)?;
-        // A member sends an empty batch after each start, and when it finds itself recorded as away.
-        let has_returned = batch.events.is_empty();
         let (waiter, response) = oneshot::channel();
         self.next_entry.lock().add(batch, waiter, waited);
         self.wakeup.notify_one();
-        let result = response.await.unwrap_or(Err(RemoteError::NotLeader))?;
-        if has_returned {
-            self.member_returned.notify_one();
-        }
-        Ok(result)
-    }
-
-    /// Waits until this leader has applied the return of a member. Returns at once if that has happened since the last
-    /// call.
-    pub(crate) async fn wait_for_returned_member(&self) {
-        self.member_returned.notified().await;
+        response.await.unwrap_or(Err(RemoteError::NotLeader))
     }
 
     /// Proposes the leader's own events, and waits until they are committed. After [`RemoteError::NotLeader`], the
@@ -868,33 +854,5 @@ mod tests {
         assert_eq!(write.get(at(4_100)).as_millis(), 4_100);
         write.record_uncommitted(at(4_100));
         assert_eq!(write.get(at(5_101)), Duration::ZERO, "its client gave up");
-    }
-
-    #[test]
-    fn a_members_return_is_announced_once_its_empty_batch_is_applied() {
-        run(async {
-            let mut fixture = Fixture::new();
-            let proposer = fixture.proposer.clone();
-            let is_announced = async || {
-                let returned = proposer.wait_for_returned_member();
-                tokio::time::timeout(COMMIT_TIMEOUT / 10, returned)
-                    .await
-                    .is_ok()
-            };
-            for (events, is_return) in [(vec![create_topic("t")], false), (Vec::new(), true)] {
-                let (submitter, batch) = (
-                    proposer.clone(),
-                    MemberBatch {
-                        events,
-                        ..batch(2, 1)
-                    },
-                );
-                tokio::spawn(async move { submitter.submit(batch, Duration::ZERO).await });
-                let (_, outcome) = fixture.entry().await;
-                assert!(!is_announced().await);
-                outcome.send(Some(vec![applied(&[])])).unwrap();
-                assert_eq!(is_announced().await, is_return);
-            }
-        });
     }
 }

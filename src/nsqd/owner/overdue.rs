@@ -1,8 +1,9 @@
 //! Tracks the overdue producers: those for which this member could not commit a change in time. PURE.
 //!
-//! With a quorum, responses differ from the registry only for these producers, so [`pending`](super::pending) examines
-//! no others. A producer becomes overdue when one of its commands is answered without a commit, or when a periodic check finds a
-//! difference that has lasted too long. Only that check ends the state.
+//! With a quorum, and apart from the [`recovery`](super::recovery), responses differ from the registry only for these
+//! producers, so [`pending`](super::pending) examines no others. A producer becomes overdue when one of its commands is
+//! answered without a commit, or when a periodic check finds a difference that has lasted too long. Only that check ends
+//! the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +36,7 @@ pub(super) struct OverdueProducers {
     /// The inverse of `by_topic`.
     topics: BTreeMap<Arc<ProducerId>, BTreeSet<Arc<str>>>,
     /// Increases with every change of what the overdue producers want.
-    revision: u64,
+    pub(super) revision: u64,
 }
 
 impl OverdueProducers {

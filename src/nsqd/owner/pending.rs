@@ -192,10 +192,10 @@ impl PendingScan {
     /// Continues to look for what the registry has too much. Returns whether all of it is found.
     fn find_removals(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
         let producers = &owner.overdue.with_removals;
+        let may_differ =
+            !producers.is_empty() || !self.has_quorum || owner.is_recovering() && db.has_releases();
         match self.scope.clone() {
-            PendingScope::Lookup(topic) if !producers.is_empty() || !self.has_quorum => {
-                self.examine_listed(&topic, owner, db)
-            }
+            PendingScope::Lookup(topic) if may_differ => self.examine_listed(&topic, owner, db),
             PendingScope::Nodes => self.examine(producers, |scan, id, after| {
                 let after = after.map(|topic| &**topic);
                 let topics = db.listed_topics_after(id, after, scan.context, MAX_SCAN_STEP);

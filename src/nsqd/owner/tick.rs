@@ -28,6 +28,7 @@ impl Owner {
     /// Checks some of the producers. Eight calls cover all of them.
     pub fn tick(&mut self, now: Now, db: Option<&RegistrationDb>, has_quorum: bool) {
         self.now = now;
+        self.track_outage(has_quorum);
         let grace = self.grace.check(now.monotonic, has_quorum);
         self.grace_cutoff = grace
             .and_then(|grace| now.cluster.checked_sub(to_millis(grace)))

@@ -11,6 +11,7 @@
 //! | the registry lists the nsqd for a topic that no live session wants | hidden |
 //! |---|---|
 //! | the nsqd has unregistered the topic here | yes |
+//! | the nsqd has unregistered the topic at any member, and this member is [recovering](super::recovery) | yes |
 //! | a session has sent a PING, so it has registered all its topics | yes, if the claim is this member's or there is no quorum |
 //! | otherwise, for example after the last session has ended | no, because the nsqd may be alive at another member |
 
@@ -149,13 +150,15 @@ impl Owner {
         db: &RegistrationDb,
         has_quorum: bool,
     ) -> bool {
-        if has_quorum && !self.overdue.with_removals.contains(id) {
+        let was_unregistered = self.was_unregistered_in_outage(id, topic, db);
+        if has_quorum && !was_unregistered && !self.overdue.with_removals.contains(id) {
             return false;
         }
-        let is_unregistered = self.producers.get(id).is_some_and(|producer| {
-            producer.unregistered.contains(&(topic.clone(), None))
-                || producer.undecided.topics.contains(topic)
-        });
+        let is_unregistered = was_unregistered
+            || self.producers.get(id).is_some_and(|producer| {
+                producer.unregistered.contains(&(topic.clone(), None))
+                    || producer.undecided.topics.contains(topic)
+            });
         let Some(wanted) = self.wanted(id, db) else {
             return is_unregistered;
         };

@@ -256,6 +256,26 @@ pub struct ExpirableName {
 }
 
 impl RegistrationDb {
+    /// Whether any producer has released a name that another of its attachments still claims.
+    pub fn has_releases(&self) -> bool {
+        !self.topics_with_releases.is_empty()
+    }
+
+    /// When a producer released a topic that another of its attachments still claims.
+    pub fn topic_released_at(&self, producer: &ProducerId, topic: &str) -> Option<UnixMillis> {
+        let key = (*self.producers_by_id.get(producer)?, None);
+        self.topics.get(topic)?.released.get(&key).copied()
+    }
+
+    /// When the oldest attachment of a producer began.
+    pub fn first_attached_at(&self, producer: &ProducerId) -> Option<UnixMillis> {
+        let producer = self.producers.get(self.producers_by_id.get(producer)?)?;
+        let attachments = producer.attachments.iter();
+        attachments
+            .filter_map(|(_, number)| Some(self.attachments.get(number)?.row.at))
+            .min()
+    }
+
     /// Finds released names that only absent attachments still claim. Examines up to `limit` names after `position`,
     /// and returns the next cursor if there are more.
     pub fn expirable_names(
