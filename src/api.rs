@@ -277,7 +277,7 @@ pub struct ExplainedProducer {
     pub http_port: Option<i64>,
     /// Whether lookups of the topic return the nsqd.
     pub listed: bool,
-    /// Whether the nsqd's registration is not committed yet, so that only the responding member lists it.
+    /// Whether the responding member lists or omits the nsqd in spite of the registry.
     #[serde(default)]
     pub pending: bool,
     /// Why the nsqd is listed or hidden, in one sentence.

@@ -132,7 +132,7 @@ impl ExplainedProducer {
         }
     }
 
-    /// Corrects the explanation if this member omits the nsqd, because the removal of its topic is pending.
+    /// Corrects the explanation if this member omits the nsqd, although the registry lists it.
     pub(super) fn hide_if(self, is_hidden: bool, topic: &str, context: &ExplainContext) -> Self {
         if !is_hidden {
             return self;

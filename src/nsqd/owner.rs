@@ -85,6 +85,7 @@ mod tick;
 mod wanted;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -137,8 +138,8 @@ pub struct Owner {
     commit_latency: LatencyTracker,
     barrier_latency: LatencyTracker,
     undecided_bytes: usize,
-    /// The last tick without a quorum, if it was recent.
-    outage_end: Option<Now>,
+    /// The first and the last tick without a quorum, if the last one was recent.
+    outage: Option<Range<MonotonicTime>>,
     grace: GracePeriod,
     /// The grace period has expired for nsqds whose last session ended at or before this time.
     grace_cutoff: UnixMillis,
@@ -220,7 +221,7 @@ impl Owner {
             commit_latency: LatencyTracker::default(),
             barrier_latency: LatencyTracker::default(),
             undecided_bytes: 0,
-            outage_end: None,
+            outage: None,
             grace: GracePeriod::default(),
             grace_cutoff: 0,
             inherited_cursor: None,

@@ -558,7 +558,7 @@ impl LeaderMonitor {
                         continue;
                     };
                     step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
-                    format!("writes are slow, and {faster} would be a faster leader")
+                    format!("writes are slow or reads fail, and {faster} would be a faster leader")
                 }
             };
             let is_logged = warnings.allows(&format!("{} {reason}", view.term()));

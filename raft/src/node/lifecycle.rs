@@ -197,7 +197,7 @@ impl Node {
         tasks.spawn_finite(async move {
             if catch_up.run().await {
                 // If this start has restored the quorum, the other members are only now committing what their nsqds
-                // sent during the outage. That takes fewer rounds than this member's fence.
+                // sent during the outage. That usually takes fewer rounds than this member's fence.
                 let _ = tokio::time::timeout(FENCE_TIMEOUT, batcher.wait_for_fence()).await;
             } else {
                 // Otherwise the first reads would wait for the same leader once more.

@@ -320,6 +320,7 @@ fn a_leader_that_is_too_distant_to_confirm_reads_steps_down() {
                 world.break_link(follower, leader, LinkFault::Delay(delay));
             }
             world.require_writes(&followers, RECOVERY_TIMEOUT);
+            assert_ne!(world.leader().unwrap().0, leader);
         });
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! The owner only remembers which producers are [overdue](super::overdue). A [`PendingScan`] compares their sessions
 //! with the registry by the rules in [`wanted`](super::wanted), so a difference ends as soon as its change is committed.
+//! The exception is the [`recovery`](super::recovery) from an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -192,8 +193,10 @@ impl PendingScan {
     /// Continues to look for what the registry has too much. Returns whether all of it is found.
     fn find_removals(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
         let producers = &owner.overdue.with_removals;
-        let may_differ =
-            !producers.is_empty() || !self.has_quorum || owner.is_recovering() && db.has_releases();
+        let has_releases = |topic: &Arc<str>| db.has_releases_in(topic);
+        let may_differ = !producers.is_empty()
+            || !self.has_quorum
+            || owner.is_recovering() && self.scope.topic().is_some_and(has_releases);
         match self.scope.clone() {
             PendingScope::Lookup(topic) if may_differ => self.examine_listed(&topic, owner, db),
             PendingScope::Nodes => self.examine(producers, |scan, id, after| {

@@ -9,10 +9,15 @@ use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::Owner;
+use crate::text::durations::to_millis;
 
 /// How long outdated claims can outlast an outage. If an nsqd reconnects before they have expired, they stay until its
 /// first PING, 15 seconds later.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
+
+/// How long before this member has noticed an outage that outage may have begun. A member that was down cannot know. An
+/// older release is ignored, because the remaining claim may belong to a second nsqd with the same address.
+const MAX_UNNOTICED_OUTAGE_MS: UnixMillis = 300_000;
 
 /// A release has the time of its batch, which may be built only after the outage, when the previous batch is decided.
 const MAX_BATCH_DELAY_MS: UnixMillis = 2_000;
@@ -20,34 +25,40 @@ const MAX_BATCH_DELAY_MS: UnixMillis = 2_000;
 impl Owner {
     /// Whether this member has been without a quorum recently. Each start counts as such an outage.
     pub fn is_recovering(&self) -> bool {
-        self.outage_end.is_some()
+        self.outage.is_some()
     }
 
     /// Begins, prolongs or ends the recovery.
     pub(super) fn track_outage(&mut self, has_quorum: bool) {
-        let was_recovering = self.is_recovering();
-        self.outage_end = if has_quorum {
-            let now = self.now.monotonic;
-            self.outage_end
-                .filter(|end| now < end.monotonic + RECOVERY_PERIOD)
+        let (now, was_recovering) = (self.now.monotonic, self.is_recovering());
+        if has_quorum {
+            self.outage
+                .take_if(|outage| now >= outage.end + RECOVERY_PERIOD);
         } else {
-            Some(self.now)
-        };
+            self.outage.get_or_insert(now..now).end = now;
+        }
         self.overdue.revision += u64::from(self.is_recovering() != was_recovering);
     }
 
-    /// Whether the registry still lists an nsqd for a topic that it unregistered, at any member, before the outage ended.
+    /// Whether the registry still lists an nsqd for a topic that it unregistered, at any member, in the recent outage.
     pub(super) fn was_unregistered_in_outage(
         &self,
         id: &ProducerId,
         topic: &str,
         db: &RegistrationDb,
     ) -> bool {
-        self.outage_end.is_some_and(|end| {
-            let released_at = db.topic_released_at(id, topic);
-            released_at.is_some_and(|at| at <= end.cluster.saturating_add(MAX_BATCH_DELAY_MS))
-                // An nsqd that has connected since has no outdated claims.
-                && db.first_attached_at(id).is_some_and(|at| at <= end.cluster)
-        })
+        let Some(outage) = &self.outage else {
+            return false;
+        };
+        // Converted only now, because a member that is starting does not know the cluster's time.
+        let [start, end] = [outage.start, outage.end].map(|time| {
+            let age = self.now.monotonic.saturating_sub(time);
+            self.now.cluster.saturating_sub(to_millis(age))
+        });
+        let period =
+            start.saturating_sub(MAX_UNNOTICED_OUTAGE_MS)..=end.saturating_add(MAX_BATCH_DELAY_MS);
+        db.topic_released_at(id, topic).is_some_and(|at| period.contains(&at))
+            // An nsqd that has connected since has no outdated claims.
+            && db.first_attached_at(id).is_some_and(|at| at <= end)
     }
 }

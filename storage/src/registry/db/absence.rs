@@ -261,6 +261,11 @@ impl RegistrationDb {
         !self.topics_with_releases.is_empty()
     }
 
+    /// As [`has_releases`](Self::has_releases), for one topic and its channels.
+    pub fn has_releases_in(&self, topic: &str) -> bool {
+        self.topics_with_releases.contains(topic)
+    }
+
     /// When a producer released a topic that another of its attachments still claims.
     pub fn topic_released_at(&self, producer: &ProducerId, topic: &str) -> Option<UnixMillis> {
         let key = (*self.producers_by_id.get(producer)?, None);
