@@ -4,6 +4,8 @@
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::panic;
+use std::sync::Once;
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -27,12 +29,28 @@ thread_local! {
     static NOW: Cell<Time> = const { Cell::new(0) };
     static RANDOM: RefCell<SmallRng> = RefCell::new(SmallRng::seed_from_u64(0));
     static RUNNING_HOST: Cell<Option<HostId>> = const { Cell::new(None) };
+    static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
 }
 
 pub fn reset(seed: u64) {
     NOW.set(0);
     RANDOM.set(SmallRng::seed_from_u64(seed));
     RUNNING_HOST.set(None);
+    HAS_PANICKED.set(false);
+    // tokio catches the panics of tasks. It can end the runtime instead, but then aborts the process, without a trace.
+    static INSTALL_HOOK: Once = Once::new();
+    INSTALL_HOOK.call_once(|| {
+        let print = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            HAS_PANICKED.set(true);
+            print(info);
+        }));
+    });
+}
+
+/// Whether anything has panicked on this thread since the simulation began.
+pub fn has_panicked() -> bool {
+    HAS_PANICKED.get()
 }
 
 pub fn now() -> Time {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::owner::SharedOwner;
 use raftlookupd_raft::{Environment, Error, MemberConfig, NodeHandle};
-use tokio::runtime::{Builder, RngSeed, Runtime, UnhandledPanic};
+use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio::sync::oneshot;
 
 use super::context::{self, HostId, Time, now, random};
@@ -37,7 +37,6 @@ impl Process {
             .max_blocking_threads(1)
             // Decides which branch `select!` polls first, and in which order a `watch` channel wakes its receivers.
             .rng_seed(RngSeed::from_bytes(&random().to_le_bytes()))
-            .unhandled_panic(UnhandledPanic::ShutdownRuntime)
             .build()
             .unwrap();
         let process = Process {
@@ -120,6 +119,7 @@ impl Process {
             }
             panic!("the member is in a busy loop");
         });
+        assert!(!context::has_panicked(), "a task has panicked");
         context::set_running_host(None);
         has_used_disk
     }
