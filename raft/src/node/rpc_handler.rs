@@ -587,7 +587,9 @@ impl Node {
                 .wait_for_next_round(LEADER_ROUND_TRIPS * self.view.rpc_timeout())
                 .await
                 .is_ok();
-        is_confirmed.then(|| ReadIndexResponse {
+        // The barrier also succeeds if this member has been deposed, and follows the next leader. That says nothing about
+        // the index above. Votes only rise, so a member that still has this one has had it throughout the round.
+        (is_confirmed && source.has_voted_for(leader)).then(|| ReadIndexResponse {
             index,
             time: self.clock.now(),
         })
