@@ -169,7 +169,7 @@ pub enum Alarm {
     Forked(Vec<String>),
     /// Linearizable reads fail at this member for this reason, although there is a leader.
     ReadsFail(String),
-    /// This member's writes do not reach the leader, for this reason.
+    /// This member's writes do not reach the leader or its own disk in time, for this reason.
     WritesFail(String),
     /// The name of a peer no longer resolves. This member uses cached addresses, but could not rejoin after a restart.
     NameUnresolved {

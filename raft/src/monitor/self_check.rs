@@ -2,10 +2,12 @@
 //!
 //! Heartbeats show only that the leader reaches this member. So each voter regularly performs a linearizable read, and
 //! sends the leader an empty message on the connection that carries its writes. This also keeps both connections open.
+//! It syncs its disk as well, which an idle member would not do.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_storage::wal::RaftLog;
 use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
@@ -74,6 +76,7 @@ pub(crate) struct SelfCheck {
     pub(crate) state: Arc<RegistryState>,
     pub(crate) barrier: Arc<Barrier>,
     pub(crate) batcher: Arc<Batcher>,
+    pub(crate) wal: RaftLog,
     pub(crate) reports: Arc<Reports>,
 }
 
@@ -94,7 +97,8 @@ impl SelfCheck {
             let alarm = failures.as_ref().and_then(Failures::alarm);
             self.reports.set_alarm(AlarmSource::SelfCheck, alarm);
             let pause = failures.as_ref().map_or(CHECK_INTERVAL, |_| RETRY_INTERVAL);
-            tokio::time::sleep(pause).await;
+            // A new leader that this member cannot reach must be noticed early, because the cluster has just had an outage.
+            self.view.wait_for_leader_change(pause).await;
         }
     }
 
@@ -110,6 +114,13 @@ impl SelfCheck {
                 "it has not received the leader's confirmation and latest entries within {}",
                 human_duration(timeout)
             )));
+        }
+        // The next check sees the outcome.
+        self.wal.probe_disk();
+        let sync_time = self.wal.estimated_sync_time();
+        if sync_time > timeout {
+            let reason = format!("its disk takes {} to sync", human_duration(sync_time));
+            return Err(Alarm::WritesFail(reason));
         }
         // A real write is the better proof, and may be using the only connection.
         let (_, committed) = self.batcher.event_counts();

@@ -161,6 +161,7 @@ impl Node {
             state: self.state.clone(),
             barrier: self.barrier.clone(),
             batcher: self.batcher.clone(),
+            wal: self.wal.clone(),
             reports: self.reports.clone(),
         };
         tasks.spawn(self_check.run());

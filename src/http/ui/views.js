@@ -173,7 +173,7 @@ const ALARM_NAMES = {
   backups_fail: "scheduled backups fail",
   file_unusable: "changed file cannot be loaded",
   reads_fail: "reads and writes fail",
-  writes_fail: "writes do not reach the leader",
+  writes_fail: "writes fail",
   name_unresolved: "the name of a peer does not resolve",
   rolled_back: "restored from an older copy",
   forked: "the cluster has continued from older copies",

@@ -322,6 +322,12 @@ impl RaftLog {
         self.shared.sync_timer.current_sync_elapsed()
     }
 
+    /// Makes the sync thread write and sync something soon, so that an idle log also notices a slow or hanging disk.
+    pub fn probe_disk(&self) {
+        self.shared.state.lock().is_probe_requested = true;
+        self.shared.wakeup.notify_one();
+    }
+
     /// Tells the sync thread to write and sync the queued changes, save the hard state, and exit.
     pub(crate) fn shut_down(&self) {
         self.shared.state.lock().is_closing = true;

@@ -76,6 +76,8 @@ pub(super) struct LogState {
     /// Whether the sync thread will check the queue within milliseconds without being woken. Until then, a committed
     /// position waits for a change of another kind.
     pub(super) is_lingering: bool,
+    /// Whether the hard state must be written even if it has not changed, to try the disk.
+    pub(super) is_probe_requested: bool,
     /// Whether the sync thread should exit.
     pub(super) is_closing: bool,
 }

@@ -139,8 +139,8 @@ impl SyncWorker {
         let run = |job| Next::Run(SyncJob(job));
         let now = self.shared.clock.now();
         let is_writable = self.shared.gate.check_open().is_ok();
-        let save_due =
-            (is_writable && self.needs_hard_state_write()).then_some(self.hard_state_due);
+        let needs_save = state.is_probe_requested || self.needs_hard_state_write();
+        let save_due = (is_writable && needs_save).then_some(self.hard_state_due);
         // Changes have priority, unless they have starved the hard state for a whole interval.
         if save_due.is_some_and(|due| now >= due + HARD_STATE_INTERVAL) {
             return run(Job::SaveHardState);
@@ -226,8 +226,10 @@ impl SyncWorker {
         let SharedLog {
             hard_state,
             sync_timer,
+            state,
             ..
         } = &*self.shared;
+        state.lock().is_probe_requested = false;
         let result = sync_timer.measure_hard_state_write(|| {
             if hard_state.is_durable_index_below(self.durable_index) {
                 hard_state.raise_durable_index(self.durable_index)

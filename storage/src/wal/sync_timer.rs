@@ -13,12 +13,14 @@ use crate::wal::sync_estimate::SyncEstimate;
 /// A sync that takes longer is logged.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Times the syncs of segments, of which only one runs at a time. The estimate also includes syncs of the hard state.
+/// Times the syncs of segments, of which only one runs at a time, and those of the hard state.
 pub(super) struct SyncTimer {
     clock: Arc<dyn SyncClock>,
     created_at: Instant,
     /// Microseconds from `created_at` to the start of the running sync, plus one; 0 if none is running.
     sync_start_micros: AtomicU64,
+    /// The same for a write of the hard state, which may run at the same time.
+    hard_state_start_micros: AtomicU64,
     durations: Histogram,
     pub(super) estimate: Mutex<SyncEstimate>,
 }
@@ -29,6 +31,7 @@ impl SyncTimer {
             created_at: clock.now(),
             clock,
             sync_start_micros: AtomicU64::new(0),
+            hard_state_start_micros: AtomicU64::new(0),
             durations: Histogram::new(LATENCY_BUCKETS_MICROS),
             estimate: Mutex::default(),
         }
@@ -36,31 +39,34 @@ impl SyncTimer {
 
     /// Runs a sync and records its duration.
     pub(super) fn measure<T>(&self, sync: impl FnOnce() -> T) -> T {
-        let started = self.clock.now();
-        let since = micros(started.duration_since(self.created_at)).saturating_add(1);
-        self.sync_start_micros.store(since, Ordering::Relaxed);
-        self.clock.before_sync();
-        let result = sync();
-        self.sync_start_micros.store(0, Ordering::Relaxed);
-        self.record(self.clock.now() - started);
+        let (result, elapsed) = self.run_timed(&self.sync_start_micros, sync);
+        self.record(elapsed);
         result
     }
 
     /// Runs a write of the hard state, which takes one sync, and adds its duration to the estimate.
     pub(super) fn measure_hard_state_write<T>(&self, write: impl FnOnce() -> T) -> T {
-        let started = self.clock.now();
-        self.clock.before_sync();
-        let result = write();
-        self.estimate.lock().record(self.clock.now() - started);
+        let (result, elapsed) = self.run_timed(&self.hard_state_start_micros, write);
+        self.estimate.lock().record(elapsed);
         result
     }
 
-    /// The time since the running sync started; `None` if none is running.
+    fn run_timed<T>(&self, start_micros: &AtomicU64, sync: impl FnOnce() -> T) -> (T, Duration) {
+        let started = self.clock.now();
+        let since = micros(started.duration_since(self.created_at)).saturating_add(1);
+        start_micros.store(since, Ordering::Relaxed);
+        self.clock.before_sync();
+        let result = sync();
+        start_micros.store(0, Ordering::Relaxed);
+        (result, self.clock.now() - started)
+    }
+
+    /// The time since the oldest running sync started; `None` if none is running.
     pub(super) fn current_sync_elapsed(&self) -> Option<Duration> {
-        let since = self
-            .sync_start_micros
-            .load(Ordering::Relaxed)
-            .checked_sub(1)?;
+        let since = [&self.sync_start_micros, &self.hard_state_start_micros]
+            .into_iter()
+            .filter_map(|start| start.load(Ordering::Relaxed).checked_sub(1))
+            .min()?;
         let since = Duration::from_micros(since);
         Some((self.clock.now() - self.created_at).saturating_sub(since))
     }
