@@ -122,6 +122,19 @@ impl ReadIndexClient {
         }
     }
 
+    /// How long a follower waits for the leader, and the leader for that follower.
+    ///
+    /// Unless the two are a quorum, the leader has to ask other voters before it responds. The leader is as patient,
+    /// because a follower whose reads succeed counts towards the failure tolerance, and must then count for a quorum.
+    fn response_timeout(&self, peer: MemberId) -> Duration {
+        let rpc_timeout = self.source.view.rpc_timeout();
+        if self.source.is_quorum_with(peer) {
+            rpc_timeout
+        } else {
+            (1 + LEADER_ROUND_TRIPS) * rpc_timeout
+        }
+    }
+
     /// Returns the leader's read index, and whether it comes with a lease.
     async fn request_from_leader(
         &self,
@@ -130,12 +143,7 @@ impl ReadIndexClient {
     ) -> Option<(u64, bool)> {
         let (id, node) = (leader.node_id, self.source.view.node(leader.node_id)?);
         let (requested_at, rpc_timeout) = (Instant::now(), self.source.view.rpc_timeout());
-        // Unless the leader and this member are a quorum, the leader has to ask other voters before it responds.
-        let timeout = if self.source.is_quorum_with(id) {
-            rpc_timeout
-        } else {
-            (1 + LEADER_ROUND_TRIPS) * rpc_timeout
-        };
+        let timeout = self.response_timeout(id);
         let response = if wants_lease {
             self.peers
                 .call(id, &node, LeaseRequest { leader }, timeout)
@@ -228,9 +236,10 @@ impl ReadIndexClient {
         leader: LeaderId,
         wants_lease: bool,
     ) -> Vec<ConfirmationFuture<'a>> {
-        let (peers, timeout) = (&self.peers, self.source.view.rpc_timeout());
+        let peers = &self.peers;
         let request_confirmations =
             |(id, node): &'a (MemberId, PeerNode)| -> ConfirmationFuture<'a> {
+                let timeout = self.response_timeout(*id);
                 Box::pin(async move {
                     let follows = if wants_lease {
                         peers
