@@ -21,7 +21,8 @@ use crate::election::rules::{
     LeaderCheck, LeaderState, PriorityInputs,
 };
 use crate::election::transfer::LeadershipTransfer;
-use crate::monitor::reports::ComparisonTracker;
+use crate::health::RaisedAlarm;
+use crate::monitor::reports::{ComparisonTracker, Reports};
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::message::{
@@ -197,7 +198,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
                     &election_state,
                     &self.view.contacts().snapshot(),
                     started,
-                ),
+                ) && !self.view.are_others_better_connected(),
             };
             // Voters campaign one after the other, so that they do not split the vote. If the leader is known to be
             // gone, there is no need to allow for a late heartbeat.
@@ -514,6 +515,7 @@ pub(crate) struct LeaderMonitor {
     pub(crate) step_down: Arc<StepDownState>,
     pub(crate) commit_probe: CommitProbe,
     pub(crate) barrier: Arc<Barrier>,
+    pub(crate) reports: Arc<Reports>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
 }
@@ -529,10 +531,10 @@ impl LeaderMonitor {
         loop {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             // A leader with a low priority has stepped down recently, and no other voter could win.
-            if !view.is_leader()
-                || step_down.has_low_priority()
-                || !view.are_others_better_connected()
-            {
+            let has_poor_links = view.is_leader()
+                && !step_down.has_low_priority()
+                && view.are_others_better_connected();
+            if !has_poor_links {
                 last_well_connected = Instant::now();
             }
             if !view.is_leader() || step_down.is_stepping_down() {
@@ -541,8 +543,13 @@ impl LeaderMonitor {
                 continue;
             }
             let reason = match check.next_action(self.policy, &self.state()) {
-                // Its old connections may still work, but none of them can be replaced.
-                LeaderAction::KeepLeading if last_well_connected.elapsed() > POOR_LINKS_TIMEOUT => {
+                // Its old connections may still work, but none of them can be replaced. If one is already missing, waiting
+                // would only prolong the outage.
+                LeaderAction::KeepLeading | LeaderAction::ProbeCommits
+                    if has_poor_links
+                        && (last_well_connected.elapsed() > POOR_LINKS_TIMEOUT
+                            || self.is_any_check_failing()) =>
+                {
                     step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
                     "new connections fail between this member and a quorum".into()
                 }
@@ -558,7 +565,7 @@ impl LeaderMonitor {
                         continue;
                     };
                     step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
-                    format!("writes are slow or reads fail, and {faster} would be a faster leader")
+                    format!("writes or reads are slow, and {faster} would be a faster leader")
                 }
             };
             let is_logged = warnings.allows(&format!("{} {reason}", view.term()));
@@ -579,17 +586,19 @@ impl LeaderMonitor {
         }
     }
 
+    fn is_any_check_failing(&self) -> bool {
+        let alarms = self.reports.all_alarms();
+        alarms.iter().any(RaisedAlarm::is_from_self_check)
+    }
+
     fn state(&self) -> LeaderState {
         let view = &self.view;
         LeaderState {
             own_id: view.own_id(),
             voters: view.voter_sets(),
             contacts: view.contacts().snapshot(),
-            // Writes over HTTP wait for the barrier first. While that fails, the proposer sees none of them.
-            slowest_write: self
-                .proposer
-                .slowest_write_time()
-                .max(self.barrier.failing_for()),
+            slowest_write: self.proposer.slowest_write_time(),
+            has_slow_reads: self.barrier.is_slow(),
         }
     }
 

@@ -9,15 +9,15 @@
 //! | situation | behaviour |
 //! |---|---|
 //! | a member hears from no leader | it requests pre-votes from all voters (thesis, 9.6) after [`ElectionPolicy::election_timeout`]: S, and a little longer if the leader may be alive. Each voter with a higher priority adds some time, so that votes are not split |
-//! | no quorum has called a member for three seconds, or it cannot accept writes | it campaigns after all other voters. It is not barred from campaigning, because a voter that has never met the member never calls it |
+//! | no quorum has called a member for three seconds, the others are better connected, or it cannot accept writes | it campaigns after all other voters. It is not barred from campaigning, because a voter that has never met the member never calls it |
 //! | a voter receives a pre-vote request | it grants the pre-vote if it has not heard from a leader for S either (thesis, 4.2.3), and the candidate's log is at least as up to date as its own. Its own list of voters may be outdated, and is ignored. A leader denies the pre-vote, unless it is stepping down |
 //! | disks are slow | S is at least four times the duration of an fsync, so that nobody interrupts an election that waits for the disk |
 //! | a quorum grants the pre-vote | the member first collects their votes (*early votes*), however long their disks take. Then it starts openraft's election, whose repeated requests no longer need the disk. Meanwhile it denies its own vote to a lower candidate |
 //! | a voter that grants the pre-vote has a higher term | the member starts the election immediately. The election fails, and raises the member's term |
 //! | there has never been a leader, or there is only one voter | S is zero |
 //! | a leader lacks a quorum of voters that *each* acknowledge its messages and send it requests | it steps down (check-quorum; thesis, 6.2), but only while a voter still hears from it. Otherwise it blocks no election |
-//! | new connections fail between the leader and a quorum, but work within a quorum of the other voters | it steps down, and campaigns last for a minute: see [`ClusterView::are_others_better_connected`](crate::cluster_state::view::ClusterView::are_others_better_connected) |
-//! | writes are slow or reads fail at the leader for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
+//! | new connections fail between the leader and a quorum, but work within a quorum of the other voters | it steps down after seven seconds, or as soon as a self-check fails, and campaigns last for a minute: see [`ClusterView::are_others_better_connected`](crate::cluster_state::view::ClusterView::are_others_better_connected) |
+//! | writes or reads are slow at the leader for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
 //! | a leader steps down | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it resumes and checks again, since it may have the longest log |
 //! | a leader transfers its leadership | the transferee campaigns first, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
 //!
@@ -281,7 +281,7 @@ pub(crate) struct PriorityInputs {
     pub(crate) has_low_priority: bool,
     /// Whether its disk and its memory have space, and its disk does not hang.
     pub(crate) accepts_writes: bool,
-    /// See [`ElectionPolicy::is_reachable_by_quorum`].
+    /// See [`ElectionPolicy::is_reachable_by_quorum`]. Also false if only the other voters can open new connections.
     pub(crate) is_reachable_by_quorum: bool,
 }
 
@@ -420,8 +420,10 @@ pub(crate) struct LeaderState {
     /// The voters; two sets during a membership change.
     pub(crate) voters: Vec<BTreeSet<MemberId>>,
     pub(crate) contacts: ContactSnapshot,
-    /// The duration of the slowest write of the last second, or for how long reads have failed if that is longer.
+    /// The duration of the slowest write of the last second.
     pub(crate) slowest_write: Duration,
+    /// Whether its barrier is slow or fails. Writes over HTTP wait for a barrier first, and are then never proposed.
+    pub(crate) has_slow_reads: bool,
 }
 
 /// What a leader must do.
@@ -462,7 +464,7 @@ impl LeaderCheck {
             return LeaderAction::StepDown;
         }
         let now = state.contacts.now;
-        let is_slow = state.slowest_write > policy.slow_write_threshold();
+        let is_slow = state.has_slow_reads || state.slowest_write > policy.slow_write_threshold();
         self.slow_writes.record(now, is_slow);
         if is_slow && self.slow_writes.is_sustained() && now >= self.next_probe_at {
             self.next_probe_at = now + policy.commit_probe_duration() + COMMIT_PROBE_BACKOFF;
@@ -671,6 +673,7 @@ mod tests {
                     peers: [2, 3].map(contact).into(),
                 },
                 slowest_write: Duration::ZERO,
+                has_slow_reads: false,
             };
             record.next_action(policy, &state) == LeaderAction::StepDown
         })

@@ -35,7 +35,8 @@ use crate::write::resource_limits::ResourceLimits;
 /// Interval between requests to each member.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The shorter interval while the version of a member is unknown, for example after a start.
+/// The shorter interval while the version of a member is unknown, for example after a start. It also applies to a member
+/// with broken links, because a leader then steps down at the first alarm.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a comparison waits for entries that the peer has applied. It delays the next reports.
@@ -277,7 +278,9 @@ impl ReportCollector {
         loop {
             slow = self.reports.log_slow_writes(slow);
             self.collect().await;
-            tokio::time::sleep(if self.feature_levels.are_all_known() {
+            let is_settled =
+                self.feature_levels.are_all_known() && !self.view.are_others_better_connected();
+            tokio::time::sleep(if is_settled {
                 POLL_INTERVAL
             } else {
                 FAST_POLL_INTERVAL

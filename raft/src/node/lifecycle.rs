@@ -311,6 +311,7 @@ impl Node {
             step_down: self.step_down.clone(),
             commit_probe: self.commit_probe(),
             barrier: self.barrier.clone(),
+            reports: self.reports.clone(),
             proposer: self.proposer.clone(),
             leadership_transfer: self.leadership_transfer.clone(),
         };

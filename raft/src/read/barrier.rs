@@ -43,6 +43,9 @@ const FAIL_FAST_THRESHOLD: Duration = Duration::from_secs(3);
 /// Interval between rounds without callers, which continue after a failure until a round succeeds.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// For this long after a slow round, reads count as slow.
+const SLOW_ROUND_PERIOD: Duration = Duration::from_secs(1);
+
 /// Obtains read indexes from the cluster.
 pub(crate) trait FetchReadIndex: Send + Sync + 'static {
     /// The index that must be applied before a read that starts now; `None` if no leader has confirmed one.
@@ -67,6 +70,8 @@ struct RoundStatus {
     last_confirmed: Option<Instant>,
     /// The time since which every round has failed.
     failing_since: Option<Instant>,
+    /// When a round last succeeded later than a round trip may take.
+    last_slow_round: Option<Instant>,
 }
 
 impl Barrier {
@@ -88,6 +93,7 @@ impl Barrier {
             status: Mutex::new(RoundStatus {
                 last_confirmed: None,
                 failing_since: None,
+                last_slow_round: None,
             }),
         });
         tasks.spawn_on(barrier.clone().run(client), runtime);
@@ -125,7 +131,8 @@ impl Barrier {
 
     /// Like [`wait`](Self::wait), but ignores leases and waits for a round that begins after this call.
     pub(crate) async fn wait_for_next_round(&self, timeout: Duration) -> Result<()> {
-        if self.failing_for() >= FAIL_FAST_THRESHOLD {
+        let failing_since = self.status.lock().failing_since;
+        if failing_since.is_some_and(|since| since.elapsed() >= FAIL_FAST_THRESHOLD) {
             return Err(Error::NoQuorum);
         }
         let (done, confirmed) = oneshot::channel();
@@ -137,10 +144,13 @@ impl Barrier {
         }
     }
 
-    /// For how long every round has failed; zero if the last one has succeeded.
-    pub(crate) fn failing_for(&self) -> Duration {
-        let failing_since = self.status.lock().failing_since;
-        failing_since.map_or(Duration::ZERO, |since| since.elapsed())
+    /// Whether rounds fail, or one has recently taken longer than a round trip may take.
+    pub(crate) fn is_slow(&self) -> bool {
+        let status = self.status.lock();
+        status.failing_since.is_some()
+            || status
+                .last_slow_round
+                .is_some_and(|at| at.elapsed() < SLOW_ROUND_PERIOD)
     }
 
     /// The last time at which this member is known to have been up to date, since it started.
@@ -176,6 +186,9 @@ impl Barrier {
                 let mut status = self.status.lock();
                 status.last_confirmed = Some(started);
                 status.failing_since = None;
+                if started.elapsed() > self.source.view.rpc_timeout() {
+                    status.last_slow_round = Some(Instant::now());
+                }
                 drop(status);
                 for waiter in batch.drain(..) {
                     // The caller may have given up.
