@@ -313,16 +313,89 @@ fn followers_serve_reads_in_a_distant_cluster_of_five() {
 /// is proposed.
 #[test]
 fn a_leader_that_is_too_distant_to_confirm_reads_steps_down() {
-    for delay in [150, 300] {
-        play(|world, leader, followers: [HostId; 2]| {
-            for follower in followers {
-                world.break_link(leader, follower, LinkFault::Delay(delay));
-                world.break_link(follower, leader, LinkFault::Delay(delay));
+    fn script<const N: usize>(world: &mut World, leader: HostId, followers: [HostId; N]) {
+        for follower in followers {
+            world.break_link(leader, follower, LinkFault::Delay(150));
+            world.break_link(follower, leader, LinkFault::Delay(150));
+        }
+        world.require_writes(&followers, RECOVERY_TIMEOUT);
+        assert_ne!(world.leader().unwrap().0, leader);
+    }
+    play(script::<2>);
+    play(script::<4>);
+}
+
+/// The old leader's barrier succeeds as soon as it follows the new leader, but that confirms no read index of its own.
+#[test]
+fn a_deposed_leader_confirms_no_read_of_its_last_follower() {
+    play(|world, leader, [last, majority @ ..]: [HostId; 4]| {
+        for inside in [leader, last] {
+            for outside in majority {
+                world.block(inside, outside);
+                world.block(outside, inside);
             }
-            world.require_writes(&followers, RECOVERY_TIMEOUT);
-            assert_ne!(world.leader().unwrap().0, leader);
+        }
+        world.run_until(|world| world.leader().is_some_and(|(host, _)| host != leader));
+        let write = world.write(majority[0], CLIENT_TIMEOUT);
+        assert_eq!(world.wait_for(write), Some(true));
+        for round in 0..100 {
+            if round == 50 {
+                for outside in majority {
+                    world
+                        .network
+                        .change_link(leader, outside, |link| link.is_blocked = false);
+                    world
+                        .network
+                        .change_link(outside, leader, |link| link.is_blocked = false);
+                }
+            }
+            world.read(last, CLIENT_TIMEOUT);
+            world.run_for(20);
+        }
+    });
+}
+
+/// The distant voter reads within its timeout, so it counts towards the failure tolerance.
+#[test]
+fn a_quorum_that_needs_a_distant_voter_accepts_writes() {
+    play(|world, leader, [distant, a, b, near]: [HostId; 4]| {
+        for other in [leader, near] {
+            world.break_link(distant, other, LinkFault::Delay(150));
+            world.break_link(other, distant, LinkFault::Delay(150));
+        }
+        world.crash(a);
+        world.crash(b);
+        for host in [leader, near] {
+            let write = world.write(host, 10 * CLIENT_TIMEOUT);
+            assert_eq!(world.wait_for(write), Some(true));
+        }
+    });
+}
+
+#[test]
+fn health_is_true_if_a_disk_fails_in_an_idle_cluster() {
+    for latency in [1_800, FOREVER] {
+        play(|world, leader, _: [HostId; 2]| {
+            world.is_idle = true;
+            world.run_for(3 * SECOND);
+            world.slow_disk(leader, latency);
+            world.run_for(HEALTH_DELAY);
+            world.require_true_health();
         });
     }
+}
+
+/// "A leader with broken links steps down after seven seconds." The successor of a stalled leader has no old connections
+/// on which its followers could go on.
+#[test]
+fn a_new_leader_that_nobody_can_connect_to_steps_down_in_time() {
+    play(|world, leader, [first, majority @ ..]: [HostId; 4]| {
+        for other in majority {
+            world.break_link(other, first, LinkFault::NoNewConnections);
+        }
+        world.slow_disk(leader, FOREVER);
+        world.require_writes(&majority, RECOVERY_TIMEOUT);
+    });
 }
 
 /// With such a disk, a request that waits for one sync succeeds, and a request that waits for two fails.
