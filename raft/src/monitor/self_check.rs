@@ -115,8 +115,10 @@ impl SelfCheck {
                 human_duration(timeout)
             )));
         }
-        // The next check sees the outcome.
-        self.wal.probe_disk();
+        // The probe runs in the background, so later checks see its outcome.
+        if let Some(error) = self.wal.probe_disk() {
+            return Err(Alarm::WritesFail(error));
+        }
         let sync_time = self.wal.estimated_sync_time();
         if sync_time > timeout {
             let reason = format!("its disk takes {} to sync", human_duration(sync_time));

@@ -309,8 +309,8 @@ fn followers_serve_reads_in_a_distant_cluster_of_five() {
     });
 }
 
-/// "A leader steps down if its commits are slow." Here, heartbeats arrive, but every barrier times out, so that no write
-/// is proposed.
+/// "A leader steps down if its commits are slow." Here, heartbeats arrive, but the followers' barriers time out, so that
+/// no write is proposed. With three voters, the leader's own barrier fails too. With five, it is only slow.
 #[test]
 fn a_leader_that_is_too_distant_to_confirm_reads_steps_down() {
     fn script<const N: usize>(world: &mut World, leader: HostId, followers: [HostId; N]) {

@@ -323,9 +323,12 @@ impl RaftLog {
     }
 
     /// Makes the sync thread write and sync something soon, so that an idle log also notices a slow or hanging disk.
-    pub fn probe_disk(&self) {
-        self.shared.state.lock().is_probe_requested = true;
+    /// Returns the error of the previous such write, if it has failed.
+    pub fn probe_disk(&self) -> Option<String> {
+        let mut state = self.shared.state.lock();
+        state.is_probe_requested = true;
         self.shared.wakeup.notify_one();
+        state.hard_state_error.clone()
     }
 
     /// Tells the sync thread to write and sync the queued changes, save the hard state, and exit.

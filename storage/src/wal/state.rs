@@ -78,6 +78,8 @@ pub(super) struct LogState {
     pub(super) is_lingering: bool,
     /// Whether the hard state must be written even if it has not changed, to try the disk.
     pub(super) is_probe_requested: bool,
+    /// Why the sync thread's last write of the hard state has failed.
+    pub(super) hard_state_error: Option<String>,
     /// Whether the sync thread should exit.
     pub(super) is_closing: bool,
 }

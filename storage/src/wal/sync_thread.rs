@@ -106,8 +106,13 @@ impl SyncWorker {
             Job::SaveHardState => {
                 // The log is still durable; only damage to its tail might go undetected. The write is retried after
                 // the next interval.
-                if let Err(error) = self.save_hard_state() {
-                    tracing::warn!(%error, "could not advance the durable mark; retrying");
+                let error = self.save_hard_state().err().map(|error| error.to_string());
+                let previous = std::mem::replace(
+                    &mut self.shared.state.lock().hard_state_error,
+                    error.clone(),
+                );
+                if error.is_some() && error != previous {
+                    tracing::warn!(error, "could not advance the durable mark; retrying");
                 }
                 Ok(())
             }

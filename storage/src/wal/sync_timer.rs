@@ -54,10 +54,15 @@ impl SyncTimer {
     fn run_timed<T>(&self, start_micros: &AtomicU64, sync: impl FnOnce() -> T) -> (T, Duration) {
         let started = self.clock.now();
         let since = micros(started.duration_since(self.created_at)).saturating_add(1);
-        start_micros.store(since, Ordering::Relaxed);
+        // A vote may queue up behind another write of the hard state. It must not hide that the earlier write hangs.
+        let is_oldest = start_micros
+            .compare_exchange(0, since, Ordering::Relaxed, Ordering::Relaxed)
+            .is_ok();
         self.clock.before_sync();
         let result = sync();
-        start_micros.store(0, Ordering::Relaxed);
+        if is_oldest {
+            start_micros.store(0, Ordering::Relaxed);
+        }
         (result, self.clock.now() - started)
     }
 
