@@ -309,8 +309,8 @@ fn followers_serve_reads_in_a_distant_cluster_of_five() {
     });
 }
 
-/// "A leader steps down if its commits are slow." Here, heartbeats arrive, but the followers' barriers time out, so that
-/// no write is proposed. With three voters, the leader's own barrier fails too. With five, it is only slow.
+/// "A leader steps down if its commits are slow." Here, heartbeats arrive, but barriers take so long that hardly any
+/// write is proposed.
 #[test]
 fn a_leader_that_is_too_distant_to_confirm_reads_steps_down() {
     fn script<const N: usize>(world: &mut World, leader: HostId, followers: [HostId; N]) {
@@ -369,6 +369,18 @@ fn a_quorum_that_needs_a_distant_voter_accepts_writes() {
             let write = world.write(host, 10 * CLIENT_TIMEOUT);
             assert_eq!(world.wait_for(write), Some(true));
         }
+    });
+}
+
+#[test]
+fn followers_that_are_far_from_each_other_survive_their_leader() {
+    play(|world, leader, [a, b]| {
+        world.break_link(a, b, LinkFault::Delay(150));
+        world.break_link(b, a, LinkFault::Delay(150));
+        world.crash(leader);
+        world.run_for(ELECTION_RECOVERY_TIMEOUT + SECOND);
+        let write = world.write(a, 10 * CLIENT_TIMEOUT);
+        assert_eq!(world.wait_for(write), Some(true));
     });
 }
 

@@ -60,20 +60,20 @@ impl FetchReadIndex for ReadIndexClient {
         let requested_at = Instant::now();
         let wants_lease = self.use_leases && self.source.read_state.hold_vote(leader);
         let is_committed = self.source.committed_leader().is_some();
-        let (index, is_lease_granted) = if leader.node_id == self.source.view.own_id() {
-            (
-                self.confirm_with_quorum(leader, wants_lease).await?,
-                wants_lease,
-            )
-        } else if is_committed && self.source.is_quorum_with(leader.node_id) {
-            self.request_from_leader(leader, wants_lease).await?
-        } else {
-            // The leader may have been replaced while this member was down. In a larger cluster, the request may also
-            // take longer than an election.
-            tokio::select! {
-                response = self.request_from_leader(leader, wants_lease && is_committed) => response?,
-                () = self.source.view.wait_for_other_leader(Some(leader.node_id)) => return None,
+        let round = async {
+            if leader.node_id == self.source.view.own_id() {
+                let index = self.confirm_with_quorum(leader, wants_lease).await?;
+                Some((index, wants_lease))
+            } else {
+                self.request_from_leader(leader, wants_lease && is_committed)
+                    .await
             }
+        };
+        // A round may take longer than an election. The leader may also have been replaced while this member was down.
+        let (index, is_lease_granted) = tokio::select! {
+            biased;
+            outcome = round => outcome?,
+            () = self.source.view.wait_for_other_leader(Some(leader.node_id)) => return None,
         };
         // The leader's own entries begin at or before its read index. An earlier leader's entry there or after it
         // belongs to another history.
@@ -122,17 +122,12 @@ impl ReadIndexClient {
         }
     }
 
-    /// How long a follower waits for the leader, and the leader for that follower.
+    /// How long a follower waits for the leader, which may have to ask other voters before it responds.
     ///
-    /// Unless the two are a quorum, the leader has to ask other voters before it responds. The leader is as patient,
-    /// because a follower whose reads succeed counts towards the failure tolerance, and must then count for a quorum.
-    fn response_timeout(&self, peer: MemberId) -> Duration {
-        let rpc_timeout = self.source.view.rpc_timeout();
-        if self.source.is_quorum_with(peer) {
-            rpc_timeout
-        } else {
-            (1 + LEADER_ROUND_TRIPS) * rpc_timeout
-        }
+    /// The leader waits as long for a voter. A voter counts towards the failure tolerance as long as it can be connected
+    /// to, which allows for more than one `rpc_timeout`, and must then also count for a quorum.
+    fn response_timeout(&self) -> Duration {
+        (1 + LEADER_ROUND_TRIPS) * self.source.view.rpc_timeout()
     }
 
     /// Returns the leader's read index, and whether it comes with a lease.
@@ -143,7 +138,7 @@ impl ReadIndexClient {
     ) -> Option<(u64, bool)> {
         let (id, node) = (leader.node_id, self.source.view.node(leader.node_id)?);
         let (requested_at, rpc_timeout) = (Instant::now(), self.source.view.rpc_timeout());
-        let timeout = self.response_timeout(id);
+        let timeout = self.response_timeout();
         let response = if wants_lease {
             self.peers
                 .call(id, &node, LeaseRequest { leader }, timeout)
@@ -236,10 +231,9 @@ impl ReadIndexClient {
         leader: LeaderId,
         wants_lease: bool,
     ) -> Vec<ConfirmationFuture<'a>> {
-        let peers = &self.peers;
+        let (peers, timeout) = (&self.peers, self.response_timeout());
         let request_confirmations =
             |(id, node): &'a (MemberId, PeerNode)| -> ConfirmationFuture<'a> {
-                let timeout = self.response_timeout(*id);
                 Box::pin(async move {
                     let follows = if wants_lease {
                         peers

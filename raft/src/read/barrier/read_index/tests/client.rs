@@ -133,7 +133,7 @@ fn without_a_majority_there_is_no_index() {
         fixture.set_response(4, 0, false);
         let (index, first_targets, took) = fixture.run_round().await;
         assert_eq!((index, first_targets), (None, vec![2, 3, 4, 5]));
-        let deadline = fixture.client.source.view.rpc_timeout().as_millis();
+        let deadline = fixture.client.response_timeout().as_millis();
         assert!((deadline..deadline + 5).contains(&took), "{took} ms");
         fixture.set_response(5, 0, false);
         let (index, _, took) = fixture.run_round().await;
