@@ -119,9 +119,13 @@ impl SelfCheck {
         if let Some(error) = self.wal.probe_disk() {
             return Err(Alarm::WritesFail(error));
         }
-        let sync_time = self.wal.estimated_sync_time();
+        let running = self.wal.current_sync_elapsed().unwrap_or_default();
+        let sync_time = self.wal.estimated_sync_time().max(running);
         if sync_time > timeout {
-            let reason = format!("its disk takes {} to sync", human_duration(sync_time));
+            let reason = format!(
+                "its disk takes at least {} to sync",
+                human_duration(sync_time)
+            );
             return Err(Alarm::WritesFail(reason));
         }
         // A real write is the better proof, and may be using the only connection.

@@ -136,7 +136,7 @@ impl World {
     }
 
     /// `None` if the member is down, paused or starting.
-    fn health(&mut self, host: HostId) -> Option<Health> {
+    pub fn health(&mut self, host: HostId) -> Option<Health> {
         self.inspect(host, |_| ())?;
         self.wait_for(self.request(host, |node| async move {
             node.health(Duration::from_secs(1)).await

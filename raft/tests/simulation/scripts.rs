@@ -385,6 +385,17 @@ fn followers_that_are_far_from_each_other_survive_their_leader() {
 }
 
 #[test]
+fn an_idle_follower_whose_disk_hangs_does_not_count_towards_the_failure_tolerance() {
+    play(|world, leader, [stalled, _]| {
+        world.is_idle = true;
+        world.run_for(3 * SECOND);
+        world.slow_disk(stalled, FOREVER);
+        world.run_for(HEALTH_DELAY);
+        assert_eq!(world.health(leader).unwrap().failure_tolerance, Some(0));
+    });
+}
+
+#[test]
 fn health_is_true_if_a_disk_fails_in_an_idle_cluster() {
     for latency in [1_800, FOREVER] {
         play(|world, leader, _: [HostId; 2]| {
