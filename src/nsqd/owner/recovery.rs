@@ -19,8 +19,9 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
 /// older release is ignored, because the remaining claim may belong to a second nsqd with the same address.
 const MAX_UNNOTICED_OUTAGE_MS: UnixMillis = 300_000;
 
-/// A release has the time of its batch, which may be built only after the outage, when the previous batch is decided.
-const MAX_BATCH_DELAY_MS: UnixMillis = 2_000;
+/// How long after the outage a release may be dated. It has the time of its batch, and a restarted member repeats it at
+/// the nsqd's first PING. By the end of this time, the other members are recorded as away, and lose their claims at once.
+const MAX_RELEASE_DELAY_MS: UnixMillis = 6_000;
 
 impl Owner {
     /// Whether this member has been without a quorum recently. Each start counts as such an outage.
@@ -55,8 +56,8 @@ impl Owner {
             let age = self.now.monotonic.saturating_sub(time);
             self.now.cluster.saturating_sub(to_millis(age))
         });
-        let period =
-            start.saturating_sub(MAX_UNNOTICED_OUTAGE_MS)..=end.saturating_add(MAX_BATCH_DELAY_MS);
+        let period = start.saturating_sub(MAX_UNNOTICED_OUTAGE_MS)
+            ..=end.saturating_add(MAX_RELEASE_DELAY_MS);
         db.topic_released_at(id, topic).is_some_and(|at| period.contains(&at))
             // An nsqd that has connected since has no outdated claims.
             && db.first_attached_at(id).is_some_and(|at| at <= end)
