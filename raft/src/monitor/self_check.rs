@@ -35,6 +35,10 @@ const MIN_FAILURES: u32 = 3;
 /// Checks must succeed for this long to end a series of failures. With a slow disk, only some of them fail.
 const MIN_SUCCESS_PERIOD: Duration = Duration::from_secs(3);
 
+/// A series of failures outlasts a loss of contact with the leader of up to this length. A member with a slow disk loses
+/// contact for the duration of a few syncs whenever it installs a snapshot.
+const MAX_LEADER_SILENCE: Duration = Duration::from_secs(6);
+
 /// The lower bound of the timeout of a check. It is about as long as clients wait.
 const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -87,11 +91,12 @@ impl SelfCheck {
         loop {
             // The lack of a leader, and a learner that catches up, are reported as problems of their own.
             let is_voter = self.view.voters().contains(&self.view.own_id());
-            let leader = self.view.confirmed_leader().filter(|_| is_voter);
+            let leader = self.view.leader_confirmed_within(MAX_LEADER_SILENCE);
+            let leader = leader.filter(|_| is_voter);
             if std::mem::replace(&mut previous_leader, leader) != leader {
                 failures = None;
             }
-            if leader.is_some() {
+            if is_voter && self.view.confirmed_leader().is_some() {
                 failures = Failures::update(failures, self.check(&mut committed_events).await);
             }
             let alarm = failures.as_ref().and_then(Failures::alarm);

@@ -434,6 +434,25 @@ fn health_is_true_while_only_some_requests_fail_at_a_slow_follower() {
     });
 }
 
+/// While such a member installs a snapshot, it loses contact with its leader for a moment.
+#[test]
+fn health_is_true_while_a_slow_member_keeps_needing_snapshots() {
+    check(seeds(1), || {
+        let mut world = World::new(Settings {
+            snapshot_count: 20,
+            ..Settings::with_voters(3)
+        });
+        world.require_recovery(HEALTH_DELAY);
+        let (leader, _) = world.leader().unwrap();
+        world.slow_disk(leader, between(900..=2 * SECOND));
+        world.run_for(HEALTH_DELAY);
+        for _ in 0..40 {
+            world.require_true_health();
+            world.run_for(SECOND / 2);
+        }
+    });
+}
+
 #[test]
 fn a_dead_leader_is_replaced_after_its_lease() {
     play(|world, leader, [a, b]| {
