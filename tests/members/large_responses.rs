@@ -29,6 +29,11 @@ const MAX_CACHED_LIST_BYTES: u64 = 2 * 1024 * 1024;
 /// The minimum, so that unread data stays at the member.
 const RECEIVE_BUFFER_BYTES: usize = 4096;
 
+/// The fake nsqd sends no PINGs, and a starved machine can need more than the default five minutes for these tests.
+fn start_member() -> Cluster {
+    Cluster::start(1, &["--inactive-producer-timeout=1h"])
+}
+
 /// Registers topics with a channel each, pipelined. Retries while a busy machine has no quorum.
 fn register_topics(member: &Member) -> FakeNsqd {
     let mut nsqd = member.connect_nsqd("large");
@@ -107,7 +112,7 @@ fn assert_complete(path: &str, json: &serde_json::Value) {
 
 #[test]
 fn slow_readers_do_not_delay_others() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_member();
     let member = &cluster.members[0];
     let mut nsqd = register_topics(member);
     let term = member.status().unwrap()["term"].clone();
@@ -169,7 +174,7 @@ fn slow_readers_do_not_delay_others() {
 
 #[test]
 fn a_large_response_is_complete() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_member();
     let member = &cluster.members[0];
     let mut nsqd = register_topics(member);
     for path in ["/nodes", "/debug"] {
