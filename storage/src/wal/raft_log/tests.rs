@@ -240,16 +240,25 @@ fn a_torn_tail_is_truncated_after_an_append_rotated_the_segment() {
 
 /// Copies the files of a running store, as a killed process would leave them.
 fn copy_files(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
+    // The store's threads may rename a file meanwhile.
+    while let Err(error) = try_copy_files(from, to) {
+        assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+        std::fs::remove_dir_all(to).unwrap();
+    }
+}
+
+fn try_copy_files(from: &Path, to: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from).unwrap() {
-        let path = entry.unwrap().path();
+        let path = entry?.path();
         let copy = to.join(path.file_name().unwrap());
         if path.is_dir() {
-            copy_files(&path, &copy);
+            try_copy_files(&path, &copy)?;
         } else {
-            std::fs::copy(path, copy).unwrap();
+            std::fs::copy(path, copy)?;
         }
     }
+    Ok(())
 }
 
 #[test]
