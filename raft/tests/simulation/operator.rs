@@ -100,7 +100,12 @@ impl World {
     /// Ends a pending change that has left no trace. Call this only when the cluster reports that it is healthy.
     pub fn abandon_lost_change(&mut self) {
         let is_expired = |change: &PendingChange| now() > change.requested_at + 2 * CHANGE_TIMEOUT;
-        if self.pending_change.as_ref().is_some_and(is_expired) {
+        // A change that has taken effect stays pending until the leader is seen without unapplied entries.
+        let has_old_voters = self.leader().is_some_and(|(_, status)| {
+            let voters = status.members.iter().filter(|member| member.is_voter);
+            voters.count() == self.voters.len()
+        });
+        if has_old_voters && self.pending_change.as_ref().is_some_and(is_expired) {
             self.abandon_change();
         }
     }
