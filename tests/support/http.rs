@@ -127,14 +127,32 @@ fn read_response(stream: &mut BufReader<TcpStream>) -> Option<Response> {
         body: String::new(),
         bytes: Vec::new(),
     };
-    let length: usize = response
-        .header("Content-Length")
-        .expect("answers are expected with their length")
-        .parse()
-        .ok()?;
-    let mut body = vec![0; length];
-    stream.read_exact(&mut body).ok()?;
+    // nsqd and nsqadmin send more than 2 KiB in chunks.
+    let body = if response.header("Transfer-Encoding") == Some("chunked") {
+        read_chunks(stream)?
+    } else {
+        let length = response.header("Content-Length");
+        let length = length.expect("responses are expected with their length");
+        let mut body = vec![0; length.parse().ok()?];
+        stream.read_exact(&mut body).ok()?;
+        body
+    };
     response.body = String::from_utf8_lossy(&body).into_owned();
     response.bytes = body;
     Some(response)
+}
+
+fn read_chunks(stream: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
+    let mut body = Vec::new();
+    loop {
+        let mut line = String::new();
+        stream.read_line(&mut line).ok()?;
+        let length = usize::from_str_radix(line.trim_end(), 16).ok()?;
+        let mut chunk = vec![0; length + "\r\n".len()];
+        stream.read_exact(&mut chunk).ok()?;
+        if length == 0 {
+            return Some(body);
+        }
+        body.extend(&chunk[..length]);
+    }
 }
