@@ -131,7 +131,9 @@ fn without_a_majority_there_is_no_index() {
         fixture.set_response(2, 0, true);
         fixture.set_response(3, 0, false);
         fixture.set_response(4, 0, false);
-        let (index, first_targets, took) = fixture.run_round().await;
+        let (index, mut first_targets, took) = fixture.run_round().await;
+        // Requests that are sent together arrive in any order.
+        first_targets.sort_unstable();
         assert_eq!((index, first_targets), (None, vec![2, 3, 4, 5]));
         let deadline = fixture.client.response_timeout().as_millis();
         assert!((deadline..deadline + 5).contains(&took), "{took} ms");
