@@ -266,10 +266,17 @@ impl ClusterView {
         if self.is_quorum(&connected_to(self.own_id, &self.voters(), &links)) {
             return false;
         }
-        // A voter that has died also breaks its link, but no longer reports.
-        let reports = self.contacts.link_reports(MAX_LINK_REPORT_AGE);
         let mut running = self.voters();
-        running.retain(|voter| reports.contains_key(voter));
+        running.remove(&self.own_id);
+        let mut reports = self.contacts.link_reports(MAX_LINK_REPORT_AGE);
+        reports.retain(|peer, _| running.contains(peer));
+        // A voter that has died also breaks its link, and does not report. But neither does one that has restarted,
+        // because it has no old connection to this member. So a voter counts as running unless every report names it,
+        // which its own never does. For a few seconds after a death or a restart, this may count a dead voter.
+        running.retain(|voter| {
+            let is_named = |LinkReport(errors): &LinkReport| errors.contains_key(voter);
+            !reports.values().all(is_named)
+        });
         self.is_quorum(&largest_connected_group(&running, &links))
     }
 
@@ -361,29 +368,33 @@ mod tests {
 
     #[test]
     fn a_leader_yields_only_to_a_running_quorum_that_is_better_connected() {
-        // The members to which members 2 and 3 cannot connect, and whether they report that now.
-        let rows: [([&[MemberId]; 2], bool, bool); 5] = [
-            ([&[], &[]], true, false),
-            ([&[1], &[]], true, false),
-            ([&[1], &[1]], true, true),
-            ([&[1, 3], &[1]], true, false),
-            ([&[1], &[1]], false, false),
+        // The number of voters, the members to which members 2 and 3 cannot connect, and whether they report that now.
+        // Further members never report.
+        let rows: [(u64, [&[MemberId]; 2], bool, bool); 8] = [
+            (3, [&[], &[]], true, false),
+            (3, [&[1], &[]], true, false),
+            (3, [&[1], &[1]], true, true),
+            (3, [&[1, 3], &[1]], true, false),
+            (3, [&[1], &[1]], false, false),
+            (4, [&[1], &[1]], true, true),
+            (4, [&[1, 4], &[1]], true, false),
+            (4, [&[1, 4], &[1, 4]], true, false),
         ];
         run(async move {
-            for (unreachable, are_running, expected) in rows {
-                let view = view(&[&[1, 2, 3]], Some(1));
+            for (voters, unreachable, are_reports_fresh, expected) in rows {
+                let view = view(&[&Vec::from_iter(1..=voters)], Some(1));
                 for (peer, ids) in (2..).zip(unreachable) {
                     let errors = ids.iter().map(|id| (*id, "expired".into()));
                     view.contacts()
                         .record_link_report(peer, LinkReport(errors.collect()));
                 }
-                if !are_running {
+                if !are_reports_fresh {
                     tokio::time::sleep(MAX_LINK_REPORT_AGE).await;
                 }
                 assert_eq!(
                     view.are_others_better_connected(),
                     expected,
-                    "{unreachable:?}"
+                    "{voters} voters, {unreachable:?}"
                 );
             }
         });

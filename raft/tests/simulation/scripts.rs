@@ -421,6 +421,23 @@ fn a_new_leader_that_nobody_can_connect_to_steps_down_in_time() {
     });
 }
 
+/// "The voters that are running are those that report their links to the leader."
+#[test]
+fn a_leader_without_new_connections_yields_to_a_quorum_with_a_restarted_voter() {
+    play(|world, leader, followers: [HostId; 4]| {
+        let [dead, majority @ ..] = followers;
+        for other in followers {
+            world.break_link(leader, other, LinkFault::NoNewConnections);
+            world.break_link(other, leader, LinkFault::NoNewConnections);
+        }
+        world.crash(dead);
+        world.crash(majority[0]);
+        world.start(majority[0]);
+        world.run_for(HEALTH_DELAY);
+        world.require_writes(&majority[..1], ELECTION_RECOVERY_TIMEOUT);
+    });
+}
+
 /// With such a disk, a request that waits for one sync succeeds, and a request that waits for two fails.
 #[test]
 fn health_is_true_while_only_some_requests_fail_at_a_slow_follower() {
