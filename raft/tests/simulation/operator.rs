@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftlookupd_raft::{AffectedMember, Error, MembershipChange};
+use raftlookupd_raft::{AffectedMember, Error, MembershipChange, Status};
 use tokio::sync::oneshot::Receiver;
 
 use super::context::{HostId, SECOND, Time, name, now};
@@ -83,10 +83,16 @@ impl World {
             return;
         };
         let is_committed = leader.is_some_and(|(_, status)| {
-            let voters = status.members.iter().filter(|member| member.is_voter);
-            let names: BTreeSet<String> = voters.map(|member| member.name.clone()).collect();
+            // A removal that is interrupted can leave a learner, which the next leader promotes again.
+            let is_listed = |host| {
+                status
+                    .members
+                    .iter()
+                    .any(|member| member.name == name(host))
+            };
             status.applied_index == status.last_log_index
-                && names == change.voters.iter().copied().map(name).collect()
+                && has_voters(&status, &change.voters)
+                && !(&self.voters - &change.voters).into_iter().any(is_listed)
         });
         if is_committed {
             self.voters = self.pending_change.take().unwrap().voters;
@@ -101,10 +107,9 @@ impl World {
     pub fn abandon_lost_change(&mut self) {
         let is_expired = |change: &PendingChange| now() > change.requested_at + 2 * CHANGE_TIMEOUT;
         // A change that has taken effect stays pending until the leader is seen without unapplied entries.
-        let has_old_voters = self.leader().is_some_and(|(_, status)| {
-            let voters = status.members.iter().filter(|member| member.is_voter);
-            voters.count() == self.voters.len()
-        });
+        let has_old_voters = self
+            .leader()
+            .is_some_and(|(_, status)| has_voters(&status, &self.voters));
         if has_old_voters && self.pending_change.as_ref().is_some_and(is_expired) {
             self.abandon_change();
         }
@@ -117,4 +122,11 @@ impl World {
             self.hosts[host].is_down = false;
         }
     }
+}
+
+/// Whether a member's voters are exactly these hosts.
+fn has_voters(status: &Status, hosts: &BTreeSet<HostId>) -> bool {
+    let voters = status.members.iter().filter(|member| member.is_voter);
+    let names: BTreeSet<String> = voters.map(|member| member.name.clone()).collect();
+    names == hosts.iter().copied().map(name).collect()
 }
