@@ -3,11 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use super::context::{FOREVER, HostId, SECOND, between, choose, now, one_in, shuffled};
+use super::context::{FOREVER, HostId, SECOND, Time, between, choose, now, one_in, shuffled};
 use super::faults::LinkFault;
 use super::network::HOSTS;
 use super::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
 use super::world::{Host, Settings, World};
+
+/// A member whose reads have been failing notices a repair with its next probe. That begins 100 ms after the previous
+/// probe, which times out after 750 ms.
+const READ_PROBE_DELAY: Time = 900;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -83,8 +87,7 @@ pub fn play_random_history() -> World {
         world.check_health();
     }
     world.require_recovery(HEALTH_DELAY);
-    // A member whose reads have been failing notices the repair only with its next probe.
-    world.run_for(SECOND / 4);
+    world.run_for(READ_PROBE_DELAY);
     world.require_true_health();
     world
 }
