@@ -84,7 +84,4 @@ pub use fs::record_file;
 pub use registry::{event, feature_level, history, rows};
 
 #[cfg(test)]
-mod tests {
-    #[rustfmt::skip] // one line for each value
-    mod golden_bytes;
-}
+mod tests;

@@ -9,8 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    RegistryDriver, TestRng, append, attach, claim, copy_dir, copy_open_store, flush, load,
-    open_with_repair, release,
+    RegistryDriver, TestRng, append, attach, claim, copy_dir, flush, load, open_with_repair,
+    release,
 };
 use raftlookupd_storage::Error;
 use raftlookupd_storage::data_dir::Store;
@@ -153,7 +153,7 @@ impl Scenario {
     fn crash(&mut self) {
         let copies = self.dir.path().join("copies");
         let as_is = copies.join("as-is");
-        copy_open_store(&self.dir.path().join("data"), &as_is);
+        copy_dir(&self.dir.path().join("data"), &as_is);
         let copy = |name: &str, change: &dyn Fn(&Path)| {
             let path = copies.join(name);
             copy_dir(&as_is, &path);

@@ -40,7 +40,7 @@ impl IntactStore {
             }
             if batch == SNAPSHOT_BATCHES[0] {
                 let older = dir.path().join("older");
-                crate::support::copy_open_store(&path, &older);
+                crate::support::copy_dir(&path, &older);
             }
         }
         driver.write(&checkpoint);

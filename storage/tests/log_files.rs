@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::support::{TestRng, append, copy_dir, copy_open_store, entry, flush};
+use crate::support::{TestRng, append, copy_dir, entry, flush};
 use raftlookupd_storage::Error;
 use raftlookupd_storage::data_dir::{DiskUsage, Store};
 use raftlookupd_storage::wal::RaftLog;
@@ -71,7 +71,7 @@ fn write_killed_store(path: &Path, entries: &[(u64, Vec<u8>)]) -> Vec<usize> {
     let (_store, log) = open(&alive);
     let hard_state = std::fs::read(alive.join("mark")).unwrap();
     append(&log, entries.to_vec());
-    copy_open_store(&alive, path);
+    copy_dir(&alive, path);
     std::fs::write(path.join("mark"), hard_state).unwrap();
     let ends: Vec<usize> = (0..=entries.len())
         .map(|number| HEADER_RECORD_BYTES + number * SMALL_RECORD_BYTES)
@@ -177,7 +177,7 @@ fn damage_just_before_a_kill_is_refused_and_not_changed() {
     let end = end_of_records(&alive);
     for at in (HEADER_RECORD_BYTES..end - HEADER_RECORD_BYTES).step_by(11) {
         let path = dir.path().join(at.to_string());
-        copy_open_store(&alive, &path);
+        copy_dir(&alive, &path);
         std::fs::write(path.join("mark"), &hard_state).unwrap();
         modify_segment(&path, 1, |data| data[at] ^= 0x10);
         let damaged = std::fs::read(segment_path(&path, 1)).unwrap();
@@ -486,7 +486,7 @@ fn random_changes_match_a_simple_model() {
                         // As if the process had been killed.
                         flush(&store.log());
                         let copy = tempfile::tempdir().unwrap();
-                        copy_open_store(dir.path(), &copy.path().join("data"));
+                        copy_dir(dir.path(), &copy.path().join("data"));
                         let (_killed, log_of_killed) = open(&copy.path().join("data"));
                         assert!(
                             Model::of(&log_of_killed) == model,

@@ -2,6 +2,8 @@
 // Each test file is a crate of its own that uses only a part of this.
 #![allow(dead_code, unreachable_pub)]
 
+mod copy;
+
 use std::path::Path;
 use std::sync::mpsc;
 
@@ -12,6 +14,9 @@ use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 use raftlookupd_storage::wal::RaftLog;
+
+#[allow(unused_imports)]
+pub(crate) use self::copy::copy_dir;
 
 /// Appends, and waits until the entries are durable.
 pub fn append(log: &RaftLog, entries: Vec<(u64, Vec<u8>)>) {
@@ -158,33 +163,6 @@ pub fn release(topic: &str) -> Event {
         topic: topic.into(),
         channel: None,
     }
-}
-
-/// Copies a directory and its contents.
-pub fn copy_dir(from: &Path, to: &Path) {
-    try_copy_dir(from, to).unwrap();
-}
-
-/// Copies the data path of an open store that is not being written to, as a kill would leave it.
-/// Files may still be removed or replaced in the background.
-pub fn copy_open_store(from: &Path, to: &Path) {
-    while try_copy_dir(from, to).is_err() {
-        std::fs::remove_dir_all(to).unwrap();
-    }
-}
-
-fn try_copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(to)?;
-    for entry in std::fs::read_dir(from)? {
-        let entry = entry?;
-        let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            try_copy_dir(&entry.path(), &target)?;
-        } else {
-            std::fs::copy(entry.path(), target)?;
-        }
-    }
-    Ok(())
 }
 
 fn write(store: &CheckpointStore, db: &RegistrationDb) {

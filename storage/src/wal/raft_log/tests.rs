@@ -1,13 +1,15 @@
 //! Tests failures that need access to the log's internals: a failing disk, an interrupted step.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use super::*;
 use crate::data_dir::Store;
+use crate::tests::copy::copy_dir;
+use crate::tests::skip::skip;
 use crate::wal::record::Record;
 use crate::wal::segments;
 use crate::wal::state::SegmentLocation;
@@ -118,6 +120,11 @@ fn after_a_failed_sync_nothing_is_reported_durable() {
 
 #[test]
 fn a_log_that_was_deleted_is_not_durable() {
+    // FUSE and NFS keep a link to a deleted file for as long as it is open.
+    let deleted = tempfile::NamedTempFile::new().unwrap().into_file();
+    if deleted.metadata().unwrap().nlink() > 0 {
+        return skip("set TMPDIR to a directory on a local file system, such as ext4 or tmpfs");
+    }
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let log = store.log();
@@ -238,29 +245,6 @@ fn a_torn_tail_is_truncated_after_an_append_rotated_the_segment() {
     assert_eq!(log.last_entry().unwrap().unwrap().0, 1);
 }
 
-/// Copies the files of a running store, as a killed process would leave them.
-fn copy_files(from: &Path, to: &Path) {
-    // The store's threads may rename a file meanwhile.
-    while let Err(error) = try_copy_files(from, to) {
-        assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
-        std::fs::remove_dir_all(to).unwrap();
-    }
-}
-
-fn try_copy_files(from: &Path, to: &Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(to)?;
-    for entry in std::fs::read_dir(from).unwrap() {
-        let path = entry?.path();
-        let copy = to.join(path.file_name().unwrap());
-        if path.is_dir() {
-            try_copy_files(&path, &copy)?;
-        } else {
-            std::fs::copy(path, copy)?;
-        }
-    }
-    Ok(())
-}
-
 #[test]
 fn an_interrupted_truncation_leaves_a_log_that_can_be_opened() {
     let dir = tempfile::tempdir().unwrap();
@@ -286,7 +270,7 @@ fn an_interrupted_truncation_leaves_a_log_that_can_be_opened() {
             inner.writer.lock().rotate_segment(inner).unwrap();
         }
         let killed = dir.path().join(format!("{steps}-killed"));
-        copy_files(&alive, &killed);
+        copy_dir(&alive, &killed);
         let log = Store::open(&killed).unwrap().log();
         let end = log.last_entry().unwrap().unwrap().0;
         assert_eq!(end, expected, "after {steps} steps");
@@ -312,7 +296,7 @@ fn changes_after_a_write_hold_are_visible_but_not_written() {
     assert_eq!(log.read(0, 9, usize::MAX).unwrap(), [(8, vec![1])]);
     log.save_vote(VOTE).unwrap();
     let killed = dir.path().join("killed");
-    copy_files(store.data_path(), &killed);
+    copy_dir(store.data_path(), &killed);
     let found = Store::open(&killed).unwrap().log();
     assert_eq!(
         (found.purge_point().unwrap(), found.last_index()),
