@@ -58,6 +58,8 @@ fn a_graceful_stop_of_the_leader_detaches_nothing() {
     let mut nsqd = cluster.members[leader].connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
     let mut writer = cluster.members[survivor].connect_nsqd("h2");
+    // A leader that was elected within the last 400 ms waits for the end of its own lease before it hands over.
+    std::thread::sleep(Duration::from_millis(400));
     assert_within(MAX_HANDOVER_TIME, "the handover", || {
         assert_eq!(cluster.members[leader].terminate(), Some(0));
         writer.register_with_retry("mails", "");
@@ -195,6 +197,9 @@ fn fill_log(member: &Member) {
         nsqd.register_with_retry(&format!("t{number}"), "");
     }
     wait_until("the log was purged", || {
+        // A fast member takes fewer snapshots, and may need more entries for the next one.
+        nsqd.register_with_retry("t0", "extra");
+        nsqd.command_with_retry("UNREGISTER t0 extra");
         member
             .status()
             .is_some_and(|status| status["purged_index"].as_u64() > Some(100))

@@ -150,7 +150,9 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
         let earlier_waits = waits_for_space(&member);
         member.start();
         wait_until("the member answers or waits for space", || {
-            topic_count(&member) == Some(119) || waits_for_space(&member) > earlier_waits
+            // The kill may have come before the deletion was marked as committed. Then a stale response lacks it.
+            matches!(topic_count(&member), Some(119 | 120))
+                || waits_for_space(&member) > earlier_waits
         });
     }
     member.kill();

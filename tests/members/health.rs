@@ -237,6 +237,8 @@ fn a_member_whose_reads_fail_is_reported_without_any_client() {
 fn load_and_handovers_raise_no_false_alarm() {
     let cluster = Cluster::start(3, &[]);
     cluster.wait_until_healthy();
+    // Otherwise a new leader may not have heard from every member yet, and would report that for a moment.
+    cluster.wait_until_all_have_met();
     // A starved machine really is slow, but its members can still connect to each other.
     let is_false_alarm = |complaint: &Value| {
         let text = complaint.as_str().unwrap();

@@ -30,13 +30,16 @@ fn a_damaged_newest_snapshot_is_replaced() {
     member.args = vec!["--snapshot-count=20".into()];
     member.start();
     member.wait_ready();
-    for number in 0..80 {
-        let created = member.post(&format!("/topic/create?topic=t{number}"));
-        assert_eq!(created.unwrap().status, 200);
+    // In two steps, because a fast member would cover all topics with one snapshot.
+    for (numbers, snapshots) in [(0..40, 1), (40..80, 2)] {
+        for number in numbers {
+            let created = member.post(&format!("/topic/create?topic=t{number}"));
+            assert_eq!(created.unwrap().status, 200);
+        }
+        wait_until("there is another snapshot", || {
+            snapshot_files(&member.data_path).len() >= snapshots
+        });
     }
-    wait_until("there are two snapshots", || {
-        snapshot_files(&member.data_path).len() == 2
-    });
     member.kill();
     let newest = snapshot_files(&member.data_path).pop().unwrap();
     let mut bytes = std::fs::read(&newest).unwrap();

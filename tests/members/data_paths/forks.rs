@@ -91,7 +91,8 @@ fn a_snapshot_does_not_replace_the_only_copy_of_acknowledged_writes() {
     create_topic_with_retry(&members[former], "lost");
     let last_index = members[former].status().unwrap()["last_log_index"].as_u64();
     members[restored].kill();
-    members[former].kill();
+    // After a kill, it might not know that its last entry is committed, and would leave that out of stale responses.
+    members[former].terminate();
     members[restored].restore(&copy);
     members[restored].start();
     members[behind].start();
