@@ -141,7 +141,11 @@ fn revert_machine(is_leader: bool, later_life: impl Fn(&mut KnownPeer)) {
         later_life(record);
         file.save(&encode("", &peers).unwrap()).unwrap();
     }
+    // If it met the others before they have a leader, it would rightly keep its data.
+    members[reverted].pause();
     others.iter().for_each(|other| members[*other].start());
+    create_topic_with_retry(&members[others[0]], "before");
+    members[reverted].resume();
 
     members[reverted].wait_for_log("it was set aside");
     cluster.wait_until_healthy();
