@@ -177,10 +177,17 @@ impl Member {
         std::fs::remove_dir_all(&self.data_path).unwrap();
     }
 
-    /// Copies the member's data to a sibling directory with this name.
+    /// Copies the member's data to a sibling directory with this name, like a snapshot of its disk.
     pub fn copy_data(&self, name: &str) -> PathBuf {
         let copy = self.data_path.with_file_name(name);
-        copy_dir(&self.data_path, &copy);
+        if self.pid().is_some() {
+            // Otherwise the copy's hard state could be newer than its log, which counts as damage.
+            self.pause();
+            copy_dir(&self.data_path, &copy);
+            self.resume();
+        } else {
+            copy_dir(&self.data_path, &copy);
+        }
         copy
     }
 
