@@ -40,6 +40,9 @@ fn a_damaged_newest_snapshot_is_replaced() {
             snapshot_files(&member.data_path).len() >= snapshots
         });
     }
+    wait_until("only two snapshots are kept", || {
+        snapshot_files(&member.data_path).len() == 2
+    });
     member.kill();
     let newest = snapshot_files(&member.data_path).pop().unwrap();
     let mut bytes = std::fs::read(&newest).unwrap();
