@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::timing::assert_within;
+use crate::support::timing::{assert_within, is_timed_run};
 use crate::support::{free_port, wait_for, wait_until};
 
 /// The time from the death of the leader until a write succeeds. The election starts after 430 ms.
@@ -58,8 +58,10 @@ fn a_graceful_stop_of_the_leader_detaches_nothing() {
     let mut nsqd = cluster.members[leader].connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
     let mut writer = cluster.members[survivor].connect_nsqd("h2");
-    // A leader that was elected within the last 400 ms waits for the end of its own lease before it hands over.
-    std::thread::sleep(Duration::from_millis(400));
+    if is_timed_run() {
+        // A leader that was elected within the last 400 ms waits for the end of its own lease before it hands over.
+        std::thread::sleep(Duration::from_millis(400));
+    }
     assert_within(MAX_HANDOVER_TIME, "the handover", || {
         assert_eq!(cluster.members[leader].terminate(), Some(0));
         writer.register_with_retry("mails", "");
