@@ -129,6 +129,13 @@ impl<'a> MultiSessionNsqd<'a> {
             _ => return self.record_session_end(slot),
         }
         self.slots[slot].exit_count = exit_count;
+        // A member that installs a snapshot closes all sessions, as in a restart, but its process does not exit. The
+        // other paths must notice that before this one makes the member give up their registrations.
+        for other in 0..self.slots.len() {
+            if other != slot && self.slots[other].ports.member == ports.member {
+                self.ping(other);
+            }
+        }
         for topic in 0..self.topics.len() {
             if self.slots[slot].wanted[topic] && self.is_open(slot) {
                 self.sync_topic(slot, topic);
