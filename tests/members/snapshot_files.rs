@@ -30,14 +30,15 @@ fn a_damaged_newest_snapshot_is_replaced() {
     member.args = vec!["--snapshot-count=20".into()];
     member.start();
     member.wait_ready();
-    // In two steps, because a fast member would cover all topics with one snapshot.
-    for (numbers, snapshots) in [(0..40, 1), (40..80, 2)] {
+    // In three steps, because a fast member would cover all topics with one snapshot, and have none to delete.
+    for numbers in [0..40, 40..80, 80..120] {
+        let previous = snapshot_files(&member.data_path).pop();
         for number in numbers {
             let created = member.post(&format!("/topic/create?topic=t{number}"));
             assert_eq!(created.unwrap().status, 200);
         }
         wait_until("there is another snapshot", || {
-            snapshot_files(&member.data_path).len() >= snapshots
+            snapshot_files(&member.data_path).pop() > previous
         });
     }
     wait_until("only two snapshots are kept", || {
@@ -64,7 +65,7 @@ fn a_damaged_newest_snapshot_is_replaced() {
     std::fs::remove_dir_all(member.data_path.join("sled")).unwrap();
     member.start();
     member.wait_ready();
-    assert_eq!(topic_count(&member), 80);
+    assert_eq!(topic_count(&member), 120);
     assert_eq!(member.status().unwrap()["registry_rebuilt"], true);
     member.wait_for_log("rebuilt from snapshot and log");
 }
