@@ -130,7 +130,7 @@ impl<'a> MultiSessionNsqd<'a> {
         }
         self.slots[slot].exit_count = exit_count;
         // A member that installs a snapshot closes all sessions, as in a restart, but its process does not exit. The
-        // other paths must notice that before this one makes the member give up their registrations.
+        // other paths must notice that before a PING or UNREGISTER on this one releases their registrations.
         for other in 0..self.slots.len() {
             if other != slot && self.slots[other].ports.member == ports.member {
                 self.ping(other);
