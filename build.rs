@@ -43,6 +43,10 @@ fn commit() -> Option<String> {
     {
         return Some(commit);
     }
+    // Only optimized builds are shipped. In the others, each commit would rebuild the program and all its tests.
+    if std::env::var("PROFILE").ok()? != "release" {
+        return None;
+    }
     // The sources may be inside another project's repository.
     let top = git(&["rev-parse", "--show-toplevel"])?;
     let here = std::env::var("CARGO_MANIFEST_DIR").ok()?;

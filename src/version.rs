@@ -9,7 +9,7 @@ pub const NSQLOOKUPD_VERSION: &str = "1.3.0";
 /// raftlookupd's own version.
 pub const RAFTLOOKUPD_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit of this build, or `unknown`.
+/// The commit of this build, or `unknown`, as in debug builds.
 pub const COMMIT: &str = env!("BUILT_FROM");
 
 /// The first line of `--version` and of the log.
