@@ -287,9 +287,7 @@ fn metric_name(code: &str) -> Option<String> {
 #[test]
 fn source_files_exist() {
     let mut files = Vec::new();
-    for dir in [
-        "bench", "benches", "deploy", "docs", "raft", "src", "storage", "tests",
-    ] {
+    for dir in ["bench", "deploy", "docs", "raft", "src", "storage", "tests"] {
         collect_files(&repo_root().join(dir), &mut files);
     }
     let failures = check_all_pages(
