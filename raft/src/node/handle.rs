@@ -1,6 +1,7 @@
 //! Provides the interface that the rest of the program uses: write, barrier, read and status.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,18 +76,23 @@ impl NodeHandle {
         NodeHandle::start_on(RaftRuntime::current(), environment, config, owner).await
     }
 
-    async fn start_on(
+    /// An `async fn` is compiled in each crate that polls it, together with everything that it awaits or spawns. Here
+    /// that is all of openraft and most of this crate, so the future is boxed in order to compile it only once.
+    #[inline(never)]
+    fn start_on(
         runtime: RaftRuntime,
         environment: Environment,
         config: MemberConfig,
         owner: SharedOwner,
-    ) -> Result<NodeHandle> {
-        let start = Node::start(environment, config, owner, Handle::current());
-        let (node, store) = runtime.run(start).await??;
-        Ok(NodeHandle {
-            node,
-            store: Arc::new(Mutex::new(Some(store))),
-            runtime: Arc::new(runtime),
+    ) -> Pin<Box<dyn Future<Output = Result<NodeHandle>> + Send>> {
+        Box::pin(async move {
+            let start = Node::start(environment, config, owner, Handle::current());
+            let (node, store) = runtime.run(start).await??;
+            Ok(NodeHandle {
+                node,
+                store: Arc::new(Mutex::new(Some(store))),
+                runtime: Arc::new(runtime),
+            })
         })
     }
 
