@@ -1,4 +1,4 @@
-//! Passes the compiler version and the commit to the program, for `--version`, and chooses how many tests run at once.
+//! Passes the compiler version and the commit to the program, for `--version`.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,15 +8,6 @@ fn main() {
     println!("cargo:rustc-env=BUILT_WITH=rust{}", rustc_version());
     let commit = commit().unwrap_or_else(|| "unknown".into());
     println!("cargo:rustc-env=BUILT_FROM={commit}");
-    // Cargo also sets this variable when it runs the tests. Its own configuration could only hold a fixed number.
-    println!("cargo:rustc-env=RUST_TEST_THREADS={}", test_threads());
-}
-
-/// Tests of processes spend most of their time waiting, so one test per core would leave the machine idle. The upper
-/// bound keeps their threads and sockets within the usual limits of a user.
-fn test_threads() -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (3 * cores).min(32)
 }
 
 fn rustc_version() -> String {

@@ -5,14 +5,5 @@
 mod cluster;
 mod incarnations;
 mod membership;
-#[cfg(tokio_unstable)]
-mod simulation;
 mod storage_suite;
 mod support;
-
-#[cfg(not(tokio_unstable))]
-#[test]
-#[ignore = "RUSTFLAGS has replaced the flags of .cargo/config.toml: add --cfg tokio_unstable"]
-fn simulation() {
-    panic!("the simulation was not compiled");
-}

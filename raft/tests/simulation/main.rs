@@ -10,6 +10,11 @@
 //! | [`properties`], [`clients`] | what must hold in every history |
 //! | [`world`], [`faults`], [`operator`] | the cluster, and what can be done to it |
 //! | [`process`], [`network`], [`disk`], [`context`] | the virtual machinery |
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
+#![allow(unreachable_pub)] // the modules are private to this test program
+
+#[cfg(not(tokio_unstable))]
+compile_error!("RUSTFLAGS has replaced the flags of .cargo/config.toml: add --cfg tokio_unstable");
 
 mod clients;
 mod context;
