@@ -87,7 +87,7 @@ impl World {
         self.start(host);
     }
 
-    fn copy_path(&self, host: HostId) -> PathBuf {
+    pub fn copy_path(&self, host: HostId) -> PathBuf {
         self.data_path(host).with_extension("copy")
     }
 }

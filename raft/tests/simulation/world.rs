@@ -18,7 +18,7 @@ use super::process::Process;
 pub const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The wall clock at the start of a simulation.
-const EPOCH: u64 = 1_700_000_000_000;
+pub const EPOCH: u64 = 1_700_000_000_000;
 
 /// What stays the same during a simulation.
 #[derive(Debug, Clone, Copy)]
@@ -57,7 +57,13 @@ pub struct Host {
     pub is_restored: bool,
     /// Whether its member has begun to set its data aside, and has not finished.
     pub is_setting_aside: bool,
+    /// Changes the configuration of its member at each start.
+    pub configure: Option<Configure>,
+    /// A part of the error with which its member may exit for good.
+    pub expected_error: Option<&'static str>,
 }
+
+type Configure = Box<dyn Fn(&mut MemberConfig)>;
 
 pub struct World {
     pub hosts: [Host; HOSTS],
@@ -107,7 +113,7 @@ impl World {
         let listed = self.voters.iter().copied().chain([host]);
         let listed = listed.map(|host| (name(host), address(host).to_string()));
         // The timeouts are the program's defaults. Whatever depends on the real machine is off.
-        let config = MemberConfig {
+        let mut config = MemberConfig {
             name: name(host),
             data_path: self.data_path(host),
             peer_listener: None,
@@ -131,6 +137,9 @@ impl World {
             startup: Default::default(),
             unusable_files: Default::default(),
         };
+        if let Some(configure) = &self.hosts[host].configure {
+            configure(&mut config);
+        }
         self.hosts[host].process = Some(Process::start(host, config, &self.network));
         self.hosts[host].is_down = false;
     }
@@ -170,9 +179,14 @@ impl World {
         };
         host.last_ran = now();
         let (has_used_disk, started_at) = (process.tick(host.disk_latency), process.started_at);
+        let is_expected = |error: &Error| {
+            host.expected_error
+                .is_some_and(|text| error.to_string().contains(text))
+        };
         match process.exit_error() {
             None if has_used_disk => self.check_data_is_kept(id, started_at),
             None => {}
+            Some(error) if is_expected(error) => self.stop(id),
             Some(Error::DataPathOutdated(_)) => {
                 self.stop(id);
                 self.start(id);
