@@ -1,5 +1,16 @@
 //! Plays fixed histories. A quotation above a test is a simpler rule that loses liveness in its history.
 
+mod absence;
+mod addresses;
+mod copies;
+mod forks;
+mod links;
+mod membership;
+mod startup;
+mod steps;
+mod time;
+mod writes;
+
 use std::time::Duration;
 
 use raftlookupd_raft::NodeHandle;

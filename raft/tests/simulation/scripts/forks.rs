@@ -1,0 +1,149 @@
+//! Plays histories in which members continue from older copies, or return from a snapshot of their machine. Only a
+//! member that lacks something gives up its data, which the simulation checks throughout.
+
+use std::collections::BTreeMap;
+
+use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::health::Alarm;
+use raftlookupd_storage::data_dir::set_aside;
+use raftlookupd_storage::encoding::{decode, encode};
+use raftlookupd_storage::own_files::KNOWN_PEERS_FILE;
+use raftlookupd_storage::record_file::RecordFile;
+use serde::{Deserialize, Serialize};
+
+use super::steps::{create_topic, play_idle};
+use crate::context::{HostId, SECOND, name};
+use crate::properties::HEALTH_DELAY;
+use crate::world::World;
+
+impl World {
+    /// Checks that a member that lacks nothing names the restored members and both ways out, and keeps the topic `lost`.
+    fn require_fork_alarm(&mut self, host: HostId, restored: &[HostId]) {
+        let alarm = Alarm::Forked(restored.iter().copied().map(name).collect());
+        self.run_until(|world| {
+            let alarms = world.inspect(host, NodeHandle::alarms);
+            alarms.is_some_and(|alarms| alarms.contains(&alarm))
+        });
+        let problems = self.health(host).unwrap().problems().join("\n");
+        for advice in ["recover --set-aside", "recover --force-new-cluster"] {
+            assert!(problems.contains(advice), "{problems}");
+        }
+        assert!(self.has_topic(host, "lost"));
+        assert!(!self.confirms_read(host));
+    }
+}
+
+/// Both histories begin with an election between the restored members, so their terms are equal.
+#[test]
+fn a_member_that_returns_to_a_restored_majority_waits_for_the_operator() {
+    play_idle(|world, _, _| {
+        (0..3).for_each(|host| world.crash(host));
+        for host in [0, 1] {
+            world.take_copy(host);
+            world.repair(host);
+        }
+        world.commit(0, &create_topic("lost"));
+        world.require_recovery(HEALTH_DELAY);
+        world.run_for(SECOND);
+        world.shut_down(2);
+        (0..2).for_each(|host| world.restore(host));
+        world.commit(0, &create_topic("restored"));
+        // The restored members must keep their data, and the fork is still recognized after a restart.
+        for host in 0..3 {
+            world.hosts[host].is_restored = false;
+            world.crash(host);
+            world.repair(host);
+        }
+        world.require_fork_alarm(2, &[0, 1]);
+
+        world.crash(2);
+        set_aside(&world.data_path(2)).unwrap();
+        world.require_recovery(HEALTH_DELAY);
+        world.require_same_state();
+        assert!(world.has_topic(2, "restored") && !world.has_topic(2, "lost"));
+    });
+}
+
+/// The new leader was never restored, so the former leader accepts its connections, and is offered its snapshot.
+#[test]
+fn a_snapshot_does_not_replace_the_only_copy_of_acknowledged_writes() {
+    play_idle(|world, former, [restored, behind]| {
+        world.crash(behind);
+        world.crash(restored);
+        world.take_copy(restored);
+        world.repair(restored);
+        world.commit(former, &create_topic("lost"));
+        let last_index = world.last_log_index(former);
+        world.crash(restored);
+        // After a crash, it might not know that its last entry is committed.
+        world.shut_down(former);
+        world.restore(restored);
+        world.hosts[restored].is_restored = false;
+        world.start_with(behind, |config| config.snapshot_count = 10);
+        world.commit(behind, &create_topic("restored"));
+        world.transfer_leadership(behind, behind);
+        for _ in 0..50 {
+            world.commit(behind, &create_topic("restored"));
+            world.run_for(50);
+        }
+        assert_eq!(world.leader().unwrap().0, behind);
+        assert!(world.status_of(behind).purged_index > last_index);
+
+        world.repair(former);
+        world.require_fork_alarm(former, &[restored]);
+    });
+}
+
+/// A member's record of a peer, as it is stored.
+#[derive(Serialize, Deserialize)]
+struct KnownPeer {
+    name: String,
+    address: String,
+    boot_id: u64,
+    term: u64,
+    leader: u64,
+    next_index: u64,
+}
+
+/// Puts a running member into the position of a process that was restored with its memory: the other members remember a
+/// later life of it. Checks that this member alone starts over.
+fn revert_machine(is_leader: bool, later_life: impl Fn(&mut KnownPeer)) {
+    play_idle(|world, leader, [a, b]| {
+        let [reverted, others @ ..] = if is_leader {
+            [leader, a, b]
+        } else {
+            [a, b, leader]
+        };
+        world.commit(leader, &create_topic("before"));
+        let status = world.status_of(reverted);
+        // If it met the others before they have a leader, it would rightly keep its data.
+        world.pause(reverted);
+        world.hosts[reverted].is_restored = true;
+        for other in others {
+            world.crash(other);
+            let file = RecordFile::new(world.data_path(other).join(KNOWN_PEERS_FILE));
+            let mut peers: BTreeMap<u64, KnownPeer> =
+                decode("", &file.load().unwrap().unwrap()).unwrap();
+            let record = peers.get_mut(&status.id).unwrap();
+            (record.term, record.leader) = (status.term, status.leader.unwrap());
+            later_life(record);
+            file.save(&encode("", &peers).unwrap()).unwrap();
+            world.repair(other);
+        }
+        world.commit(b, &create_topic("after"));
+        world.require_recovery(HEALTH_DELAY);
+        assert_eq!(world.status_of(reverted).id, 4);
+        world.require_same_state();
+        assert!(world.has_topic(reverted, "before") && world.has_topic(reverted, "after"));
+    });
+}
+
+#[test]
+fn a_leader_that_is_reverted_to_before_a_restart_starts_over_alone() {
+    revert_machine(true, |record| record.boot_id += 1);
+}
+
+#[test]
+fn a_follower_that_is_reverted_without_a_restart_is_noticed() {
+    revert_machine(false, |record| record.next_index += 1_000);
+}

@@ -1,0 +1,131 @@
+//! Plays the membership changes that operators request, and checks the responses that they get.
+
+use std::time::Duration;
+
+use raftlookupd_raft::{AffectedMember, Error, MembershipChange};
+
+use super::play;
+use super::steps::{create_topic, play_idle};
+use crate::context::{HostId, SECOND, name};
+use crate::network::address;
+use crate::properties::HEALTH_DELAY;
+use crate::world::World;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+const REMOVED_ERROR: &str = "this member was removed from the cluster";
+
+/// Announces the member of one host at the address of the same or another host.
+fn add(member: HostId, at: HostId) -> MembershipChange {
+    let (name, address) = (name(member), address(at).to_string());
+    MembershipChange::Add { name, address }
+}
+
+fn remove(host: HostId, force: bool) -> MembershipChange {
+    let member = name(host);
+    MembershipChange::Remove { member, force }
+}
+
+impl World {
+    fn change(&mut self, at: HostId, change: MembershipChange) -> Result<AffectedMember, Error> {
+        self.call(at, |node| async move {
+            node.change_membership(change, TIMEOUT).await
+        })
+    }
+
+    /// Returns the reason why a change is rejected.
+    fn rejection(&mut self, at: HostId, change: MembershipChange) -> String {
+        match self.change(at, change) {
+            Err(Error::ChangeRejected(reason)) => reason,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn a_member_joins_only_once_it_is_announced() {
+    play(|world, _, [at, other]| {
+        world.start(3);
+        world.run_for(SECOND);
+        assert_eq!(world.status_of(at).members.len(), 3);
+
+        let announced = world.change(at, add(3, 4)).unwrap();
+        assert_eq!((announced.id, announced.name), (4, name(3)));
+        world.run_for(SECOND);
+        let member = world.status_of(at).members.pop().unwrap();
+        assert!(!member.is_voter && !member.has_joined, "{member:?}");
+
+        assert!(
+            world
+                .rejection(at, add(5, other))
+                .contains("is the address of")
+        );
+        assert_eq!(world.change(at, add(3, 3)).unwrap().id, 4);
+        world.voters.insert(3);
+        world.require_recovery(HEALTH_DELAY);
+        assert_eq!(world.count_voters(at), 4);
+        assert!(world.rejection(at, add(3, 5)).contains("already a member"));
+        world.require_true_health();
+    });
+}
+
+#[test]
+fn a_change_that_is_in_the_log_but_undecided_has_an_unknown_outcome() {
+    play_idle(|world, leader, followers| {
+        let undecided = world.request(leader, |node| async move {
+            node.change_membership(add(3, 3), TIMEOUT).await
+        });
+        world.run_until(|world| world.status_of(leader).members.len() == 4);
+        followers.into_iter().for_each(|host| world.crash(host));
+        let undecided = world.wait_for(undecided).unwrap();
+        assert!(
+            matches!(undecided, Err(Error::OutcomeUnknown)),
+            "{undecided:?}"
+        );
+        let refused = world.change(leader, add(4, 4));
+        assert!(matches!(refused, Err(Error::NoQuorum)), "{refused:?}");
+        assert_eq!(world.status_of(leader).members.len(), 4);
+    });
+}
+
+#[test]
+fn any_member_can_be_removed_and_its_id_is_not_reused() {
+    play_idle(|world, leader, [follower, last]| {
+        let reason = world.rejection(last, remove(follower, false));
+        assert!(
+            reason.contains("repeat the command with --force"),
+            "{reason}"
+        );
+        for (host, force) in [(follower, true), (leader, false)] {
+            world.hosts[host].expected_error = Some(REMOVED_ERROR);
+            world.change(last, remove(host, force)).unwrap();
+            world.require_exit(host, REMOVED_ERROR);
+        }
+        assert_eq!(world.count_voters(last), 1);
+        world.commit(last, &create_topic("orders"));
+
+        let gone = world.change(last, remove(leader, false));
+        assert!(matches!(gone, Err(Error::UnknownMember(_))), "{gone:?}");
+        world.rejection(last, remove(last, true));
+        assert_eq!(world.change(last, add(3, 3)).unwrap().id, 4);
+        world.change(last, remove(3, false)).unwrap();
+        assert_eq!(world.change(last, add(4, 4)).unwrap().id, 5);
+    });
+}
+
+#[test]
+fn a_dead_member_that_was_replaced_exits_when_it_returns() {
+    play(|world, leader, [dead, _]| {
+        world.stop(dead);
+        world.change(leader, add(3, 3)).unwrap();
+        world.start(3);
+        world.run_until(|world| world.count_voters(leader) == 4);
+        world.change(leader, remove(dead, false)).unwrap();
+        world.start(dead);
+        world.require_exit(dead, REMOVED_ERROR);
+        world.voters.remove(&dead);
+        world.voters.insert(3);
+        world.require_recovery(HEALTH_DELAY);
+        world.require_true_health();
+    });
+}
