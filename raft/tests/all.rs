@@ -4,6 +4,5 @@
 
 mod cluster;
 mod incarnations;
-mod membership;
 mod storage_suite;
 mod support;

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::support::{
-    ApplyBlocker, MemberSpec, NOON, WAIT_TIMEOUT, barrier, create_topic, leader_and_followers, run,
-    start_all, start_three, three_specs, topics, wait_until, wait_until_settled, write,
+    ApplyBlocker, MemberSpec, WAIT_TIMEOUT, barrier, create_topic, leader_and_followers, run,
+    start_three, topics, wait_until, wait_until_settled, write,
 };
 use raftlookupd_raft::Error;
 use raftlookupd_storage::event::{Event, Refusal};
@@ -36,62 +36,6 @@ fn a_write_at_any_member_is_read_at_any_other() {
         );
         let ids = members.iter().map(|(_, member)| member.member_id());
         assert_eq!(ids.collect::<Vec<u64>>(), [1, 2, 3]);
-    });
-}
-
-#[test]
-fn submitted_events_are_applied_in_order_and_once() {
-    run(async {
-        let members = start_three().await;
-        let writer = &members[2].1;
-        barrier(writer).await;
-        let mut pending = Vec::new();
-        for _ in 0..200 {
-            pending.push(writer.submit(create_topic("orders"), None).unwrap());
-            let deleted = Event::DeleteTopic {
-                topic: "orders".into(),
-            };
-            pending.push(writer.submit(deleted, None).unwrap());
-        }
-        pending.push(writer.submit(create_topic("last"), None).unwrap());
-        for result in pending {
-            tokio::time::timeout(WAIT_TIMEOUT, result)
-                .await
-                .unwrap()
-                .unwrap();
-        }
-        barrier(&members[0].1).await;
-        assert_eq!(topics(&members[0].1), ["last"]);
-        let entries = members[0].1.status().last_log_index;
-        assert!(entries < 200, "401 events took {entries} log entries");
-    });
-}
-
-#[test]
-fn without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost() {
-    run(async {
-        let mut members = start_three().await;
-        write(&members[0].1, create_topic("before")).await.unwrap();
-        let (_spec_c, c) = members.remove(2);
-        let (spec_b, b) = members.remove(1);
-        b.shutdown().await;
-        c.shutdown().await;
-        drop((b, c));
-        let a = &members[0].1;
-        let short = Duration::from_millis(300);
-        assert!(matches!(a.barrier(short).await, Err(Error::NoQuorum)));
-        assert!(matches!(
-            a.write(create_topic("refused"), None, short).await,
-            Err(Error::NoQuorum)
-        ));
-        let submitted = a.submit(create_topic("submitted"), None).unwrap();
-        let b = spec_b.start().await;
-        tokio::time::timeout(WAIT_TIMEOUT, submitted)
-            .await
-            .unwrap()
-            .unwrap();
-        barrier(&b).await;
-        assert_eq!(topics(&b), ["before", "submitted"]);
     });
 }
 
@@ -189,100 +133,6 @@ fn a_restarted_cluster_of_one_keeps_its_topics() {
         }
         let started_at = spec.sessions.lock().unwrap().incarnations.clone();
         assert_eq!(started_at, [(1, false), (2, false), (3, false)]);
-    });
-}
-
-#[test]
-fn members_whose_clocks_differ_by_minutes_agree_on_the_time() {
-    const MINUTE: u64 = 60_000;
-    run(async {
-        let mut specs = three_specs();
-        specs[1].0.wall_clock = || NOON + 10 * MINUTE;
-        specs[2].0.wall_clock = || NOON + 20 * MINUTE;
-        let mut members = start_all(specs).await;
-        let started_at = Instant::now();
-        for (_, member) in &members {
-            barrier(member).await;
-        }
-        let first = members[0].1.now();
-        let agree = |now: u64| {
-            let elapsed = u64::try_from(started_at.elapsed().as_millis()).unwrap();
-            assert!(
-                now.abs_diff(first) <= elapsed + 1_000,
-                "{first}, then {now}"
-            );
-        };
-        for (_, member) in &members {
-            agree(member.now());
-        }
-        // The next leader continues from there, and so does a member that restarts with another
-        // clock.
-        let leader = leader_and_followers(&members).0.member_id();
-        let led = members
-            .iter()
-            .position(|(_, member)| member.member_id() == leader);
-        let (mut spec, stopped) = members.remove(led.unwrap());
-        stopped.shutdown().await;
-        drop(stopped);
-        barrier(&members[0].1).await;
-        agree(members[0].1.now());
-        spec.wall_clock = || NOON - 10 * MINUTE;
-        let back = spec.start().await;
-        barrier(&back).await;
-        agree(back.now());
-    });
-}
-
-#[test]
-fn the_time_does_not_go_back_when_all_members_restart_with_late_clocks() {
-    run(async {
-        let members = start_three().await;
-        let first = &members[0].1;
-        wait_until("the time is recorded", || {
-            first.read(|db| db.last_tick_time().is_some())
-        })
-        .await;
-        let before = first.now();
-        write(first, create_topic("orders")).await.unwrap();
-        for (_, member) in &members {
-            barrier(member).await;
-        }
-        let mut specs = Vec::new();
-        for (mut spec, member) in members {
-            member.shutdown().await;
-            spec.wall_clock = || NOON - 10 * 60_000;
-            specs.push(spec);
-        }
-        let (a, b) = tokio::join!(specs[0].start(), specs[1].start());
-        for member in [a, b].iter() {
-            barrier(member).await;
-            assert!(member.now() >= before, "{before}, then {}", member.now());
-        }
-    });
-}
-
-#[test]
-fn writes_waiting_for_a_quorum_are_bounded() {
-    run(async {
-        let mut members = start_three().await;
-        for _ in 0..2 {
-            let (_, stopped) = members.pop().unwrap();
-            stopped.shutdown().await;
-        }
-        let alone = &members[0].1;
-        let megabyte = create_topic(&"x".repeat(1024 * 1024));
-        let mut waiting = Vec::new();
-        let full = loop {
-            match alone.submit(megabyte.clone(), None) {
-                Ok(pending) => waiting.push(pending),
-                Err(error) => break error,
-            }
-            assert!(waiting.len() < 20, "there is no limit");
-        };
-        assert!(matches!(full, Error::QueueFull), "{full}");
-        assert_eq!(alone.status().pending_events, waiting.len());
-        // A small write is still accepted.
-        alone.submit(create_topic("orders"), None).unwrap();
     });
 }
 

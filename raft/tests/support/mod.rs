@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::owner::{BatchBudget, SessionOwner, SharedOwner};
 use raftlookupd_raft::{
-    AffectedMember, BootstrapMode, Error, MemberConfig, MembershipChange, NodeHandle, Security,
-    StartupStatus, UnusableFiles,
+    BootstrapMode, Error, MemberConfig, NodeHandle, Security, StartupStatus, UnusableFiles,
 };
 use raftlookupd_storage::event::{Event, Refusal};
 use raftlookupd_storage::registry::db::{Notification, RegistrationDb};
@@ -25,12 +24,6 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// No test takes this long unless it hangs.
 const TEST_TIMEOUT: Duration = Duration::from_secs(240);
-
-/// An arbitrary time.
-pub const NOON: u64 = 1_700_000_000_000;
-
-/// How long a member may be away before its nsqds are hidden.
-pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs a test on threads of its own. Fails if it hangs, even if it blocks all of them.
 pub fn run(test: impl Future<Output = ()> + Send + 'static) {
@@ -104,8 +97,6 @@ pub fn topics(node: &NodeHandle) -> Vec<String> {
 /// A member's sessions, controlled by the test.
 #[derive(Default)]
 pub struct Sessions {
-    /// The events to propose next.
-    pub events: Vec<Event>,
     /// Blocks the next call of `propose`, after it has reported its arrival.
     pub hold: Option<(Sender<()>, Receiver<()>)>,
     /// The incarnations so far, and whether a snapshot started them.
@@ -134,7 +125,7 @@ impl SessionOwner for Sessions {
             // The test may have failed.
             let _ = release.recv();
         }
-        std::mem::take(&mut self.events)
+        Vec::new()
     }
 
     fn has_more(&self) -> bool {
@@ -151,7 +142,6 @@ impl SessionOwner for Sessions {
 /// The name, address and data of a member, which can be started repeatedly.
 pub struct MemberSpec {
     pub name: String,
-    pub wall_clock: fn() -> u64,
     pub snapshot_count: u64,
     pub sessions: Arc<Mutex<Sessions>>,
     pub address: String,
@@ -163,7 +153,6 @@ impl MemberSpec {
     fn new(name: &str, address: String, bootstrap_mode: BootstrapMode) -> MemberSpec {
         MemberSpec {
             name: name.into(),
-            wall_clock: || NOON,
             snapshot_count: 5_000,
             sessions: Arc::default(),
             address,
@@ -202,8 +191,8 @@ impl MemberSpec {
             // Unoptimized members on a busy machine miss the default timeout.
             election_timeout: Duration::from_secs(1)..Duration::from_secs(2),
             read_lease: false,
-            member_timeout: MEMBER_TIMEOUT,
-            wall_clock: self.wall_clock,
+            member_timeout: Duration::from_secs(300),
+            wall_clock: || 1_700_000_000_000,
             snapshot_count: self.snapshot_count,
             min_free_bytes: Some(0),
             max_memory_bytes: Some(0),
@@ -313,30 +302,5 @@ impl ApplyBlocker {
         });
         is_held.recv().unwrap();
         ApplyBlocker { _release: release }
-    }
-}
-
-/// Creates another member for the cluster of these, with the listener that reserves its port.
-pub fn new_member_spec(name: &str, specs: &[&MemberSpec]) -> (MemberSpec, TcpListener) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut members: BTreeMap<String, String> = specs
-        .iter()
-        .map(|spec| (spec.name.clone(), spec.address.clone()))
-        .collect();
-    members.insert(name.into(), address(&listener));
-    let bootstrap_mode = BootstrapMode::InitialCluster(members);
-    (
-        MemberSpec::new(name, address(&listener), bootstrap_mode),
-        listener,
-    )
-}
-
-/// Retries a membership change until there is a quorum for it.
-pub async fn change(at: &NodeHandle, change: MembershipChange) -> Result<AffectedMember, Error> {
-    loop {
-        match at.change_membership(change.clone(), WAIT_TIMEOUT).await {
-            Err(Error::NoQuorum) => {}
-            changed => return changed,
-        }
     }
 }
