@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::timing::{assert_within, is_timed_run};
-use crate::support::{free_port, wait_for, wait_until};
+use crate::support::{wait_for, wait_until};
 
 /// The time from the death of the leader until a write succeeds. The election starts after 430 ms.
 const MAX_FAILOVER_TIME: Duration = Duration::from_millis(600);
@@ -127,69 +127,6 @@ fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
         nsqd.register("after", "").unwrap() == "OK"
     });
     drop(status);
-}
-
-/// Kills a member, and restarts it at an address that the other members do not know.
-fn assert_rejoins_at_another_address(cluster: &mut Cluster, moved: usize) {
-    let present = (moved + 1) % 3;
-    cluster.members[moved].kill();
-    cluster.members[moved].peer_port = free_port();
-    let address = format!("127.0.0.1:{}", cluster.members[moved].peer_port);
-    cluster.members[moved].start();
-    wait_until("the others know the new address", || {
-        let status = cluster.members[present].status();
-        status.is_some_and(|status| status["members"].to_string().contains(&address))
-    });
-    cluster.members[moved].wait_ready();
-    // Its vote counts: the cluster survives the loss of the third member.
-    let third = 3 - moved - present;
-    cluster.members[third].kill();
-    let mut nsqd = cluster.members[present].connect_nsqd("h1");
-    wait_until("a write with its vote", || {
-        nsqd.register("orders", "").unwrap() == "OK"
-    });
-    assert_eq!(cluster.members[moved].lookup("orders").unwrap(), ["h1"]);
-}
-
-#[test]
-fn a_member_that_returns_at_another_address_is_found() {
-    let mut cluster = Cluster::start(3, &[]);
-    let moved = (cluster.leader() + 1) % 3;
-    assert_rejoins_at_another_address(&mut cluster, moved);
-}
-
-/// No member tells the old leader about the new leader.
-#[test]
-fn a_leader_that_returns_at_another_address_is_found() {
-    let mut cluster = Cluster::start(3, &[]);
-    let moved = cluster.leader();
-    assert_rejoins_at_another_address(&mut cluster, moved);
-}
-
-/// The third member knows neither new address, and is not needed for a quorum.
-#[test]
-fn two_members_that_return_at_other_addresses_are_accepted_by_the_third() {
-    let mut cluster = Cluster::start(3, &[]);
-    for moved in [1, 2] {
-        cluster.members[moved].kill();
-        cluster.members[moved].peer_port = free_port();
-    }
-    let listed: Vec<String> = cluster
-        .members
-        .iter()
-        .map(Member::initial_cluster_entry)
-        .collect();
-    let list = format!("--initial-cluster={}", listed.join(","));
-    for moved in [1, 2] {
-        *cluster.members[moved].args.last_mut().unwrap() = list.clone();
-        cluster.members[moved].start();
-    }
-    cluster.wait_ready();
-    let mut nsqd = cluster.members[1].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
-    wait_until("the third one has the new entries", || {
-        cluster.members[0].lookup("orders") == Some(vec!["h1".to_string()])
-    });
 }
 
 /// Makes enough registrations, one log entry each, to have the log purged a few times.

@@ -1,4 +1,5 @@
-//! Tests each runbook of docs/membership.md and docs/backup.md under load.
+//! Tests the commands of the runbooks in docs/membership.md and docs/backup.md under load. The simulation in the crate
+//! `raft` tests members that move by themselves, or return after their removal.
 
 use crate::support::cli::{self, run_cluster_command};
 use crate::support::cluster::Cluster;
@@ -85,19 +86,6 @@ fn wait_healthy(cluster: &Cluster) {
     wait_until("the cluster is healthy", || {
         run_cluster_command(&http_ports(cluster), &["status"]).code == Some(0)
     });
-}
-
-/// Updates the member lists to the current addresses.
-fn update_initial_cluster(cluster: &mut Cluster) {
-    let list: Vec<String> = cluster
-        .members
-        .iter()
-        .map(Member::initial_cluster_entry)
-        .collect();
-    let list = format!("--initial-cluster={}", list.join(","));
-    for member in &mut cluster.members {
-        *member.args.last_mut().unwrap() = list.clone();
-    }
 }
 
 #[test]
@@ -194,26 +182,6 @@ fn all_members_are_restarted_one_after_the_other() {
     traffic.finish(&cluster.members);
 }
 
-#[test]
-fn one_member_moves_to_another_address() {
-    let mut cluster = Cluster::start(3, &[]);
-    let mut traffic = Traffic::start(&cluster.members);
-    traffic.withdraw_member(&cluster.members[1]);
-    assert_eq!(cluster.members[1].terminate(), Some(0));
-    cluster.members[1].peer_port = free_port();
-    let member = &mut cluster.members[1];
-    member.start();
-    member.wait_ready();
-    let wanted = peer_address(member);
-    wait_until("it is known by its new address", || {
-        let listed = run_cluster_command(&http_ports(&cluster), &["members"]);
-        listed.stdout.contains(&wanted)
-    });
-    traffic.add_member(&cluster.members[1]);
-    traffic.finish(&cluster.members);
-    wait_healthy(&cluster);
-}
-
 /// The new address is recorded in advance, for a member that cannot reach its peers by itself.
 #[test]
 fn a_stopped_member_is_moved() {
@@ -232,32 +200,6 @@ fn a_stopped_member_is_moved() {
     traffic.add_member(&cluster.members[2]);
     traffic.finish(&cluster.members);
     wait_healthy(&cluster);
-}
-
-#[test]
-fn all_members_move_at_once() {
-    let mut cluster = Cluster::start(3, &[]);
-    let created = cluster.members[0].post("/topic/create?topic=kept").unwrap();
-    assert_eq!(created.status, 200);
-    for member in &mut cluster.members {
-        assert_eq!(member.terminate(), Some(0));
-        member.peer_port = free_port();
-    }
-    update_initial_cluster(&mut cluster);
-    for member in &mut cluster.members {
-        member.start();
-    }
-    cluster.wait_ready();
-    wait_healthy(&cluster);
-    wait_until("the new addresses are recorded", || {
-        let listed = run_cluster_command(&http_ports(&cluster), &["members"]).stdout;
-        let mut members = cluster.members.iter();
-        members.all(|member| listed.contains(&peer_address(member)))
-    });
-    for member in &cluster.members {
-        let topics = member.get("/topics").unwrap().json();
-        assert_eq!(topics["topics"], serde_json::json!(["kept"]));
-    }
 }
 
 /// The replacement has the same name and another address.
@@ -283,23 +225,6 @@ fn a_dead_machine_is_replaced_under_its_name() {
     wait_healthy(&cluster);
     assert_eq!(member_names(&cluster).all, ["a", "b", "c"]);
     traffic.finish(&cluster.members);
-}
-
-#[test]
-fn a_dead_machine_is_replaced_under_another_name() {
-    let mut cluster = Cluster::start(3, &[]);
-    let mut traffic = Traffic::start(&cluster.members);
-    let mut dead = cluster.members.remove((cluster.leader() + 1) % 3);
-    traffic.withdraw_member(&dead);
-    dead.kill();
-    add_member(&mut cluster, &mut traffic, "d");
-    run_cluster_command(&http_ports(&cluster), &["remove", &dead.name]).expect_code(0);
-    assert!(!member_names(&cluster).all.contains(&dead.name));
-    wait_healthy(&cluster);
-    traffic.finish(&cluster.members);
-    // The lost disk comes back.
-    dead.start();
-    assert_exits_as_removed(&mut dead);
 }
 
 #[test]
