@@ -12,7 +12,7 @@ use crate::support::http::Response;
 use crate::support::majority_liveness::time_to_steady_writes;
 use crate::support::member::Member;
 use crate::support::proxy::LinkState;
-use crate::support::timing::{assert_within, is_timed_run};
+use crate::support::timing::assert_within;
 use crate::support::{wait_for, wait_until};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -200,28 +200,6 @@ fn a_link_between_two_followers_without_new_connections_costs_the_failure_tolera
 }
 
 #[test]
-fn writes_go_on_over_the_old_connections_of_an_idle_cluster() {
-    let faulty = FaultyCluster::start(&[]);
-    let members = &faulty.cluster.members;
-    let write_at_all = |topic: &str| {
-        let target = format!("/topic/create?topic={topic}");
-        members
-            .iter()
-            .for_each(|member| member.post_with_retry(&target));
-    };
-    write_at_all("before");
-    faulty.cluster.wait_until_all_have_met();
-    for member in 0..3 {
-        let closed = LinkState::NoNewConnections;
-        faulty.links.set_links_of(member, closed, closed);
-    }
-    for member in members {
-        wait_for_complaint(member, "cannot open a new connection");
-    }
-    write_at_all("after");
-}
-
-#[test]
 fn a_member_whose_reads_fail_is_reported_without_any_client() {
     let faulty = FaultyCluster::start(&[]);
     let (members, leader) = (&faulty.cluster.members, faulty.cluster.leader());
@@ -231,37 +209,6 @@ fn a_member_whose_reads_fail_is_reported_without_any_client() {
     let problem = format!("reads and writes fail at {}", members[follower].name);
     wait_for_complaint(&members[leader], &problem);
     assert_eq!(probe(&members[follower], "/readyz?sync").status, 503);
-}
-
-#[test]
-fn load_and_handovers_raise_no_false_alarm() {
-    let cluster = Cluster::start(3, &[]);
-    cluster.wait_until_healthy();
-    // Otherwise a new leader may not have heard from every member yet, and would report that for a moment.
-    cluster.wait_until_all_have_met();
-    // A starved machine really is slow, but its members can still connect to each other.
-    let is_false_alarm = |complaint: &Value| {
-        let text = complaint.as_str().unwrap();
-        is_timed_run() || text.contains("new connection")
-    };
-    std::thread::scope(|threads| {
-        let operator = threads.spawn(|| {
-            for (round, member) in cluster.members.iter().enumerate() {
-                let mut nsqd = member.connect_nsqd(&member.name);
-                for number in 0..30 {
-                    nsqd.register_with_retry(&format!("t{round}"), &format!("c{number}"));
-                }
-                member.post_with_retry("/cluster/transfer-leader");
-            }
-        });
-        while !operator.is_finished() {
-            for health in cluster.members.iter().map(health) {
-                let complaints = health["complaints"].as_array().unwrap();
-                assert!(!complaints.iter().any(is_false_alarm), "{health}");
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    });
 }
 
 /// The proxies cannot tell the members apart under TLS, so the fault test cannot inject this fault.

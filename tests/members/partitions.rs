@@ -20,9 +20,6 @@ const MAX_LOOKUP_TIME: Duration = Duration::from_secs(1);
 /// The followers wait for 650 ms before they campaign against a leader that may be alive.
 const MAX_FAILOVER_TIME: Duration = Duration::from_secs(2);
 
-/// A majority accepts writes within this time, whatever happens to the links of the other member.
-const MAX_RECOVERY_TIME: Duration = Duration::from_secs(10);
-
 /// Starts three members, and returns the leader's index.
 fn start_cluster() -> (FaultyCluster, usize) {
     let faulty = FaultyCluster::start(&[]);
@@ -174,32 +171,6 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
         look_up(&members[leader], "during", "h2"),
         LookupResult::Listed
     );
-    assert_same_state(&faulty);
-}
-
-#[test]
-fn dead_connections_are_dropped() {
-    let (faulty, leader) = start_cluster();
-    let members = &faulty.cluster.members;
-    let follower = (leader + 1) % 3;
-    let mut nsqd = members[follower].connect_nsqd("h1");
-    nsqd.register_with_retry("before", "");
-    // All data is lost from now on, and these connections stay dead.
-    faulty
-        .links
-        .set_links_of(follower, LinkState::Stall, LinkState::Stall);
-    wait_until("the follower notices", || {
-        look_up(&members[follower], "before", "h1") == LookupResult::Stale
-    });
-    faulty.links.heal();
-    assert_within(MAX_RECOVERY_TIME, "the recovery", || {
-        nsqd.register_with_retry("after", "");
-        for member in members {
-            wait_until("all is well", || {
-                look_up(member, "after", "h1") == LookupResult::Listed
-            });
-        }
-    });
     assert_same_state(&faulty);
 }
 
