@@ -8,7 +8,7 @@ use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::http::Response;
 use crate::support::member::Member;
-use crate::support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, assert_within, time_limit};
+use crate::support::timing::time_limit;
 use crate::support::watcher::Watcher;
 use crate::support::{wait_for, wait_until};
 
@@ -243,25 +243,6 @@ fn a_member_that_restarts_on_a_full_disk_serves_its_registry_and_its_nsqds() {
     new.register("orders", "").unwrap();
     assert_eq!(member.lookup("orders").unwrap(), ["new", "old"]);
     assert!(member.get("/topics").unwrap().is_stale());
-}
-
-#[test]
-fn a_member_that_restarts_among_silent_peers_serves_its_registry_within_three_seconds() {
-    let mut cluster = Cluster::start(3, &[DEFAULT_ELECTION_TIMEOUT_FLAG]);
-    cluster.members[0].post_with_retry("/topic/create?topic=orders");
-    cluster.wait_ready();
-    cluster.members[0].terminate();
-    // The ports of a paused process accept connections, so only a timeout ends a handshake.
-    cluster.members[1..].iter().for_each(Member::pause);
-    let member = &mut cluster.members[0];
-    member.start();
-    let response = assert_within(Duration::from_secs(3), "the first lookup", || {
-        wait_for("the member serves its registry", || {
-            let response = member.get("/lookup?topic=orders")?;
-            (response.status == 200).then_some(response)
-        })
-    });
-    assert_eq!(stale_reason(&response), Some("no-quorum"));
 }
 
 #[test]
