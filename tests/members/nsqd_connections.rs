@@ -26,63 +26,6 @@ fn assert_all_members_list(cluster: &Cluster, topic: &str, expected: &Option<Vec
     }
 }
 
-/// The nsqd has abandoned a connection and reconnected. Then the data of the first connection
-/// arrives.
-#[test]
-fn a_late_identify_of_an_abandoned_connection_removes_nothing() {
-    let cluster = Cluster::start(3, &[]);
-    let mut abandoned = FakeNsqd::connect(cluster.members[0].tcp_port).unwrap();
-    let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "billing");
-    assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    assert!(abandoned.identify("h1").unwrap().starts_with('{'));
-    assert_all_members_list(&cluster, "orders", &only_h1());
-    nsqd.register_with_retry("mails", "");
-    assert_all_members_list(&cluster, "mails", &only_h1());
-    abandoned.disconnect();
-    assert_all_members_list(&cluster, "orders", &only_h1());
-    assert_all_members_list(&cluster, "mails", &only_h1());
-    let channels = cluster.members[1].get("/channels?topic=orders").unwrap();
-    assert_eq!(channels.body, r#"{"channels":["billing"]}"#);
-    nsqd.disconnect();
-    assert_all_members_list(&cluster, "orders", &no_producers());
-}
-
-#[test]
-fn a_closed_connection_removes_only_names_that_no_other_has() {
-    let cluster = Cluster::start(3, &[]);
-    for newer_ends in [true, false] {
-        let mut older = cluster.members[0].connect_nsqd("h1");
-        older.register_with_retry("orders", "");
-        older.register_with_retry("of-older", "");
-        let mut newer = cluster.members[0].connect_nsqd("h1");
-        newer.register_with_retry("orders", "");
-        newer.register_with_retry("of-newer", "");
-        // Without a PING, the nsqd may not have registered everything, and all claims would be
-        // kept.
-        for nsqd in [&mut older, &mut newer] {
-            assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        }
-        let (ends, mut stays) = if newer_ends {
-            (newer, older)
-        } else {
-            (older, newer)
-        };
-        ends.disconnect();
-        let kept = |is_kept: bool| if is_kept { only_h1() } else { no_producers() };
-        assert_all_members_list(&cluster, "orders", &only_h1());
-        assert_all_members_list(&cluster, "of-older", &kept(newer_ends));
-        assert_all_members_list(&cluster, "of-newer", &kept(!newer_ends));
-        // The remaining connection still works, and what it registers is listed.
-        stays.register_with_retry("after", "");
-        assert_all_members_list(&cluster, "after", &only_h1());
-        stays.command_with_retry("UNREGISTER orders");
-        assert_all_members_list(&cluster, "orders", &no_producers());
-        stays.disconnect();
-        assert_all_members_list(&cluster, "after", &no_producers());
-    }
-}
-
 #[test]
 fn a_topic_registered_while_another_connection_ends_stays() {
     let cluster = Cluster::start(3, &[]);
@@ -170,42 +113,6 @@ fn cluster_without_quorum() -> (Cluster, usize) {
         cluster.members[other].kill();
     }
     (cluster, survivor)
-}
-
-#[test]
-fn unavailable_registrations_are_recorded_later_unless_the_connection_ended() {
-    let (mut cluster, survivor) = cluster_without_quorum();
-    let mut stays = cluster.members[survivor].connect_nsqd("h1");
-    let mut ends = cluster.members[survivor].connect_nsqd("h2");
-    for nsqd in [&mut stays, &mut ends] {
-        for topic in ["orders", "dropped"] {
-            let response = nsqd.register(topic, "billing").unwrap();
-            assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-        }
-        // The name must not be in a batch in flight, because it could still be recorded.
-        let response = nsqd.command("UNREGISTER dropped").unwrap();
-        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-        assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    }
-    ends.disconnect();
-    let other = (survivor + 1) % 3;
-    cluster.members[other].start();
-    let member = &cluster.members[other];
-    wait_until("the open connection's topic is recorded", || {
-        member
-            .lookup("orders")
-            .is_some_and(|hosts| hosts.contains(&"h1".into()))
-    });
-    wait_until("the other's is not, or no longer", || {
-        member.lookup("orders") == only_h1()
-    });
-    stays.register_with_retry("after", "");
-    assert_eq!(member.lookup("orders"), only_h1());
-    assert!(
-        member
-            .lookup("dropped")
-            .is_none_or(|hosts| hosts.is_empty())
-    );
 }
 
 #[test]

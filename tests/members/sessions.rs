@@ -1,5 +1,5 @@
-//! Tests that an `OK` means that the change is recorded, even if commands follow each other closely or arrive at a bad
-//! time.
+//! Tests how long the commands of a session take, and that oversized names do not reach the log. The scripts in
+//! tests/owner/scripts test what a response means.
 
 use std::time::{Duration, Instant};
 
@@ -11,85 +11,6 @@ use crate::support::{http, wait_until};
 fn lists_host(member: &Member, topic: &str, host: &str) -> bool {
     let hosts = member.lookup(topic);
     hosts.is_some_and(|hosts| hosts.iter().any(|listed| listed == host))
-}
-
-#[test]
-fn a_topic_outlives_its_channel() {
-    let cluster = Cluster::start(1, &[]);
-    let member = &cluster.members[0];
-    // The second session finds the first one's claims.
-    let mut sessions = Vec::new();
-    for _ in 0..2 {
-        let mut nsqd = member.connect_nsqd("h1");
-        nsqd.register_with_retry("orders", "brief");
-        nsqd.command_with_retry("UNREGISTER orders brief");
-        assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        nsqd.command_with_retry("REGISTER other");
-        assert!(lists_host(member, "orders", "h1"));
-        sessions.push(nsqd);
-    }
-}
-
-#[test]
-fn a_name_registered_again_after_a_pending_release_is_listed() {
-    let cluster = Cluster::start(3, &[]);
-    for round in 0..6 {
-        let leader = cluster.leader();
-        let others = || (0..3).filter(|member| *member != leader);
-        let (host, topic) = (format!("h{round}"), format!("t{round}"));
-        let mut nsqd = cluster.members[leader].connect_nsqd(&host);
-        nsqd.register_with_retry(&topic, "");
-        for other in others() {
-            cluster.members[other].pause();
-        }
-        let released = nsqd.command(&format!("UNREGISTER {topic}")).unwrap();
-        assert!(released.starts_with("E_UNAVAILABLE"), "{released}");
-        std::thread::scope(|threads| {
-            threads.spawn(|| {
-                // Resume the followers while the REGISTER may be waiting.
-                std::thread::sleep(Duration::from_millis(40 * round));
-                for other in others() {
-                    cluster.members[other].resume();
-                }
-            });
-            nsqd.register(&topic, "").unwrap();
-        });
-        cluster.wait_ready();
-        cluster.members[leader].wait_until_nothing_is_pending();
-        // A later event is only acknowledged when everything before it is committed.
-        nsqd.register_with_retry(&format!("{topic}-after"), "");
-        assert!(
-            lists_host(&cluster.members[leader], &topic, &host),
-            "round {round}"
-        );
-    }
-}
-
-#[test]
-fn an_nsqd_does_not_wait_repeatedly_without_a_quorum() {
-    let cluster = Cluster::start(3, &[]);
-    let leader = cluster.leader();
-    let mut nsqd = cluster.members[leader].connect_nsqd("h1");
-    nsqd.register_with_retry("before", "");
-    for other in (0..3).filter(|member| *member != leader) {
-        cluster.members[other].pause();
-    }
-    assert_within(Duration::from_secs(3), "registering all topics", || {
-        for number in 0..50 {
-            let response = nsqd.register(&format!("t{number}"), "").unwrap();
-            assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-        }
-        assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    });
-    for other in (0..3).filter(|member| *member != leader) {
-        cluster.members[other].resume();
-    }
-    for number in 0..50 {
-        let topic = format!("t{number}");
-        wait_until("what is owed is there", || {
-            lists_host(&cluster.members[(leader + 1) % 3], &topic, "h1")
-        });
-    }
 }
 
 #[test]
