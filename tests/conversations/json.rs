@@ -20,8 +20,6 @@ pub enum Json {
     Text,
     /// `<number>`: a whole number above 0.
     Number,
-    /// `<unsigned>`: a whole number, which may be 0.
-    Unsigned,
     /// `<negative>`: a whole number below 0.
     Negative,
     /// `<remote NAME>`: the remote address of this connection.
@@ -52,7 +50,6 @@ impl Json {
             (Json::Any, _) => true,
             (Json::Text, Json::String(text)) => !text.is_empty(),
             (Json::Number, Json::Literal(text)) => text.parse::<u64>().is_ok_and(|n| n > 0),
-            (Json::Unsigned, Json::Literal(text)) => text.parse::<u64>().is_ok(),
             (Json::Negative, Json::Literal(text)) => text.parse::<i64>().is_ok_and(|n| n < 0),
             (Json::Remote(connection), Json::String(text)) => remotes.get(connection) == Some(text),
             (Json::List(expected), Json::List(actual)) => {
@@ -211,7 +208,6 @@ impl<'a> Parser<'a> {
             None if name == "any" => Ok(Json::Any),
             None if name == "text" => Ok(Json::Text),
             None if name == "number" => Ok(Json::Number),
-            None if name == "unsigned" => Ok(Json::Unsigned),
             None if name == "negative" => Ok(Json::Negative),
             Some(("remote", connection)) => Ok(Json::Remote(connection.into())),
             _ => Err(format!("no placeholder: <{name}>")),
@@ -278,8 +274,6 @@ mod tests {
             ("[<number>,<negative>]", "[-1,1]", true),
             ("<number>", "0", false),
             ("<number>", r#""1""#, false),
-            ("<unsigned>", "0", true),
-            ("<unsigned>", "null", false),
             ("<text>", r#""""#, false),
             ("<remote c1>", r#""127.0.0.1:7""#, true),
             ("<remote c1>", r#""127.0.0.1:8""#, false),

@@ -51,9 +51,8 @@
 //! text may contain the placeholders `<any>`, `<number>` and `<remote c1>` (the remote address of
 //! `c1`, `HOST:PORT`). Text that begins with `{` is JSON and only has JSON's escapes. It must be
 //! compact and have its keys in this order; the order of lists is ignored. In JSON, placeholders
-//! stand for whole values, including `<text>` (not empty), `<unsigned>` (unlike `<number>`, also 0)
-//! and `<negative>`, and `...` allows further keys. Header names are case-insensitive, and
-//! `X-Raftlookupd-` headers are ignored.
+//! stand for whole values, including `<text>` (not empty) and `<negative>`, and `...` allows
+//! further keys. Header names are case-insensitive, and `X-Raftlookupd-` headers are ignored.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 #![allow(unreachable_pub)] // the modules are private to this test binary
 
