@@ -1,21 +1,32 @@
 //! Drives one connection of a conversation, V1 or HTTP.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use crate::support::WAIT_TIMEOUT;
+use crate::support::http::read_chunks;
 
 pub struct Connection {
-    stream: TcpStream,
-    /// Received, but not parsed yet.
-    input: Vec<u8>,
+    input: BufReader<Socket>,
     /// The last sent bytes, if they were one command.
     pub last_command: Option<Vec<u8>>,
     /// Sent repeatedly during an `eventually`.
     pub repeated_command: Option<Vec<u8>>,
     /// The last request was a HEAD, so its response has no body.
     is_head_request: bool,
+}
+
+/// A stream that reads a reset as its end. A server causes a reset by closing a connection with unread data.
+struct Socket(TcpStream);
+
+impl Read for Socket {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        match self.0.read(buffer) {
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => Ok(0),
+            result => result,
+        }
+    }
 }
 
 /// An HTTP response.
@@ -45,24 +56,27 @@ impl Connection {
         };
         let stream = open().map_err(|error: std::io::Error| error.to_string())?;
         Ok(Connection {
-            stream,
-            input: Vec::new(),
+            input: BufReader::new(Socket(stream)),
             last_command: None,
             repeated_command: None,
             is_head_request: false,
         })
     }
 
+    fn stream(&self) -> &TcpStream {
+        &self.input.get_ref().0
+    }
+
     /// Returns the connection's remote address as seen by the server.
     pub fn remote_address(&self) -> String {
-        let address = self.stream.local_addr();
+        let address = self.stream().local_addr();
         address.map_or_else(|error| error.to_string(), |address| address.to_string())
     }
 
     /// Sends bytes. If the server has closed the connection, reading the next response reports it.
     pub fn send(&mut self, bytes: &[u8]) {
         self.is_head_request = bytes.starts_with(b"HEAD ");
-        let _ = self.stream.write_all(bytes);
+        let _ = self.stream().write_all(bytes);
     }
 
     pub fn send_command(&mut self, bytes: &[u8]) {
@@ -72,19 +86,18 @@ impl Connection {
 
     /// Closes the sending side.
     pub fn shutdown_write(&mut self) {
-        let _ = self.stream.shutdown(Shutdown::Write);
+        let _ = self.stream().shutdown(Shutdown::Write);
     }
 
     /// Resets the connection.
     pub fn reset(self) {
-        let socket = socket2::SockRef::from(&self.stream);
+        let socket = socket2::SockRef::from(self.stream());
         let _ = socket.set_linger(Some(Duration::ZERO));
     }
 
     /// Reads until the server closes the connection.
     pub fn read_to_end(&mut self) -> Result<Vec<u8>, String> {
-        while self.fill_buffer()? {}
-        Ok(std::mem::take(&mut self.input))
+        self.read_up_to(u64::MAX)
     }
 
     /// Reads the next V1 response; `None` if the connection is closed instead.
@@ -104,9 +117,13 @@ impl Connection {
     /// Reads the next HTTP response.
     pub fn read_http_response(&mut self) -> Result<HttpResponse, String> {
         loop {
-            let head = self.take_until(b"\r\n\r\n")?;
-            let head = String::from_utf8_lossy(&head).into_owned();
-            let mut response = parse_head(&head)?;
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                if self.input.read_until(b'\n', &mut head).map_err(no_answer)? == 0 {
+                    return Err(format!("closed after \"{}\"", head.escape_ascii()));
+                }
+            }
+            let mut response = parse_head(String::from_utf8_lossy(&head).trim_end())?;
             // Skip 100 Continue, which precedes the final response.
             if response.status >= 200 {
                 response.body = self.read_body(&response)?;
@@ -120,7 +137,7 @@ impl Connection {
             return Ok(Vec::new());
         }
         if head.header("transfer-encoding") == Some("chunked") {
-            return self.read_chunks();
+            return read_chunks(&mut self.input).ok_or("a chunk is cut off or malformed".into());
         }
         match head.header("content-length").map(str::parse) {
             Some(Ok(length)) => Ok(self.take(length)?.ok_or("the body is cut off")?),
@@ -129,63 +146,25 @@ impl Connection {
         }
     }
 
-    fn read_chunks(&mut self) -> Result<Vec<u8>, String> {
-        let mut body = Vec::new();
-        loop {
-            let size = String::from_utf8_lossy(&self.take_until(b"\r\n")?).into_owned();
-            let size =
-                usize::from_str_radix(&size, 16).map_err(|_| format!("a chunk of {size}"))?;
-            body.extend(self.take(size)?.ok_or("a chunk is cut off")?);
-            self.take_until(b"\r\n")?;
-            if size == 0 {
-                return Ok(body);
-            }
-        }
-    }
-
     /// Takes this many bytes; `None` if the connection is closed before the first one.
     fn take(&mut self, count: usize) -> Result<Option<Vec<u8>>, String> {
-        while self.input.len() < count {
-            if !self.fill_buffer()? {
-                return match self.input.len() {
-                    0 => Ok(None),
-                    length => Err(format!("closed after {length} of {count} bytes")),
-                };
-            }
-        }
-        Ok(Some(self.input.drain(..count).collect()))
-    }
-
-    /// Takes the bytes up to this delimiter, without it.
-    fn take_until(&mut self, delimiter: &[u8]) -> Result<Vec<u8>, String> {
-        loop {
-            let mut windows = self.input.windows(delimiter.len());
-            if let Some(at) = windows.position(|window| window == delimiter) {
-                let mut taken: Vec<u8> = self.input.drain(..at + delimiter.len()).collect();
-                taken.truncate(at);
-                return Ok(taken);
-            }
-            if !self.fill_buffer()? {
-                let input = self.input.escape_ascii();
-                return Err(format!("closed after \"{input}\""));
-            }
+        let bytes = self.read_up_to(count as u64)?;
+        match bytes.len() {
+            length if length == count => Ok(Some(bytes)),
+            0 => Ok(None),
+            length => Err(format!("closed after {length} of {count} bytes")),
         }
     }
 
-    /// Reads more; false at the end of the connection.
-    fn fill_buffer(&mut self) -> Result<bool, String> {
-        let mut bytes = [0; 4096];
-        match self.stream.read(&mut bytes) {
-            Ok(0) => Ok(false),
-            Ok(count) => {
-                self.input.extend(&bytes[..count]);
-                Ok(true)
-            }
-            // The server closed the connection with unread data from us.
-            Err(error) if error.kind() == ErrorKind::ConnectionReset => Ok(false),
-            Err(error) => Err(format!("no answer: {error}")),
-        }
+    fn read_up_to(&mut self, limit: u64) -> Result<Vec<u8>, String> {
+        let (mut input, mut bytes) = (self.input.by_ref().take(limit), Vec::new());
+        input.read_to_end(&mut bytes).map_err(no_answer)?;
+        Ok(bytes)
     }
+}
+
+fn no_answer(error: std::io::Error) -> String {
+    format!("no answer: {error}")
 }
 
 fn parse_head(head: &str) -> Result<HttpResponse, String> {

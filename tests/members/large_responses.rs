@@ -1,11 +1,11 @@
 //! Tests that large responses delay neither other requests nor writes, and that their memory is freed.
 
-use std::io::{Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use crate::support::cluster::Cluster;
-use crate::support::http::Response;
+use crate::support::http::read_response;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::timing::assert_within;
@@ -71,23 +71,6 @@ fn send_request(member: &Member, path: &str) -> TcpStream {
     stream
 }
 
-/// Reads a response. Returns `None` if the member has disconnected the client before the end.
-fn read_response(mut stream: TcpStream) -> Option<Response> {
-    let mut bytes = Vec::new();
-    stream.read_to_end(&mut bytes).ok()?;
-    let end = bytes.windows(4).position(|some| some == b"\r\n\r\n");
-    let body = bytes.split_off(end.unwrap() + 4);
-    let head = String::from_utf8(bytes).unwrap();
-    let response = Response {
-        status: head.split(' ').nth(1).unwrap().parse().unwrap(),
-        head,
-        body: String::from_utf8(body.clone()).unwrap(),
-        bytes: body,
-    };
-    let length = response.header("Content-Length").unwrap();
-    (length.parse() == Ok(response.bytes.len())).then_some(response)
-}
-
 fn buffered_bytes(member: &Member) -> u64 {
     member.metric("nsqlookup_http_long_answer_bytes")
 }
@@ -144,7 +127,7 @@ fn slow_readers_do_not_delay_others() {
     readers.retain(|_| numbers.next().unwrap() % 4 < 2);
     let (mut served, mut disconnected) = (0, 0);
     for (number, reader) in readers.into_iter().enumerate() {
-        let Some(response) = read_response(reader) else {
+        let Some(response) = read_response(&mut BufReader::new(reader)) else {
             disconnected += 1;
             continue;
         };
@@ -184,7 +167,7 @@ fn a_large_response_is_complete() {
         // The client has closed its sending side, but still waits for the response.
         let half_closed = send_request(member, path);
         half_closed.shutdown(Shutdown::Write).unwrap();
-        let same = read_response(half_closed).unwrap();
+        let same = read_response(&mut BufReader::new(half_closed)).unwrap();
         assert_eq!(same.status, 200, "{}", same.head);
         assert_eq!(same.bytes, response.bytes);
     }

@@ -1,6 +1,6 @@
 //! Sends HTTP requests like a consumer or nsqadmin.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -114,7 +114,8 @@ fn connect(port: u16) -> Option<TcpStream> {
     Some(stream)
 }
 
-fn read_response(stream: &mut BufReader<TcpStream>) -> Option<Response> {
+/// Reads a response; `None` if the connection ends before the response does.
+pub fn read_response(stream: &mut impl BufRead) -> Option<Response> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if stream.read_line(&mut head).ok()? == 0 {
@@ -142,7 +143,8 @@ fn read_response(stream: &mut BufReader<TcpStream>) -> Option<Response> {
     Some(response)
 }
 
-fn read_chunks(stream: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
+/// Reads a body in chunked encoding; `None` if it is incomplete.
+pub fn read_chunks(stream: &mut impl BufRead) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let mut line = String::new();
