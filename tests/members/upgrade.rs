@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::cluster::Cluster;
-use crate::support::member::{Member, copy_dir};
+use crate::support::copy::copy_dir;
+use crate::support::member::Member;
 use crate::support::skip::skip;
 use crate::support::traffic::Traffic;
 use crate::support::{cli, wait_for, wait_until};

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use raftlookupd::server::system_limits::raise_open_file_limit;
 use rustix::process::{Pid, WaitOptions, waitpid};
 
+use super::copy::copy_dir;
 use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
 use super::timing::{LONG_ELECTION_TIMEOUT_FLAG, is_timed_run};
@@ -323,12 +324,6 @@ impl Member {
             hosts
         })
     }
-}
-
-pub fn copy_dir(from: &Path, to: &Path) {
-    // Temporary files may disappear during the copy.
-    let copied = Command::new("cp").arg("-r").args([from, to]).output();
-    assert!(copied.is_ok() && to.is_dir(), "cp -r");
 }
 
 impl Drop for Member {

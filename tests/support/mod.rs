@@ -9,6 +9,8 @@ pub mod certificates;
 pub mod cli;
 pub mod cluster;
 pub mod consumer;
+#[path = "../../storage/tests/support/copy.rs"]
+pub mod copy;
 pub mod fault_run;
 pub mod faults;
 pub mod health_claims;
