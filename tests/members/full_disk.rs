@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use crate::support::cli::run_cluster_command;
 use crate::support::cluster::Cluster;
-use crate::support::http::Response;
 use crate::support::member::Member;
 use crate::support::skip::skip;
 use crate::support::{wait_for, wait_until};
@@ -76,10 +75,6 @@ impl Drop for SmallDisk {
     }
 }
 
-fn topic_count(response: &Response) -> Option<usize> {
-    (response.status == 200).then(|| response.json()["topics"].as_array().map_or(0, Vec::len))
-}
-
 /// Otherwise, clients that register very many names could stop a member permanently, because it would need as much
 /// memory again after each start.
 #[test]
@@ -102,7 +97,7 @@ fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
     assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
     let deleted = member.post("/topic/delete?topic=mails").unwrap();
     assert_eq!(deleted.status, 200, "{deleted:?}");
-    assert_eq!(topic_count(&member.get("/topics").unwrap()), Some(1));
+    assert_eq!(member.wait_for_topics(), ["orders"]);
     member.wait_for_log("memory almost full");
 }
 
@@ -153,7 +148,8 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
             let has_topics = member.get("/topics").is_some_and(|response| {
                 // The kill may have come before the deletion was marked as committed. Then a stale response lacks it.
                 let most = if response.is_stale() { 120 } else { 119 };
-                topic_count(&response).is_some_and(|count| (119..=most).contains(&count))
+                let topics = response.json()["topics"].as_array().map(Vec::len);
+                topics.is_some_and(|count| (119..=most).contains(&count))
             });
             has_topics || waits_for_space(&member) > earlier_waits
         });
@@ -161,8 +157,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     member.kill();
     disk.free_space();
     member.start();
-    member.wait_ready();
-    assert_eq!(topic_count(&member.get("/topics").unwrap()), Some(119));
+    assert_eq!(member.wait_for_topics().len(), 119);
     wait_until("the member is writable", || {
         status(&member, "read_only") == false
     });
@@ -300,9 +295,7 @@ fn a_follower_whose_disk_is_full_causes_no_election() {
         assert_eq!(created.unwrap().status, 200);
     }
     disk.free_space();
-    wait_until("it has everything", || {
-        full.get("/topics").as_ref().and_then(topic_count) == Some(topic)
-    });
+    assert_eq!(full.wait_for_topics().len(), topic);
     cluster.state_hashes();
     assert_eq!(term(), initial_term, "{}", full.log());
 }

@@ -47,10 +47,6 @@ fn create_topics(member: &Member, topics: std::ops::Range<usize>) {
     }
 }
 
-fn topic_count(member: &Member) -> Option<usize> {
-    Some(member.linearizable_topics()?.len())
-}
-
 fn has_found_damage(member: &Member, kind: &str) -> bool {
     let metrics = member.get("/metrics").unwrap().body;
     let line = format!("nsqlookup_scrub_damage_total{{part=\"{kind}\"}} ");
@@ -96,7 +92,7 @@ fn a_damaged_wal_file_is_removed_after_a_snapshot() {
     create_topics(&cluster.members[0], 0..20);
     let follower = (cluster.leader() + 1) % 3;
     let member = &cluster.members[follower];
-    wait_until("it has all", || topic_count(member) == Some(20));
+    assert_eq!(member.wait_for_topics().len(), 20);
     let damaged = wal_files(member)[0].clone();
     flip_bit(&damaged, 600);
     wait_until("it is found", || has_found_damage(member, "log"));
@@ -108,8 +104,7 @@ fn a_damaged_wal_file_is_removed_after_a_snapshot() {
     let member = &mut cluster.members[follower];
     member.kill();
     member.start();
-    member.wait_ready();
-    assert_eq!(topic_count(member), Some(30));
+    assert_eq!(member.wait_for_topics().len(), 30);
     let hashes = cluster.state_hashes();
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
 }
@@ -134,7 +129,7 @@ fn wal_damage_that_a_snapshot_covers_loses_nothing() {
     member.wait_for_log("but a snapshot covers every entry");
     create_topics(&member, 45..50);
     for _ in 0..2 {
-        assert_eq!(topic_count(&member), Some(50));
+        assert_eq!(member.wait_for_topics().len(), 50);
         member.kill();
         member.start();
         member.wait_ready();
@@ -147,7 +142,7 @@ fn a_member_with_a_damaged_wal_refuses_to_start_and_recovers_from_its_peers() {
     create_topics(&cluster.members[0], 0..20);
     let follower = (cluster.leader() + 1) % 3;
     let member = &mut cluster.members[follower];
-    wait_until("it has all", || topic_count(member) == Some(20));
+    assert_eq!(member.wait_for_topics().len(), 20);
     member.terminate();
     flip_bit(&wal_files(member)[0], 600);
     for _ in 0..2 {
@@ -157,6 +152,5 @@ fn a_member_with_a_damaged_wal_refuses_to_start_and_recovers_from_its_peers() {
     }
     member.wipe();
     member.start();
-    member.wait_ready();
-    assert_eq!(topic_count(member), Some(20));
+    assert_eq!(member.wait_for_topics().len(), 20);
 }
