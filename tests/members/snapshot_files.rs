@@ -18,11 +18,6 @@ fn snapshot_files(data_path: &Path) -> Vec<PathBuf> {
     files
 }
 
-fn topic_count(member: &Member) -> usize {
-    let response = member.get("/topics").unwrap().json();
-    response["topics"].as_array().unwrap().len()
-}
-
 #[test]
 fn a_damaged_newest_snapshot_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
@@ -64,8 +59,7 @@ fn a_damaged_newest_snapshot_is_replaced() {
     member.kill();
     std::fs::remove_dir_all(member.data_path.join("sled")).unwrap();
     member.start();
-    member.wait_ready();
-    assert_eq!(topic_count(&member), 120);
+    assert_eq!(member.wait_for_topics().len(), 120);
     assert_eq!(member.status().unwrap()["registry_rebuilt"], true);
     member.wait_for_log("rebuilt from snapshot and log");
 }
