@@ -1,5 +1,6 @@
 //! Tests that large responses delay neither other requests nor writes, and that their memory is freed.
 
+use std::collections::BTreeSet;
 use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
@@ -125,7 +126,7 @@ fn slow_readers_do_not_delay_others() {
     // are asked to retry, or were disconnected because other responses needed their memory.
     let mut numbers = 0..READER_COUNT;
     readers.retain(|_| numbers.next().unwrap() % 4 < 2);
-    let (mut served, mut disconnected) = (0, 0);
+    let (mut served, mut disconnected) = (BTreeSet::new(), 0);
     for (number, reader) in readers.into_iter().enumerate() {
         let Some(response) = read_response(&mut BufReader::new(reader)) else {
             disconnected += 1;
@@ -138,9 +139,11 @@ fn slow_readers_do_not_delay_others() {
         }
         assert_eq!(response.status, 200, "{}", response.head);
         assert_complete(path(number), &response.json());
-        served += 1;
+        served.insert(path(number));
     }
-    assert!(served + disconnected > 0);
+    // The first reader is only disconnected if many later ones have got the same response, which is too large for the
+    // buffers of a socket.
+    assert!(served.contains(path(0)), "{disconnected} were disconnected");
     wait_until("every disconnect is counted", || {
         member.metric("nsqlookup_http_clients_stalled_total") >= disconnected
     });
