@@ -138,9 +138,9 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     member.wait_for_log("disk almost full");
 
     disk.fill(0);
-    // Each start may use up some of the space that the log releases.
+    // The log releases enough space for one start. Each start may use up some of it.
     let waits_for_space = |member: &Member| member.log().matches("registry is not loaded").count();
-    for _ in 0..4 {
+    for start in 0..4 {
         member.kill();
         let earlier_waits = waits_for_space(&member);
         member.start();
@@ -151,7 +151,9 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
                 let topics = response.json()["topics"].as_array().map(Vec::len);
                 topics.is_some_and(|count| (119..=most).contains(&count))
             });
-            has_topics || waits_for_space(&member) > earlier_waits
+            let is_waiting = waits_for_space(&member) > earlier_waits;
+            assert!(!is_waiting || start > 0, "the first start waits for space");
+            has_topics || is_waiting
         });
     }
     member.kill();
