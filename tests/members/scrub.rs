@@ -38,12 +38,7 @@ fn flip_bit(path: &Path, offset: u64) {
 
 fn create_topics(member: &Member, topics: std::ops::Range<usize>) {
     for number in topics {
-        let target = format!("/topic/create?topic=t{number}");
-        wait_until("a write", || {
-            member
-                .post(&target)
-                .is_some_and(|response| response.status == 200)
-        });
+        member.post_with_retry(&format!("/topic/create?topic=t{number}"));
     }
 }
 

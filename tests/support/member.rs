@@ -3,6 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicIsize, Ordering};
 
 use raftlookupd::server::system_limits::raise_open_file_limit;
 use rustix::process::{Pid, WaitOptions, waitpid};
@@ -12,6 +13,10 @@ use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
 use super::timing::{LONG_ELECTION_TIMEOUT_FLAG, is_timed_run};
 use super::{free_port, wait_for, wait_until};
+
+/// By how many the POSTs that needed a retry may outnumber those that did not. A fault or a starved machine costs one
+/// POST its first attempt, however long the interruption lasts.
+const MAX_RETRY_SURPLUS: isize = 5;
 
 /// A member process. Its ports and flags stay the same across restarts.
 pub struct Member {
@@ -29,6 +34,8 @@ pub struct Member {
     pub shell_prelude: String,
     log_path: PathBuf,
     process: Option<Child>,
+    /// The POSTs that needed a retry, minus those that did not.
+    retry_surplus: AtomicIsize,
 }
 
 impl Member {
@@ -47,6 +54,7 @@ impl Member {
             shell_prelude: String::from(":"),
             log_path: dir.join(format!("{name}.log")),
             process: None,
+            retry_surplus: AtomicIsize::new(0),
         }
     }
 
@@ -234,12 +242,17 @@ impl Member {
         assert_eq!(log.matches(text).count(), count, "{text:?} in\n{log}");
     }
 
-    /// Repeats a POST until it gets 200.
+    /// Repeats a POST until it gets 200. Fails if most POSTs to this member have to be repeated.
     pub fn post_with_retry(&self, target: &str) {
+        let mut attempts = 0;
         wait_until(target, || {
+            attempts += 1;
             self.post(target)
                 .is_some_and(|response| response.status == 200)
         });
+        let change = if attempts > 1 { 1 } else { -1 };
+        let surplus = self.retry_surplus.fetch_add(change, Ordering::Relaxed) + change;
+        assert!(surplus <= MAX_RETRY_SURPLUS, "most POSTs are refused");
     }
 
     pub fn get(&self, target: &str) -> Option<Response> {
