@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::wal::RaftLog;
 use tokio::time::Instant;
 
@@ -73,6 +74,11 @@ impl Failures {
     }
 }
 
+/// The leader to which a series of failures belongs. The series ends when the result changes.
+fn recent_leader(view: &ClusterView) -> Option<MemberId> {
+    view.leader_confirmed_within(MAX_LEADER_SILENCE)
+}
+
 /// Checks one member.
 pub(crate) struct SelfCheck {
     pub(crate) view: ClusterView,
@@ -91,8 +97,7 @@ impl SelfCheck {
         loop {
             // The lack of a leader, and a learner that catches up, are reported as problems of their own.
             let is_voter = self.view.voters().contains(&self.view.own_id());
-            let leader = self.view.leader_confirmed_within(MAX_LEADER_SILENCE);
-            let leader = leader.filter(|_| is_voter);
+            let leader = recent_leader(&self.view).filter(|_| is_voter);
             if std::mem::replace(&mut previous_leader, leader) != leader {
                 failures = None;
             }
@@ -151,7 +156,7 @@ impl SelfCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixtures::run;
+    use crate::tests::fixtures::{FakeMetrics, run};
 
     /// Whether the alarm is raised after these results, which are one second apart.
     async fn raises_alarm(results: &str) -> bool {
@@ -176,6 +181,19 @@ mod tests {
             for results in ["---", "-++-", "-+++-+++-", "----+++"] {
                 assert!(!raises_alarm(results).await, "{results}");
             }
+        });
+    }
+
+    #[test]
+    fn a_series_of_failures_outlasts_only_a_short_silence_of_the_leader() {
+        run(async {
+            let view = FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view();
+            view.contacts().record_leader_contact();
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            assert_eq!(view.confirmed_leader(), None);
+            assert_eq!(recent_leader(&view), Some(2));
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            assert_eq!(recent_leader(&view), None);
         });
     }
 }
