@@ -42,6 +42,7 @@ mod pending;
 mod producer_liveness;
 #[cfg(feature = "profiles")]
 mod profiles;
+mod promised_times;
 mod read_lease;
 mod real_consumers;
 mod real_nsqadmin;

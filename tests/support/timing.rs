@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | election timeout of members | long enough for a starved machine | the program's default |
 //! | a promised time | only a hang fails | enforced |
+//! | a time that is checked with [`assert_best_within`] | enforced for the best of five tries | enforced |
 //!
 //! `tests/timed` sets the variable, and runs optimized members, one test at a time.
 
@@ -17,6 +18,9 @@ pub const LONG_ELECTION_TIMEOUT_FLAG: &str = "--election-timeout=1s..2s";
 
 /// For tests that are about elections, and that therefore tolerate unplanned ones.
 pub const DEFAULT_ELECTION_TIMEOUT_FLAG: &str = "--election-timeout=250ms..400ms";
+
+/// A PING never waits for the cluster.
+pub const MAX_PING_TIME: Duration = Duration::from_millis(50);
 
 /// Whether this run enforces promised times.
 pub fn is_timed_run() -> bool {
@@ -40,4 +44,17 @@ pub fn assert_within<T>(promised: Duration, what: &str, work: impl FnOnce() -> T
     let (took, limit) = (started.elapsed(), time_limit(promised));
     assert!(took < limit, "{what} took {took:?}, more than {limit:?}");
     result
+}
+
+/// Enforces a promised time in every run. `measure` makes one try, and returns its time. A noisy machine delays some
+/// tries, whereas a slow program delays all of them.
+#[track_caller]
+pub fn assert_best_within(promised: Duration, measure: impl FnMut() -> Duration) {
+    let tries = if is_timed_run() { 1 } else { 5 };
+    let mut times = std::iter::repeat_with(measure).take(tries);
+    let is_kept = times.any(|took| {
+        println!("took {took:?}");
+        took < promised
+    });
+    assert!(is_kept, "every try took more than {promised:?}");
 }
