@@ -1,17 +1,8 @@
 //! Tests that acknowledged registrations survive killed, restarted and wiped members.
 
-use std::time::Duration;
-
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::timing::{assert_within, is_timed_run};
 use crate::support::{wait_for, wait_until};
-
-/// The time from the death of the leader until a write succeeds. The election starts after 430 ms.
-const MAX_FAILOVER_TIME: Duration = Duration::from_millis(600);
-
-/// The time in which a leader stops, and another member accepts a write. No election timeout passes meanwhile.
-const MAX_HANDOVER_TIME: Duration = Duration::from_millis(250);
 
 #[test]
 fn the_registry_survives_the_death_of_all_members() {
@@ -38,19 +29,6 @@ fn the_registry_survives_the_death_of_all_members() {
 }
 
 #[test]
-#[ignore = "depends on the speed of the machine: run tests/timed"]
-fn writes_resume_when_the_leader_is_killed() {
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.leader();
-    let survivor = (leader + 1) % 3;
-    cluster.members[survivor].post_with_retry("/topic/create?topic=before");
-    assert_within(MAX_FAILOVER_TIME, "the failover", || {
-        cluster.members[leader].kill();
-        cluster.members[survivor].post_with_retry("/topic/create?topic=after");
-    });
-}
-
-#[test]
 fn a_graceful_stop_of_the_leader_detaches_nothing() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
@@ -58,14 +36,8 @@ fn a_graceful_stop_of_the_leader_detaches_nothing() {
     let mut nsqd = cluster.members[leader].connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
     let mut writer = cluster.members[survivor].connect_nsqd("h2");
-    if is_timed_run() {
-        // A leader that was elected within the last 400 ms waits for the end of its own lease before it hands over.
-        std::thread::sleep(Duration::from_millis(400));
-    }
-    assert_within(MAX_HANDOVER_TIME, "the handover", || {
-        assert_eq!(cluster.members[leader].terminate(), Some(0));
-        writer.register_with_retry("mails", "");
-    });
+    assert_eq!(cluster.members[leader].terminate(), Some(0));
+    writer.register_with_retry("mails", "");
     assert_eq!(cluster.members[survivor].lookup("orders").unwrap(), ["h1"]);
 }
 

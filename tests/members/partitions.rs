@@ -7,12 +7,9 @@ use crate::support::faults::FaultyCluster;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::proxy::LinkState;
-use crate::support::timing::assert_within;
+use crate::support::timing::{MAX_PING_TIME, assert_within};
 use crate::support::wait_until;
 use crate::support::workload::{NSQD_COMMAND_TIMEOUT, lists_host};
-
-/// A PING never waits for the cluster.
-const MAX_PING_TIME: Duration = Duration::from_millis(50);
 
 /// A member waits for a quorum for 900 ms, and then gives a stale response.
 const MAX_LOOKUP_TIME: Duration = Duration::from_secs(1);
