@@ -8,9 +8,10 @@
 //! - Without a quorum, it omits a connected nsqd that does not have the topic, as nsqlookupd does.
 //! - Without a quorum, it lists the connected nsqds before all others, because consumers dial in order.
 //!
-//! `COMPARISON_SEEDS=20` plays more histories.
+//! A random history rarely stays without a quorum for long enough, so a fixed history exercises every rule.
+//! `COMPARISON_SEEDS=20` plays more random histories.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -35,6 +36,14 @@ const CHANNELS: [&str; 2] = ["audit", "billing"];
 /// A member counts as having no quorum once it reports this staleness.
 const NO_QUORUM_STALENESS_MS: u64 = 3_000;
 
+/// The ways in which a response can break the rules.
+const VIOLATIONS: [&str; 4] = [
+    "an nsqd is missing",
+    "a channel is missing",
+    "an nsqd is listed for a topic that it does not have",
+    "a connected nsqd comes after another one",
+];
+
 type Host = &'static str;
 
 #[derive(Debug, Clone)]
@@ -45,6 +54,8 @@ enum Step {
     Start(usize),
     /// Cuts a server off from the other servers, but not from the nsqds.
     Isolate(usize),
+    /// Isolates a server once it has committed everything, and waits until it counts as having no quorum.
+    LoseQuorum(usize),
     Heal,
     /// Starts an nsqd with the addresses of these servers, and with a topic.
     StartNsqd(Host, Vec<usize>, &'static str),
@@ -94,7 +105,7 @@ impl Model {
         match *step {
             Step::Kill(server) | Step::Wipe(server) => drop(self.down.insert(server)),
             Step::Start(server) => drop(self.down.remove(&server)),
-            Step::Isolate(_) | Step::Heal => {}
+            Step::Isolate(_) | Step::LoseQuorum(_) | Step::Heal => {}
             Step::StartNsqd(host, ref servers, topic) => {
                 let (servers, topics) = (servers.clone(), [(topic, BTreeSet::new())].into());
                 self.nsqds.insert(host, Nsqd { servers, topics });
@@ -179,7 +190,7 @@ impl Sessions {
             Step::StopNsqd(stopped) => return self.0.retain(|(host, _), _| *host != stopped),
             Step::Register(host, topic, channel) => (host, format!("REGISTER {topic} {channel}")),
             Step::Unregister(host, topic) => (host, format!("UNREGISTER {topic}")),
-            Step::Start(_) | Step::Isolate(_) | Step::Heal | Step::StartNsqd(..) => return,
+            _ => return,
         };
         // Like nsqd, this ignores the text of the response.
         self.0
@@ -252,40 +263,45 @@ fn inject_fault(members: &mut FaultyCluster, step: &Step) {
         Step::Isolate(member) => members
             .links
             .set_links_of(member, LinkState::Cut, LinkState::Cut),
+        Step::LoseQuorum(member) => {
+            members.cluster.members[member].wait_until_nothing_is_pending();
+            inject_fault(members, &Step::Isolate(member));
+            let port = members.cluster.members[member].http_port;
+            wait_until("no quorum", || Lookup::fetch(port, TOPICS[0]).lacks_quorum);
+        }
         Step::Heal => members.links.heal(),
         Step::StartNsqd(..) | Step::StopNsqd(_) | Step::Register(..) | Step::Unregister(..) => {}
     }
 }
 
-/// Returns the rule that a member's response breaks.
-fn find_violation(ours: &Lookup, theirs: &Lookup, connected: &[Host]) -> Option<&'static str> {
+/// Returns the rules that a member's response breaks.
+fn find_violations(ours: &Lookup, theirs: &Lookup, connected: &[Host]) -> Vec<&'static str> {
     let is_live = |host: &String| theirs.hosts.contains(host);
     let is_retired = |host: &String| connected.contains(&host.as_str()) && !is_live(host);
-    if !theirs.hosts.iter().all(|host| ours.hosts.contains(host)) {
-        Some("an nsqd is missing")
-    } else if !theirs.channels.is_subset(&ours.channels) {
-        Some("a channel is missing")
-    } else if ours.lacks_quorum && ours.hosts.iter().any(is_retired) {
-        Some("an nsqd is listed for a topic that it does not have")
-    } else if ours.lacks_quorum && !ours.hosts.is_sorted_by_key(|host| !is_live(host)) {
-        Some("a connected nsqd comes after another one")
-    } else {
-        None
-    }
+    let is_broken = [
+        !theirs.hosts.iter().all(|host| ours.hosts.contains(host)),
+        !theirs.channels.is_subset(&ours.channels),
+        ours.lacks_quorum && ours.hosts.iter().any(is_retired),
+        ours.lacks_quorum && !ours.hosts.is_sorted_by_key(|host| !is_live(host)),
+    ];
+    let all = VIOLATIONS.into_iter().zip(is_broken);
+    all.filter_map(|(violation, is_broken)| is_broken.then_some(violation))
+        .collect()
 }
 
-fn play(seed: u64, nsqlookupd: Option<PathBuf>) {
-    let mut rng = StdRng::seed_from_u64(seed);
+/// Plays a history. Returns the violations that members without a quorum have avoided: those that they would have
+/// committed by repeating their first response of the outage.
+fn play(mut next_step: impl FnMut(&Model) -> Option<Step>) -> BTreeSet<&'static str> {
+    let (mut first_of_outage, mut avoided) = (BTreeMap::new(), BTreeSet::new());
     let mut members = FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG]);
     let (mut model, mut sessions) = (Model::default(), Sessions::default());
-    let mut reference = nsqlookupd.map(|program| Nsqlookupds {
+    let mut reference = find_program("nsqlookupd").map(|program| Nsqlookupds {
         program,
         processes: BTreeMap::new(),
         sessions: Sessions::default(),
     });
-    for _ in 0..STEP_COUNT {
-        let step = model.random_step(&mut rng);
-        println!("seed {seed}: {step:?}");
+    while let Some(step) = next_step(&model) {
+        println!("{step:?}");
         model.apply(&step);
         inject_fault(&mut members, &step);
         sessions.apply(&step);
@@ -306,27 +322,50 @@ fn play(seed: u64, nsqlookupd: Option<PathBuf>) {
                 .collect();
             let member = &members.cluster.members[server];
             let deadline = Instant::now() + WAIT_TIMEOUT;
-            loop {
+            let ours = loop {
                 sessions.ping(&model, server, member.tcp_port);
                 let ours = Lookup::fetch(member.http_port, topic);
-                let Some(violation) = find_violation(&ours, &theirs, &connected) else {
-                    break;
-                };
+                let violations = find_violations(&ours, &theirs, &connected);
+                if violations.is_empty() {
+                    break ours;
+                }
                 assert!(
                     Instant::now() < deadline,
-                    "seed {seed}, server {server}, {topic}: {violation}: {ours:?}, but nsqlookupd has {theirs:?}"
+                    "server {server}, {topic}: {violations:?}: {ours:?}, but nsqlookupd has {theirs:?}"
                 );
                 std::thread::sleep(Duration::from_millis(50));
+            };
+            if ours.lacks_quorum {
+                let first = first_of_outage.entry((server, topic)).or_insert(ours);
+                avoided.extend(find_violations(first, &theirs, &connected));
+            } else {
+                first_of_outage.remove(&(server, topic));
             }
         }
     }
+    avoided
 }
 
 #[test]
 fn consumers_are_never_worse_off_than_with_nsqlookupd() {
-    let nsqlookupd = find_program("nsqlookupd");
     let seeds = std::env::var("COMPARISON_SEEDS").map_or(1, |count| count.parse().unwrap());
     for seed in 1..=seeds {
-        play(seed, nsqlookupd.clone());
+        println!("seed {seed}");
+        let (mut rng, mut steps) = (StdRng::seed_from_u64(seed), 0..STEP_COUNT);
+        play(|model| steps.next().map(|_| model.random_step(&mut rng)));
     }
+}
+
+#[test]
+fn a_long_outage_exercises_every_rule() {
+    let mut steps = VecDeque::from([
+        Step::StartNsqd("h1", vec![0], "orders"),
+        Step::StartNsqd("h2", vec![0], "orders"),
+        Step::LoseQuorum(0),
+        Step::StopNsqd("h1"),
+        Step::Register("h2", "orders", "audit"),
+        Step::Unregister("h2", "orders"),
+        Step::StartNsqd("h3", vec![0], "orders"),
+    ]);
+    assert_eq!(play(|_| steps.pop_front()), VIOLATIONS.into());
 }
