@@ -3,12 +3,13 @@
 //!
 //! | after | there must be a sync of | before |
 //! |---|---|---|
-//! | a write to a file | the file | the file is renamed |
-//! | a rename, a new directory, or the removal of a segment | the parent directory | the same thread changes another file |
+//! | a write to a file | the file | the file or its directory is renamed |
+//! | a rename, a new directory, or the removal of a segment or of the legacy hard state | each directory that has changed | the same thread changes another file |
 //! | a write to a segment of the log | the segment | the next segment is renamed into place |
 //! | a write to one slot of the hard state | the file | the other slot is written |
 //!
-//! The rules do not apply inside sled's directory, whose contents can be rebuilt.
+//! The rules do not apply inside sled's directory, whose contents can be rebuilt, nor to the copy that a conversion
+//! reads. Data that is set aside may be moved as a whole before the directories are synced, except for the identity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -18,6 +19,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use crate::support::cluster::Cluster;
+use crate::support::copy::copy_dir;
 use crate::support::member::Member;
 use crate::support::strace::{Syscall, can_trace, read_trace, strace_prelude};
 use crate::support::wait_until;
@@ -29,6 +32,16 @@ const STRACE_OPTIONS: &str = "-y -e 'trace=write,writev,pwrite64,ftruncate,copy_
 const FIRST_SEGMENT: &str = "a.data/log/0000000000000001.log";
 
 const HARD_STATE: &str = "a.data/mark";
+
+const IDENTITY: &str = "a.data/identity";
+
+const CONVERSION_INPUT: &str = "a.data/raftlookupd-conversion-1/old";
+
+const CONVERSION_OUTPUT: &str = "a.data/raftlookupd-conversion-1/new";
+
+const UNFINISHED_SET_ASIDE: &str = "a.data/set-aside-1.unfinished";
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 
 /// What a successful system call did. Paths are relative to the test's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,6 +87,29 @@ impl Operation {
             | Operation::Remove(path) => path,
         }
     }
+
+    /// The directories that must be synced afterwards.
+    fn changed_dirs(&self) -> impl Iterator<Item = &Path> {
+        let paths = match self {
+            Operation::Write(_) | Operation::Sync(_) => vec![],
+            // The conversion removes that directory next.
+            Operation::Rename { from, to }
+                if from.starts_with(CONVERSION_OUTPUT) && !to.starts_with(CONVERSION_OUTPUT) =>
+            {
+                vec![to]
+            }
+            Operation::Rename { from, to } => vec![from, to],
+            Operation::CreateDir(path) | Operation::Remove(path) => vec![path],
+        };
+        paths.into_iter().map(|path| path.parent().unwrap())
+    }
+
+    /// Whether this operation may follow an earlier one, whose change of a directory is not synced yet.
+    fn may_follow(&self, earlier: &Operation, dir: &Path) -> bool {
+        let sets_aside = |operation: &Operation| operation.path().starts_with(UNFINISHED_SET_ASIDE);
+        let has_lost_identity = earlier.path().ends_with("identity") && dir == Path::new("a.data");
+        sets_aside(earlier) && sets_aside(self) && !has_lost_identity
+    }
 }
 
 /// The operations of a process, each with its thread.
@@ -92,23 +128,26 @@ impl Trace {
         trace
     }
 
-    fn outside_sled(&self) -> impl Iterator<Item = &(u32, Operation)> {
-        let all = self.0.iter();
-        all.filter(|(_, operation)| !operation.path().starts_with("a.data/sled"))
+    fn subject_to_rules(&self) -> impl Iterator<Item = &(u32, Operation)> {
+        self.0.iter().filter(|(_, operation)| {
+            let mut dirs = operation.path().ancestors().skip(1);
+            !dirs.any(|dir| dir.ends_with("sled") || dir == Path::new(CONVERSION_INPUT))
+        })
     }
 
     fn assert_files_are_synced(&self) {
         let mut unsynced = BTreeSet::new();
-        for (_, operation) in self.outside_sled() {
+        for (_, operation) in self.subject_to_rules() {
             match operation {
+                // Its second slot may stay unsynced.
+                Operation::Write(path) if path.ends_with("mark") => {}
                 Operation::Write(path) => drop(unsynced.insert(path)),
                 Operation::Sync(path) | Operation::Remove(path) => drop(unsynced.remove(path)),
                 Operation::Rename { from, to } => {
-                    assert!(!unsynced.contains(from), "no sync before {operation:?}");
-                    let segment = unsynced.iter().find(|path| is_segment(path));
-                    if let Some(segment) = segment.filter(|_| is_segment(to)) {
-                        panic!("no sync of {segment:?} before {operation:?}");
-                    }
+                    let is_due =
+                        |path: &Path| path.starts_with(from) || is_segment(path) && is_segment(to);
+                    let file = unsynced.iter().find(|path| is_due(path));
+                    assert!(file.is_none(), "no sync of {file:?} before {operation:?}");
                 }
                 Operation::CreateDir(_) => {}
             }
@@ -119,17 +158,24 @@ impl Trace {
     /// thread is checked by itself, so that a later sync for another purpose does not hide a missing one.
     fn check_directories(&self) -> bool {
         let mut unsynced: BTreeMap<(u32, &Path), &Operation> = BTreeMap::new();
-        for (thread, operation) in self.outside_sled() {
+        for (thread, operation) in self.subject_to_rules() {
             match operation {
                 Operation::Sync(path) => drop(unsynced.remove(&(*thread, path))),
-                Operation::Remove(path) if !is_segment(path) => {}
+                Operation::Remove(path) if !is_segment(path) && !path.ends_with("durable-mark") => {
+                }
                 _ => {
-                    if let Some((_, earlier)) = unsynced.iter().find(|(key, _)| key.0 == *thread) {
-                        panic!("no sync of the directory between {earlier:?} and {operation:?}");
+                    for ((other, dir), earlier) in &unsynced {
+                        let is_allowed = other != thread || operation.may_follow(earlier, dir);
+                        assert!(
+                            is_allowed,
+                            "no sync of {dir:?} between {earlier:?} and {operation:?}"
+                        );
                     }
-                    if !matches!(operation, Operation::Write(_)) {
-                        unsynced.insert((*thread, operation.path().parent().unwrap()), operation);
-                    }
+                    unsynced.extend(
+                        operation
+                            .changed_dirs()
+                            .map(|dir| ((*thread, dir), operation)),
+                    );
                 }
             }
         }
@@ -177,21 +223,52 @@ fn create_dir() -> (TempDir, PathBuf) {
     (dir, path)
 }
 
+fn create_dir_with_data(fixture: &str) -> (TempDir, PathBuf) {
+    let (guard, dir) = create_dir();
+    let data = Path::new(FIXTURES).join(fixture).join("data");
+    copy_dir(&data, &dir.join("a.data"));
+    // Fixtures lack the preallocated end of the segment, which a start overwrites.
+    let segment = File::options().write(true).open(dir.join(FIRST_SEGMENT));
+    segment.unwrap().set_len(1 << 20).unwrap();
+    (guard, dir)
+}
+
 /// Starts a single member under strace, does the work, stops the member, and checks the trace.
 fn trace_member(dir: &Path, args: &[&str], work: impl FnOnce(&Member)) -> Trace {
     let mut member = Member::new("a", dir);
     member.peer_port = 0;
     member.args = args.iter().map(ToString::to_string).collect();
+    trace_run(&mut member, dir, work)
+}
+
+fn trace_run(member: &mut Member, dir: &Path, work: impl FnOnce(&Member)) -> Trace {
     member.shell_prelude = strace_prelude(&dir.join("trace"), STRACE_OPTIONS);
     member.start();
     member.wait_ready();
-    work(&member);
+    work(member);
     // The member may exit in the middle of a snapshot or a backup.
     wait_until("all changed directories are synced", || {
         Trace::read_and_check(dir).check_directories()
     });
     assert_eq!(member.terminate(), Some(0));
     Trace::read_and_check(dir)
+}
+
+/// Runs a subcommand under strace, and checks the trace.
+fn trace_command(dir: &Path, args: &[&str]) -> Trace {
+    let output = Command::new("sh")
+        .args(["-c", &strace_prelude(&dir.join("trace"), STRACE_OPTIONS)])
+        .arg(Member::current_binary())
+        .args(args)
+        .output();
+    assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+    let trace = Trace::read_and_check(dir);
+    assert!(trace.check_directories(), "no sync of the directory");
+    trace
+}
+
+fn data_path_flag(dir: &Path) -> String {
+    format!("--data-path={}/a.data", dir.display())
 }
 
 #[test]
@@ -201,15 +278,14 @@ fn a_start_syncs_what_it_creates_and_what_it_finds() {
     }
     let (_guard, dir) = create_dir();
     let first = trace_member(&dir, &[], |_| {});
-    for file in [
-        FIRST_SEGMENT,
-        HARD_STATE,
-        "a.data/format",
-        "a.data/identity",
-    ] {
+    for file in [FIRST_SEGMENT, HARD_STATE, "a.data/format", IDENTITY] {
         first.assert_renamed_to(file);
     }
     first.assert_synced(&["a.data/sled", "a.data/sled/conf", "a.data/sled/db"]);
+    // A new member votes for itself.
+    let hard_state = first.writes_and_syncs(HARD_STATE);
+    let is_in_order = hard_state.contains('w') && !hard_state.replace("wsw", "").contains('w');
+    assert!(is_in_order, "{hard_state}");
 
     // A process that was killed may have left its last changes in the page cache only.
     let second = trace_member(&dir, &[], |_| {});
@@ -229,18 +305,6 @@ fn a_start_syncs_what_it_creates_and_what_it_finds() {
         next,
         Some(&(*eraser, Operation::Sync(FIRST_SEGMENT.into())))
     );
-}
-
-#[test]
-fn a_vote_is_synced_before_its_second_slot_is_written() {
-    if !can_trace() {
-        return;
-    }
-    let (_guard, dir) = create_dir();
-    // A new member votes for itself.
-    let hard_state = trace_member(&dir, &[], |_| {}).writes_and_syncs(HARD_STATE);
-    let is_in_order = hard_state.contains('w') && !hard_state.replace("wsw", "").contains('w');
-    assert!(is_in_order, "{hard_state}");
 }
 
 #[test]
@@ -275,21 +339,81 @@ fn a_backup_is_synced_before_it_gets_its_name() {
     let flag = format!("--backup-folder={}", backups.display());
     let scheduled = trace_member(&dir, &[&flag], |member| {
         let (_guard, dir) = create_dir();
-        let output = Command::new("sh")
-            .args(["-c", &strace_prelude(&dir.join("trace"), STRACE_OPTIONS)])
-            .arg(Member::current_binary())
-            .arg("backup")
-            .arg(dir.join("manual.backup"))
-            .arg(format!("--endpoints=127.0.0.1:{}", member.http_port))
-            .output();
-        assert!(output.as_ref().unwrap().status.success(), "{output:?}");
-        let manual = Trace::read_and_check(&dir);
-        manual.assert_renamed_to("manual.backup");
-        assert!(manual.check_directories(), "no sync of the directory");
+        let file = format!("{}/manual.backup", dir.display());
+        let endpoints = format!("--endpoints=127.0.0.1:{}", member.http_port);
+        trace_command(&dir, &["backup", &file, &endpoints]).assert_renamed_to("manual.backup");
         wait_until("a scheduled backup is written", || {
             let mut files = std::fs::read_dir(&backups).unwrap();
             files.any(|file| file.unwrap().path().to_str().unwrap().ends_with(".backup"))
         });
     });
     scheduled.assert_renamed_to("backups/");
+}
+
+#[test]
+fn a_received_snapshot_is_synced_before_it_gets_its_name() {
+    if !can_trace() {
+        return;
+    }
+    let (_guard, dir) = create_dir();
+    let mut cluster = Cluster::start(3, &["--snapshot-count=5"]);
+    let (lost, others) = cluster.members.split_first_mut().unwrap();
+    lost.kill();
+    lost.data_path = dir.join("a.data");
+    wait_until("the other members have purged their logs", || {
+        others[0].post_with_retry("/topic/create?topic=orders");
+        others[0].post_with_retry("/topic/delete?topic=orders");
+        let purged = |member: &Member| member.status().unwrap()["purged_index"].as_u64();
+        others.iter().all(|member| purged(member) > Some(0))
+    });
+    let trace = trace_run(lost, &dir, |_| {});
+    trace.assert_synced(&["a.data/snapshots/received.tmp"]);
+    trace.assert_renamed_to("a.data/snapshots/");
+}
+
+#[test]
+fn a_restore_syncs_everything_before_it_writes_the_identity() {
+    if !can_trace() {
+        return;
+    }
+    let (_guard, dir) = create_dir();
+    let backup = format!("{FIXTURES}/format-1.backup");
+    let mut trace = trace_command(
+        &dir,
+        &["restore", &backup, "--name=a", &data_path_flag(&dir)],
+    );
+    let identity = trace
+        .0
+        .iter()
+        .position(|(_, operation)| operation.path() == Path::new(IDENTITY));
+    trace.0.truncate(identity.unwrap());
+    trace.assert_renamed_to("a.data/snapshots/");
+    for file in [FIRST_SEGMENT, "a.data/sled/db"] {
+        assert!(trace.writes_and_syncs(file).ends_with('s'), "{file}");
+    }
+}
+
+#[test]
+fn a_conversion_syncs_each_step() {
+    if !can_trace() {
+        return;
+    }
+    for fixture in ["format-3", "format-5"] {
+        let (_guard, dir) = create_dir_with_data(fixture);
+        trace_member(&dir, &[], |_| {}).assert_renamed_to(HARD_STATE);
+    }
+}
+
+#[test]
+fn data_is_set_aside_durably() {
+    if !can_trace() {
+        return;
+    }
+    let (_guard, dir) = create_dir_with_data("format-9");
+    std::fs::write(dir.join("a.data/sled/db"), "damage").unwrap();
+    trace_member(&dir, &[], |_| {}).assert_renamed_to("a.data/sled.damaged");
+    // A directory with a foreign file is not moved as a whole.
+    std::fs::write(dir.join("a.data/log/access.log"), "").unwrap();
+    let trace = trace_command(&dir, &["recover", "--set-aside", &data_path_flag(&dir)]);
+    trace.assert_renamed_to(&format!("{UNFINISHED_SET_ASIDE}/log/"));
 }
