@@ -1,7 +1,7 @@
 //! Tests starts with a damaged WAL or damaged tables.
 
 use crate::support::cluster::Cluster;
-use crate::support::wait_until;
+use crate::support::{read_all_files, wait_until};
 
 /// Starts a member and registers 200 topics.
 fn start_with_topics(snapshot_count: &str) -> Cluster {
@@ -19,13 +19,14 @@ fn a_damaged_wal_is_refused_if_no_snapshot_covers_it() {
     let member = &mut cluster.members[0];
     // Stop gracefully, because the hard state may not cover the last second before a crash.
     assert_eq!(member.terminate(), Some(0));
-    let files = files_below(&member.data_path);
+    let files = read_all_files(&member.data_path);
     damage_largest_file(&member.data_path.join("log"));
     let (code, lines) = member.run_until_exit();
     assert_eq!(code, Some(74), "{lines}");
     assert!(lines.contains("damaged"), "{lines}");
     assert!(!lines.contains("panicked"), "{lines}");
-    assert_eq!(files_below(&member.data_path), files, "nothing is deleted");
+    let left = read_all_files(&member.data_path);
+    assert!(left.keys().eq(files.keys()), "{:?}", left.keys());
 }
 
 #[test]
@@ -46,32 +47,16 @@ fn damaged_tables_are_rebuilt() {
         });
     }
     member.wait_for_log("rebuilt");
-    let kept = files_below(&member.data_path.join("sled.damaged"));
+    let kept = read_all_files(&member.data_path.join("sled.damaged"));
     assert!(!kept.is_empty(), "what was set aside");
 }
 
 /// Overwrites the middle of the largest file with zeros.
 fn damage_largest_file(dir: &std::path::Path) {
-    let files = files_below(dir);
-    let length = |file: &std::path::PathBuf| file.metadata().unwrap().len();
-    let largest = files.into_iter().max_by_key(length).unwrap();
-    let mut damaged = std::fs::read(&largest).unwrap();
+    let files = read_all_files(dir).into_iter();
+    let (largest, mut damaged) = files.max_by_key(|(_, bytes)| bytes.len()).unwrap();
     // The unused part of the file consists of zeros.
     let used = 1 + damaged.iter().rposition(|byte| *byte != 0).unwrap();
     damaged[used / 4..used * 3 / 4].fill(0);
     std::fs::write(&largest, &damaged).unwrap();
-}
-
-fn files_below(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
-    let mut files = Vec::new();
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            files.extend(files_below(&path));
-        } else {
-            files.push(path);
-        }
-    }
-    files.sort();
-    files
 }

@@ -1,27 +1,12 @@
 //! Tests starts that fail. The member reports the reason in one line, and leaves the data path unchanged, because an
 //! operator who returns to the version that wrote the data must be able to use it.
 
-use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::read_all_files;
 use raftlookupd_storage::data_dir::Store;
-
-/// Returns all files below a directory, with their contents.
-fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut files = BTreeMap::new();
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            files.extend(self::read_all_files(&path));
-        } else {
-            files.insert(path.clone(), std::fs::read(path).unwrap());
-        }
-    }
-    files
-}
 
 #[track_caller]
 fn assert_refused_without_changes(member: &mut Member, expected: &str) {

@@ -13,7 +13,7 @@ use crate::support::copy::copy_dir;
 use crate::support::member::Member;
 use crate::support::skip::skip;
 use crate::support::traffic::Traffic;
-use crate::support::{cli, wait_for, wait_until};
+use crate::support::{cli, read_all_files, wait_for, wait_until};
 use raftlookupd_storage::data_dir::{FORMAT_FILE, FORMAT_VERSION};
 use raftlookupd_storage::feature_level::CURRENT_LEVEL;
 use raftlookupd_storage::record_file::RecordFile;
@@ -165,20 +165,6 @@ fn data_of_every_earlier_format_opens() {
         let (_dir, member) = open_fixture(&name, &["sled"]);
         assert_eq!(member.status().unwrap()["registry_rebuilt"], true, "{name}");
     }
-}
-
-/// Returns all files below a directory, with their contents.
-fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            found.extend(read_all_files(&path));
-        } else {
-            found.insert(path.clone(), std::fs::read(&path).unwrap());
-        }
-    }
-    found
 }
 
 fn files_by_relative_path(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

@@ -34,8 +34,10 @@ pub mod unlist_deadline;
 pub mod watcher;
 pub mod workload;
 
+use std::collections::BTreeMap;
 use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -53,6 +55,20 @@ pub fn signal(name: &str, pid: u32) {
     let mut shell = Command::new("sh");
     let status = shell.args(["-c", "kill -s $0 $1", name, &pid]).status();
     assert!(status.unwrap().success());
+}
+
+/// Returns all files below a directory, with their contents.
+pub fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(read_all_files(&path));
+        } else {
+            files.insert(path.clone(), std::fs::read(path).unwrap());
+        }
+    }
+    files
 }
 
 /// Polls until there is a value. Panics after the deadline.
