@@ -103,7 +103,8 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo dev --help
-      - run: cargo test --workspace --locked --no-fail-fast
+      - run: tests/run
+      - run: tests/run long
 
   # The image is built with the oldest supported Rust, so this job also checks that version.
   compose:

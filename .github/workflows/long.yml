@@ -42,10 +42,10 @@ jobs:
         run: SIM_SEEDS=50000 cargo test --release --locked --test owner simulation
       - name: Members
         if: ${{ !cancelled() }}
-        run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd-raft --test all random_histories
+        run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd-raft --test simulation random_histories
       - name: Replay of members
         if: ${{ !cancelled() }}
-        run: SIM_SEEDS=100 cargo test --release --locked --package raftlookupd-raft --test all a_seed_replays_exactly
+        run: SIM_SEEDS=100 cargo test --release --locked --package raftlookupd-raft --test simulation a_seed_replays_exactly
       - name: Storage
         if: ${{ !cancelled() }}
         run: LOG_SEEDS=200 CRASH_SEEDS=20 DAMAGE_SEEDS=200 cargo test --release --locked --package raftlookupd-storage

@@ -42,6 +42,7 @@ macro_rules! stories {
     ($($name:ident $file:literal)*) => {
         const STORIES: &[&str] = &[$($file),*];
         $(#[test]
+        #[ignore = "run by tests/run long"]
         fn $name() {
             run_story_of_page($file);
         })*

@@ -151,5 +151,5 @@ fn shrink_and_print(seed: u64) {
             println!("{line}");
         }
     }
-    panic!("SIM_SEED={seed} SIM_TRACE=1 cargo test --test owner simulation -- --nocapture");
+    panic!("SIM_SEED={seed} SIM_TRACE=1 cargo dev-test --test owner simulation -- --nocapture");
 }

@@ -433,7 +433,7 @@ async fn openapi_description_and_docs_match_the_source() {
             let file = file.display();
             assert!(
                 is_same,
-                "{file} is out of date: run RENEW=1 cargo test --workspace --lib openapi"
+                "{file} is out of date: run RENEW=1 cargo dev-test --lib openapi"
             );
         }
     }

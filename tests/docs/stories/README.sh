@@ -2,4 +2,4 @@ background 'cargo dev'
 prints 'ready: '
 until curl -sf 127.0.0.1:4161/ui >/dev/null; do pause; done
 skip 'docker compose' 'needs Docker'
-skip 'cargo test' 'runs the tests'
+skip 'tests/run' 'runs the tests'

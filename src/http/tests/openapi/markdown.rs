@@ -25,7 +25,7 @@ const ARGUMENTS_HEADER: &str = "\n| Argument | Description |\n|---|---|\n";
 const INTRODUCTION: &str = "\
 # HTTP API
 
-<!-- Generated from the source. To regenerate: RENEW=1 cargo test --workspace --lib openapi -->
+<!-- Generated from the source. To regenerate: RENEW=1 cargo dev-test --lib openapi -->
 
 Every member serves this API on its `--http-address` and `--https-address`. You can send any request to any member. To
 generate a client, use the OpenAPI document at `GET /openapi.json`.
