@@ -3,11 +3,13 @@
 //! - [`record_file`]: one small value, replaced atomically.
 //! - `slot_file`: one small value, replaced with a single sync.
 //! - `write_gate`: the exclusive right to write to a data path, revoked by the first failure.
+//! - [`sync`]: every sync of a file or directory.
 //! - [`throttle`]: rate-limited background reads.
 //! - [`durable`]: durable directories, free space, and files that are renamed into place when they are complete.
 
 pub mod durable;
 pub mod record_file;
 pub(crate) mod slot_file;
+pub mod sync;
 pub mod throttle;
 pub(crate) mod write_gate;

@@ -10,7 +10,8 @@ use std::path::Path;
 
 use crate::error::{Error, Result};
 use crate::fs::durable;
-use crate::fs::durable::{create_private_dir, list_file_names, sync_dir};
+use crate::fs::durable::{create_private_dir, list_file_names};
+use crate::fs::sync::sync_dir;
 use crate::snapshot as snapshot_files;
 use crate::wal::{hard_state, segments};
 

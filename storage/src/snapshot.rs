@@ -27,8 +27,9 @@ use parking_lot::Mutex;
 use crate::error::{Error, Result};
 use crate::fs::durable::{
     create_private_dir, evict_from_page_cache, list_file_names, numbered_file_name,
-    parse_file_number, sync_dir,
+    parse_file_number,
 };
+use crate::fs::sync::{sync_all, sync_dir};
 use crate::fs::throttle::{Throttle, ThrottledReader};
 use crate::fs::write_gate::WriteGate;
 use crate::histogram::{Histogram, HistogramSnapshot};
@@ -235,7 +236,7 @@ impl SnapshotFiles {
     /// or read.
     pub fn read_received(&self, file: &mut File) -> Result<DecodedSnapshot> {
         let path = self.0.dir.join(RECEIVE_TEMP_FILE);
-        file.sync_all().map_err(Error::io("sync", &path))?;
+        sync_all(file).map_err(Error::io("sync", &path))?;
         let (input, length) = rewind_reader(file, &path)?;
         format::read(input, length, &path)
     }
@@ -339,7 +340,7 @@ impl SnapshotFiles {
 
     /// Syncs a temporary file, renames it into place, and removes the oldest files beyond the limit.
     fn commit_file(&self, temp_file: &Path, file: &File, index: u64) -> Result<()> {
-        file.sync_all().map_err(Error::io("sync", temp_file))?;
+        sync_all(file).map_err(Error::io("sync", temp_file))?;
         let mut indexes = self.0.indexes.lock();
         let path = self.path(index);
         std::fs::rename(temp_file, &path).map_err(Error::io("create", &path))?;

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
-use crate::fs::durable::sync_dir;
+use crate::fs::sync::sync_dir;
 use crate::fs::write_gate::WriteGate;
 use crate::own_files::{DAMAGED_TABLES_DIR, TABLES_DIR};
 

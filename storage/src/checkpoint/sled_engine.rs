@@ -38,7 +38,8 @@ use parking_lot::Mutex;
 
 use crate::checkpoint::expendable::{DIR, close_if_failed, remove_leftovers};
 use crate::error::{Error, Result};
-use crate::fs::durable::{create_private_dir, parent_dir, sync_dir};
+use crate::fs::durable::{create_private_dir, parent_dir};
+use crate::fs::sync::{sync_all, sync_data, sync_dir};
 use crate::fs::write_gate::WriteGate;
 
 /// Values of up to this many bytes are never moved to a blob file, whatever their neighbours are.
@@ -244,7 +245,7 @@ impl Syncer {
         if self.may_have_unsynced_blobs.load(Ordering::Acquire) {
             self.sync_blobs(&mut state.synced_blobs)?;
         }
-        state.file.sync_data().map_err(Error::io("sync", &self.dir))
+        sync_data(&state.file).map_err(Error::io("sync", &self.dir))
     }
 
     /// Records whether a value may end up in a blob file. Listing the blob directory takes as long as syncing a small
@@ -269,7 +270,7 @@ impl Syncer {
             let name = entry.file_name();
             if !synced.contains(&name) {
                 has_new_blobs = true;
-                match File::open(entry.path()).and_then(|file| file.sync_all()) {
+                match File::open(entry.path()).and_then(|file| sync_all(&file)) {
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
                     result => result.map_err(Error::io("sync", &entry.path()))?,
                 }
@@ -287,7 +288,7 @@ impl Syncer {
     fn sync_dir_and_config(&self) -> Result<()> {
         let settings = self.dir.join("conf");
         File::open(&settings)
-            .and_then(|file| file.sync_all())
+            .and_then(|file| sync_all(&file))
             .map_err(Error::io("sync", &settings))?;
         sync_dir(&self.dir)?;
         sync_dir(parent_dir(&self.dir))

@@ -7,6 +7,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
+use crate::fs::sync::{sync_all, sync_dir};
 
 /// Reads a file from the disk, not from the page cache. After a failed sync, the cache holds data that never reached
 /// the disk, and later syncs succeed. So a restart would trust data that a power failure removes.
@@ -28,13 +29,6 @@ pub(crate) fn evict_from_page_cache(file: &File) {
 /// Does nothing, because macOS has no `posix_fadvise`.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn evict_from_page_cache(_: &File) {}
-
-/// Syncs a directory, which makes the creation, renaming and removal of its files durable.
-pub(crate) fn sync_dir(dir: &Path) -> Result<()> {
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(Error::io("sync", dir))
-}
 
 /// Creates a directory and its missing parents, durably, with mode 0700: write access to a data path is enough to
 /// redirect every consumer.
@@ -136,7 +130,7 @@ impl AtomicFile {
     /// # Errors
     /// [`Error::Io`] if that fails.
     pub fn sync(&self) -> Result<()> {
-        let synced = self.file.as_ref().map_or(Ok(()), File::sync_all);
+        let synced = self.file.as_ref().map_or(Ok(()), sync_all);
         synced.map_err(Error::io("sync", &self.temp_path))
     }
 

@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use super::durable::{parent_dir, read_uncached, sync_dir};
+use super::durable::{parent_dir, read_uncached};
 use crate::error::{Error, Result};
+use crate::fs::sync::{sync_all, sync_dir};
 
 /// The version written by [`seal`].
 pub(super) const VERSION: u8 = 1;
@@ -82,7 +83,7 @@ impl RecordFile {
             .and_then(|mut file| {
                 file.write_all(&seal(&[], bytes))?;
                 // Before the rename: the name must never point to bytes that are not on disk.
-                file.sync_all()
+                sync_all(&file)
             })
             .map_err(Error::io("write", &temporary))?;
         std::fs::rename(&temporary, &self.path).map_err(Error::io("write", &self.path))?;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use crate::error::{Error, Result};
 use crate::fs::durable::{AtomicFile, parent_dir, read_uncached};
 use crate::fs::record_file::{UnsealError, VERSION, seal, unseal};
+use crate::fs::sync::sync_data;
 
 /// The length of a slot. Each slot has a sector of its own.
 const SLOT_BYTES: usize = 4096;
@@ -58,7 +59,7 @@ impl SlotFile {
         let mut file = SlotFile::open(path, newest.sequence)?;
         // A process killed during a change may have left the value in the page cache only.
         match newest.only_in_slot {
-            None => file.file.sync_data().map_err(Error::io("sync", path))?,
+            None => sync_data(&file.file).map_err(Error::io("sync", path))?,
             Some(slot) => {
                 file.next_slot = 1 - slot;
                 file.save(&newest.value)?;
@@ -87,7 +88,7 @@ impl SlotFile {
         let slot = encode_slot(sequence, value)?;
         let (first, second) = (self.next_slot, 1 - self.next_slot);
         self.write(first, &slot)
-            .and_then(|()| self.file.sync_data())
+            .and_then(|()| sync_data(&self.file))
             .map_err(Error::io("write", &self.path))?;
         self.sequence = sequence;
         // The next change must start with the other slot: the one just written holds the only

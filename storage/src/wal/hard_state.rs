@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::{decode, encode};
 use crate::error::{Error, Result};
-use crate::fs::durable::sync_dir;
 use crate::fs::record_file::RecordFile;
 use crate::fs::slot_file::SlotFile;
+use crate::fs::sync::sync_dir;
 
 /// The file's name in the data path.
 pub(crate) const FILE_NAME: &str = "mark";

@@ -20,7 +20,8 @@ use super::replay::{ReplayResult, replay};
 use super::segments::Segments;
 use super::state::{EntryLocation, LogState, SegmentLocation};
 use crate::error::{Error, Result, is_out_of_space};
-use crate::fs::durable::{disk_space, read_uncached, sync_dir};
+use crate::fs::durable::{disk_space, read_uncached};
+use crate::fs::sync::{sync_all, sync_dir};
 use crate::fs::write_gate::WriteGate;
 use crate::wal::segments;
 use crate::wal::shared::writer::{ActiveSegment, Writer};
@@ -307,7 +308,7 @@ fn erase_from(file: &File, offset: u64, release_space: bool) -> std::io::Result<
         }
         written => written?,
     }
-    file.sync_all()?;
+    sync_all(file)?;
     Ok(length)
 }
 

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
-use crate::fs::durable::{list_file_names, numbered_file_name, parse_file_number, sync_dir};
+use crate::fs::durable::{list_file_names, numbered_file_name, parse_file_number};
+use crate::fs::sync::{sync_all, sync_dir};
 use crate::fs::write_gate::WriteGate;
 use crate::wal::record::{Position, Record};
 
@@ -221,7 +222,7 @@ pub(super) fn create(dir: &Path, number: u64, records: &[Record<'_>]) -> Result<
         .open(&temporary)
         .map_err(Error::io("create", &temporary))?;
     write_padded(&file, &initial_records, 0, &mut 0)
-        .and_then(|()| file.sync_all())
+        .and_then(|()| sync_all(&file))
         .map_err(Error::io("write", &temporary))?;
     std::fs::rename(&temporary, &path).map_err(Error::io("create", &path))?;
     sync_dir(dir)?;

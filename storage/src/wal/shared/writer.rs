@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::fs::sync::sync_data;
 use crate::wal::record::{Position, Record, SYNCED_RECORD_BYTES};
 use crate::wal::segments::{self, MAX_SEGMENT_BYTES};
 use crate::wal::shared::SharedLog;
@@ -195,7 +196,7 @@ impl Writer {
         self.flush(log)?;
         let synced = log
             .sync_timer
-            .measure(|| self.active.file.sync_data())
+            .measure(|| sync_data(&self.active.file))
             .and_then(|()| check_not_deleted(&self.active.file));
         let failed = |error| Error::io("sync", &log.segments.path(self.active.number))(error);
         log.gate.close_if_failed(synced.map_err(failed))?;
@@ -226,7 +227,7 @@ impl Writer {
     fn create_segment(&mut self, log: &SharedLog) -> Result<()> {
         self.flush(log)?;
         // A segment with a successor is complete: only the end of the last one may be torn.
-        let synced = log.sync_timer.measure(|| self.active.file.sync_data());
+        let synced = log.sync_timer.measure(|| sync_data(&self.active.file));
         synced.map_err(Error::io("sync", &log.segments.path(self.active.number)))?;
         let purged = self.purged.as_ref().map(|(up_to, point)| Record::Purged {
             up_to: *up_to,
