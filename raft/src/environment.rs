@@ -13,7 +13,7 @@ pub struct Environment {
     pub dialer: Arc<Dialer>,
     /// Accepts connections from peers. `None` for a cluster of one.
     pub listener: Option<Arc<dyn Listener>>,
-    /// Runs the writes of the log.
+    /// Runs the writes of the log, and measures the free space.
     pub disk: Arc<dyn Disk>,
     /// The source of cluster ids, instances and boot ids. It is never used for authentication.
     pub random: fn() -> u128,

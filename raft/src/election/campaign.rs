@@ -634,7 +634,9 @@ mod tests {
 
     use super::*;
     use crate::peer::message::{HelloResponse, Request, Response};
-    use crate::tests::fixtures::{FakeMetrics, empty_verifier, fake_peers, run, settle};
+    use crate::tests::fixtures::{
+        FakeMetrics, empty_verifier, fake_peers, resource_limits, run, settle,
+    };
 
     const POLICY: ElectionPolicy = ElectionPolicy {
         leader_lease: Duration::from_millis(400),
@@ -748,8 +750,7 @@ mod tests {
                     response
                 }
             });
-            let resource_limits =
-                Arc::new(ResourceLimits::new(std::env::temp_dir(), Some(0), Some(0)));
+            let resource_limits = resource_limits(0);
             let elections = Arc::new(ElectionDriver {
                 core: core.clone(),
                 policy: POLICY,

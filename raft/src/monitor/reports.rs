@@ -608,7 +608,9 @@ mod tests {
     use crate::consensus::registry_state::AppliedPoint;
     use crate::peer::message::MemberReport;
     use crate::peer::message::{RemoteError, Response};
-    use crate::tests::fixtures::{FakeMetrics, current_levels, empty_registry, fake_peers, run};
+    use crate::tests::fixtures::{
+        FakeMetrics, current_levels, empty_registry, fake_peers, resource_limits, run,
+    };
     use crate::types::{LeaderId, LogId};
 
     const PROGRESS: [ReplicationProgress; 1] = [ReplicationProgress {
@@ -619,13 +621,11 @@ mod tests {
 
     #[test]
     fn a_difference_of_settings_is_shown_once() {
-        let dir = tempfile::tempdir().unwrap();
-        let resource_limits = Arc::new(ResourceLimits::new(dir.path().into(), Some(0), Some(0)));
         let settings = SettingsComparison::new(Vec::new());
         let unusable_files = UnusableFiles::default();
         let reports = Reports::new(
             "m1".into(),
-            resource_limits,
+            resource_limits(0),
             settings,
             Box::new(|| None),
             unusable_files,
@@ -672,9 +672,7 @@ mod tests {
                     _ => Response::Error(RemoteError::Loading),
                 })
             });
-            let dir = tempfile::tempdir().unwrap();
-            let resource_limits =
-                Arc::new(ResourceLimits::new(dir.path().into(), Some(0), Some(0)));
+            let resource_limits = resource_limits(0);
             let settings = SettingsComparison::new(Vec::new());
             let unusable_files = UnusableFiles::default();
             let reports = Reports::new(

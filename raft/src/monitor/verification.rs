@@ -192,9 +192,9 @@ mod tests {
     use crate::monitor::reports::{Reports, SettingsComparison};
     use crate::peer::message::{RemoteError, Response, StateHashResponse};
     use crate::tests::fixtures::{
-        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run,
+        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, resource_limits,
+        run,
     };
-    use crate::write::resource_limits::ResourceLimits;
 
     /// A leader that provides this read index.
     struct FakeLeader(Option<u64>);
@@ -237,7 +237,7 @@ mod tests {
         let metrics = FakeMetrics::new(&[&voters], Some(2));
         let reports = Reports::new(
             "m1".into(),
-            Arc::new(ResourceLimits::new(std::env::temp_dir(), Some(0), Some(0))),
+            resource_limits(0),
             SettingsComparison::new(Vec::new()),
             Box::new(|| None),
             UnusableFiles::default(),

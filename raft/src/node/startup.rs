@@ -83,6 +83,7 @@ impl OpenedMember {
         config.openraft_config()?;
         let store = open_store(environment, &config).await?;
         let resource_limits = ResourceLimits::new(
+            environment.disk.clone(),
             config.data_path.clone(),
             config.min_free_bytes,
             config.max_memory_bytes,

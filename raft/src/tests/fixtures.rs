@@ -12,6 +12,7 @@ use raftlookupd_storage::event::Event;
 use raftlookupd_storage::feature_level::BASE_LEVEL;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_storage::wal::SystemDisk;
 use tokio::io::duplex;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
@@ -29,6 +30,7 @@ use crate::peer::message::{Request, Response};
 use crate::peer::server::{ConnectionLimiter, RpcService, Server};
 use crate::peer::verifier::PeerVerifier;
 use crate::types::{LeaderId, LogId, PeerNode, ServerMetrics, StoredMembership};
+use crate::write::resource_limits::ResourceLimits;
 
 /// No test takes this long, unless it is in an endless loop.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -227,4 +229,15 @@ pub(crate) fn current_levels() -> FeatureLevels {
         verifier: empty_verifier(),
         used_level: Arc::new(|| BASE_LEVEL),
     }
+}
+
+/// The limits of a member that has no memory limit, and must keep this many bytes free on its disk.
+pub(crate) fn resource_limits(min_free_bytes: u64) -> Arc<ResourceLimits> {
+    let (disk, dir) = (Arc::new(SystemDisk), std::env::temp_dir());
+    Arc::new(ResourceLimits::new(
+        disk,
+        dir,
+        Some(min_free_bytes),
+        Some(0),
+    ))
 }

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use raftlookupd_storage::data_dir::DiskUsage;
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::fs::durable::disk_space;
 use raftlookupd_storage::memory;
+use raftlookupd_storage::wal::Disk;
 
 use crate::health::Alarm;
 use crate::peer::message::DiskState;
@@ -38,6 +38,7 @@ const MIN_APPEND_BYTES: u64 = 2 << 20;
 
 /// Tracks this member's free disk space and memory use against their limits.
 pub(crate) struct ResourceLimits {
+    disk: Arc<dyn Disk>,
     data_path: PathBuf,
     /// The configured limit; `None` for the default.
     configured_min_free: Option<u64>,
@@ -58,12 +59,14 @@ impl ResourceLimits {
     /// `limit` is the number of bytes that must stay free on the disk of the data path, and `max_memory_bytes` is the
     /// memory that the process may use. `None` selects the default.
     pub(crate) fn new(
+        disk: Arc<dyn Disk>,
         data_path: PathBuf,
         limit: Option<u64>,
         max_memory_bytes: Option<u64>,
     ) -> ResourceLimits {
         let default = || memory::total_bytes().map(|total| total / 4 * DEFAULT_MAX_MEMORY_QUARTERS);
         let limits = ResourceLimits {
+            disk,
             data_path,
             configured_min_free: limit,
             level: AtomicU8::new(SpaceLevel::Enough as u8),
@@ -188,7 +191,7 @@ impl ResourceLimits {
 
     fn update(&self) {
         self.update_memory();
-        let space = match disk_space(&self.data_path) {
+        let space = match self.disk.space(&self.data_path) {
             Ok(space) => space,
             Err(error) => {
                 tracing::debug!(%error, "free space unknown");
@@ -245,11 +248,11 @@ impl ResourceLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::fixtures::resource_limits;
 
     #[test]
     fn deletes_are_accepted_while_space_is_low() {
-        let dir = tempfile::tempdir().unwrap();
-        let limits = ResourceLimits::new(dir.path().to_path_buf(), Some(0), Some(0));
+        let limits = resource_limits(0);
         let topic = || "orders".to_string();
         let create = Event::CreateTopic { topic: topic() };
         let delete = Event::DeleteTopic { topic: topic() };

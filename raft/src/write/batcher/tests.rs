@@ -4,7 +4,6 @@ use raftlookupd_storage::event::Proposal;
 use raftlookupd_storage::registry::db::Notification;
 use raftlookupd_storage::registry::values::UnixMillis;
 use std::sync::Mutex;
-use tempfile::TempDir;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -13,7 +12,9 @@ use super::*;
 use crate::error::Error;
 use crate::owner::SessionOwner;
 use crate::read::barrier::{FetchReadIndex, ReadIndexSource};
-use crate::tests::fixtures::{FakeMetrics, create_topic, empty_registry, run, settle};
+use crate::tests::fixtures::{
+    FakeMetrics, create_topic, empty_registry, resource_limits, run, settle,
+};
 use crate::write::resource_limits::SpaceLevel;
 
 /// A submitted batch, and the sender for its outcome. Dropping the sender makes the leader hang.
@@ -84,7 +85,6 @@ struct Fixture {
     owner: Arc<Mutex<FakeOwner>>,
     incarnation: watch::Sender<u64>,
     fatal_sender: FatalSender,
-    _dir: TempDir,
     _tasks: Tasks,
 }
 
@@ -105,7 +105,6 @@ impl Fixture {
         };
         let barrier = Barrier::start(AlwaysConfirmed, source, &mut tasks, &runtime);
         barrier.record_verified();
-        let dir = tempfile::tempdir().unwrap();
         let deps = BatcherDeps {
             member: 1,
             incarnation: incarnation.subscribe(),
@@ -116,7 +115,7 @@ impl Fixture {
             barrier,
             clock: Arc::new(ClusterClock::starting_at(0)),
             fatal_sender: fatal_sender.clone(),
-            resource_limits: Arc::new(disk(&dir, space_level)),
+            resource_limits: disk(space_level),
         };
         Fixture {
             batcher: Batcher::start(deps, &mut tasks),
@@ -126,7 +125,6 @@ impl Fixture {
             owner,
             incarnation,
             fatal_sender,
-            _dir: dir,
             _tasks: tasks,
         }
     }
@@ -155,14 +153,12 @@ impl Fixture {
     }
 }
 
-fn disk(dir: &TempDir, level: SpaceLevel) -> ResourceLimits {
-    let at = |limit| ResourceLimits::new(dir.path().to_path_buf(), Some(limit), Some(0));
-    let free = at(0).free_bytes();
-    let space_level = match level {
-        SpaceLevel::Enough => at(0),
-        SpaceLevel::Low => at(free.saturating_mul(2)),
-        SpaceLevel::Exhausted => at(u64::MAX),
-    };
+fn disk(level: SpaceLevel) -> Arc<ResourceLimits> {
+    let space_level = resource_limits(match level {
+        SpaceLevel::Enough => 0,
+        SpaceLevel::Low => resource_limits(0).free_bytes().saturating_mul(2),
+        SpaceLevel::Exhausted => u64::MAX,
+    });
     assert_eq!(space_level.level(), level);
     space_level
 }
