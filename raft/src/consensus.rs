@@ -3,7 +3,7 @@
 //! - `log_store`: implements openraft's log trait on the WAL, and keeps the newest entries in memory. Steps that need
 //!   durable entries wait for `durable_index`.
 //! - `state_machine`: applies committed entries to `registry_state`, the registry that queries read. `applied_state`
-//!   records how far it has got.
+//!   records how far it has got, and `batch_tracker` tells a retried batch from another one with the same number; pure.
 //! - `data_path` opens the stored data, and `checkpoint` writes the registry to sled and rewrites damaged tables.
 //! - `network`: openraft's connection to the peers.
 //! - `replication`: AppendEntries calls that outlive openraft's timeout, and heartbeats that delay nothing.
@@ -38,6 +38,7 @@
 //! | The serde encodings of its entries, votes, memberships and messages do not change. | stored data, rolling upgrades | `golden_bytes` |
 
 pub(crate) mod applied_state;
+mod batch_tracker;
 mod blocking;
 pub(crate) mod checkpoint;
 pub(crate) mod data_path;

@@ -4,13 +4,15 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use raftlookupd_storage::event::{BatchResult, MemberBatch};
 use raftlookupd_storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::db::{RegistrationDb, StepResult};
 use tokio::sync::watch;
 
+use crate::consensus::batch_tracker::BatchTracker;
 use crate::types::LogId;
 
 /// The last applied log entry, and the state hash at that point.
@@ -28,8 +30,8 @@ pub(crate) struct RegistryState {
     apply_durations: Histogram,
     hash_history: Mutex<HashHistory>,
     watchers: Arc<Watchers>,
-    /// The last incarnation under which this process has proposed anything.
-    proposed_incarnation: AtomicU64,
+    /// Locked after `db`.
+    batches: Mutex<BatchTracker>,
     diverged: AtomicBool,
 }
 
@@ -42,20 +44,20 @@ impl RegistryState {
             apply_durations: Histogram::new(LATENCY_BUCKETS_MICROS),
             hash_history: Mutex::default(),
             watchers: Arc::default(),
-            proposed_incarnation: AtomicU64::new(0),
+            batches: Mutex::default(),
             diverged: AtomicBool::new(false),
         }
     }
 
-    /// Records that this process proposes under an incarnation of its member from now on.
-    pub(crate) fn set_proposing_incarnation(&self, incarnation: u64) {
-        self.proposed_incarnation
-            .store(incarnation, Ordering::Release);
+    /// The last batches that this process has sent and applied.
+    pub(crate) fn batches(&self) -> MutexGuard<'_, BatchTracker> {
+        self.batches.lock()
     }
 
-    /// Whether this process has proposed anything under this incarnation.
-    pub(crate) fn has_proposed_under(&self, incarnation: u64) -> bool {
-        self.proposed_incarnation.load(Ordering::Acquire) == incarnation
+    /// The outcome of a batch; `None` unless it is the last one of its member that this process has applied.
+    pub(crate) fn batch_result(&self, batch: &MemberBatch) -> Option<BatchResult> {
+        let result = self.read(|db| db.duplicate_result(batch));
+        result.filter(|_| self.batches().has_applied(batch))
     }
 
     /// Runs a query. It must be short: it blocks the state machine, and with it all other readers.

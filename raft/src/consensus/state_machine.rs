@@ -15,7 +15,7 @@ use openraft::{
 };
 use raftlookupd_storage::checkpoint::FrozenCheckpoint;
 use raftlookupd_storage::data_dir::{LoadedRegistry, Store};
-use raftlookupd_storage::event::{BatchResult, Proposal};
+use raftlookupd_storage::event::{BatchResult, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::{Change, ProposalApplier, RegistrationDb, StepResult};
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshot::{SnapshotFiles, SnapshotHeader};
@@ -63,6 +63,19 @@ struct LocalSessions {
     member: MemberId,
     owner: SharedOwner,
     incarnation: IncarnationCounter,
+}
+
+impl LocalSessions {
+    /// Ends the sessions, and abandons the batch in flight.
+    fn advance_incarnation(&mut self, state: &RegistryState) -> Result<()> {
+        let recorded = state.read(|db| incarnation_of(db, self.member));
+        let next = block_in_place(|| self.incarnation.advance(recorded))?;
+        let mut owner = self.owner.lock();
+        state.read(|db| owner.on_replaced(self.member, next, db));
+        drop(owner);
+        self.incarnation.publish();
+        Ok(())
+    }
 }
 
 impl StateMachine {
@@ -160,6 +173,7 @@ impl StateMachine {
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(proposal) => {
+                    self.advance_incarnation_if_reused(&proposal)?;
                     (response.results, changes) = self.apply_proposal(&proposal).await?;
                 }
                 EntryPayload::Membership(membership) => {
@@ -190,7 +204,12 @@ impl StateMachine {
     }
 
     /// Applies a proposal in steps, so that readers and sessions never wait long for one.
-    async fn apply_proposal(&self, proposal: &Proposal) -> Result<(Vec<BatchResult>, Vec<Change>)> {
+    async fn apply_proposal(
+        &self,
+        proposal: &Arc<Proposal>,
+    ) -> Result<(Vec<BatchResult>, Vec<Change>)> {
+        self.state
+            .read(|db| self.state.batches().record_applying(proposal, db));
         let local_member = self.sessions.as_ref().map(|sessions| sessions.member);
         let mut applier = ProposalApplier::new(proposal, local_member);
         let mut changes = Vec::new();
@@ -280,18 +299,33 @@ impl StateMachine {
         let Some(sessions) = &mut self.sessions else {
             return Ok(());
         };
-        let member = sessions.member;
-        let recorded = self.state.read(|db| incarnation_of(db, member));
+        let recorded = self.state.read(|db| incarnation_of(db, sessions.member));
         let current = sessions.incarnation.current();
-        if recorded < current || (recorded == current && self.state.has_proposed_under(current)) {
+        if recorded < current
+            || (recorded == current && self.state.batches().has_sent_under(current))
+        {
             return Ok(());
         }
-        let next = block_in_place(|| sessions.incarnation.advance(recorded))?;
-        let mut owner = sessions.owner.lock();
-        self.state.read(|db| owner.on_replaced(member, next, db));
-        drop(owner);
-        sessions.incarnation.publish();
-        Ok(())
+        sessions.advance_incarnation(&self.state)
+    }
+
+    /// Begins a new incarnation if a proposal has a batch of the current one that this process has not sent. That must
+    /// happen before the batch is applied, or the owner would take it for its own batch with that number.
+    fn advance_incarnation_if_reused(&mut self, proposal: &Proposal) -> Result<()> {
+        let Some(sessions) = &mut self.sessions else {
+            return Ok(());
+        };
+        let own = (sessions.member, sessions.incarnation.current());
+        let is_foreign = |batch: &MemberBatch| {
+            (batch.member, batch.incarnation) == own && !self.state.batches().has_sent(batch)
+        };
+        if !proposal.batches.iter().any(is_foreign) {
+            return Ok(());
+        }
+        tracing::warn!(
+            "the log has changes of this member that this process has not made: closing the connections of its nsqds, which will register again"
+        );
+        sessions.advance_incarnation(&self.state)
     }
 
     /// Replaces the registry. Returns the old one, which takes a while to free.
@@ -609,7 +643,7 @@ mod tests {
     use std::sync::Mutex;
     use std::time::Duration;
 
-    use raftlookupd_storage::event::{Event, MemberBatch, Refusal};
+    use raftlookupd_storage::event::{Event, Refusal};
     use raftlookupd_storage::registry::db::Notification;
     use raftlookupd_storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
@@ -618,7 +652,7 @@ mod tests {
     use crate::config::BootstrapMode;
     use crate::owner::{BatchBudget, SessionOwner};
     use crate::peer::identity::handshake::LocalIdentity;
-    use crate::tests::fixtures::{create_topic, run};
+    use crate::tests::fixtures::{create_topic, first_batch, proposal_of, run};
     use crate::types::LeaderId;
 
     /// Records up to which index the log is known to be committed when its batches are reported.
@@ -717,10 +751,15 @@ mod tests {
         );
     }
 
-    /// The data path was restored from an older copy, and the cluster has recorded later incarnations.
+    /// The data path or the whole process was restored from an older copy, and the log has its later batches.
     #[tokio::test]
     async fn an_incarnation_that_another_process_has_used_is_skipped() {
-        for (later, proposed, expected) in [(0, true, 0), (0, false, 1), (3, false, 4)] {
+        for (later, sent, expected) in [
+            (0, Some("orders"), 0),
+            (0, Some("clicks"), 1),
+            (0, None, 1),
+            (3, None, 4),
+        ] {
             let dir = tempfile::tempdir().unwrap();
             let store = Store::open(dir.path()).unwrap();
             let log = LogStore::new(store.log());
@@ -737,30 +776,20 @@ mod tests {
             let current = incarnation.subscribe();
             let owner = SharedOwner::new(recorder, Arc::default());
             state_machine.attach_owner(1, owner, incarnation);
-            if proposed {
-                state_machine
-                    .state()
-                    .set_proposing_incarnation(first_incarnation);
+            if let Some(topic) = sent {
+                let batch = first_batch(first_incarnation, vec![create_topic(topic)]);
+                state_machine.state().batches().record_sent(batch);
             }
-            let proposal = Proposal {
-                batches: vec![MemberBatch {
-                    member: 1,
-                    incarnation: first_incarnation + later,
-                    sequence: 1,
-                    at: 1,
-                    events: vec![create_topic("orders")],
-                }],
-                leader_events: Vec::new(),
-            };
+            let batch = first_batch(first_incarnation + later, vec![create_topic("orders")]);
             let entry = Entry {
                 log_id: LogId::new(LeaderId::new(1, 1), 7),
-                payload: EntryPayload::Normal(Arc::new(proposal)),
+                payload: EntryPayload::Normal(proposal_of(batch)),
             };
             state_machine.apply([entry]).await.unwrap();
             assert_eq!(
                 *current.borrow(),
                 first_incarnation + expected,
-                "{later} {proposed}"
+                "{later} {sent:?}"
             );
         }
     }

@@ -266,7 +266,7 @@ mod tests {
     }
 
     impl EntryWriter for FakeLog {
-        async fn write(&self, entry: Proposal) -> Option<Vec<BatchResult>> {
+        async fn write(&self, entry: Proposal) -> Option<Vec<Option<BatchResult>>> {
             self.proposed
                 .lock()
                 .unwrap()

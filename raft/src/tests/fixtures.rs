@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use openraft::Membership;
-use raftlookupd_storage::event::Event;
+use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_storage::feature_level::BASE_LEVEL;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
@@ -240,4 +240,23 @@ pub(crate) fn resource_limits(min_free_bytes: u64) -> Arc<ResourceLimits> {
         Some(min_free_bytes),
         Some(0),
     ))
+}
+
+/// The first batch of this incarnation of member 1.
+pub(crate) fn first_batch(incarnation: u64, events: Vec<Event>) -> MemberBatch {
+    MemberBatch {
+        member: 1,
+        incarnation,
+        sequence: 1,
+        at: 1,
+        events,
+    }
+}
+
+/// A proposal with one batch.
+pub(crate) fn proposal_of(batch: MemberBatch) -> Arc<Proposal> {
+    Arc::new(Proposal {
+        batches: vec![batch],
+        leader_events: Vec::new(),
+    })
 }

@@ -22,8 +22,8 @@ use crate::consensus::registry_state::RegistryState;
 use crate::error::{FatalError, FatalSender, Result};
 use crate::health::WriteTimes;
 use crate::owner::{BatchBudget, SharedOwner};
-use crate::peer::client::PeerClient;
-use crate::peer::message::SubmitBatchRequest;
+use crate::peer::client::{CallError, PeerClient};
+use crate::peer::message::{RemoteError, SubmitBatchRequest};
 use crate::read::barrier::Barrier;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
@@ -70,7 +70,8 @@ pub(crate) trait BatchSink: Send + Sync + 'static {
 /// The components that the batcher uses.
 pub(crate) struct BatcherDeps<L> {
     pub(crate) member: MemberId,
-    /// Raised when the process starts, and when a snapshot replaces the registry.
+    /// Raised when the process starts, when a snapshot replaces the registry, and when the log has a batch of the current
+    /// incarnation that this process has not sent.
     pub(crate) incarnation: watch::Receiver<u64>,
     pub(crate) owner: SharedOwner,
     pub(crate) state: Arc<RegistryState>,
@@ -266,7 +267,6 @@ impl Batcher {
             batch,
             waiters: Vec::new(),
         };
-        deps.state.set_proposing_incarnation(incarnation);
         match self.submit_until_decided(deps, &mut in_flight).await {
             Some(BatchResult::Applied { .. }) => true,
             Some(BatchResult::Superseded) => {
@@ -363,6 +363,8 @@ impl Batcher {
         deps: &BatcherDeps<impl BatchSink>,
         in_flight: &mut InFlightBatch,
     ) -> Option<BatchResult> {
+        let batch = in_flight.batch.clone();
+        deps.state.batches().record_sent(batch);
         loop {
             // Every attempt has the same sequence number. An earlier attempt may still be committed, but only the first
             // one in the log is applied.
@@ -417,16 +419,23 @@ pub(crate) struct LeaderClient {
     view: ClusterView,
     proposer: Arc<Proposer>,
     peers: PeerClient,
+    state: Arc<RegistryState>,
     latency: Arc<Mutex<WriteLatency>>,
 }
 
 impl LeaderClient {
-    pub(crate) fn new(view: ClusterView, proposer: Arc<Proposer>, peers: PeerClient) -> Self {
+    pub(crate) fn new(
+        view: ClusterView,
+        proposer: Arc<Proposer>,
+        peers: PeerClient,
+        state: Arc<RegistryState>,
+    ) -> Self {
         let latency = WriteLatency::new(registration_timeout(view.rpc_timeout()));
         LeaderClient {
             view,
             proposer,
             peers,
+            state,
             latency: Arc::new(Mutex::new(latency)),
         }
     }
@@ -457,13 +466,15 @@ impl LeaderClient {
             batch: batch.clone(),
             waited,
         };
-        self.peers
-            .call(id, &leader, request, timeout)
-            .await
-            .inspect_err(|error| {
+        match self.peers.call(id, &leader, request, timeout).await {
+            Ok(result) => Some(result),
+            // A leader cannot confirm a retry of a batch that it applied before it restarted, but this member can.
+            Err(CallError::Remote(RemoteError::NotLeader)) => self.state.batch_result(batch),
+            Err(error) => {
                 tracing::debug!(leader = leader.name, %error, "the leader did not respond");
-            })
-            .ok()
+                None
+            }
+        }
     }
 }
 
@@ -488,9 +499,11 @@ mod leader_client_tests {
     use raftlookupd_storage::event::Proposal;
 
     use super::*;
-    use crate::peer::message::{RemoteError, Request, Response};
+    use crate::peer::message::{Request, Response};
     use crate::read::clock::ClusterClock;
-    use crate::tests::fixtures::{FakeMetrics, current_levels, fake_peers, run};
+    use crate::tests::fixtures::{
+        FakeMetrics, current_levels, empty_registry, fake_peers, first_batch, proposal_of, run,
+    };
     use crate::write::proposer::EntryWriter;
 
     /// Commits every entry, or none in time.
@@ -499,11 +512,11 @@ mod leader_client_tests {
     }
 
     impl EntryWriter for FakeLog {
-        async fn write(&self, entry: Proposal) -> Option<Vec<BatchResult>> {
+        async fn write(&self, entry: Proposal) -> Option<Vec<Option<BatchResult>>> {
             if !self.commits {
                 std::future::pending::<()>().await;
             }
-            Some(vec![BatchResult::Superseded; entry.batches.len()])
+            Some(vec![Some(BatchResult::Superseded); entry.batches.len()])
         }
 
         async fn confirm_leadership(&self) -> bool {
@@ -516,17 +529,9 @@ mod leader_client_tests {
     enum RemoteLeader {
         Commits,
         Declines,
+        /// It reports no outcome, but this member has applied the batch.
+        HasForgotten,
         Hangs,
-    }
-
-    fn batch() -> MemberBatch {
-        MemberBatch {
-            member: 1,
-            incarnation: 1,
-            sequence: 9,
-            at: 0,
-            events: Vec::new(),
-        }
     }
 
     /// Whether the batch's outcome was decided, and how long that took.
@@ -538,21 +543,26 @@ mod leader_client_tests {
             let Request::SubmitBatch(submitted) = request else {
                 panic!("{request:?}");
             };
-            assert_eq!(submitted.batch, batch());
+            assert_eq!(submitted.batch, first_batch(1, Vec::new()));
             match other {
                 RemoteLeader::Commits => Response::SubmitBatch(BatchResult::Superseded),
-                RemoteLeader::Declines => Response::Error(RemoteError::NotLeader),
+                RemoteLeader::Declines | RemoteLeader::HasForgotten => {
+                    Response::Error(RemoteError::NotLeader)
+                }
                 RemoteLeader::Hangs => std::future::pending().await,
             }
         });
         let view = FakeMetrics::new(&[&[1, 2, 3]], leader).view();
-        let leader_client = LeaderClient::new(view, proposer, peers);
+        let (batch, (state, _)) = (first_batch(1, Vec::new()), empty_registry());
+        if matches!(other, RemoteLeader::HasForgotten) {
+            let proposal = proposal_of(batch.clone());
+            state.read(|db| state.batches().record_applying(&proposal, db));
+            state.write(|db| db.apply(&proposal)).unwrap();
+        }
+        let leader_client = LeaderClient::new(view, proposer, peers, state);
         let started_at = Instant::now();
-        let result = leader_client.submit(&batch()).await;
-        (
-            result == Some(BatchResult::Superseded),
-            started_at.elapsed(),
-        )
+        let result = leader_client.submit(&batch).await;
+        (result.is_some(), started_at.elapsed())
     }
 
     #[test]
@@ -567,6 +577,7 @@ mod leader_client_tests {
                 (Some(1), false, RemoteLeader::Commits, (false, timeout)),
                 (Some(2), false, RemoteLeader::Commits, (true, at_once)),
                 (Some(2), true, RemoteLeader::Declines, (false, at_once)),
+                (Some(2), true, RemoteLeader::HasForgotten, (true, at_once)),
                 (Some(2), true, RemoteLeader::Hangs, (false, timeout)),
                 (None, true, RemoteLeader::Commits, (false, at_once)),
             ] {

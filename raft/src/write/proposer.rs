@@ -17,6 +17,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::cluster_state::feature_levels::FeatureLevels;
+use crate::consensus::registry_state::RegistryState;
 use crate::peer::message::{RemoteError, RpcResult};
 use crate::read::barrier::ReadIndexClient;
 use crate::read::clock::ClusterClock;
@@ -38,9 +39,12 @@ type Waiter<T> = oneshot::Sender<RpcResult<T>>;
 
 /// The operations of Raft that the proposer uses.
 pub(crate) trait EntryWriter: Send + Sync + 'static {
-    /// Proposes an entry. Returns once it is committed and applied here, with one result per batch;
-    /// `None` if it was not proposed, or its outcome is unknown.
-    fn write(&self, entry: Proposal) -> impl Future<Output = Option<Vec<BatchResult>>> + Send;
+    /// Proposes an entry. Returns once it is committed and applied here, with one result per batch
+    /// unless that batch's outcome is unknown. `None` if the entry was not proposed, or its outcome is unknown.
+    fn write(
+        &self,
+        entry: Proposal,
+    ) -> impl Future<Output = Option<Vec<Option<BatchResult>>>> + Send;
 
     /// Whether this member leads with a quorum, confirmed after the call.
     fn confirm_leadership(&self) -> impl Future<Output = bool> + Send;
@@ -281,9 +285,9 @@ async fn propose(log: &impl EntryWriter, next: NextEntry, stats: &ProposalStats)
     stats.record_outcome(committed, started_at.elapsed());
     // Without a result, the entry may still be committed, even by the next leader. `NotLeader` makes the members retry,
     // and the registry applies each batch only once.
-    let mut results = written.unwrap_or_default().into_iter().map(Ok);
+    let mut results = written.unwrap_or_default().into_iter();
     for waiter in waiters {
-        let response = results.next().unwrap_or(Err(RemoteError::NotLeader));
+        let response = results.next().flatten().ok_or(RemoteError::NotLeader);
         // The member may have stopped waiting; it will retry the batch.
         let _ = waiter.send(response);
     }
@@ -297,18 +301,22 @@ async fn propose(log: &impl EntryWriter, next: NextEntry, stats: &ProposalStats)
 /// Writes entries through openraft.
 pub(crate) struct RaftEntryWriter {
     pub(crate) raft: Raft,
+    pub(crate) state: Arc<RegistryState>,
     pub(crate) read_index_client: Arc<ReadIndexClient>,
 }
 
 impl EntryWriter for RaftEntryWriter {
-    async fn write(&self, entry: Proposal) -> Option<Vec<BatchResult>> {
-        match self.raft.client_write(Arc::new(entry)).await {
-            Ok(response) => Some(response.data.results),
-            Err(error) => {
-                tracing::debug!(%error, "proposal failed");
-                None
-            }
-        }
+    async fn write(&self, entry: Proposal) -> Option<Vec<Option<BatchResult>>> {
+        let entry = Arc::new(entry);
+        let response = self.raft.client_write(entry.clone()).await;
+        let response = response.inspect_err(|error| tracing::debug!(%error, "proposal failed"));
+        // The registry also reports a batch as applied if another batch had its number.
+        let confirm = |(batch, result)| {
+            (result == BatchResult::Superseded || self.state.batches().has_applied(batch))
+                .then_some(result)
+        };
+        let results = entry.batches.iter().zip(response.ok()?.data.results);
+        Some(results.map(confirm).collect())
     }
 
     async fn confirm_leadership(&self) -> bool {
@@ -484,11 +492,11 @@ mod tests {
     }
 
     impl EntryWriter for FakeLog {
-        async fn write(&self, entry: Proposal) -> Option<Vec<BatchResult>> {
+        async fn write(&self, entry: Proposal) -> Option<Vec<Option<BatchResult>>> {
             let (outcome, decided) = oneshot::channel();
             self.proposed.send((entry, outcome)).unwrap();
             match decided.await {
-                Ok(outcome) => outcome,
+                Ok(outcome) => Some(outcome?.into_iter().map(Some).collect()),
                 // Like openraft without a quorum.
                 Err(_) => std::future::pending().await,
             }

@@ -188,6 +188,7 @@ impl OpenedMember {
         let view = &consensus.view;
         let writer = RaftEntryWriter {
             raft: consensus.raft.clone(),
+            state: consensus.state.clone(),
             read_index_client: reads.client.clone(),
         };
         let proposer = Proposer::start(
@@ -196,7 +197,12 @@ impl OpenedMember {
             reads.clock.clone(),
             &mut self.tasks,
         );
-        let leader_client = LeaderClient::new(view.clone(), proposer.clone(), self.peers.clone());
+        let leader_client = LeaderClient::new(
+            view.clone(),
+            proposer.clone(),
+            self.peers.clone(),
+            consensus.state.clone(),
+        );
         let batcher = BatcherDeps {
             member: view.own_id(),
             incarnation,

@@ -76,7 +76,7 @@ impl RegistrationDb {
 
     /// The known result of a batch that was already applied or superseded; `None` if it is to be
     /// applied.
-    pub(super) fn duplicate_result(&self, batch: &MemberBatch) -> Option<BatchResult> {
+    pub fn duplicate_result(&self, batch: &MemberBatch) -> Option<BatchResult> {
         let known = &self.members.get(&batch.member)?.row;
         let last = (known.incarnation, known.sequence);
         let this = (batch.incarnation, batch.sequence);
