@@ -20,8 +20,9 @@
 //!
 //! | assumption | what relies on it | test |
 //! |---|---|---|
-//! | The core handles messages in order, and finishes the storage calls of one before the next. So `with_raft_state` sees the effects of all earlier messages. | `election::campaign` | `an_election_is_stored_before_it_is_visible_or_announced` |
-//! | A triggered election asks for the next term, and stores the vote before it sends requests. A response may take up to `election_timeout_min`. | early votes, ack watermarks | the same |
+//! | The core handles messages in order, and finishes the storage calls of one before the next. So `with_raft_state` sees the effects of all earlier messages, except as the next row says. | `election::campaign` | `an_election_is_stored_before_it_is_visible_or_announced` |
+//! | While a snapshot is being installed, the core postpones later storage calls and requests, but `with_raft_state` runs at once. Its snapshot is ahead of the applied entries during that time. | `election::campaign` | `an_election_is_visible_but_postponed_while_a_snapshot_is_installed` |
+//! | A triggered election asks for the next term, and stores the vote before it sends requests. A response may take up to `election_timeout_min`. | early votes, ack watermarks | the two tests above |
 //! | A vote is granted only after `save_vote` has returned. | read leases, ack watermarks | `a_vote_is_granted_when_it_is_durable` in `node/rpc_handler/tests.rs` |
 //! | A repeated vote request is granted again. Within a term, a candidate with a higher node id replaces one with a lower id. | early votes, ack watermarks | `votes_are_repeatable_and_ordered_by_term_and_node_id` |
 //! | A follower denies votes for `election_timeout_max` after each message from its leader, even with elections disabled. | the timeouts in `election::rules` | `a_follower_denies_votes_until_the_lease_has_expired` |

@@ -15,13 +15,18 @@ use openraft::{Config, ServerState};
 use parking_lot::Mutex;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::event::Proposal;
+use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::wal::RaftLog;
 use tempfile::TempDir;
+use tokio::io::AsyncSeekExt;
 use tokio::time::{sleep, timeout};
 
+use super::applied_state::AppliedState;
+use super::durable_index::DurableIndex;
 use super::log_store::LogStore;
 use super::state_machine::StateMachine;
+use crate::election::campaign::{ElectionCore, RaftCore};
 use crate::tests::fixtures::{node, run_in_real_time};
 use crate::types::{LeaderId, LogId, PeerNode, Raft, TypeConfig, Vote};
 
@@ -172,6 +177,55 @@ fn an_election_is_stored_before_it_is_visible_or_announced() {
         sleep(LEASE_DURATION).await;
         let expected = (Vote::new(5, 1), Some(5), VOTE_TIMEOUT);
         assert_eq!(fixture.peers.lock().vote_requests, [expected; 2]);
+    });
+}
+
+#[test]
+fn an_election_is_visible_but_postponed_while_a_snapshot_is_installed() {
+    run_in_real_time(async {
+        let leader = Fixture::start_as_leader().await;
+        leader.raft.trigger().snapshot().await.unwrap();
+        let mut metrics = leader.raft.metrics();
+        metrics.wait_for(|it| it.snapshot.is_some()).await.unwrap();
+        let mut snapshot = leader.raft.get_snapshot().await.unwrap().unwrap();
+        tokio::time::resume();
+
+        let fixture = Fixture::start(Vote::new(1, 2)).await;
+        let mut file = fixture.raft.begin_receiving_snapshot().await.unwrap();
+        snapshot.snapshot.rewind().await.unwrap();
+        tokio::io::copy(&mut snapshot.snapshot, &mut file)
+            .await
+            .unwrap();
+        snapshot.snapshot = file;
+        // An installation waits while the tables are frozen.
+        let (tables, nothing) = (fixture.store.checkpoint(), AppliedState::default());
+        let frozen = tables.freeze(&RegistrationDb::new(), &nothing.encode().unwrap());
+        let installation = fixture
+            .raft
+            .install_full_snapshot(Vote::new_committed(4, 2), snapshot);
+        let mut installation = pin!(installation);
+        timeout(LEASE_DURATION, &mut installation)
+            .await
+            .unwrap_err();
+
+        let core = RaftCore {
+            own_id: 1,
+            raft: fixture.raft.clone(),
+            durable_index: DurableIndex::new(0),
+        };
+        let stored_term = || fixture.store.log().vote().unwrap().unwrap().term;
+        core.start_election().await;
+        sleep(LEASE_DURATION).await;
+        let state = core.election_state().await.unwrap();
+        assert!(state.is_installing_snapshot);
+        assert_eq!((state.vote, stored_term()), (Vote::new(5, 1), 4));
+        assert_eq!(fixture.peers.lock().vote_requests, []);
+
+        drop(frozen);
+        installation.await.unwrap();
+        sleep(LEASE_DURATION).await;
+        assert!(!core.election_state().await.unwrap().is_installing_snapshot);
+        assert_eq!(stored_term(), 5);
     });
 }
 

@@ -77,7 +77,7 @@ pub(crate) struct RaftCore {
 
 impl ElectionCore for RaftCore {
     async fn election_state(&self) -> Option<ElectionState> {
-        let own_id = self.own_id;
+        let (own_id, metrics) = (self.own_id, self.raft.data_metrics());
         let election_state = self
             .raft
             .with_raft_state(move |state| {
@@ -97,6 +97,9 @@ impl ElectionCore for RaftCore {
                         .map(|ids| ids.iter().copied().collect())
                         .collect(),
                     sync_time: Duration::ZERO,
+                    // openraft records a snapshot as its own before the state machine installs it.
+                    is_installing_snapshot: state.snapshot_meta.last_log_id
+                        > metrics.borrow().last_applied,
                 }
             })
             .await
@@ -256,7 +259,10 @@ impl<C: ElectionCore> ElectionDriver<C> {
             return None;
         }
         let is_transferee = step_down.transferee == Some(election_state.own_id);
-        if is_transferee && election_state.is_quorum_with(step_down.leader) {
+        if is_transferee
+            && election_state.may_campaign()
+            && election_state.is_quorum_with(step_down.leader)
+        {
             // The leader votes for its transferee at once, and no other vote is needed. Otherwise this member has to wait,
             // because the other followers deny their votes until the lease has expired.
             tracing::info!("taking over leadership");
@@ -668,6 +674,7 @@ mod tests {
                 last_log_id: None,
                 voters: vec![self.voters.lock().clone()],
                 sync_time: Duration::ZERO,
+                is_installing_snapshot: false,
             })
         }
 

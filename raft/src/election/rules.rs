@@ -11,6 +11,7 @@
 //! | a member hears from no leader | it requests pre-votes from all voters (thesis, 9.6) after [`ElectionPolicy::election_timeout`]: S, and a little longer if the leader may be alive. Each voter with a higher priority adds some time, so that votes are not split |
 //! | no quorum has called a member for three seconds, the others are better connected, or it cannot accept writes | it campaigns after all other voters. It is not barred from campaigning, because a voter that has never met the member never calls it |
 //! | a voter receives a pre-vote request | it grants the pre-vote if it has not heard from a leader for S either (thesis, 4.2.3), and the candidate's log is at least as up to date as its own. Its own list of voters may be outdated, and is ignored. A leader denies the pre-vote, unless it is stepping down |
+//! | a member is installing a snapshot | it does not campaign. openraft would queue its elections, each in a higher term, and they would depose the next leader |
 //! | disks are slow | S is at least four times the duration of an fsync, so that nobody interrupts an election that waits for the disk |
 //! | a quorum grants the pre-vote | the member first collects their votes (*early votes*), however long their disks take. Then it starts openraft's election, whose repeated requests no longer need the disk. Meanwhile it denies its own vote to a lower candidate |
 //! | a voter that grants the pre-vote has a higher term | the member starts the election immediately. The election fails, and raises the member's term |
@@ -83,11 +84,15 @@ pub(crate) struct ElectionState {
     pub(crate) voters: Vec<BTreeSet<MemberId>>,
     /// The usual duration of a disk sync, or that of the running one if it is longer.
     pub(crate) sync_time: Duration,
+    /// Whether it is installing a snapshot. Until that is done, openraft stores no vote.
+    pub(crate) is_installing_snapshot: bool,
 }
 
 impl ElectionState {
-    fn is_voter(&self, member: MemberId) -> bool {
-        self.voters.iter().any(|voters| voters.contains(&member))
+    /// Whether this member is a voter that does not lead, and could store a vote for itself.
+    pub(crate) fn may_campaign(&self) -> bool {
+        let is_voter = self.voters.iter().flatten().any(|id| *id == self.own_id);
+        is_voter && !self.is_leader && !self.is_installing_snapshot
     }
 
     /// Whether this member and the leader are a quorum by themselves.
@@ -149,7 +154,7 @@ impl ElectionPolicy {
         priority: Priority,
     ) -> Option<Duration> {
         let me = state.own_id;
-        if state.is_leader || !state.is_voter(me) || priority == Priority::Never {
+        if !state.may_campaign() || priority == Priority::Never {
             return None;
         }
         let leader = state.vote.leader_id.node_id;
@@ -308,7 +313,7 @@ pub(crate) enum ElectionStep {
     RequestVotes(Vec<MemberId>),
     /// Start the election.
     StartElection,
-    /// End the campaign, because there is a leader or this member has voted for another candidate.
+    /// End the campaign, because there is a leader, or this member has voted for another candidate or received a snapshot.
     GiveUp,
 }
 
@@ -375,6 +380,7 @@ impl Campaign {
         // ends the campaign only before early votes were requested: a voter that has granted one rejects that leader,
         // so the election has to be completed.
         if own >= self.vote.leader_id
+            || state.is_installing_snapshot
             || !(self.early_vote().is_some() || policy.is_leaderless(state))
         {
             return ElectionStep::GiveUp;
@@ -560,6 +566,7 @@ mod tests {
             last_log_id: None,
             voters: vec![(1..=5).collect()],
             sync_time: Duration::from_millis(1),
+            is_installing_snapshot: false,
         }
     }
 
@@ -604,6 +611,17 @@ mod tests {
             ..follower(2)
         };
         assert_eq!(election_timeout(&leader, false, Priority::ById), None);
+    }
+
+    #[test]
+    fn a_member_that_installs_a_snapshot_neither_begins_nor_continues_a_campaign() {
+        let installing = ElectionState {
+            is_installing_snapshot: true,
+            ..follower(1)
+        };
+        assert_eq!(election_timeout(&installing, true, Priority::First), None);
+        let step = Campaign::new(&follower(1)).next_step(POLICY, &installing);
+        assert_eq!(step, ElectionStep::GiveUp);
     }
 
     #[test]
