@@ -22,8 +22,9 @@ use crate::write::resource_limits::ResourceLimits;
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Pause after a failed attempt to transfer leadership.
-const TRANSFER_BACKOFF: Duration = Duration::from_secs(10);
+/// Pause after a failed transfer, which has held up deletes. A healthy majority must get a leader within ten seconds, so
+/// there must be time for another attempt.
+const TRANSFER_BACKOFF: Duration = Duration::from_secs(3);
 
 /// Watches this member's disk and the leader's.
 pub(crate) struct LowDiskMonitor {
@@ -83,11 +84,10 @@ impl LowDiskMonitor {
                 tracing::info!("transferred leadership: {reason}");
                 Duration::ZERO
             }
-            // The other voters reject the transfer until they have found that their registries match.
-            Err(TransferError::NoTransferee) if self.state.is_diverged() => Duration::ZERO,
+            // Looking for a transferee pauses nothing, and another voter may get space at any moment.
             Err(TransferError::NoTransferee) => {
                 tracing::debug!("no other voter can accept writes");
-                TRANSFER_BACKOFF
+                Duration::ZERO
             }
             Err(transfer_error) => {
                 tracing::warn!(stayed = %transfer_error, "{reason}, and leadership could not be transferred");
