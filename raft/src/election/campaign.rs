@@ -549,11 +549,12 @@ impl LeaderMonitor {
                 continue;
             }
             let reason = match check.next_action(self.policy, &self.state()) {
-                // Its old connections may still work, but none of them can be replaced. If one is already missing, waiting
-                // would only prolong the outage.
+                // Its old connections may still work, but none of them can be replaced. If one is already missing,
+                // requests are slow or fail, and waiting would only prolong the outage.
                 LeaderAction::KeepLeading | LeaderAction::ProbeCommits
                     if has_poor_links
                         && (last_well_connected.elapsed() > POOR_LINKS_TIMEOUT
+                            || check.has_been_slow()
                             || self.is_any_check_failing()) =>
                 {
                     step_down.lower_priority_for(LOW_PRIORITY_PERIOD);

@@ -17,8 +17,8 @@
 //! | a voter that grants the pre-vote has a higher term | the member starts the election immediately. The election fails, and raises the member's term |
 //! | there has never been a leader, or there is only one voter | S is zero |
 //! | a leader lacks a quorum of voters that *each* acknowledge its messages and send it requests | it steps down (check-quorum; thesis, 6.2), but only while a voter still hears from it. Otherwise it blocks no election |
-//! | new connections fail between the leader and a quorum, but work within a quorum of the other voters | it steps down after seven seconds, or as soon as a self-check fails, and campaigns last for a minute: see [`ClusterView::are_others_better_connected`](crate::cluster_state::view::ClusterView::are_others_better_connected) |
-//! | writes or reads are slow at the leader for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
+//! | new connections fail between the leader and a quorum, but work within a quorum of the other voters | it steps down after seven seconds, or as soon as its writes are slow or a self-check fails, and campaigns last for a minute: see [`ClusterView::are_others_better_connected`](crate::cluster_state::view::ClusterView::are_others_better_connected) |
+//! | writes or reads are slow at the leader, or it loses packets to a quorum, for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
 //! | a leader steps down | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it resumes and checks again, since it may have the longest log |
 //! | a leader transfers its leadership | the transferee campaigns first, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
 //!
@@ -477,6 +477,11 @@ impl LeaderCheck {
             return LeaderAction::ProbeCommits;
         }
         LeaderAction::KeepLeading
+    }
+
+    /// Whether the leader has been slow for long enough to start a commit probe.
+    pub(crate) fn has_been_slow(&self) -> bool {
+        self.slow_writes.is_sustained()
     }
 
     /// Whether this leader has no quorum, but keeps a voter from granting pre-votes to other candidates.

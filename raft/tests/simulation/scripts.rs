@@ -449,6 +449,26 @@ fn a_leader_without_new_connections_yields_to_a_quorum_with_a_restarted_voter() 
     });
 }
 
+/// "A leader with broken links stays while the self-checks pass." A membership change ends the calls in flight, and with
+/// them connections that the leader cannot replace. The remaining ones are too few for writes to be fast.
+#[test]
+fn a_leader_without_new_connections_steps_down_when_writes_turn_slow() {
+    check(seeds(1), || {
+        let mut world = World::new(Settings {
+            max_delay: 10,
+            ..Settings::with_voters(5)
+        });
+        world.run_for(between(4 * SECOND..=8 * SECOND));
+        let (leader, _) = world.leader().unwrap();
+        let followers: Vec<HostId> = (0..5).filter(|host| *host != leader).collect();
+        world.add(leader, 5);
+        for other in 0..=5 {
+            world.break_link(leader, other, LinkFault::NoNewConnections);
+        }
+        world.require_writes(&followers, 7 * SECOND);
+    });
+}
+
 /// With such a disk, a request that waits for one sync succeeds, and a request that waits for two fails.
 #[test]
 fn health_is_true_while_only_some_requests_fail_at_a_slow_follower() {
