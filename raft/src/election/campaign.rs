@@ -1,7 +1,7 @@
 //! Carries out the decisions of [`ElectionPolicy`]: campaigns, step-downs, and the commit probes by which a leader with
 //! slow writes finds out whether another member would be faster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::cluster_state::view::ClusterView;
 use crate::consensus::durable_index::DurableIndex;
 use crate::election::rules;
 use crate::election::rules::{
-    Campaign, ElectionPolicy, ElectionState, ElectionStep, LOW_PRIORITY_PERIOD, LeaderAction,
-    LeaderCheck, LeaderState, PriorityInputs,
+    Campaign, ElectionPolicy, ElectionState, ElectionStep, JITTER_PERIOD, LOW_PRIORITY_PERIOD,
+    LeaderAction, LeaderCheck, LeaderState, PriorityInputs,
 };
 use crate::election::transfer::LeadershipTransfer;
 use crate::health::RaisedAlarm;
@@ -463,8 +463,24 @@ pub(crate) struct CommitProbe {
 
 impl CommitProbe {
     /// Sends dummy entries to all voters for this long, each after a majority has acknowledged the previous one.
-    /// Returns how many entries a majority has acknowledged.
+    /// Returns how many entries each member of a majority has acknowledged.
     pub(crate) async fn run(&self, duration: Duration) -> u32 {
+        let mut acks = BTreeMap::new();
+        let committed = self.send_entries(duration, &mut acks).await;
+        // If packets are lost, the followers take turns in acknowledging entries, and each of them is slow.
+        let has_quorum = |count: &u32| {
+            let followers = acks
+                .iter()
+                .filter(|(_, acks)| *acks >= count)
+                .map(|(id, _)| *id);
+            self.view
+                .is_quorum(&followers.chain([self.view.own_id()]).collect())
+        };
+        (1..=committed).rfind(has_quorum).unwrap_or(0)
+    }
+
+    /// Returns the number of entries that some majority has acknowledged, and counts the responses of each follower.
+    async fn send_entries(&self, duration: Duration, acks: &mut BTreeMap<MemberId, u32>) -> u32 {
         let end = Instant::now() + duration.min(MAX_PROBE_DURATION);
         let (mut calls, mut in_flight) = (JoinSet::new(), BTreeSet::new());
         let mut count = 0;
@@ -488,6 +504,7 @@ impl CommitProbe {
                 match tokio::time::timeout_at(end, calls.join_next()).await {
                     Ok(Some(Ok((id, responded)))) => {
                         in_flight.remove(&id);
+                        *acks.entry(id).or_default() += u32::from(responded.is_some());
                         if responded == Some(count) {
                             acknowledged.insert(id);
                         } else if responded.is_none() {
@@ -600,12 +617,17 @@ impl LeaderMonitor {
 
     fn state(&self) -> LeaderState {
         let view = &self.view;
+        let jitter = |id| {
+            let recent = view.contacts().recent_round_trips(id, JITTER_PERIOD);
+            Some((id, *recent.iter().max()? - *recent.iter().min()?))
+        };
         LeaderState {
             own_id: view.own_id(),
             voters: view.voter_sets(),
             contacts: view.contacts().snapshot(),
             slowest_write: self.proposer.slowest_write_time(),
             has_slow_reads: self.barrier.is_slow(),
+            jitter: view.voters().into_iter().filter_map(jitter).collect(),
         }
     }
 

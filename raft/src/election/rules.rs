@@ -33,7 +33,7 @@
 //! followers from campaigning. `raft/tests/simulation/scripts.rs` has the counterexamples to simpler versions of the
 //! other rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
@@ -57,6 +57,10 @@ const MIN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A leader whose writes were slow for this long starts a commit probe.
 const SLOW_WRITES_THRESHOLD: Duration = Duration::from_secs(2);
+
+/// A leader compares the round trips to each follower within this time, which spans twelve heartbeats. It is shorter than
+/// [`SLOW_WRITES_THRESHOLD`], so that one lost packet alone starts no commit probe.
+pub(crate) const JITTER_PERIOD: Duration = Duration::from_millis(1800);
 
 /// Pause between two commit probes.
 const COMMIT_PROBE_BACKOFF: Duration = Duration::from_secs(3);
@@ -378,7 +382,8 @@ impl Campaign {
         let own = state.vote.leader_id;
         // The vote that this campaign asks for is useless once the member's own vote has reached it. A returning leader
         // ends the campaign only before early votes were requested: a voter that has granted one rejects that leader,
-        // so the election has to be completed.
+        // so the election has to be completed. A snapshot has come from a leader, and
+        // that leader steps down if a voter rejects it.
         if own >= self.vote.leader_id
             || state.is_installing_snapshot
             || !(self.early_vote().is_some() || policy.is_leaderless(state))
@@ -430,6 +435,18 @@ pub(crate) struct LeaderState {
     pub(crate) slowest_write: Duration,
     /// Whether its barrier is slow or fails. Writes over HTTP wait for a barrier first, and are then never proposed.
     pub(crate) has_slow_reads: bool,
+    /// For each follower, how much longer its slowest heartbeat within [`JITTER_PERIOD`] took than its fastest.
+    pub(crate) jitter: BTreeMap<MemberId, Duration>,
+}
+
+impl LeaderState {
+    fn is_slow(&self, policy: ElectionPolicy) -> bool {
+        let threshold = policy.slow_write_threshold();
+        // A leader that loses packets still commits fast, with whichever follower is not waiting for a retransmission.
+        // But a follower's writes depend on its own link, so they are slow.
+        let is_steady = |id| self.jitter.get(&id) < Some(&threshold);
+        self.has_slow_reads || self.slowest_write > threshold || !is_quorum(&self.voters, is_steady)
+    }
 }
 
 /// What a leader must do.
@@ -470,7 +487,7 @@ impl LeaderCheck {
             return LeaderAction::StepDown;
         }
         let now = state.contacts.now;
-        let is_slow = state.has_slow_reads || state.slowest_write > policy.slow_write_threshold();
+        let is_slow = state.is_slow(policy);
         self.slow_writes.record(now, is_slow);
         if is_slow && self.slow_writes.is_sustained() && now >= self.next_probe_at {
             self.next_probe_at = now + policy.commit_probe_duration() + COMMIT_PROBE_BACKOFF;
@@ -697,6 +714,7 @@ mod tests {
                 },
                 slowest_write: Duration::ZERO,
                 has_slow_reads: false,
+                jitter: BTreeMap::new(),
             };
             record.next_action(policy, &state) == LeaderAction::StepDown
         })

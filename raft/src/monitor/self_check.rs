@@ -43,6 +43,9 @@ const MAX_LEADER_SILENCE: Duration = Duration::from_secs(6);
 /// The lower bound of the timeout of a check. It is about as long as clients wait.
 const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The distance to the leader is the fastest round trip within this time. A busy member only delays some of them.
+const DISTANCE_PERIOD: Duration = Duration::from_secs(4);
+
 /// A series of failed checks.
 struct Failures {
     count: u32,
@@ -138,6 +141,7 @@ impl SelfCheck {
             );
             return Err(Alarm::WritesFail(reason));
         }
+        self.check_distance()?;
         // A real write is the better proof, and may be using the only connection.
         let (_, committed) = self.batcher.event_counts();
         let has_written = std::mem::replace(committed_events, committed) != committed;
@@ -150,6 +154,26 @@ impl SelfCheck {
             })?;
         }
         Ok(())
+    }
+
+    /// A member that is more distant than the timeouts allow for still passes the other checks, because the nearer voters
+    /// commit for it. Once the quorum depends on that member, its batches time out. At twice the distance, there
+    /// are no keep-alives to measure, but new connections fail.
+    fn check_distance(&self) -> Result<(), Alarm> {
+        let Some((id, leader)) = self.view.remote_leader() else {
+            return Ok(());
+        };
+        let round_trips = self.view.contacts().recent_round_trips(id, DISTANCE_PERIOD);
+        let limit = self.view.rpc_timeout();
+        match round_trips.into_iter().min() {
+            Some(fastest) if fastest > limit => Err(Alarm::WritesFail(format!(
+                "its round trips to {} take at least {}, but --election-timeout allows for {}",
+                leader.name,
+                human_duration(fastest),
+                human_duration(limit)
+            ))),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! openraft's metrics report an age as of their publication, so a process that was suspended for an hour would still
 //! read milliseconds. This module stores instants instead.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +23,9 @@ const LINK_REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// A leadership transfer, and the new leader's first heartbeats, take less time than this.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(1);
+
+/// More round trips than an idle leader measures in a few seconds.
+const MAX_RECENT_ROUND_TRIPS: usize = 32;
 
 /// When a peer was last in contact with this member.
 #[derive(Debug, Clone, Copy, Default)]
@@ -65,6 +68,8 @@ pub(crate) struct Contact {
     pub(crate) link_report: Option<(LinkReport, Instant)>,
     /// Round trips of calls that do not wait for a disk, in microseconds.
     pub(crate) round_trips: Arc<Histogram>,
+    /// The last of those round trips, each with the time at which it ended.
+    recent_round_trips: VecDeque<(Duration, Instant)>,
 }
 
 impl Default for Contact {
@@ -80,6 +85,7 @@ impl Default for Contact {
             dials: DialHistory::default(),
             link_report: None,
             round_trips: Arc::new(Histogram::new(LATENCY_BUCKETS_MICROS)),
+            recent_round_trips: VecDeque::new(),
         }
     }
 }
@@ -135,7 +141,27 @@ impl Contacts {
 
     /// Records the round trip of a call that does not wait for a disk.
     pub(crate) fn record_round_trip(&self, peer: MemberId, elapsed: Duration) {
-        self.update(peer, |contact| contact.round_trips.observe_micros(elapsed));
+        self.update(peer, |contact| {
+            contact.round_trips.observe_micros(elapsed);
+            contact
+                .recent_round_trips
+                .truncate(MAX_RECENT_ROUND_TRIPS - 1);
+            contact
+                .recent_round_trips
+                .push_front((elapsed, Instant::now()));
+        });
+    }
+
+    /// The round trips to a peer that have ended within this time.
+    pub(crate) fn recent_round_trips(&self, peer: MemberId, within: Duration) -> Vec<Duration> {
+        let table = self.table();
+        let all = table
+            .peers
+            .get(&peer)
+            .into_iter()
+            .flat_map(|contact| &contact.recent_round_trips);
+        let recent = all.take_while(|(_, ended_at)| ended_at.elapsed() < within);
+        recent.map(|(elapsed, _)| *elapsed).collect()
     }
 
     /// Records the broken links that a peer has just reported.

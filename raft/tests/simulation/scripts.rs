@@ -366,7 +366,33 @@ fn a_deposed_leader_confirms_no_read_of_its_last_follower() {
     });
 }
 
-/// The distant voter reads within its timeout, so it counts towards the failure tolerance.
+/// "A leader steps down if its commits or reads are slow." Both need only the follower whose packets happen to arrive.
+#[test]
+fn a_leader_that_loses_packets_steps_down() {
+    fn script<const N: usize>(world: &mut World, leader: HostId, followers: [HostId; N]) {
+        for follower in followers {
+            world.break_link(leader, follower, LinkFault::LossPercent(20));
+        }
+        world.require_writes(&followers, RECOVERY_TIMEOUT);
+        // With luck, those writes succeed under the old leader.
+        world.run_until(|world| world.leader().is_some_and(|(new, _)| new != leader));
+    }
+    play(script::<2>);
+    play(script::<4>);
+}
+
+/// While nearer voters form the quorum, the distant voter's reads succeed.
+#[test]
+fn a_voter_that_is_too_distant_does_not_count_towards_the_failure_tolerance() {
+    play(|world, leader, [distant, ..]: [HostId; 4]| {
+        world.break_link(distant, leader, LinkFault::Delay(150));
+        world.break_link(leader, distant, LinkFault::Delay(150));
+        world.run_for(HEALTH_DELAY);
+        assert_eq!(world.health(leader).unwrap().failure_tolerance, Some(1));
+    });
+}
+
+/// The distant voter is beyond the limit for round trips, but the cluster must still make use of it.
 #[test]
 fn a_quorum_that_needs_a_distant_voter_accepts_writes() {
     play(|world, leader, [distant, a, b, near]: [HostId; 4]| {
