@@ -1,9 +1,16 @@
-//! Writes and reads like a client, and checks that all responses are linearizable.
+//! Writes and reads like a client, and passes each outcome to the checks.
 //!
-//! Each write creates a topic of its own, and each read lists the topics. The registry is then a set that only grows,
-//! so a read can be checked as soon as it returns.
+//! | module | clients | property |
+//! |---|---|---|
+//! | [`creates`] | each creates a topic of its own, and some give up early | writes and reads are linearizable, and a write that was given up is not proposed again |
+//! | [`cycles`] | create, delete and create one topic, at different members | a write is applied once, however often its batch is sent |
+//!
+//! A read also checks that all members have the same registry after the same entry.
 
-use std::collections::BTreeMap;
+mod creates;
+mod cycles;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +18,23 @@ use parking_lot::Mutex;
 use raftlookupd_raft::{Error, NodeHandle};
 use raftlookupd_storage::event::Event;
 
+use super::context::{HostId, name, now};
+use creates::Creates;
+use cycles::Cycles;
+
+/// The clients of cycles outwait most faults, so that their members keep sending the batch.
+const CYCLE_TIMEOUT: Duration = Duration::from_secs(12);
+
 /// A position in the order in which requests begin and end.
 type Moment = u64;
+
+/// What a client knows after a write.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Outcome {
+    Acknowledged,
+    Refused,
+    Unknown,
+}
 
 /// All requests so far. Clones share them.
 #[derive(Clone, Default)]
@@ -21,53 +43,14 @@ pub struct Clients(Arc<Mutex<History>>);
 #[derive(Default)]
 struct History {
     last_moment: Moment,
-    /// The index of a write is the name of its topic.
-    writes: Vec<Write>,
-    /// The results of the reads, by their number of topics. Each says for each write whether it is included.
-    reads: BTreeMap<usize, Vec<bool>>,
-    has_new_ack: bool,
-}
-
-struct Write {
-    began: Moment,
-    /// When it was first acknowledged or read.
-    visible_since: Option<Moment>,
-    is_refused: bool,
-}
-
-impl Clients {
-    /// Returns whether the write was acknowledged.
-    pub async fn write(self, node: NodeHandle, timeout: Duration) -> bool {
-        let index = self.0.lock().begin_write();
-        let topic = index.to_string();
-        let result = node
-            .write(Event::CreateTopic { topic }, None, timeout)
-            .await;
-        tracing::info!("write {index}: {result:?}");
-        match result {
-            Ok(()) => self.0.lock().acknowledge(index),
-            Err(Error::OutcomeUnknown | Error::Stopping) => {}
-            Err(_) => self.0.lock().refuse(index),
-        }
-        result.is_ok()
-    }
-
-    /// Returns whether the read was confirmed.
-    pub async fn read(self, node: NodeHandle, timeout: Duration) -> bool {
-        let began = self.0.lock().next_moment();
-        let is_confirmed = node.barrier(timeout).await.is_ok();
-        if is_confirmed {
-            let topics: Vec<usize> =
-                node.read(|db| db.topics().map(|topic| topic.parse().unwrap()).collect());
-            self.0.lock().check_read(began, &topics);
-        }
-        is_confirmed
-    }
-
-    /// Whether a write has been acknowledged since the last call.
-    pub fn take_new_ack(&self) -> bool {
-        std::mem::take(&mut self.0.lock().has_new_ack)
-    }
+    creates: Creates,
+    cycles: Cycles,
+    /// The state hash after each entry at which a read has taken place.
+    state_hashes: BTreeMap<u64, String>,
+    /// The names of the members whose processes are running.
+    running: BTreeSet<String>,
+    /// The member that has acknowledged a write in this millisecond.
+    new_ack: Option<String>,
 }
 
 impl History {
@@ -75,98 +58,109 @@ impl History {
         self.last_moment += 1;
         self.last_moment
     }
+}
 
-    fn begin_write(&mut self) -> usize {
-        let began = self.next_moment();
-        self.writes.push(Write {
-            began,
-            visible_since: None,
-            is_refused: false,
+impl Clients {
+    /// Creates a new topic. Returns whether the write was acknowledged.
+    pub async fn write(self, node: NodeHandle, timeout: Duration) -> bool {
+        let index = self.record(|history, moment| history.creates.begin(moment, now()));
+        let (topic, before) = (index.to_string(), node.status());
+        let outcome = write(&node, Event::CreateTopic { topic }, timeout).await;
+        self.record(|history, moment| match outcome {
+            Outcome::Acknowledged => {
+                history.creates.acknowledge(index, moment);
+                history.new_ack = Some(before.name);
+            }
+            Outcome::Refused => history.creates.refuse(index),
+            Outcome::Unknown => {
+                let after = node.status();
+                let is_same_leader = (before.term, before.leader) == (after.term, after.leader);
+                let mut members = before.members.into_iter();
+                let leader =
+                    members.find(|member| is_same_leader && Some(member.id) == after.leader);
+                let leader = leader.map(|leader| leader.name);
+                history.creates.give_up(index, leader.clone(), now());
+                if let Some(leader) = leader.filter(|leader| !history.running.contains(leader)) {
+                    history.creates.record_crash(&leader, now());
+                }
+            }
         });
-        self.writes.len() - 1
+        outcome == Outcome::Acknowledged
     }
 
-    fn acknowledge(&mut self, index: usize) {
-        let now = self.next_moment();
-        self.writes[index].visible_since.get_or_insert(now);
-        self.has_new_ack = true;
+    /// Whether a cycle is ready for its next write.
+    pub fn is_cycle_ready(&self) -> bool {
+        self.0.lock().cycles.ready().is_some()
     }
 
-    fn refuse(&mut self, index: usize) {
-        let write = &mut self.writes[index];
-        assert!(
-            write.visible_since.is_none(),
-            "write {index} was read, and then refused"
-        );
-        write.is_refused = true;
-    }
-
-    fn check_read(&mut self, began: Moment, topics: &[usize]) {
-        let now = self.next_moment();
-        let mut included = vec![false; self.writes.len()];
-        // The read takes effect after each write that it includes.
-        let mut earliest = began;
-        for &index in topics {
-            let write = &mut self.writes[index];
-            assert!(
-                !write.is_refused,
-                "write {index} was refused, and then read"
-            );
-            write.visible_since.get_or_insert(now);
-            earliest = earliest.max(write.began);
-            included[index] = true;
+    /// Makes the next write of a cycle that is ready, or else begins a cycle of this many writes.
+    pub fn write_in_cycle(self, node: NodeHandle, length: usize) -> impl Future<Output = ()> {
+        let (write_id, event) = self.0.lock().cycles.begin_write(length);
+        async move {
+            let outcome = write(&node, event, CYCLE_TIMEOUT).await;
+            self.record(|history, moment| history.cycles.end_write(write_id, outcome, moment));
         }
-        for (index, write) in self.writes.iter().enumerate() {
-            let is_due = write.visible_since.is_some_and(|since| since < earliest);
-            assert!(included[index] || !is_due, "a read misses write {index}");
+    }
+
+    /// Returns whether the read was confirmed.
+    pub async fn read(self, node: NodeHandle, timeout: Duration) -> bool {
+        let (began, began_at) = (self.0.lock().next_moment(), now());
+        if node.barrier(timeout).await.is_err() {
+            return false;
         }
-        let smaller = self.reads.range(..=topics.len()).next_back();
-        let larger = self.reads.range(topics.len()..).next();
-        assert!(
-            smaller.is_none_or(|(_, smaller)| is_subset(smaller, &included))
-                && larger.is_none_or(|(_, larger)| is_subset(&included, larger)),
-            "two reads disagree on the order of the writes"
-        );
-        self.reads.insert(topics.len(), included);
+        let (mut created, mut cycled) = (Vec::new(), BTreeSet::new());
+        node.read(|db| {
+            for topic in db.topics() {
+                match topic.strip_prefix(cycles::TOPIC_PREFIX) {
+                    Some(index) => _ = cycled.insert(index.parse().unwrap()),
+                    None => created.push(topic.parse().unwrap()),
+                }
+            }
+        });
+        let status = node.status();
+        self.record(|history, ended| {
+            history.creates.check_read(began..ended, began_at, &created);
+            history.cycles.check_read(began..ended, &cycled);
+            let (index, hash) = (status.applied_index, status.state_hash);
+            let known = history.state_hashes.entry(index).or_insert(hash.clone());
+            assert_eq!(*known, hash, "two registries differ after entry {index}");
+        });
+        true
+    }
+
+    pub fn record_start(&self, host: HostId) {
+        self.0.lock().running.insert(name(host));
+    }
+
+    pub fn record_crash(&self, host: HostId) {
+        let history = &mut *self.0.lock();
+        history.running.remove(&name(host));
+        history.creates.record_crash(&name(host), now());
+    }
+
+    /// Whether the member on this host has acknowledged a write in this millisecond.
+    pub fn has_new_ack_from(&self, host: HostId) -> bool {
+        self.0.lock().new_ack == Some(name(host))
+    }
+
+    /// Whether a write has been acknowledged since the last call.
+    pub fn take_new_ack(&self) -> bool {
+        self.0.lock().new_ack.take().is_some()
+    }
+
+    fn record<T>(&self, change: impl FnOnce(&mut History, Moment) -> T) -> T {
+        let history = &mut *self.0.lock();
+        let moment = history.next_moment();
+        change(history, moment)
     }
 }
 
-fn is_subset(part: &[bool], whole: &[bool]) -> bool {
-    (0..part.len()).all(|index| !part[index] || whole.get(index) == Some(&true))
-}
-
-/// Two writes and a read, all of which have begun and none of which has ended.
-fn concurrent_requests() -> (History, Moment) {
-    let mut history = History::default();
-    history.begin_write();
-    history.begin_write();
-    let read = history.next_moment();
-    (history, read)
-}
-
-#[test]
-#[should_panic(expected = "a read misses write 0")]
-fn a_read_must_include_what_was_acknowledged_before_it_began() {
-    let (mut history, earlier_read) = concurrent_requests();
-    history.acknowledge(0);
-    history.acknowledge(1);
-    history.check_read(earlier_read, &[]);
-    let later_read = history.next_moment();
-    history.check_read(later_read, &[1]);
-}
-
-#[test]
-#[should_panic(expected = "disagree on the order")]
-fn concurrent_reads_must_agree_on_the_order_of_writes() {
-    let (mut history, read) = concurrent_requests();
-    history.check_read(read, &[0]);
-    history.check_read(read, &[1]);
-}
-
-#[test]
-#[should_panic(expected = "was refused, and then read")]
-fn a_refused_write_must_not_take_effect() {
-    let (mut history, read) = concurrent_requests();
-    history.refuse(0);
-    history.check_read(read, &[0]);
+async fn write(node: &NodeHandle, event: Event, timeout: Duration) -> Outcome {
+    let result = node.write(event.clone(), None, timeout).await;
+    tracing::info!("{event:?}: {result:?}");
+    match result {
+        Ok(()) => Outcome::Acknowledged,
+        Err(Error::OutcomeUnknown | Error::Stopping) => Outcome::Unknown,
+        Err(_) => Outcome::Refused,
+    }
 }

@@ -94,6 +94,7 @@ pub fn set_running_host(host: Option<HostId>) {
 }
 
 /// Prints the steps of the simulation and the logs of the members, each line with its virtual time and its source.
+/// `SIM_LOG=debug` adds the members' debug lines.
 pub fn tracer() -> impl Subscriber {
     let prefix: fn(&mut Writer<'_>) -> fmt::Result = |writer| {
         let source = RUNNING_HOST.get().map_or_else(|| "==".into(), name);
@@ -108,8 +109,9 @@ pub fn tracer() -> impl Subscriber {
         .with_timer(prefix)
         .with_target(false)
         .with_test_writer();
+    let level = std::env::var("SIM_LOG").map_or(Level::INFO, |level| level.parse().unwrap());
     let targets = Targets::new()
-        .with_target("raftlookupd", Level::INFO)
+        .with_target("raftlookupd", level)
         .with_target(env!("CARGO_CRATE_NAME"), Level::INFO);
     // After a failure, the members only complain about being dropped.
     let until_failure = dynamic_filter_fn(|_, _| !std::thread::panicking());

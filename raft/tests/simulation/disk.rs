@@ -1,4 +1,4 @@
-//! Simulates how long a member's disk takes. The files are real.
+//! Simulates how long a member's disk takes, and how full it is. The files are real.
 //!
 //! A member's runtime has one thread for blocking work, the *disk thread*. That thread and the simulation take turns, so
 //! they never run at the same time: between its turns, the disk thread is blocked in a placeholder job or in a slow
@@ -6,21 +6,36 @@
 
 use std::cell::Cell;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use raftlookupd_storage::fs::durable::FileSystemSpace;
 use raftlookupd_storage::wal::{Disk, JoinWorker, SyncClock, SyncWorker};
 use tokio::runtime::Handle;
 
 use super::context::{Time, now};
+use super::file_system::FileSystem;
 
 thread_local! {
     static IS_DISK_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
+/// The free space of a disk, as the default limit of a member classifies it.
+#[derive(Debug, Clone, Copy, Default)]
+pub enum Space {
+    #[default]
+    Plenty,
+    /// The member accepts only deletes, but stores the leader's entries.
+    AlmostFull,
+    /// The member stores nothing.
+    Full,
+}
+
 /// The disk of one process.
 pub struct SimulatedDisk {
+    file_system: FileSystem,
     epoch: Instant,
     state: Mutex<State>,
     turn_changed: Condvar,
@@ -37,12 +52,14 @@ struct State {
     /// Since when the disk thread has been in a slow sync.
     sync_started_at: Option<Time>,
     is_turn_of_disk_thread: bool,
+    space: Space,
 }
 
 impl SimulatedDisk {
     /// Takes control of the runtime's only blocking thread.
-    pub fn attach(runtime: &Handle) -> Arc<SimulatedDisk> {
+    pub fn attach(runtime: &Handle, file_system: FileSystem) -> Arc<SimulatedDisk> {
         let disk = Arc::new(SimulatedDisk {
+            file_system,
             epoch: tokio::time::Instant::now().into_std(),
             state: Mutex::default(),
             turn_changed: Condvar::new(),
@@ -55,9 +72,9 @@ impl SimulatedDisk {
     }
 
     /// Runs the work that is due. Returns whether the disk thread has run.
-    pub fn tick(self: &Arc<Self>, runtime: &Handle, latency: Time) -> bool {
+    pub fn tick(self: &Arc<Self>, runtime: &Handle, latency: Time, space: Space) -> bool {
         let mut state = self.state.lock();
-        (state.now, state.latency) = (now(), latency);
+        (state.now, state.latency, state.space) = (now(), latency, space);
         let sync_started_at = state.sync_started_at;
         drop(state);
         if let Some(started_at) = sync_started_at {
@@ -79,8 +96,8 @@ impl SimulatedDisk {
         has_work
     }
 
-    /// Ends a crashed process's use of the disk. Work that the disk thread has been given still completes, but all other
-    /// changes of the log are lost, as in a power failure.
+    /// Ends a crashed process's use of the disk. Work that the disk thread has been given still completes, which has
+    /// no effect if the power has failed. All other changes of the log are lost.
     pub fn detach(self: &Arc<Self>, runtime: &Handle) {
         let is_in_sync = {
             let mut state = self.state.lock();
@@ -117,6 +134,7 @@ impl SimulatedDisk {
         let disk = self.clone();
         runtime.spawn_blocking(move || {
             IS_DISK_THREAD.set(true);
+            FileSystem::set_current(Some(disk.file_system.clone()));
             disk.end_turn();
         });
     }
@@ -171,5 +189,17 @@ impl Disk for SimulatedDisk {
             let worker = slot.try_lock().and_then(|mut worker| worker.take());
             Ok(worker.map_or(Ok(()), SyncWorker::run_until_closed))
         }))
+    }
+
+    fn space(&self, _: &Path) -> raftlookupd_storage::Result<FileSystemSpace> {
+        let free_bytes = match self.state.lock().space {
+            Space::Plenty => 1 << 30,
+            Space::AlmostFull => 32 << 20,
+            Space::Full => 0,
+        };
+        Ok(FileSystemSpace {
+            free_bytes,
+            total_bytes: 16 << 30,
+        })
     }
 }

@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::context::{HostId, Time, name};
+use super::context::{HostId, SECOND, Time, name, now};
+use super::disk::Space;
+use super::file_system::FileSystem;
 use super::network::{HOSTS, Link};
 use super::world::World;
 
@@ -12,6 +14,30 @@ impl World {
         tracing::info!("crash {}", name(host));
         self.hosts[host].is_down |= self.hosts[host].process.is_some();
         self.stop(host);
+    }
+
+    /// Unlike a crash, this loses what the host has not synced, and closes no connection.
+    pub fn cut_power(&mut self, host: HostId) {
+        tracing::info!("the power of {} fails", name(host));
+        self.hosts[host].file_system.cut_power();
+        self.crash(host);
+    }
+
+    /// Cuts the power during a sync, after this many others. If that takes a second, cuts it then.
+    pub fn cut_power_during_sync(&mut self, host: HostId, earlier_syncs: u64) {
+        self.hosts[host].file_system.cut_power_after(earlier_syncs);
+        let deadline = now() + SECOND;
+        while now() < deadline && self.hosts[host].file_system.has_power() {
+            self.tick();
+        }
+        self.cut_power(host);
+    }
+
+    pub fn restore_power(&self, host: HostId) {
+        let file_system = &self.hosts[host].file_system;
+        if !file_system.has_power() {
+            file_system.restore_power();
+        }
     }
 
     /// Stops a member as SIGTERM does.
@@ -33,6 +59,11 @@ impl World {
     pub fn slow_disk(&mut self, host: HostId, latency: Time) {
         tracing::info!("syncs of {} take {latency} ms", name(host));
         self.hosts[host].disk_latency = latency;
+    }
+
+    pub fn fill_disk(&mut self, host: HostId, space: Space) {
+        tracing::info!("the disk of {} is {space:?}", name(host));
+        self.hosts[host].space = space;
     }
 
     pub fn break_link(&mut self, from: HostId, to: HostId, fault: LinkFault) {
@@ -58,6 +89,7 @@ impl World {
         }
         let host = &mut self.hosts[id];
         (host.is_paused, host.disk_latency, host.repair_at) = (false, 0, None);
+        host.space = Space::Plenty;
         if host.is_down {
             self.start(id);
         }
@@ -67,8 +99,8 @@ impl World {
     pub fn wipe(&mut self, host: HostId) {
         self.stop(host);
         tracing::info!("wipe {}", name(host));
-        remove_dir(&self.data_path(host));
-        self.start(host);
+        fs::remove_dir_all(self.data_path(host)).unwrap();
+        self.start_on_new_disk(host);
     }
 
     /// Copies the data path of a member that is down.
@@ -81,9 +113,14 @@ impl World {
     pub fn restore(&mut self, host: HostId) {
         self.stop(host);
         tracing::info!("restore {} from its copy", name(host));
-        remove_dir(&self.data_path(host));
+        fs::remove_dir_all(self.data_path(host)).unwrap();
         fs::rename(self.copy_path(host), self.data_path(host)).unwrap();
         self.hosts[host].is_restored = true;
+        self.start_on_new_disk(host);
+    }
+
+    fn start_on_new_disk(&mut self, host: HostId) {
+        self.hosts[host].file_system = FileSystem::new(self.data_path(host));
         self.start(host);
     }
 
@@ -101,12 +138,6 @@ pub enum LinkFault {
     NoLargePackets,
     Delay(Time),
     LossPercent(u64),
-}
-
-fn remove_dir(dir: &Path) {
-    if dir.exists() {
-        fs::remove_dir_all(dir).unwrap();
-    }
 }
 
 /// Leaves out sled's files, which its own threads may still be changing. The member rebuilds them.

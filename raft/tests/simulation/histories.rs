@@ -2,12 +2,14 @@
 //! kinds rarely repeats one of them often enough to reach an unusual state.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::context::{FOREVER, HostId, SECOND, Time, between, choose, now, one_in, shuffled};
+use super::disk::Space;
 use super::faults::LinkFault;
 use super::network::HOSTS;
 use super::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
-use super::world::{Host, Settings, World};
+use super::world::{CLIENT_TIMEOUT, Host, Settings, World};
 
 /// A member whose reads have been failing notices a repair with its next probe. That begins 100 ms after the previous
 /// probe, which times out after 750 ms.
@@ -17,6 +19,10 @@ const READ_PROBE_DELAY: Time = 900;
 enum Step {
     /// A fault of one host, which is repaired sooner or later, or not at all.
     Break(Fault),
+    /// Some or all hosts lose power at the same moment, and start again.
+    Blackout,
+    /// All disks fill up for a while.
+    FillDisks,
     Transfer,
     Add,
     Remove,
@@ -29,21 +35,26 @@ enum Step {
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Crash,
+    PowerFailure,
     Shutdown,
     Pause,
     SlowDisk,
     StalledDisk,
+    FullDisk(Space),
     /// Some directions of the host's links have this fault.
     Links(LinkFault),
 }
 
-const FAULTS: [Fault; 13] = [
+const FAULTS: [Fault; 16] = [
     Fault::Crash,
     Fault::Crash,
+    Fault::PowerFailure,
     Fault::Shutdown,
     Fault::Pause,
     Fault::SlowDisk,
     Fault::StalledDisk,
+    Fault::FullDisk(Space::AlmostFull),
+    Fault::FullDisk(Space::Full),
     Fault::Links(LinkFault::Cut),
     Fault::Links(LinkFault::Block),
     Fault::Links(LinkFault::Block),
@@ -53,7 +64,11 @@ const FAULTS: [Fault; 13] = [
     Fault::Links(LinkFault::LossPercent(20)),
 ];
 
-const OPERATIONS: [Step; 8] = [
+const OPERATIONS: [Step; 12] = [
+    Step::Blackout,
+    Step::Blackout,
+    Step::Blackout,
+    Step::FillDisks,
     Step::Transfer,
     Step::Add,
     Step::Add,
@@ -73,6 +88,7 @@ pub fn play_random_history() -> World {
         snapshot_count: choose(&[20, 5_000]),
         // A lease must outlast a round trip to be of use.
         max_delay: if read_lease { 1 } else { choose(&[1, 3, 10]) },
+        max_sync_time: choose(&[0, 3, 15]),
     });
     world.require_recovery(HEALTH_DELAY);
     let changes_voters = one_in(4);
@@ -103,15 +119,29 @@ impl World {
         }
     }
 
-    /// Makes several membership changes in a row, which one member misses. Independent steps rarely get that far.
+    /// Makes several changes in a row while a member is down or ill. Independent steps rarely get that far.
     fn change_voters_during_outage(&mut self) {
         self.inject(
             self.choose_victim(),
-            choose(&[Fault::Crash, Fault::Shutdown, Fault::Pause]),
+            choose(&[
+                Fault::Crash,
+                Fault::Shutdown,
+                Fault::Pause,
+                choose(&FAULTS),
+                choose(&FAULTS),
+            ]),
         );
         for _ in 0..between(2..=4) {
             self.run_for(SECOND);
-            self.take_step(choose(&[Step::Add, Step::Add, Step::Remove]), &[]);
+            let steps = [
+                Step::Add,
+                Step::Add,
+                Step::Add,
+                Step::Remove,
+                Step::Remove,
+                Step::Transfer,
+            ];
+            self.take_step(choose(&steps), &[]);
         }
     }
 
@@ -128,7 +158,17 @@ impl World {
             .find(|host| !self.voters.contains(host));
         let may_change = self.pending_change.is_none();
         match (step, spare) {
-            (Step::Break(fault), _) => self.break_for_a_while(self.choose_victim(), fault),
+            (Step::Break(fault), _) => {
+                let victim = self.choose_victim();
+                self.race_with_clients(victim, |world| world.break_for_a_while(victim, fault));
+            }
+            (Step::Blackout, _) => self.black_out(),
+            (Step::FillDisks, _) => {
+                for host in self.voters.clone() {
+                    let space = choose(&[Space::AlmostFull, Space::Full]);
+                    self.break_for_a_while(host, Fault::FullDisk(space));
+                }
+            }
             (Step::Transfer, _) => self.transfer_leadership(at, host),
             (Step::Add, Some(spare)) if may_change => self.add(at, spare),
             (Step::Remove, _) if may_change && self.voters.len() > 2 => self.remove(at, host),
@@ -152,6 +192,59 @@ impl World {
         leader.map_or_else(|| self.any_voter(), |(leader, _)| leader)
     }
 
+    /// Injects a fault while requests are in progress. A request takes milliseconds, so a fault at a random moment would
+    /// rarely meet one.
+    fn race_with_clients(&mut self, victim: HostId, inject: impl FnOnce(&mut World)) {
+        let round_trip = 2 * self.settings.max_delay + self.settings.max_sync_time;
+        if self.settings.read_lease && one_in(2) {
+            // The victim holds a lease when the fault begins.
+            self.read_burst = (victim, now() + 100);
+            self.run_for(between(1..=10));
+        } else {
+            for host in self.voters.clone() {
+                let timeout = Duration::from_millis(between(1..=5 * round_trip));
+                self.write(host, choose(&[timeout, CLIENT_TIMEOUT]));
+                self.write_in_cycle(host);
+            }
+            // At the moment of an acknowledgement, no other member may know of the commit.
+            let stops_at_ack = one_in(2);
+            for _ in 0..between(1..=4 * round_trip) {
+                self.tick();
+                if stops_at_ack && self.clients.has_new_ack_from(victim) {
+                    break;
+                }
+            }
+        }
+        inject(self);
+        // These requests outlast an election.
+        for host in self.voters.clone() {
+            self.read(host, 4 * CLIENT_TIMEOUT);
+            self.write(host, choose(&[CLIENT_TIMEOUT / 2, 4 * CLIENT_TIMEOUT]));
+        }
+    }
+
+    /// Cuts the power of one voter, a majority or all of them. It may fail again while they start or elect a leader.
+    fn black_out(&mut self) {
+        let (first, mut hosts) = (self.choose_victim(), shuffled(self.voters.clone()));
+        hosts.sort_by_key(|host| *host != first);
+        hosts.truncate(choose(&[1, hosts.len() / 2 + 1, hosts.len()]));
+        let cut_power = |world: &mut World| {
+            world.inject(first, Fault::PowerFailure);
+            hosts.iter().for_each(|host| world.cut_power(*host));
+        };
+        let restart = |world: &mut World| {
+            world.run_for(choose(&[between(1..=50), between(50..=2 * SECOND)]));
+            hosts.iter().for_each(|host| world.repair(*host));
+        };
+        self.race_with_clients(first, cut_power);
+        restart(self);
+        if one_in(2) {
+            self.run_for(choose(&[0, between(1..=SECOND)]));
+            cut_power(self);
+            restart(self);
+        }
+    }
+
     fn break_for_a_while(&mut self, host: HostId, fault: Fault) {
         self.inject(host, fault);
         let duration = choose(&[between(1..=SECOND), between(SECOND..=8 * SECOND), FOREVER]);
@@ -161,6 +254,9 @@ impl World {
     fn inject(&mut self, host: HostId, fault: Fault) {
         match fault {
             Fault::Crash => self.crash(host),
+            Fault::PowerFailure if one_in(2) => self.cut_power(host),
+            Fault::PowerFailure => self.cut_power_during_sync(host, choose(&[0, between(0..=12)])),
+            Fault::FullDisk(space) => self.fill_disk(host, space),
             Fault::Shutdown => self.shut_down(host),
             Fault::Pause => self.pause(host),
             Fault::SlowDisk => self.slow_disk(host, between(20..=2 * SECOND)),
@@ -209,8 +305,15 @@ impl World {
             self.take_step(Step::Break(choose(faults)), faults);
         }
         // Hosts that share a hypervisor fail together, before the leader can notice either failure.
-        if one_in(2) {
-            let neighbour = self.any_voter();
+        if !one_in(3) {
+            let leader = self
+                .leader()
+                .map(|(leader, _)| leader)
+                .filter(|_| !one_in(3));
+            let mut others = shuffled(self.voters.clone()).into_iter();
+            let neighbour = others
+                .find(|other| *other != host && Some(*other) != leader)
+                .unwrap();
             self.break_for_a_while(neighbour, choose(&[Fault::Crash, Fault::Pause]));
         }
         if is_restored {

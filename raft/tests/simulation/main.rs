@@ -1,15 +1,15 @@
 //! Runs real members in a deterministic simulation, in which a seed replays a history exactly.
 //!
 //! Everything behind [`NodeHandle`](raftlookupd_raft::NodeHandle) is real: openraft, the peer protocol, elections,
-//! membership, fencing, the barrier, the log, snapshots and sled. Time, the network and the latency of the disks are
-//! virtual. Only one thread runs at a time, so the simulation finds no races between threads.
+//! membership, fencing, the barrier, the log, snapshots and sled. Time, the network, and the latency, space and durability
+//! of the disks are virtual. Only one thread runs at a time, so the simulation finds no races between threads.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | [`histories`], [`scripts`] | random histories, and those that chance rarely finds |
 //! | [`properties`], [`clients`] | what must hold in every history |
 //! | [`world`], [`faults`], [`operator`] | the cluster, and what can be done to it |
-//! | [`process`], [`network`], [`disk`], [`context`] | the virtual machinery |
+//! | [`process`], [`network`], [`disk`], [`file_system`], [`context`] | the virtual machinery |
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 #![allow(unreachable_pub)] // the modules are private to this test program
 
@@ -20,6 +20,7 @@ mod clients;
 mod context;
 mod disk;
 mod faults;
+mod file_system;
 mod histories;
 mod network;
 mod operator;

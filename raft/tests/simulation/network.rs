@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 
 use super::context::{HostId, Time, between, now};
+use super::file_system::FileSystem;
 
 pub const HOSTS: usize = 7;
 
@@ -57,6 +58,8 @@ struct State {
     /// The longest delay of a healthy link.
     max_delay: Time,
     links: [[Link; HOSTS]; HOSTS],
+    /// The file system of each host that has started, which knows whether the host has power.
+    file_systems: BTreeMap<HostId, FileSystem>,
     listeners: BTreeMap<HostId, UnboundedSender<Incoming>>,
     /// Two for each connection: an even index from the client to the server, and the next index for the way back.
     pipes: Vec<Pipe>,
@@ -95,8 +98,10 @@ impl Network {
         self.0.lock().hasher.finish()
     }
 
-    /// Opens the peer port of a host.
-    pub fn listen(&self, host: HostId) -> Arc<dyn Listener> {
+    /// Opens the peer port of a host. After a power failure, its peers learn only now that their connections have ended.
+    pub fn listen(&self, host: HostId, file_system: FileSystem) -> Arc<dyn Listener> {
+        self.0.lock().file_systems.insert(host, file_system);
+        self.close_all(host);
         let (sender, receiver) = mpsc::unbounded_channel();
         self.0.lock().listeners.insert(host, sender);
         Arc::new(Backlog(Mutex::new(receiver)))
@@ -172,6 +177,12 @@ impl Network {
 }
 
 impl State {
+    fn has_power(&self, host: HostId) -> bool {
+        self.file_systems
+            .get(&host)
+            .is_none_or(FileSystem::has_power)
+    }
+
     fn delay(&self, from: HostId, to: HostId) -> Time {
         let link = self.links[from][to];
         let mut delay = between(1..=self.max_delay) + link.extra_delay;
@@ -188,7 +199,7 @@ impl State {
         let (there, back) = (self.links[from][to], self.links[to][from]);
         let is_lost =
             there.is_cut || back.is_cut || there.is_blocked || there.drops_new_connections;
-        (!is_lost).then(|| self.delay(from, to) + self.delay(to, from))
+        (!is_lost && self.has_power(to)).then(|| self.delay(from, to) + self.delay(to, from))
     }
 
     fn send(&mut self, pipe: usize, bytes: &[u8]) {
@@ -201,7 +212,9 @@ impl State {
     }
 
     fn close(&mut self, pipe: usize) {
-        if !std::mem::replace(&mut self.pipes[pipe].is_writer_closed, true) {
+        if self.has_power(self.pipes[pipe].from)
+            && !std::mem::replace(&mut self.pipes[pipe].is_writer_closed, true)
+        {
             self.send(pipe, &[]);
         }
     }
@@ -281,8 +294,9 @@ impl AsyncWrite for Socket {
         _: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if !bytes.is_empty() {
-            self.network.0.lock().send(self.outgoing, bytes);
+        let mut state = self.network.0.lock();
+        if !bytes.is_empty() && state.has_power(state.pipes[self.outgoing].from) {
+            state.send(self.outgoing, bytes);
         }
         Poll::Ready(Ok(bytes.len()))
     }

@@ -1,7 +1,10 @@
 //! Runs one member on a runtime of its own, a millisecond at a time. A process that is not ticked is paused, and
 //! dropping it is a crash.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 use std::time::Duration;
 
 use raftlookupd_raft::owner::SharedOwner;
@@ -10,7 +13,8 @@ use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio::sync::oneshot;
 
 use super::context::{self, HostId, Time, now, random};
-use super::disk::SimulatedDisk;
+use super::disk::{SimulatedDisk, Space};
+use super::file_system::FileSystem;
 use super::network::Network;
 
 /// Virtual time stands still while tasks are runnable, so a busy loop would never end.
@@ -22,6 +26,7 @@ pub struct Process {
     /// The time of the runtime's clock.
     pub last_tick: Time,
     network: Network,
+    file_system: FileSystem,
     disk: Arc<SimulatedDisk>,
     /// Declared before `node`, so that the tasks end before the store is closed.
     runtime: Runtime,
@@ -30,7 +35,12 @@ pub struct Process {
 }
 
 impl Process {
-    pub fn start(host: HostId, config: MemberConfig, network: &Network) -> Process {
+    pub fn start(
+        host: HostId,
+        config: MemberConfig,
+        network: &Network,
+        file_system: &FileSystem,
+    ) -> Process {
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
@@ -44,14 +54,15 @@ impl Process {
             started_at: now(),
             last_tick: now(),
             network: network.clone(),
-            disk: SimulatedDisk::attach(runtime.handle()),
+            file_system: file_system.clone(),
+            disk: SimulatedDisk::attach(runtime.handle(), file_system.clone()),
             runtime,
             node: Arc::default(),
             exit_error: Arc::default(),
         };
         let environment = Environment {
             dialer: network.dialer(host),
-            listener: Some(network.listen(host)),
+            listener: Some(network.listen(host, file_system.clone())),
             disk: process.disk.clone(),
             random,
         };
@@ -88,8 +99,19 @@ impl Process {
     {
         let (sender, receiver) = oneshot::channel();
         let response = request(self.node()?.clone());
-        self.runtime
-            .spawn(async { drop(sender.send(response.await)) });
+        let file_system = self.file_system.clone();
+        self.runtime.spawn(async move {
+            let mut response = pin!(response);
+            // Nobody may learn what the member does after its power has failed.
+            let response = poll_fn(|context| {
+                if file_system.has_power() {
+                    response.as_mut().poll(context)
+                } else {
+                    Poll::Pending
+                }
+            });
+            drop(sender.send(response.await));
+        });
         Some(receiver)
     }
 
@@ -101,15 +123,16 @@ impl Process {
     }
 
     /// Brings the process to the present, and runs it until all its tasks wait. Returns whether its disk thread has run.
-    pub fn tick(&mut self, disk_latency: Time) -> bool {
+    pub fn tick(&mut self, disk_latency: Time, space: Space) -> bool {
         context::set_running_host(Some(self.host));
+        FileSystem::set_current(Some(self.file_system.clone()));
         let elapsed = Duration::from_millis(now() - self.last_tick);
         self.last_tick = now();
         let (handle, disk) = (self.runtime.handle(), &self.disk);
         let has_used_disk = self.runtime.block_on(async {
             // The disk reads the runtime's clock too, so it must run after the clock has moved.
             tokio::time::advance(elapsed).await;
-            let has_used_disk = disk.tick(handle, disk_latency);
+            let has_used_disk = disk.tick(handle, disk_latency, space);
             let metrics = handle.metrics();
             for _ in 0..MAX_ROUNDS_PER_TICK {
                 if metrics.worker_local_queue_depth(0) + metrics.global_queue_depth() == 0 {
@@ -121,6 +144,7 @@ impl Process {
         });
         assert!(!context::has_panicked(), "a task has panicked");
         context::set_running_host(None);
+        FileSystem::set_current(None);
         has_used_disk
     }
 }

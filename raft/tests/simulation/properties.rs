@@ -1,7 +1,6 @@
 //! States what a cluster promises, apart from linearizability, which [`clients`](super::clients) checks.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::time::Duration;
 
 use raftlookupd_raft::health::Health;
@@ -146,6 +145,10 @@ impl World {
     /// **Data is kept.** A member sets its data aside only if it was restored from a copy, and a quorum without it has
     /// run since its process started.
     pub fn check_data_is_kept(&mut self, host: HostId, started_at: Time) {
+        if !self.hosts[host].file_system.has_power() {
+            // What the files show now may not survive. The next process is checked again.
+            return;
+        }
         let set_aside = self.data_path(host).join("set-aside-1");
         if !self.hosts[host].is_setting_aside && set_aside.with_extension("unfinished").exists() {
             self.hosts[host].is_setting_aside = true;
@@ -165,7 +168,7 @@ impl World {
         }
         if self.hosts[host].is_setting_aside && set_aside.exists() {
             // The next one will have the same name.
-            fs::remove_dir_all(set_aside).unwrap();
+            self.hosts[host].file_system.remove_directory("set-aside-1");
             (
                 self.hosts[host].is_setting_aside,
                 self.hosts[host].is_restored,

@@ -3,6 +3,7 @@
 mod absence;
 mod addresses;
 mod copies;
+mod disks;
 mod forks;
 mod links;
 mod membership;

@@ -10,6 +10,8 @@ use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 use super::clients::Clients;
 use super::context::{self, HostId, SECOND, Time, between, choose, name, now, one_in};
+use super::disk::Space;
+use super::file_system::FileSystem;
 use super::network::{HOSTS, Network, address};
 use super::operator::PendingChange;
 use super::process::Process;
@@ -28,6 +30,8 @@ pub struct Settings {
     pub snapshot_count: u64,
     /// The longest delay of a healthy link.
     pub max_delay: Time,
+    /// The longest sync of a healthy disk.
+    pub max_sync_time: Time,
 }
 
 impl Settings {
@@ -37,18 +41,23 @@ impl Settings {
             read_lease: false,
             snapshot_count: 5_000,
             max_delay: 1,
+            max_sync_time: 0,
         }
     }
 }
 
 /// A machine.
-#[derive(Default)]
 pub struct Host {
     pub process: Option<Process>,
+    pub file_system: FileSystem,
     /// Whether a fault has ended its member, which a repair starts again.
     pub is_down: bool,
     pub is_paused: bool,
+    /// How long its syncs take without a fault.
+    sync_time: Time,
+    /// How much longer they take now.
     pub disk_latency: Time,
+    pub space: Space,
     /// When its faults end.
     pub repair_at: Option<Time>,
     /// When its member last ran.
@@ -65,6 +74,26 @@ pub struct Host {
 
 type Configure = Box<dyn Fn(&mut MemberConfig)>;
 
+impl Host {
+    fn new(data_path: PathBuf, sync_time: Time) -> Host {
+        Host {
+            process: None,
+            file_system: FileSystem::new(data_path),
+            is_down: false,
+            is_paused: false,
+            sync_time,
+            disk_latency: 0,
+            space: Space::Plenty,
+            repair_at: None,
+            last_ran: 0,
+            is_restored: false,
+            is_setting_aside: false,
+            configure: None,
+            expected_error: None,
+        }
+    }
+}
+
 pub struct World {
     pub hosts: [Host; HOSTS],
     pub network: Network,
@@ -74,10 +103,10 @@ pub struct World {
     /// The voters before the pending change.
     pub voters: BTreeSet<HostId>,
     pub pending_change: Option<PendingChange>,
-    settings: Settings,
+    pub settings: Settings,
     next_write_at: Time,
     /// A member that is read in every millisecond, and until when.
-    read_burst: (HostId, Time),
+    pub read_burst: (HostId, Time),
     dir: TempDir,
 }
 
@@ -85,8 +114,18 @@ impl World {
     /// Starts the members of a new cluster.
     pub fn new(settings: Settings) -> World {
         tracing::info!("{settings:?}");
+        // Syncs to a real disk would take most of the time.
+        let dir = tempfile::tempdir_in("/dev/shm")
+            .or_else(|_| tempfile::tempdir())
+            .unwrap();
+        let new_host = |host| {
+            Host::new(
+                dir.path().join(name(host)),
+                between(0..=settings.max_sync_time),
+            )
+        };
         let mut world = World {
-            hosts: Default::default(),
+            hosts: std::array::from_fn(new_host),
             network: Network::new(settings.max_delay),
             clients: Clients::default(),
             is_idle: false,
@@ -95,10 +134,7 @@ impl World {
             settings,
             next_write_at: 0,
             read_burst: (0, 0),
-            // Syncs to a real disk would take most of the time.
-            dir: tempfile::tempdir_in("/dev/shm")
-                .or_else(|_| tempfile::tempdir())
-                .unwrap(),
+            dir,
         };
         (0..settings.voters).for_each(|host| world.start(host));
         world
@@ -129,7 +165,7 @@ impl World {
             member_timeout: Duration::from_secs(300),
             wall_clock: || EPOCH + now(),
             snapshot_count: self.settings.snapshot_count,
-            min_free_bytes: Some(0),
+            min_free_bytes: None,
             max_memory_bytes: Some(0),
             scrub_interval: Duration::ZERO,
             registration_retention: Duration::ZERO,
@@ -140,7 +176,10 @@ impl World {
         if let Some(configure) = &self.hosts[host].configure {
             configure(&mut config);
         }
-        self.hosts[host].process = Some(Process::start(host, config, &self.network));
+        self.restore_power(host);
+        let process = Process::start(host, config, &self.network, &self.hosts[host].file_system);
+        self.clients.record_start(host);
+        self.hosts[host].process = Some(process);
         self.hosts[host].is_down = false;
     }
 
@@ -149,6 +188,7 @@ impl World {
         if let Some(process) = self.hosts[host].process.take() {
             let started_at = process.started_at;
             drop(process);
+            self.clients.record_crash(host);
             self.check_data_is_kept(host, started_at);
         }
     }
@@ -178,12 +218,14 @@ impl World {
             return;
         };
         host.last_ran = now();
-        let (has_used_disk, started_at) = (process.tick(host.disk_latency), process.started_at);
         let is_expected = |error: &Error| {
             host.expected_error
                 .is_some_and(|text| error.to_string().contains(text))
         };
+        let has_used_disk = process.tick(host.sync_time + host.disk_latency, host.space);
+        let started_at = process.started_at;
         match process.exit_error() {
+            _ if !host.file_system.has_power() => self.cut_power(id),
             None if has_used_disk => self.check_data_is_kept(id, started_at),
             None => {}
             Some(error) if is_expected(error) => self.stop(id),
@@ -213,14 +255,18 @@ impl World {
             self.write(self.any_voter(), CLIENT_TIMEOUT);
             self.read(self.any_voter(), CLIENT_TIMEOUT);
             // A lease lasts a few milliseconds, so only a member that is read all the time has one during the write.
-            if self.settings.read_lease && one_in(4) {
+            if self.settings.read_lease && one_in(4) && now() >= self.read_burst.1 {
                 self.read_burst = (self.any_voter(), now() + 12);
             }
+        }
+        if self.clients.is_cycle_ready() {
+            self.write_in_cycle(self.any_voter());
         }
         let (reader, until) = self.read_burst;
         if now() < until {
             self.read(reader, CLIENT_TIMEOUT);
-        } else if self.clients.take_new_ack() {
+        }
+        if self.clients.take_new_ack() {
             self.read(self.any_voter(), CLIENT_TIMEOUT);
         }
     }
@@ -231,6 +277,13 @@ impl World {
 
     pub fn write(&self, host: HostId, timeout: Duration) -> Option<Receiver<bool>> {
         self.request(host, |node| self.clients.clone().write(node, timeout))
+    }
+
+    pub fn write_in_cycle(&self, host: HostId) {
+        let length = choose(&[2, 2, 3]);
+        self.request(host, |node| {
+            self.clients.clone().write_in_cycle(node, length)
+        });
     }
 
     pub fn read(&self, host: HostId, timeout: Duration) -> Option<Receiver<bool>> {

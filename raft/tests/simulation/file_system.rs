@@ -1,0 +1,228 @@
+//! Tracks what a host has synced, and takes the rest away in a power failure. The files are real.
+//!
+//! The model follows POSIX: a sync of a file makes its contents durable, and a sync of a directory makes its names
+//! durable. It observes the member's real syncs, so a sync that is missing from the product is missing here as well.
+//! A power failure keeps or loses all unsynced names together, because a rename is atomic. Of the unsynced bytes of each
+//! file it keeps all, none, or a range.
+//!
+//! sled's threads write at times that no seed controls, so a power failure removes its files altogether. The member
+//! rebuilds them.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use raftlookupd_storage::fs::sync::observe_syncs;
+
+use super::context::{between, choose, one_in};
+
+/// A file is read up to the first chunk that is all zeros: the rest is the preallocated space of the log.
+const CHUNK_BYTES: usize = 16 << 10;
+
+thread_local! {
+    /// The file system of the member that is running on this thread.
+    static CURRENT: RefCell<Option<FileSystem>> = const { RefCell::new(None) };
+}
+
+/// The data path of one host. It outlives the host's processes, like the page cache. Clones share it.
+#[derive(Clone)]
+pub struct FileSystem(Arc<Mutex<State>>);
+
+struct State {
+    root: PathBuf,
+    synced: Image,
+    /// The number of syncs that still complete before the power fails.
+    syncs_left: Option<u64>,
+    /// Everything that was written when the power failed. The process runs until the end of its tick, without effect.
+    at_power_failure: Option<Image>,
+}
+
+/// Never used again for another file, at least on tmpfs and APFS.
+type Inode = u64;
+
+#[derive(Default)]
+struct Image {
+    files: BTreeMap<Inode, Contents>,
+    directories: BTreeMap<Inode, BTreeMap<OsString, Entry>>,
+}
+
+#[derive(Clone, Copy)]
+struct Entry {
+    inode: Inode,
+    is_directory: bool,
+}
+
+#[derive(Clone, Default, PartialEq)]
+struct Contents {
+    /// Zeros follow, up to `length`.
+    bytes: Vec<u8>,
+    length: u64,
+}
+
+impl FileSystem {
+    /// Takes over a directory. Whatever it contains counts as synced.
+    pub fn new(root: PathBuf) -> FileSystem {
+        observe_syncs(|file| CURRENT.with_borrow(|it| it.iter().for_each(|it| it.on_sync(file))));
+        fs::create_dir_all(&root).unwrap();
+        FileSystem(Arc::new(Mutex::new(State {
+            synced: Image::read(&root, None),
+            root,
+            syncs_left: None,
+            at_power_failure: None,
+        })))
+    }
+
+    /// Attributes the following syncs of this thread to a file system.
+    pub fn set_current(file_system: Option<FileSystem>) {
+        CURRENT.set(file_system);
+    }
+
+    /// Makes the power fail during a sync, after this many others have completed.
+    pub fn cut_power_after(&self, syncs: u64) {
+        self.0.lock().syncs_left = Some(syncs);
+    }
+
+    pub fn cut_power(&self) {
+        self.0.lock().cut_power();
+    }
+
+    pub fn has_power(&self) -> bool {
+        self.0.lock().at_power_failure.is_none()
+    }
+
+    /// Leaves only what has survived the power failure. No process may be using the files.
+    pub fn restore_power(&self) {
+        let state = &mut *self.0.lock();
+        let written = state.at_power_failure.take().unwrap();
+        let names = choose(&[&state.synced, &written]);
+        let root = fs::metadata(&state.root).unwrap().ino();
+        fs::remove_dir_all(&state.root).unwrap();
+        write_directory(&state.root, root, names, &|file| {
+            let synced = state.synced.files.get(&file).cloned().unwrap_or_default();
+            match written.files.get(&file) {
+                Some(written) if *written != synced => tear(synced, written),
+                _ => synced,
+            }
+        });
+        (state.synced, state.syncs_left) = (Image::read(&state.root, None), None);
+    }
+
+    /// Removes a directory of the data path, durably.
+    pub fn remove_directory(&self, name: &str) {
+        let state = &mut *self.0.lock();
+        fs::remove_dir_all(state.root.join(name)).unwrap();
+        for names in state.synced.directories.values_mut() {
+            names.retain(|synced, _| synced != name);
+        }
+    }
+
+    fn on_sync(&self, file: &File) {
+        let state = &mut *self.0.lock();
+        if state.syncs_left == Some(0) {
+            state.cut_power();
+        }
+        if state.at_power_failure.is_none() {
+            state.syncs_left = state.syncs_left.map(|left| left - 1);
+            let synced = Image::read(&state.root, Some(file.metadata().unwrap().ino()));
+            state.synced.files.extend(synced.files);
+            state.synced.directories.extend(synced.directories);
+        }
+    }
+}
+
+impl State {
+    fn cut_power(&mut self) {
+        let read = || Image::read(&self.root, None);
+        self.at_power_failure.get_or_insert_with(read);
+    }
+}
+
+impl Image {
+    /// Reads everything below a directory, or only one inode.
+    fn read(root: &Path, only: Option<Inode>) -> Image {
+        let is_wanted = |inode| only.is_none_or(|only| only == inode);
+        let mut image = Image::default();
+        let mut directories = vec![(root.to_path_buf(), fs::metadata(root).unwrap().ino())];
+        while let Some((path, directory)) = directories.pop() {
+            let mut names = BTreeMap::new();
+            let entries = fs::read_dir(path).unwrap().map(Result::unwrap);
+            for entry in entries.filter(|entry| entry.file_name() != "sled") {
+                let (inode, is_directory) = (entry.ino(), entry.file_type().unwrap().is_dir());
+                if is_directory {
+                    directories.push((entry.path(), inode));
+                } else if is_wanted(inode) {
+                    image.files.insert(inode, read_file(&entry.path()));
+                }
+                names.insert(
+                    entry.file_name(),
+                    Entry {
+                        inode,
+                        is_directory,
+                    },
+                );
+            }
+            if is_wanted(directory) {
+                image.directories.insert(directory, names);
+            }
+        }
+        image
+    }
+}
+
+fn read_file(path: &Path) -> Contents {
+    let (file, mut bytes) = (File::open(path).unwrap(), Vec::new());
+    loop {
+        let read = (&file)
+            .take(CHUNK_BYTES as u64)
+            .read_to_end(&mut bytes)
+            .unwrap();
+        if read < CHUNK_BYTES || bytes.ends_with(&[0; CHUNK_BYTES]) {
+            let length = file.metadata().unwrap().len();
+            return Contents { bytes, length };
+        }
+    }
+}
+
+fn write_directory(path: &Path, inode: Inode, names: &Image, contents: &dyn Fn(Inode) -> Contents) {
+    fs::create_dir(path).unwrap();
+    for (name, entry) in names.directories.get(&inode).into_iter().flatten() {
+        let path = path.join(name);
+        if entry.is_directory {
+            write_directory(&path, entry.inode, names, contents);
+        } else {
+            let Contents { bytes, length } = contents(entry.inode);
+            fs::write(&path, bytes).unwrap();
+            let file = File::options().write(true).open(path).unwrap();
+            file.set_len(length).unwrap();
+        }
+    }
+}
+
+/// Chooses what is left of a file with unsynced changes.
+fn tear(synced: Contents, written: &Contents) -> Contents {
+    match between(1..=4) {
+        1 | 2 => return synced,
+        3 => return written.clone(),
+        _ => {}
+    }
+    let mut bytes = synced.bytes;
+    bytes.resize(written.bytes.len(), 0);
+    let changed = (0..bytes.len()).filter(|at| bytes[*at] != written.bytes[*at]);
+    let changed: Vec<usize> = changed.collect();
+    // The disk may have written a later part before an earlier one.
+    let end = between(0..=changed.len() as u64);
+    let start = if one_in(2) { 0 } else { between(0..=end) };
+    for &at in &changed[start as usize..end as usize] {
+        bytes[at] = written.bytes[at];
+    }
+    Contents {
+        bytes,
+        length: written.length,
+    }
+}
