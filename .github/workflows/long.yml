@@ -49,3 +49,13 @@ jobs:
       - name: Storage
         if: ${{ !cancelled() }}
         run: LOG_SEEDS=200 CRASH_SEEDS=20 DAMAGE_SEEDS=200 cargo test --release --locked --package raftlookupd-storage
+
+  planted-bugs:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: tests/planted-bugs/run

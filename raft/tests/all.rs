@@ -4,5 +4,6 @@
 
 mod cluster;
 mod incarnations;
+mod planted_bugs;
 mod storage_suite;
 mod support;
