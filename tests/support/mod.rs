@@ -27,6 +27,7 @@ pub mod nsqd;
 pub mod proxy;
 pub mod short_lived_nsqds;
 pub mod skip;
+pub mod small_disk;
 pub mod strace;
 pub mod timing;
 pub mod traffic;
