@@ -1,5 +1,5 @@
 //! Tests the storage through its public interface. All tests are linked into one program, and run in parallel. `kill9`
-//! is separate, because its child process would briefly inherit the other tests' file locks.
+//! and `table_rebuilds` are separate, because their child processes would briefly inherit the other tests' file locks.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
 #![allow(unreachable_pub)] // the modules are a test's, nothing else sees them
 
