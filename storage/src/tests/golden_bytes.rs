@@ -196,6 +196,15 @@ fn rows() {
     check(&[GoldenCase("the hash of a row".into(), row_hash(b"key", b"value").to_be_bytes().into(), b"\x11{X\xc9\xb33F]t\xb3UT\x89\x95\x9b\x92")]);
 }
 
+/// XXH3 has separate code for several ranges of lengths. Above 240 bytes it uses the processor's vector instructions,
+/// on blocks of 1024 bytes. The expected sum comes from the reference implementation in C.
+#[test]
+fn hashes_of_rows_of_every_length() {
+    let value: Vec<u8> = (0..=250).cycle().take(2100).collect();
+    let hashes = (0..=value.len()).map(|length| row_hash(b"", &value[..length]));
+    assert_eq!(hashes.fold(0, u128::wrapping_add), 0x4fbf_1a98_fd32_1759_d1e0_0872_cfb1_4d82);
+}
+
 /// A registry with a topic that has every kind of row.
 fn registry() -> RegistrationDb {
     let mut db = RegistrationDb::new();
