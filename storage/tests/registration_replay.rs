@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
@@ -42,8 +43,7 @@ fn path(scenario: &str) -> PathBuf {
     dir.join(scenario)
 }
 
-fn replay(proposals: &[Proposal]) -> u128 {
-    let mut db = RegistrationDb::new();
+fn replay(db: &mut RegistrationDb, proposals: &[Proposal]) -> u128 {
     proposals.iter().fold(0, |hashes: u128, proposal| {
         db.apply(proposal).unwrap();
         hashes.rotate_left(7) ^ db.state_hash()
@@ -55,7 +55,14 @@ fn recorded_proposals_produce_the_recorded_state_hashes() {
     for (scenario, _) in SCENARIOS {
         let bytes = std::fs::read(path(scenario)).unwrap();
         let (proposals, expected): FixtureContents = decode("recorded proposals", &bytes).unwrap();
-        assert_eq!(replay(&proposals), expected, "{scenario}");
+        let mut db = RegistrationDb::new();
+        assert_eq!(replay(&mut db, &proposals), expected, "{scenario}");
+        // Events update the hash row by row, whereas a restart computes it from what is stored.
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        store.checkpoint().install(&db, b"").unwrap();
+        let reloaded = store.checkpoint().load().expect(scenario).unwrap();
+        assert_eq!(reloaded.db.state_hash(), db.state_hash(), "{scenario}");
     }
 }
 
@@ -69,7 +76,8 @@ fn record() {
         let mut recorder = Recorder::new();
         record(&mut recorder);
         let proposals = recorder.proposals;
-        let recorded: FixtureContents = (proposals.clone(), replay(&proposals));
+        let hashes = replay(&mut RegistrationDb::new(), &proposals);
+        let recorded: FixtureContents = (proposals, hashes);
         let bytes = encode("recorded proposals", &recorded).unwrap();
         std::fs::create_dir_all(path(scenario).parent().unwrap()).unwrap();
         std::fs::write(path(scenario), bytes).unwrap();
