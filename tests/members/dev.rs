@@ -148,7 +148,7 @@ fn the_printed_commands_reach_a_secure_cluster() {
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
     wait_until("status shows the last member", || {
-        run("raftlookupd status ", "").contains("n3")
+        run(" status --", "").contains("n3")
     });
     if Command::new("curl").arg("--version").output().is_err() {
         skip("install curl");
