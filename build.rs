@@ -1,18 +1,10 @@
-//! Passes the compiler version and the commit to the program, for `--version`. Refuses a target directory that
-//! jemalloc cannot use.
+//! Passes the compiler version and the commit to the program, for `--version`.
 
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    let has_space = |dir: String| dir.contains(char::is_whitespace);
-    if cfg!(feature = "profiles") && std::env::var("OUT_DIR").is_ok_and(has_space) {
-        // jemalloc's own error is buried in pages of output.
-        println!(
-            "cargo::error=jemalloc cannot be built in a path with a space: set CARGO_TARGET_DIR to a directory without one"
-        );
-    }
     println!("cargo:rustc-env=BUILT_WITH=rust{}", rustc_version());
     let commit = commit().unwrap_or_else(|| "unknown".into());
     println!("cargo:rustc-env=BUILT_FROM={commit}");
