@@ -194,7 +194,7 @@ fn a_crash_at_any_point_of_a_rebuild_loses_nothing() {
     for subset in subsets(&after) {
         let state = format!("the new files {subset:b} are missing");
         crash(&state, Rebuild::Replace, &after, &|sled| {
-            remove_subset(sled, subset)
+            remove_subset(sled, subset);
         });
     }
 
