@@ -27,16 +27,17 @@ shows 'raftlookupd nsqds update' 'skipping nsqd1:4150'
 # Empty a data path
 on host4 shows '--set-aside' "moved the member's data to"
 
-# Replace a dead machine, under the same name
+# Replace a member
 cluster
 lose host2
 background 'cluster replace b b'
 on host5 background '--name=b'
 prints 'b (id 4) is a voter and replaces b (id 2)'
 
-# Replace a machine, under another name
+# Replace a member that is still running
 cluster
-background 'cluster replace b d'
+command[$host]=$(here <<<'raftlookupd cluster replace b d host4:4162')
+begin
 on host4 background '--name=d'
 removed host2
 
