@@ -2,7 +2,6 @@
 cluster
 run 'export RAFTLOOKUPD_ENDPOINTS'
 shows 'raftlookupd status' -x 'healthy'
-run 'raftlookupd nsqds'
 
 # Restart all members
 each run 'systemctl restart raftlookupd'
