@@ -51,7 +51,6 @@ macro_rules! stories {
 
 stories! {
     backup "docs/backup.md"
-    doctor "docs/doctor.md"
     installation "docs/installation.md"
     kubernetes "docs/kubernetes.md"
     membership "docs/membership.md"
