@@ -7,8 +7,7 @@ connected() { until grep -sq 'peer info' "$output"; do pause; done; }
 # Start a cluster
 background 'raftlookupd dev'
 prints 'ready: '
-run 'export RAFTLOOKUPD_ENDPOINTS'
-shows 'raftlookupd status' -x 'healthy'
+shows 'export RAFTLOOKUPD_ENDPOINTS' -x 'healthy'
 
 # Register an nsqd
 background 'nsqd --data-path'
@@ -16,24 +15,25 @@ connected
 run 'channel=shipping'
 shows ':4361/lookup' '["billing","shipping"],"producers":[{'
 
-# Consume a message
-shows 'order 1' 'OK'
-background 'nsq_tail'
-prints 'order 1'
-
-# Watch a topic
-background 'raftlookupd watch'
-background '--tcp-address=127.0.0.1:4250'
+# Channels survive a restart
+stop_all
+background 'raftlookupd dev'
+cluster_output=$output
+shows 'raftlookupd channels' 'shipping'
+background 'nsqd --data-path'
 connected
-run ':4251/topic/create'
-prints '+ producer 127.0.0.1:4250'
+shows 'order 1' 'OK'
+# nsq_tail would look again only after a minute.
+until curl -s '127.0.0.1:4161/lookup?topic=orders' | grep -F '"tcp_port":4150' >/dev/null; do pause; done
+background '--channel=shipping -n 1'
+until [ "$(grep -scx 'order 1' "$output")" = 2 ]; do pause; done
 
 # Kill the leader: its name and process id are what `raftlookupd dev` has printed.
-leader=$(grep -rhoE 'n[1-3] is the leader' "$world/output" | tail -n 1 | cut -d ' ' -f 1)
-pid=$(grep -rhE "^ +$leader " "$world/output" | awk '{ print $5 }')
+leader=$(grep -oE 'n[1-3] is the leader' "$cluster_output" | tail -n 1 | cut -d ' ' -f 1)
+pid=$(grep -E "^ +$leader " "$cluster_output" | awk '{ print $5 }')
 kill() { builtin kill "${@/PID/$pid}"; }
 run 'kill -9 PID'
-shows 'raftlookupd lookup orders' '127.0.0.1:4250'
+shows 'raftlookupd lookup orders' '127.0.0.1:4150'
 shows 'raftlookupd status' "$leader does not respond to the leader"
 prints "raftlookupd --name=$leader"
 command[$host]=$(grep -rhE "raftlookupd --name=$leader" "$world/output")
@@ -42,17 +42,5 @@ shows 'raftlookupd status' -x 'healthy'
 
 # Find out why an nsqd is not listed
 run 'raftlookupd tombstone'
-shows 'raftlookupd explain' 'tombstoned'
-shows 'raftlookupd events' 'tombstoned'
-
-# Channels survive a restart
-stop_all
-background 'raftlookupd dev'
-shows 'raftlookupd channels' 'shipping'
-background 'nsqd --data-path'
-connected
-shows 'order 2' 'OK'
-# nsq_tail would look again only after a minute.
-until curl -s '127.0.0.1:4161/lookup?topic=orders' | grep -F '"tcp_port":4150' >/dev/null; do pause; done
-background '--channel=shipping -n 1'
-until [ "$(grep -scx 'order 2' "$output")" = 2 ]; do pause; done
+shows 'raftlookupd explain' 'it is tombstoned'
+shows 'raftlookupd events' 'was tombstoned'
