@@ -8,7 +8,7 @@ enter 'set = "shop"'
 echo "$text" >topics.toml
 run 'raftlookupd apply topics.toml'
 
-# Pin names
+# Pin a topic or channel
 run 'raftlookupd topic pin'
 
 # Retention
