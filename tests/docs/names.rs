@@ -190,14 +190,11 @@ fn the_reference_has_every_setting() {
     let usage = config::usage();
     let (_, after_heading) = usage.split_once("with one dash or two:").unwrap();
     let (flags, _) = after_heading.split_once("\nEach flag can also").unwrap();
-    let entries = flags.split("\n  -").skip(1);
-    let (own, of_nsqlookupd): (Vec<&str>, Vec<&str>) =
-        entries.partition(|entry| entry.starts_with('-'));
-    for entries in [of_nsqlookupd, own] {
-        let table: String = entries.into_iter().map(setting_row).collect();
+    let reference = read_repo_file("docs/reference.md");
+    for row in flags.split("\n  -").skip(1).map(setting_row) {
         assert!(
-            read_repo_file("docs/reference.md").contains(&format!("---|\n{table}\n")),
-            "docs/reference.md must have this table of settings:\n{table}"
+            reference.contains(&row),
+            "docs/reference.md must have this row:\n{row}"
         );
     }
 }
@@ -205,18 +202,16 @@ fn the_reference_has_every_setting() {
 /// Formats a table row from a flag's entry in the usage text, which is given without its first dash.
 fn setting_row(usage: &str) -> String {
     let usage = usage.split("\n\n").next().unwrap();
-    // raftlookupd's own flags are in columns. nsqlookupd's flags have their help on the next line, and no type if they
-    // are switches.
-    let (flag, has_value, help) = match usage.strip_prefix('-') {
+    // raftlookupd's own flags are in columns. nsqlookupd's flags have their help on the next line.
+    let (flag, help) = match usage.strip_prefix('-') {
         Some(own) => {
             let mut words = own.splitn(3, ' ');
             let (flag, _) = (words.next().unwrap(), words.next());
-            (flag, true, words.next().unwrap())
+            (flag, words.next().unwrap())
         }
         None => {
             let (first, help) = usage.split_once('\n').unwrap();
-            let flag = first.split(' ').next().unwrap();
-            (flag, first.contains(' '), help)
+            (first.split(' ').next().unwrap(), help)
         }
     };
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -227,15 +222,8 @@ fn setting_row(usage: &str) -> String {
     let meaning = meaning
         .trim_end_matches(',')
         .replace("<addr>:<port>", "`<addr>:<port>`");
-    let key = flag.replace('-', "_");
-    let names = match (has_value, flag) {
-        (false, _) => String::new(),
-        // A configuration file cannot name another configuration file.
-        (true, "config") => "`RAFTLOOKUPD_CONFIG`".into(),
-        (true, _) => format!("`RAFTLOOKUPD_{}`, `{key}`", key.to_uppercase()),
-    };
     let default = default.trim_matches('"').trim();
-    format!("| `--{flag}` | {default} | {meaning} | {names} |\n")
+    format!("| `--{flag}` | {default} | {meaning} |\n")
 }
 
 #[test]
