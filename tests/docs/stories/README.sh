@@ -1,5 +1,4 @@
 background 'cargo dev'
 prints 'ready: '
 until curl -sf 127.0.0.1:4161/ui >/dev/null; do pause; done
-skip 'docker compose' 'needs Docker'
 skip 'tests/run' 'runs the tests'
