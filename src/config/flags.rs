@@ -21,8 +21,14 @@ use crate::text::durations::{
 /// The help heading of nsqlookupd's flags.
 pub(super) const NSQLOOKUPD_HEADING: &str = "nsqlookupd";
 
-/// The help heading of raftlookupd's own flags.
-pub(super) const RAFTLOOKUPD_HEADING: &str = "raftlookupd";
+// The help headings of raftlookupd's own flags. Flags with the same heading must be declared together.
+const CLUSTER_HEADING: &str = "Member and cluster";
+const PEER_SECURITY_HEADING: &str = "Security between members";
+const CLIENT_SECURITY_HEADING: &str = "Security for nsqds and HTTP clients";
+const DATA_HEADING: &str = "Retention, backups and storage";
+const LIMITS_HEADING: &str = "Limits";
+const TIMING_HEADING: &str = "Latency and timeouts";
+const LOGGING_HEADING: &str = "Logging";
 
 /// The configuration of a member. Settings that depend on others are read through its methods.
 // The value names are those of Go's flag package, as in nsqlookupd's usage text; they also determine the types in the
@@ -75,133 +81,140 @@ pub struct Config {
     pub(super) version: Option<bool>,
 
     /// member name, unique in the cluster (default: the hostname)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_member_name)]
+    #[arg(long, value_name = "string", help_heading = CLUSTER_HEADING, value_parser = parse_member_name)]
     pub(super) name: Option<String>,
     /// directory for persistent state (default: ./raftlookupd-data; if another process is using it,
     /// ./raftlookupd-data-PORT with the port of --tcp-address)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_dir)]
+    #[arg(long, value_name = "string", help_heading = CLUSTER_HEADING, value_parser = parse_dir)]
     pub(crate) data_path: Option<PathBuf>,
     /// initial members as name=host:port,..., with their peer ports; must be the same on every
     /// member (default: a cluster of one)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_initial_cluster)]
+    #[arg(long, value_name = "string", help_heading = CLUSTER_HEADING, value_parser = parse_initial_cluster)]
     pub(crate) initial_cluster: Option<InitialCluster>,
     /// <addr>:<port> to listen on for other members (default: 0.0.0.0:4162; none for a cluster of
     /// one)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING)]
+    #[arg(long, value_name = "string", help_heading = CLUSTER_HEADING)]
     pub(crate) peer_address: Option<String>,
     /// host:port at which other members reach this member (default: its entry in --initial-cluster, or the broadcast
     /// address with the port of --peer-address)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_host_port)]
+    #[arg(long, value_name = "string", help_heading = CLUSTER_HEADING, value_parser = parse_host_port)]
     pub(super) peer_broadcast_address: Option<String>,
+
     /// file containing the shared secret with which members authenticate each other; must be the same on every member
     /// (default: none)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = PEER_SECURITY_HEADING, value_parser = parse_file)]
     pub(crate) cluster_secret_file: Option<PathBuf>,
     /// certificate for TLS between members, as a PEM file (default: no TLS)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = PEER_SECURITY_HEADING, value_parser = parse_file)]
     pub(super) peer_tls_cert: Option<PathBuf>,
     /// private key for --peer-tls-cert
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = PEER_SECURITY_HEADING, value_parser = parse_file)]
     pub(super) peer_tls_key: Option<PathBuf>,
     /// CA certificate for verifying the certificates of other members
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = PEER_SECURITY_HEADING, value_parser = parse_file)]
     pub(super) peer_tls_root_ca_file: Option<PathBuf>,
+    /// networks that other members may connect from (default: all)
+    #[arg(long, value_name = "string", help_heading = PEER_SECURITY_HEADING, value_parser = Networks::parse)]
+    pub(crate) peer_allow: Option<Networks>,
+
+    /// file containing the access tokens of HTTP clients, as printed by `raftlookupd token`; reloaded when it changes
+    /// (default: no authentication)
+    #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = parse_file)]
+    pub(crate) auth_file: Option<PathBuf>,
     /// <addr>:<port> to listen on for HTTPS clients; --http-address=- turns plain HTTP off
     /// (default: none)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING)]
+    #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING)]
     pub(super) https_address: Option<String>,
     /// certificate for HTTPS, and for nsqds that use TLS, as a PEM file
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = parse_file)]
     pub(super) tls_cert: Option<PathBuf>,
     /// private key for --tls-cert
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = parse_file)]
     pub(super) tls_key: Option<PathBuf>,
     /// CA certificate for verifying client certificates
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = parse_file)]
     pub(super) tls_root_ca_file: Option<PathBuf>,
     /// set to require-verify to require TLS clients to present a certificate issued by --tls-root-ca-file (default: no
     /// client certificate required)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_policy)]
+    #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = parse_policy)]
     pub(super) tls_client_auth_policy: Option<ClientAuthPolicy>,
-    /// base interval for Raft heartbeats; the leader sends a heartbeat every 1.5 intervals (default 100ms)
-    #[arg(long, value_name = "duration", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_duration_with_days)]
-    pub(super) heartbeat_interval: Option<Duration>,
-    /// election timeout as MIN..MAX. Followers elect a new leader after MAX without a heartbeat, or slightly later if
-    /// the leader's process is still running. MIN is the timeout for responses between members, so it must exceed their
-    /// round-trip time. The defaults grow with --heartbeat-interval (default 250ms..400ms)
-    #[arg(long, value_name = "range", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_range)]
-    pub(super) election_timeout: Option<Range<Duration>>,
-    /// speed up lookups by reusing a leader check for 5ms, unless the registry changes. Set it on every member, and
-    /// only if their machines are never paused or migrated
-    #[arg(long, value_name = "on|off", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_on_off)]
-    #[arg(default_value = "off", action = ArgAction::Set)]
-    pub(crate) read_lease: bool,
-    /// let a starting nsqd with many topics and channels continue before they are committed, so that it learns the
-    /// channels of new topics sooner. Such REGISTERs get E_UNAVAILABLE, which nsqd ignores
-    #[arg(long, value_name = "on|off", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_on_off)]
-    #[arg(default_value = "off", action = ArgAction::Set)]
-    pub(crate) fast_nsqd_start: bool,
-    /// number of log entries between snapshots; older entries are purged
-    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_count)]
-    #[arg(default_value = "10000")]
-    pub(crate) snapshot_count: u64,
-    /// minimum free disk space in bytes; below it, this member accepts only deletes (default: 67108864, or 5% of the
-    /// disk if that is less; 0 disables the check)
-    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_bytes)]
-    pub(crate) min_free_bytes: Option<u64>,
-    /// maximum memory use in bytes; above it, this member accepts only deletes (default: 75% of the memory of the
-    /// machine or container; 0 disables the check)
-    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_bytes)]
-    pub(crate) max_memory_bytes: Option<u64>,
-    /// interval between background checks that find and repair damage in log and snapshot files; 0s disables them
-    #[arg(long, value_name = "duration", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_duration_with_days)]
-    #[arg(default_value = "24h0m0s")]
-    pub(crate) scrub_interval: Duration,
+    /// networks that nsqds may connect from, such as 10.0.0.0/8,... (default: all)
+    #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = Networks::parse)]
+    pub(crate) tcp_allow: Option<Networks>,
+    /// networks that HTTP clients may connect from; nsqds are HTTP clients too (default: all)
+    #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = Networks::parse)]
+    pub(crate) http_allow: Option<Networks>,
+    /// broadcast addresses that nsqds may announce, as NETWORK=ADDRESS,... with host names, *.domain
+    /// or networks as addresses (default: any)
+    #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = AnnounceAllowList::parse)]
+    pub(crate) announce_allow: Option<AnnounceAllowList>,
+
     /// how long topics and channels are kept after their last nsqd is gone; 0s keeps them
     /// indefinitely
-    #[arg(long, value_name = "duration", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_duration_with_days)]
+    #[arg(long, value_name = "duration", help_heading = DATA_HEADING, value_parser = parse_duration_with_days)]
     #[arg(default_value = "720h0m0s")]
     pub(crate) registration_retention: Duration,
     /// existing directory for scheduled backups, which the leader writes; set it on every member
     /// (default: no scheduled backups)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_dir)]
+    #[arg(long, value_name = "string", help_heading = DATA_HEADING, value_parser = parse_dir)]
     pub(super) backup_folder: Option<PathBuf>,
     /// interval between scheduled backups
-    #[arg(long, value_name = "duration", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_duration_with_days)]
+    #[arg(long, value_name = "duration", help_heading = DATA_HEADING, value_parser = parse_duration_with_days)]
     #[arg(default_value = "24h0m0s")]
     pub(super) backup_interval: Duration,
     /// number of scheduled backups to keep; older ones are removed
-    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_count)]
+    #[arg(long, value_name = "int", help_heading = DATA_HEADING, value_parser = parse_count)]
     #[arg(default_value = "7")]
     pub(super) backup_keep: u64,
-    /// file containing the access tokens of HTTP clients, as printed by `raftlookupd token`; reloaded when it changes
-    /// (default: no authentication)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
-    pub(crate) auth_file: Option<PathBuf>,
-    /// networks that nsqds may connect from, such as 10.0.0.0/8,... (default: all)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = Networks::parse)]
-    pub(crate) tcp_allow: Option<Networks>,
-    /// networks that HTTP clients may connect from; nsqds are HTTP clients too (default: all)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = Networks::parse)]
-    pub(crate) http_allow: Option<Networks>,
-    /// networks that other members may connect from (default: all)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = Networks::parse)]
-    pub(crate) peer_allow: Option<Networks>,
-    /// broadcast addresses that nsqds may announce, as NETWORK=ADDRESS,... with host names, *.domain
-    /// or networks as addresses (default: any)
-    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = AnnounceAllowList::parse)]
-    pub(crate) announce_allow: Option<AnnounceAllowList>,
+    /// interval between background checks that find and repair damage in log and snapshot files; 0s disables them
+    #[arg(long, value_name = "duration", help_heading = DATA_HEADING, value_parser = parse_duration_with_days)]
+    #[arg(default_value = "24h0m0s")]
+    pub(crate) scrub_interval: Duration,
+    /// number of log entries between snapshots; older entries are purged
+    #[arg(long, value_name = "int", help_heading = DATA_HEADING, value_parser = parse_count)]
+    #[arg(default_value = "10000")]
+    pub(crate) snapshot_count: u64,
+
+    /// minimum free disk space in bytes; below it, this member accepts only deletes (default: 67108864, or 5% of the
+    /// disk if that is less; 0 disables the check)
+    #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_bytes)]
+    pub(crate) min_free_bytes: Option<u64>,
+    /// maximum memory use in bytes; above it, this member accepts only deletes (default: 75% of the memory of the
+    /// machine or container; 0 disables the check)
+    #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_bytes)]
+    pub(crate) max_memory_bytes: Option<u64>,
     /// maximum number of connections per client to each of the TCP and HTTP ports (default: no limit; when a port is
     /// full, each new client displaces a connection of the client that has the most)
-    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_count)]
+    #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_count)]
     pub(crate) max_connections_per_client: Option<u64>,
     /// maximum number of HTTP requests per second per client; excess requests get status 429 (default: no limit)
-    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_count)]
+    #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_count)]
     pub(crate) max_request_rate_per_client: Option<u64>,
+
+    /// let a starting nsqd with many topics and channels continue before they are committed, so that it learns the
+    /// channels of new topics sooner. Such REGISTERs get E_UNAVAILABLE, which nsqd ignores
+    #[arg(long, value_name = "on|off", help_heading = TIMING_HEADING, value_parser = parse_on_off)]
+    #[arg(default_value = "off", action = ArgAction::Set)]
+    pub(crate) fast_nsqd_start: bool,
+    /// speed up lookups by reusing a leader check for 5ms, unless the registry changes. Set it on every member, and
+    /// only if their machines are never paused or migrated
+    #[arg(long, value_name = "on|off", help_heading = TIMING_HEADING, value_parser = parse_on_off)]
+    #[arg(default_value = "off", action = ArgAction::Set)]
+    pub(crate) read_lease: bool,
+    /// base interval for Raft heartbeats; the leader sends a heartbeat every 1.5 intervals (default 100ms)
+    #[arg(long, value_name = "duration", help_heading = TIMING_HEADING, value_parser = parse_duration_with_days)]
+    pub(super) heartbeat_interval: Option<Duration>,
+    /// election timeout as MIN..MAX. Followers elect a new leader after MAX without a heartbeat, or slightly later if
+    /// the leader's process is still running. MIN is the timeout for responses between members, so it must exceed their
+    /// round-trip time. The defaults grow with --heartbeat-interval (default 250ms..400ms)
+    #[arg(long, value_name = "range", help_heading = TIMING_HEADING, value_parser = parse_range)]
+    pub(super) election_timeout: Option<Range<Duration>>,
+
     /// log format: text (as in nsqlookupd) or json
-    #[arg(long, value_name = "value", help_heading = RAFTLOOKUPD_HEADING)]
+    #[arg(long, value_name = "value", help_heading = LOGGING_HEADING)]
     #[arg(default_value = "text")]
     pub(super) log_format: LogFormat,
+
     /// Stop when standard input ends. `raftlookupd dev` starts its members with it: a pipe ends even
     /// if its writer is killed with SIGKILL.
     #[arg(long, value_name = "bool", hide = true)]

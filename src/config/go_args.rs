@@ -7,9 +7,7 @@ use std::ffi::OsString;
 
 use clap::Arg;
 
-use crate::config::flags::{
-    NSQLOOKUPD_HEADING, RAFTLOOKUPD_HEADING, canonical_setting, declared_flags, type_name,
-};
+use crate::config::flags::{NSQLOOKUPD_HEADING, canonical_setting, declared_flags, type_name};
 use crate::error::{Error, Result};
 
 /// What a command line requests.
@@ -111,63 +109,83 @@ const FLAG_COLUMN_WIDTH: usize = 36;
 /// The width of the column with their help.
 const HELP_COLUMN_WIDTH: usize = 60;
 
+/// The part of `--help` before the flags.
+const USAGE_INTRODUCTION: &str = "\
+Usage of raftlookupd:
+
+Run a member:
+  raftlookupd [flags]               run a member; without --initial-cluster, a cluster of one
+  raftlookupd dev [flags]           run a test cluster on this machine
+
+For a cluster of three, run this on host1, and likewise for b on host2 and for c on host3:
+  raftlookupd --name=a --data-path=/var/lib/raftlookupd --broadcast-address=host1 \\
+    --initial-cluster=a=host1:4162,b=host2:4162,c=host3:4162
+
+Inspect the registry:
+  raftlookupd topics                list all topics
+  raftlookupd channels TOPIC        list a topic's channels
+  raftlookupd nodes                 list the connected nsqds
+  raftlookupd lookup TOPIC          show a topic's nsqds and channels
+  raftlookupd watch TOPIC           print each change to a topic's nsqds and channels
+  raftlookupd explain TOPIC         explain why an nsqd is listed or hidden
+  raftlookupd events                show what changed, when, and who caused it
+  raftlookupd idle                  list topics and channels that have no nsqd
+
+Change the registry:
+  raftlookupd topic VERB            create, delete, pin or unpin a topic
+  raftlookupd channel VERB          create, delete, pin or unpin a channel
+  raftlookupd tombstone TOPIC NSQD  temporarily hide an nsqd from lookups of a topic
+  raftlookupd apply FILE            declare topics and channels before their first message
+
+Operate a cluster:
+  raftlookupd status                show members, registry size and problems
+  raftlookupd health                check whether a member is ready
+  raftlookupd doctor                find out why consumers cannot reach nsqds
+  raftlookupd cluster VERB          list, add, remove or replace members
+  raftlookupd nsqds                 show or update the members that each nsqd uses
+  raftlookupd token NAME            generate an access token for --auth-file
+
+Back up, recover and migrate:
+  raftlookupd backup FILE           save a cluster's registry to a file
+  raftlookupd restore FILE          restore a backup into a new cluster
+  raftlookupd recover [flags]       inspect data paths, or recover from a lost quorum
+  raftlookupd import [flags]        copy topics and channels from running nsqlookupds
+  raftlookupd diff [flags]          compare running nsqlookupds with a cluster
+
+Other commands:
+  raftlookupd completion SHELL      print shell completions
+  raftlookupd man DIRECTORY         write man pages
+  raftlookupd help [command]        show this text, or the help for a command
+  raftlookupd version               show version information
+";
+
+/// The part of `--help` after the flags.
+const USAGE_CONCLUSION: &str = "\
+Each flag can also be set by an environment variable (--data-path: RAFTLOOKUPD_DATA_PATH) or
+a key in the config file (data_path). Flags take precedence over the environment, and the
+environment over the file.
+";
+
 /// Returns the text of `--help`.
 pub fn usage() -> String {
     let flags = declared_flags();
-    let flags_under = |heading| {
-        flags
-            .iter()
-            .filter(move |flag| flag.get_help_heading() == Some(heading))
+    let groups: String = flags
+        .chunk_by(|flag, next| flag.get_help_heading() == next.get_help_heading())
+        .filter_map(format_group)
+        .collect();
+    format!("{USAGE_INTRODUCTION}\n{groups}{USAGE_CONCLUSION}")
+}
+
+/// Formats flags that have the same heading. Flags without a heading are hidden.
+fn format_group(flags: &[Arg]) -> Option<String> {
+    let (heading, entries): (_, String) = match flags.first()?.get_help_heading()? {
+        NSQLOOKUPD_HEADING => (
+            "nsqlookupd's flags, with one dash or two",
+            flags.iter().map(format_go_style).collect(),
+        ),
+        heading => (heading, flags.iter().map(format_in_columns).collect()),
     };
-    let upstream: String = flags_under(NSQLOOKUPD_HEADING)
-        .map(format_go_style)
-        .collect();
-    let own: String = flags_under(RAFTLOOKUPD_HEADING)
-        .map(format_in_columns)
-        .collect();
-    format!(
-        "Usage of raftlookupd:\n\n\
-         Run a member:\n\
-         \x20 raftlookupd [flags]               run a member; without --initial-cluster, a cluster of one\n\
-         \x20 raftlookupd dev [flags]           run a test cluster on this machine\n\n\
-         Inspect the registry:\n\
-         \x20 raftlookupd topics                list all topics\n\
-         \x20 raftlookupd channels TOPIC        list a topic's channels\n\
-         \x20 raftlookupd nodes                 list the connected nsqds\n\
-         \x20 raftlookupd lookup TOPIC          show a topic's nsqds and channels\n\
-         \x20 raftlookupd watch TOPIC           print each change to a topic's nsqds and channels\n\
-         \x20 raftlookupd explain TOPIC         explain why an nsqd is listed or hidden\n\
-         \x20 raftlookupd events                show what changed, when, and who caused it\n\
-         \x20 raftlookupd idle                  list topics and channels that have no nsqd\n\n\
-         Change the registry:\n\
-         \x20 raftlookupd topic VERB            create, delete, pin or unpin a topic\n\
-         \x20 raftlookupd channel VERB          create, delete, pin or unpin a channel\n\
-         \x20 raftlookupd tombstone TOPIC NSQD  temporarily hide an nsqd from lookups of a topic\n\
-         \x20 raftlookupd apply FILE            declare topics and channels before their first message\n\n\
-         Operate a cluster:\n\
-         \x20 raftlookupd status                show members, registry size and problems\n\
-         \x20 raftlookupd health                check whether a member is ready\n\
-         \x20 raftlookupd doctor                find out why consumers cannot reach nsqds\n\
-         \x20 raftlookupd cluster VERB          list, add, remove or replace members\n\
-         \x20 raftlookupd nsqds                 show or update the members that each nsqd uses\n\
-         \x20 raftlookupd token NAME            generate an access token for --auth-file\n\n\
-         Back up, recover and migrate:\n\
-         \x20 raftlookupd backup FILE           save a cluster's registry to a file\n\
-         \x20 raftlookupd restore FILE          restore a backup into a new cluster\n\
-         \x20 raftlookupd recover [flags]       inspect data paths, or recover from a lost quorum\n\
-         \x20 raftlookupd import [flags]        copy topics and channels from running nsqlookupds\n\
-         \x20 raftlookupd diff [flags]          compare running nsqlookupds with a cluster\n\n\
-         Other commands:\n\
-         \x20 raftlookupd completion SHELL      print shell completions\n\
-         \x20 raftlookupd man DIRECTORY         write man pages\n\
-         \x20 raftlookupd help [command]        show this text, or the help for a command\n\
-         \x20 raftlookupd version               show version information\n\n\
-         nsqlookupd's flags, with one dash or two:\n{upstream}\n\
-         raftlookupd's own flags:\n{own}\n\
-         Each flag can also be set by an environment variable (--data-path: RAFTLOOKUPD_DATA_PATH) or\n\
-         a key in the config file (data_path). Flags take precedence over the environment, and the\n\
-         environment over the file.\n"
-    )
+    Some(format!("{heading}:\n{entries}\n"))
 }
 
 fn format_go_style(flag: &Arg) -> String {
@@ -317,6 +335,15 @@ mod tests {
             assert!(usage.contains(text), "{text:?} is not in {usage}");
         }
         assert!(!usage.contains("stdin"), "{usage}");
+    }
+
+    #[test]
+    fn each_heading_appears_once() {
+        let usage = usage();
+        for heading in declared_flags().iter().filter_map(Arg::get_help_heading) {
+            let lines = usage.lines().filter(|line| line.starts_with(heading));
+            assert_eq!(lines.count(), 1, "{heading}");
+        }
     }
 
     /// The timing has no declared defaults, since each of its two flags follows from the other.
