@@ -157,17 +157,19 @@ fn parse_command(args: Vec<OsString>) -> Result<CliAction> {
     match error.kind() {
         ErrorKind::DisplayHelp => Ok(CliAction::Print(error.to_string())),
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            let mut command = &Command::command();
-            for arg in &args {
-                command = command.find_subcommand(arg).unwrap_or(command);
-            }
-            let subcommands = subcommand_names(command).collect::<Vec<_>>().join(", ");
-            Err(Error::Usage(format!(
-                "a subcommand is missing; use one of {subcommands}"
-            )))
+            Err(subcommand_error("a subcommand is missing", &args))
         }
+        ErrorKind::InvalidSubcommand => Err(subcommand_error(&one_line_message(&error), &args)),
         _ => Err(Error::Usage(one_line_message(&error))),
     }
+}
+
+/// Reports a problem, together with the subcommands of the command that the arguments name.
+fn subcommand_error(problem: &str, args: &[OsString]) -> Error {
+    let tree = Command::command();
+    let command = args.first().and_then(|name| tree.find_subcommand(name));
+    let names: Vec<&str> = command.into_iter().flat_map(subcommand_names).collect();
+    Error::Usage(format!("{problem}; use one of {}", names.join(", ")))
 }
 
 /// Checks the flags that depend on each other's values.

@@ -43,6 +43,7 @@ pub(super) enum ClusterSubcommand {
     /// Checks that the cluster is healthy: it has a leader, and every member responds and is up to date
     Status,
     /// Lists the members
+    #[command(visible_alias = "list")]
     Members,
     /// Announces a new member, which may then join
     ///
@@ -518,6 +519,7 @@ mod tests {
         for line in [
             "members --endpoints a:1,b:2 --output json",
             "--endpoints a:1,b:2 --output=json members",
+            "list --endpoints a:1,b:2 --output json",
         ] {
             let cluster = parse_cluster(line).unwrap();
             let endpoints = cluster
@@ -542,7 +544,11 @@ mod tests {
     #[test]
     fn invalid_command_lines_are_rejected() {
         for (line, text) in [
-            ("join", "unrecognized subcommand 'join'"),
+            (
+                "join",
+                "unrecognized subcommand 'join'; use one of status, members, add, remove, replace, move, \
+                 transfer-leader",
+            ),
             (
                 "add d",
                 "the following required arguments were not provided: <ADDRESS>",
