@@ -48,6 +48,8 @@ Examples:
   raftlookupd apply topics.toml --dry-run
   raftlookupd apply topics.toml --prune --wait
   raftlookupd topics --output=declared > topics.toml
+JSON fields: set, dry_run, unchanged (a count), and three lists of {topic, channel}: declared, withdrawn and
+no_longer_declared.
 Exit status: 0 everything is declared, 2 the file or a flag is invalid, 3 no endpoint responds, 4 there is
 no quorum, 1 another failure. You can safely run the command again."
 )]

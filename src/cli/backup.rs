@@ -145,6 +145,9 @@ pub(super) struct BackupArgs {
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum BackupSubcommand {
     /// Shows the origin and contents of a backup
+    #[command(after_help = "\
+JSON fields: cluster_id, member, raftlookupd_version, taken_at, consistency, index, term, state_hash, bytes,
+topics, channels and producers.")]
     Inspect {
         /// The backup file, or - for standard input
         file: PathBuf,
@@ -158,6 +161,9 @@ pub(super) enum BackupSubcommand {
         file: PathBuf,
     },
     /// Prints a backup's topics, channels and nsqds as JSON
+    #[command(after_help = "\
+JSON fields: backup (as for backup inspect), topics [{topic, channels, producers}], and
+producers [{broadcast_address, hostname, tcp_port, http_port, version, remote_address}].")]
     Export {
         /// The backup file, or - for standard input
         file: PathBuf,

@@ -23,7 +23,7 @@ use crate::error::{CliError, FailureKind};
 use crate::net::address::{check_host_port, join_host_port};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
-pub(super) use status::status;
+pub(super) use status::{STATUS_HELP, status};
 
 /// Shows and changes the members of a cluster
 #[derive(Debug, Args)]
@@ -41,6 +41,7 @@ pub(super) struct ClusterCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum ClusterSubcommand {
     /// Checks that the cluster is healthy: it has a leader, and every member responds and is up to date
+    #[command(after_help = STATUS_HELP)]
     Status,
     /// Lists the members
     #[command(visible_alias = "list")]
@@ -71,6 +72,7 @@ pub(super) enum ClusterSubcommand {
     ///
     /// To reuse the name, the old member must be permanently down, for example because its machine or disk is lost. If
     /// you choose a new name, the old member may still be running. Start the new member as described for `cluster add`.
+    #[command(after_help = "JSON fields: id and name of the new member, and replaced {id, name}.")]
     Replace {
         /// Name or node id of the member to replace
         member: String,

@@ -30,7 +30,13 @@ use crate::text::durations::format_duration;
 /// --set-aside empties a data path for a member that has to start over. It moves the member's data into
 /// the folder set-aside-1, and leaves the files of other programs where they are.
 #[derive(Debug, Args)]
-#[command(verbatim_doc_comment)]
+#[command(
+    verbatim_doc_comment,
+    after_help = "\
+JSON fields: newest, and data_paths [{data_path, name, cluster_id, id, members [{id, name, peer_address, role}],
+last_index, last_term, vote_term, topics, channels, producers, last_change_at}].
+With --set-aside: data_paths [{data_path, set_aside}]."
+)]
 pub(super) struct RecoverCommand {
     /// The data path of a stopped member; may be repeated
     #[arg(long, required = true, value_name = "DIR")]

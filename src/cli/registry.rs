@@ -75,10 +75,7 @@ impl FromArgMatches for RegistryCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum RegistrySubcommand {
     /// Shows the members, their problems, and the size of the registry
-    #[command(after_help = "\
-Example:
-  raftlookupd status --endpoints=host1:4161,host2:4161
-Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.")]
+    #[command(after_help = cluster::STATUS_HELP)]
     Status,
     /// Shows the nsqds and channels of a topic, as consumers see them
     #[command(after_help = "\

@@ -12,6 +12,14 @@ use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_re
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 
+/// The end of the help of both commands.
+pub(in crate::cli) const STATUS_HELP: &str = "\
+Example:
+  raftlookupd status --endpoints=host1:4161,host2:4161
+JSON fields: those of /cluster/members, and healthy, complaints, warnings, failure_tolerance,
+pending_registrations (a count for each member that has some) and registry {topics, channels, producers}.
+Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.";
+
 /// Prints the members, the size of the registry, and the problems.
 pub(in crate::cli) async fn status(
     client: &ClusterClient,
