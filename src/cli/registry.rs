@@ -293,7 +293,7 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             let response = client
                 .get_with_params("/lookup", &[("topic", &topic)])
                 .await?;
-            print_response(output, &response, |body: Lookup| body.to_text(&topic))
+            print_response(output, &response, |body: Lookup| body.into_text(&topic))
         }
         RegistrySubcommand::Watch { topic } => watch(&client, output, &topic).await,
         RegistrySubcommand::Topics {
@@ -317,7 +317,7 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
         }
         RegistrySubcommand::Nodes => {
             let response = client.get("/nodes").await?;
-            print_response(output, &response, |body: Nodes| body.to_text())
+            print_response(output, &response, Nodes::<String>::into_text)
         }
         RegistrySubcommand::Explain {
             topic,
@@ -326,7 +326,7 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             let response = client
                 .get_with_params("/explain", &[("topic", &topic)])
                 .await?;
-            print_response(output, &response, |body: Explained| body.topic_text())
+            print_response(output, &response, Explained::into_topic_text)
         }
         RegistrySubcommand::Explain {
             topic,

@@ -83,6 +83,29 @@ fn without_a_quorum_responses_are_stale_and_nothing_is_changed() {
 }
 
 #[test]
+fn nsqds_are_shown_in_the_order_of_their_addresses() {
+    let cluster = Cluster::start(1, &[]);
+    let member = &cluster.members[0];
+    let _nsqds = ["zeta", "alpha", "mid"].map(|host| {
+        let mut nsqd = member.connect_nsqd(host);
+        nsqd.register_with_retry("orders", "billing");
+        nsqd
+    });
+    for args in [
+        &["nodes"][..],
+        &["lookup", "orders"],
+        &["explain", "orders"],
+    ] {
+        let stdout = run_cli(&[member.http_port], args).expect_code(0).stdout;
+        let words = stdout.split_whitespace();
+        let hosts: Vec<&str> = words
+            .filter_map(|word| word.strip_suffix(":4150"))
+            .collect();
+        assert_eq!(hosts, ["alpha", "mid", "zeta"], "{args:?}");
+    }
+}
+
+#[test]
 fn members_with_a_quorum_are_preferred() {
     let faulty = FaultyCluster::start(&[]);
     let members = &faulty.cluster.members;

@@ -58,7 +58,8 @@ impl PinnedNames {
 }
 
 impl Lookup {
-    pub(super) fn to_text(&self, topic: &str) -> String {
+    pub(super) fn into_text(mut self, topic: &str) -> String {
+        self.producers.sort_by_cached_key(Producer::sort_key);
         let channels = if self.channels.is_empty() {
             "none".into()
         } else {
@@ -76,7 +77,9 @@ impl Lookup {
 }
 
 impl Nodes {
-    pub(super) fn to_text(&self) -> String {
+    pub(super) fn into_text(mut self) -> String {
+        self.producers
+            .sort_by_cached_key(|node| node.producer.sort_key());
         let header = [
             "NSQD",
             "HTTP",
@@ -144,6 +147,11 @@ impl IdleNames {
 }
 
 impl Producer {
+    /// Tables are sorted by address. Responses are not, because their order tells consumers whom to dial first.
+    pub(in crate::cli) fn sort_key(&self) -> (String, i64) {
+        (self.broadcast_address.clone(), self.tcp_port)
+    }
+
     fn table_cells(&self) -> [String; 4] {
         [
             join_host_port(&self.broadcast_address, self.tcp_port),
@@ -164,7 +172,9 @@ impl ExplainedProducer {
 
 impl Explained {
     /// Formats the explanation of a topic, with a sentence about each of its producers.
-    pub(super) fn topic_text(&self) -> String {
+    pub(super) fn into_topic_text(mut self) -> String {
+        self.producers
+            .sort_by_cached_key(|nsqd| (nsqd.broadcast_address.clone(), nsqd.tcp_port));
         let producers = self
             .producers
             .iter()
