@@ -170,6 +170,7 @@ impl HttpInterface {
             Ok(request) => self.router.call(request).await,
             Err(error) => Ok(error.into_response()),
         };
+        let response = client_quirks::adapt_response(&method, &uri, accept.as_ref(), response);
         let (path, status) = (uri.path(), response.status().as_u16());
         let elapsed = started.elapsed();
         let waited = response.extensions().get();
@@ -181,7 +182,7 @@ impl HttpInterface {
             .record_request(path, status, processing_time);
         let is_debug = is_rate_limited || POLLED_PATHS.contains(&path);
         upstream::http_request(is_debug, &method, &uri, status, remote, elapsed);
-        client_quirks::adapt_response(&method, &uri, accept.as_ref(), response)
+        response
     }
 }
 

@@ -6,7 +6,7 @@
 //! | nsqadmin and other programs of NSQ | 403 | repeat the request over HTTPS, and show that this failed | 401 with the same body, which they show |
 //! | a browser that opens `/` | 404 | show JSON | a redirect to the web UI |
 //!
-//! These clients are recognized by `Accept`. The log and the metrics have the original status.
+//! These clients are recognized by `Accept`. The log and the metrics have the status that the client receives.
 
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};

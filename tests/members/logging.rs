@@ -221,6 +221,16 @@ fn a_closed_log_does_not_stop_a_member() {
 }
 
 #[test]
+fn a_request_is_logged_with_the_status_that_the_client_receives() {
+    let cluster = Cluster::start(1, &[]);
+    let member = &cluster.members[0];
+    let request = b"GET / HTTP/1.1\r\nHost: a\r\nAccept: text/html\r\n\r\n";
+    let mut browser = TcpStream::connect(("127.0.0.1", member.http_port)).unwrap();
+    browser.write_all(request).unwrap();
+    member.wait_for_log("302 GET / ");
+}
+
+#[test]
 fn an_unread_log_does_not_block_a_member() {
     let mut cluster = Cluster::start(1, &[]);
     let member = &mut cluster.members[0];
