@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - run: cargo install cargo-deny --locked
@@ -30,7 +30,7 @@ jobs:
     env:
       FUZZ_CORPUS: ${{ github.workspace }}/fuzz/corpus
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - run: cargo install cargo-fuzz --locked

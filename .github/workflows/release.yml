@@ -15,7 +15,7 @@ jobs:
   check-version:
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - run: deploy/release/check-version "$GITHUB_REF_NAME"
@@ -31,14 +31,14 @@ jobs:
     # Its libc is the oldest that the packages support.
     container: rust:1.89-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       # Newer versions may require a newer Rust, which would show only after the tag is public.
       - run: cargo install cargo-deb --locked --version 3.8.0
       - run: cargo install cargo-cyclonedx --locked --version 0.5.10
       - run: BUILT_FROM=$(echo "$GITHUB_SHA" | cut -c1-9) deploy/release/build dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: packages-${{ matrix.arch }}
           path: dist/*
@@ -58,7 +58,7 @@ jobs:
     env:
       IMAGE: ghcr.io/${{ github.repository }}:${{ github.ref_name }}-${{ matrix.arch }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - run: docker build --build-arg PROFILE=dist --build-arg COMMIT="${GITHUB_SHA:0:9}" --tag "${IMAGE,,}" .
@@ -80,14 +80,14 @@ jobs:
       IMAGE: ghcr.io/${{ github.repository }}
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           path: dist
           merge-multiple: true
-      - uses: actions/attest-build-provenance@v2
+      - uses: actions/attest-build-provenance@v3
         with:
           subject-path: dist/*
       - run: echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
