@@ -51,6 +51,9 @@ const ENDPOINT_CHECK_TTL: Duration = Duration::from_secs(1);
 /// Timeout for a response that the command can do without.
 const OPTIONAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Timeout for reading the state before a change. It allows for one endpoint that hangs.
+const EARLIER_STATE_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Longer than a member takes for a change.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -149,6 +152,19 @@ impl ClusterClient {
             interpret(&Method::GET, path, &response, decode_json)
         };
         self.with_failover(RequestKind::Read, read).await
+    }
+
+    /// Reads the current state, so that a command can report whether its change has had an effect. The command should
+    /// go on after an error, because a token may allow the change but not this read.
+    pub(super) async fn get_before_change<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<T, CliError> {
+        let params = [params, &[("consistency", "linearizable")]].concat();
+        let read = self.get_as(path, &params, MAX_RESPONSE_BYTES);
+        let read = tokio::time::timeout(EARLIER_STATE_TIMEOUT, read).await;
+        read.map_err(|error| CliError::new(FailureKind::Unreachable, error.to_string()))?
     }
 
     /// Reads the response of one endpoint, however stale.

@@ -166,23 +166,70 @@ pub(super) async fn run(cluster: ClusterCommand) -> Result<(), CliError> {
             replace(&client, output, &member, &replacement).await
         }
         ClusterSubcommand::Move { member, address } => {
-            let params = [("name", &*member), ("address", &*address)];
-            let response = client.post_idempotent("/cluster/move", &params).await?;
-            let text = format!("{}: new address {address}\n", member_label(&response));
-            print_result(output, &response, &text)?;
-            suggest_nsqds_update(&client, "update --replace").await;
-            Ok(())
+            move_member(&client, output, &member, &address).await
         }
         ClusterSubcommand::TransferLeader { to } => {
-            let params: Vec<_> = to.iter().map(|to| ("to", to.as_str())).collect();
-            let response = client.post("/cluster/transfer-leader", &params).await?;
-            print_result(
-                output,
-                &response,
-                &format!("{} is the leader\n", member_label(&response)),
-            )
+            transfer_leader(&client, output, to.as_deref()).await
         }
     }
+}
+
+/// The members before a change; empty if they cannot be read. A change that has no effect succeeds like any other.
+async fn members_before_change(client: &ClusterClient) -> Vec<Member> {
+    let members = client.get_before_change("/cluster/members", &[]).await;
+    members.map_or(Vec::new(), |members: Members| members.members)
+}
+
+/// Whether the member in the response to a change already had this address.
+fn had_address(before: &[Member], response: &Value, address: &str) -> bool {
+    let id = member_id(response);
+    before
+        .iter()
+        .any(|member| member.id == id && member.peer_address == address)
+}
+
+async fn move_member(
+    client: &ClusterClient,
+    output: OutputFormat,
+    member: &str,
+    address: &str,
+) -> Result<(), CliError> {
+    let before = members_before_change(client).await;
+    let params = [("name", member), ("address", address)];
+    let response = client.post_idempotent("/cluster/move", &params).await?;
+    let label = member_label(&response);
+    if had_address(&before, &response, address) {
+        print_note(&format!(
+            "{label} already has the address {address}, so nothing has changed"
+        ));
+        return print_result(output, &response, "");
+    }
+    print_result(
+        output,
+        &response,
+        &format!("{label}: new address {address}\n"),
+    )?;
+    suggest_nsqds_update(client, "update --replace").await;
+    Ok(())
+}
+
+async fn transfer_leader(
+    client: &ClusterClient,
+    output: OutputFormat,
+    to: Option<&str>,
+) -> Result<(), CliError> {
+    let before = members_before_change(client).await;
+    let params = to.map(|to| ("to", to));
+    let response = client
+        .post("/cluster/transfer-leader", params.as_slice())
+        .await?;
+    let (id, label) = (member_id(&response), member_label(&response));
+    if before.iter().any(|member| member.id == id && member.leader) {
+        print_note(&format!(
+            "{label} was already the leader, so nothing has changed"
+        ));
+    }
+    print_result(output, &response, &format!("{label} is the leader\n"))
 }
 
 async fn add(
@@ -221,8 +268,12 @@ async fn announce(
     name: &str,
     address: &str,
 ) -> Result<(Value, String), CliError> {
+    let before = members_before_change(client).await;
     let params = [("name", name), ("address", address)];
     let response = client.post_idempotent("/cluster/add", &params).await?;
+    if had_address(&before, &response, address) {
+        print_note(&format!("{name} was already announced with this address"));
+    }
     match start_instructions(client, name, address).await {
         Ok(instructions) => Ok((response, instructions)),
         Err(error) => Err(error.after_change(format!("{} was announced", member_label(&response)))),

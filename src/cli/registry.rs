@@ -5,9 +5,11 @@
 //! exit status says what happened.
 //!
 //! - `show` formats results as text. PURE.
+//! - `change` creates, deletes, pins and unpins names.
 //! - `events` prints and follows the history.
 //! - `watch` follows the changes of a topic.
 
+mod change;
 mod events;
 mod show;
 mod watch;
@@ -16,17 +18,17 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
-use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, PinnedNames, Topics};
+use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, Topics};
 use crate::cli::address::{Address, parse_nsqd_address};
 use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
-use crate::cli::output::{OutputFormat, print_note, print_result, print_text};
+use crate::cli::output::{OutputFormat, print_result, print_text};
 use crate::cli::{apply, cluster, migrate, parse_topic_or_channel};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::{format_duration, parse_duration_with_days};
+use change::Verb;
 use show::format_names;
 use watch::watch;
 
@@ -167,10 +169,10 @@ Examples:
         dry_run: Option<Duration>,
     },
     /// Creates, deletes or pins a topic
-    #[command(subcommand)]
+    #[command(subcommand, after_help = change::JSON_HELP)]
     Topic(TopicSubcommand),
     /// Creates, deletes or pins a channel
-    #[command(subcommand)]
+    #[command(subcommand, after_help = change::JSON_HELP)]
     Channel(ChannelSubcommand),
 }
 
@@ -354,23 +356,23 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             tombstone(&client, output, &topic, &node).await
         }
         RegistrySubcommand::Topic(subcommand) => {
-            let (path, past_tense, name) = match &subcommand {
-                TopicSubcommand::Create(name) => ("/topic/create", "created", name),
-                TopicSubcommand::Delete(name) => ("/topic/delete", "deleted", name),
-                TopicSubcommand::Pin(name) => ("/topic/pin", "pinned", name),
-                TopicSubcommand::Unpin(name) => ("/topic/unpin", "unpinned", name),
+            let (verb, name) = match &subcommand {
+                TopicSubcommand::Create(name) => (Verb::Create, name),
+                TopicSubcommand::Delete(name) => (Verb::Delete, name),
+                TopicSubcommand::Pin(name) => (Verb::Pin, name),
+                TopicSubcommand::Unpin(name) => (Verb::Unpin, name),
             };
-            change_name(&client, output, path, past_tense, &name.topic, None).await
+            change::run(&client, output, verb, &name.topic, None).await
         }
         RegistrySubcommand::Channel(subcommand) => {
-            let (path, past_tense, name) = match &subcommand {
-                ChannelSubcommand::Create(name) => ("/channel/create", "created", name),
-                ChannelSubcommand::Delete(name) => ("/channel/delete", "deleted", name),
-                ChannelSubcommand::Pin(name) => ("/channel/pin", "pinned", name),
-                ChannelSubcommand::Unpin(name) => ("/channel/unpin", "unpinned", name),
+            let (verb, name) = match &subcommand {
+                ChannelSubcommand::Create(name) => (Verb::Create, name),
+                ChannelSubcommand::Delete(name) => (Verb::Delete, name),
+                ChannelSubcommand::Pin(name) => (Verb::Pin, name),
+                ChannelSubcommand::Unpin(name) => (Verb::Unpin, name),
             };
             let (topic, channel) = (&name.topic_args.topic, &name.channel);
-            change_name(&client, output, path, past_tense, topic, Some(channel)).await
+            change::run(&client, output, verb, topic, Some(channel)).await
         }
     }
 }
@@ -417,56 +419,4 @@ async fn tombstone(
         .await
         .map_err(|error| error.after_change("the tombstone was set"))?;
     print_response(output, &response, |found: Explained| found.summary + "\n")
-}
-
-async fn change_name(
-    client: &ClusterClient,
-    output: OutputFormat,
-    path: &str,
-    past_tense: &str,
-    topic: &str,
-    channel: Option<&str>,
-) -> Result<(), CliError> {
-    let mut params = vec![("topic", topic)];
-    params.extend(channel.map(|channel| ("channel", channel)));
-    if path.ends_with("/pin") && (is_ephemeral(topic) || channel.is_some_and(is_ephemeral)) {
-        let reason =
-            "an #ephemeral name cannot be pinned, because it is removed with its last nsqd";
-        return Err(CliError::new(FailureKind::Refused, reason));
-    }
-    // A token may allow the change but not this read.
-    let pins: Option<PinnedNames> = if path.ends_with("/unpin") {
-        client
-            .get_with_params("/pinned", &[])
-            .await
-            .and_then(|pins| parse_response(&pins))
-            .ok()
-    } else {
-        None
-    };
-    // A second delete could remove what an nsqd has registered since, and a second unpin would find nothing to do.
-    if path.ends_with("/delete") || path.ends_with("/unpin") {
-        client.post(path, &params).await?;
-    } else {
-        client.post_idempotent(path, &params).await?;
-    }
-    let name = match channel {
-        None => format!("topic {topic}"),
-        Some(channel) => format!("channel {channel} of {topic}"),
-    };
-    let mut text = format!("{past_tense} {name}\n");
-    if let Some(pins) = pins {
-        if !pins.has_pin(topic, channel) {
-            print_note(&format!("{name} was not pinned, so nothing has changed"));
-            text.clear();
-        }
-        for line in pins.reasons_still_kept(topic, channel) {
-            print_note(&line);
-        }
-    }
-    print_result(
-        output,
-        &json!({ "topic": topic, "channel": channel }),
-        &text,
-    )
 }

@@ -102,6 +102,17 @@ fn cluster_commands_have_their_documented_exit_statuses() {
     wait_until("the others follow it", || {
         names[cluster.leader()] == transferee
     });
+
+    run_successfully(&all, &["add", "d", &free]);
+    let at_leader = [all[cluster.leader()]];
+    for repeated in [
+        &["transfer-leader", "--to", transferee][..],
+        &["move", "b", &taken],
+        &["add", "d", &free],
+    ] {
+        let output = run_cluster_command(&at_leader, repeated).expect_code(0);
+        assert!(output.stderr.contains(" already "), "{output:?}");
+    }
 }
 
 #[test]

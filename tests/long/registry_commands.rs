@@ -83,6 +83,38 @@ fn without_a_quorum_responses_are_stale_and_nothing_is_changed() {
 }
 
 #[test]
+fn commands_say_whether_they_changed_anything() {
+    let cluster = Cluster::start(1, &[]);
+    let run = |line: &str| {
+        let args: Vec<&str> = line.split(' ').collect();
+        run_cli(&[cluster.members[0].http_port], &args).expect_code(0)
+    };
+    for (line, first, second) in [
+        (
+            "topic create t",
+            "created topic t",
+            "topic t already exists",
+        ),
+        ("channel create t c", "created channel", "already exists"),
+        ("channel pin t c", "pinned channel", "is already pinned"),
+        ("topic pin t", "pinned topic t", "is already pinned"),
+        ("topic unpin t", "unpinned topic t", "was not pinned"),
+        ("channel unpin t c", "unpinned channel", "was not pinned"),
+        ("topic delete t", "deleted topic t", "t does not exist"),
+    ] {
+        let changed = run(line);
+        assert!(changed.stdout.starts_with(first), "{changed:?}");
+        let unchanged = run(line);
+        assert_eq!(unchanged.stdout, "", "{line}");
+        assert!(unchanged.stderr.contains(second), "{unchanged:?}");
+    }
+    for changed in [true, false] {
+        let result = run("topic create t --output=json").json();
+        assert_eq!(result["changed"], changed);
+    }
+}
+
+#[test]
 fn nsqds_are_shown_in_the_order_of_their_addresses() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
