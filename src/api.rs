@@ -8,7 +8,9 @@
 //! - A field that nsqlookupd or an earlier release does not send has `#[serde(default)]`, or is an `Option`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use raftlookupd_raft::health::PEER_SILENCE_TIMEOUT;
 #[cfg(test)]
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -641,4 +643,12 @@ pub struct StatusMember {
     pub feature_level: u32,
     /// Time since the member last replied to the responding member. `null` if it never has, or was never contacted.
     pub last_contact_ms: Option<u64>,
+}
+
+impl StatusMember {
+    /// Whether the member has replied to the responding member recently. A member does not reply to itself.
+    pub fn has_replied_recently(&self) -> bool {
+        self.last_contact_ms
+            .is_some_and(|ago| Duration::from_millis(ago) <= PEER_SILENCE_TIMEOUT)
+    }
 }

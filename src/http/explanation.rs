@@ -27,6 +27,9 @@ pub(super) struct ExplainContext {
     pub(super) local_member: MemberId,
     /// All members' names.
     pub(super) names: BTreeMap<MemberId, String>,
+    /// The members that are away although the registry cannot record it, because there is no quorum. Each has the time
+    /// of its last sign of life.
+    pub(super) unreachable: BTreeMap<MemberId, UnixMillis>,
     /// The cluster's time.
     pub(super) now: UnixMillis,
     /// Whether this member has too little disk space or memory to commit registrations.
@@ -40,6 +43,19 @@ impl ExplainContext {
             .get(&member)
             .cloned()
             .unwrap_or_else(|| format!("former member {member}"))
+    }
+
+    /// Since when the member of an attachment has been away; `None` if it is not.
+    fn away_since(&self, attachment: &ExplainedAttachment) -> Option<UnixMillis> {
+        let unrecorded = self.unreachable.get(&attachment.member).copied();
+        attachment.away_since.or(unrecorded)
+    }
+
+    /// Whether the connection is known to be open.
+    fn is_connected(&self, attachment: &ExplainedAttachment) -> bool {
+        !attachment.inherited
+            && attachment.vacant_since.is_none()
+            && self.away_since(attachment).is_none()
     }
 
     fn elapsed_ms(&self, at: UnixMillis) -> u64 {
@@ -201,7 +217,7 @@ fn explain_connection(
     since_last_ping: Option<Duration>,
     context: &ExplainContext,
 ) -> ExplainedConnection {
-    let id = attachment.member;
+    let (id, away_since) = (attachment.member, context.away_since(&attachment));
     ExplainedConnection {
         id,
         name: context.member_name(id),
@@ -212,7 +228,7 @@ fn explain_connection(
             .map(to_millis),
         inherited: attachment.inherited,
         disconnected_ms: attachment.vacant_since.map(|at| context.elapsed_ms(at)),
-        away_ms: attachment.away_since.map(|at| context.elapsed_ms(at)),
+        away_ms: away_since.map(|at| context.elapsed_ms(at)),
         hidden: attachment.hidden.map(|hidden| {
             let reason = match hidden {
                 HiddenReason::NotRegistered => "not_registered",
@@ -314,11 +330,7 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
             .filter(move |one| one.hidden == Some(hidden));
         join_member_names(hidden_attachments, context)
     };
-    clauses.extend(
-        members_hidden_by(HiddenReason::NotRegistered).map(|members| {
-            format!("is connected to {members}, but has not registered the topic there")
-        }),
-    );
+    clauses.extend(not_registered_clauses(attachments, context));
     if let Some(TopicLoss::Unregistered(at)) = explanation.loss {
         clauses.push(format!("unregistered the topic {} ago", ago(at)));
     }
@@ -335,16 +347,31 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
     clauses
 }
 
+/// The members at which the producer has not registered the topic.
+fn not_registered_clauses(
+    attachments: &[ExplainedAttachment],
+    context: &ExplainContext,
+) -> impl Iterator<Item = String> + use<> {
+    let (connected, absent): (Vec<_>, Vec<_>) = attachments
+        .iter()
+        .filter(|one| one.hidden == Some(HiddenReason::NotRegistered))
+        .partition(|one| context.is_connected(one));
+    let connected = join_member_names(connected.into_iter(), context).map(|members| {
+        format!("is connected to {members}, but has not registered the topic there")
+    });
+    let absent = join_member_names(absent.into_iter(), context).map(|members| {
+        format!("was connected to {members}, but had not registered the topic there")
+    });
+    connected.into_iter().chain(absent)
+}
+
 /// Where the producer is connected, followed by where it was connected as far as the cluster knows.
 fn connection_clauses(
     attachments: &[ExplainedAttachment],
     context: &ExplainContext,
 ) -> Vec<String> {
     let listing = || attachments.iter().filter(|one| one.hidden.is_none());
-    let is_here = |one: &&ExplainedAttachment| {
-        !one.inherited && one.away_since.is_none() && one.vacant_since.is_none()
-    };
-    let here = listing().filter(is_here);
+    let here = listing().filter(|one| context.is_connected(one));
     let here = join_member_names(here, context).map(|members| format!("is connected to {members}"));
     let absent = listing().filter_map(|one| {
         let name = context.member_name(one.member);
@@ -354,7 +381,7 @@ fn connection_clauses(
                 "disconnected from {name} {ago} ago, soon after {name} had restarted, and may return"
             ));
         }
-        match (one.away_since, one.inherited) {
+        match (context.away_since(one), one.inherited) {
             (Some(since), _) => {
                 let away = format_seconds(context.elapsed_ms(since));
                 Some(format!(
@@ -599,10 +626,12 @@ mod tests {
 
     #[track_caller]
     fn check_explanation(explanation: &ProducerExplanation, expected: &str) {
-        let names = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (id, name.to_string()));
+        let names =
+            [(1, "a"), (2, "b"), (3, "c"), (4, "d")].map(|(id, name)| (id, name.to_string()));
         let context = ExplainContext {
             local_member: 1,
             names: names.into(),
+            unreachable: [(4, 92_000)].into(),
             now: 100_000,
             is_read_only: false,
         };
@@ -647,6 +676,28 @@ mod tests {
             Some(88_000),
             "is listed for orders: it was connected to a before a restarted; it was connected to \
          b, which has been away for 20s; it disconnected from the other members 12s ago",
+        );
+    }
+
+    #[test]
+    fn no_connection_to_an_unreachable_member_is_claimed() {
+        check(
+            vec![attachment(1, None), attachment(4, None)],
+            None,
+            None,
+            "is listed for orders: it is connected to a; it was connected to d, which has been away for 8s",
+        );
+        let hidden = Some(HiddenReason::NotRegistered);
+        check(
+            vec![
+                attachment(1, hidden),
+                away(2, hidden),
+                attachment(4, hidden),
+            ],
+            None,
+            None,
+            "is not listed for orders: it is connected to a, but has not registered the topic there; it was \
+             connected to b and d, but had not registered the topic there",
         );
     }
 

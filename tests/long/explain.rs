@@ -51,3 +51,26 @@ fn a_producer_whose_member_is_down_is_explained() {
         assert_eq!(topic["producers"][0]["members"][0]["name"], "a", "{topic}");
     }
 }
+
+#[test]
+fn without_a_quorum_no_dead_member_counts_as_connected() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut at_a = cluster.members[0].connect_nsqd("h1");
+    let mut at_b = cluster.members[1].connect_nsqd("h1");
+    at_a.register_with_retry("orders", "billing");
+    at_b.register_with_retry("orders", "billing");
+    cluster.wait_ready();
+    for member in &mut cluster.members[1..] {
+        member.kill();
+    }
+    let port = [cluster.members[0].http_port];
+    let stdout_of = |args: &[&str]| run_cli(&port, args).expect_code(0).stdout;
+    let summary = "it is connected to a; it was connected to b, which has been away for ";
+    wait_until("b counts as away", || {
+        stdout_of(&["explain", "orders"]).contains(summary)
+    });
+    let table = stdout_of(&["explain", "orders", "h1:4150"]);
+    assert!(table.contains("before it became unreachable"), "{table}");
+    let listed = run_cli(&port, &["nsqds", "--output=json"]).json();
+    assert_eq!(listed["nsqds"][0]["members"], serde_json::json!(["a"]));
+}

@@ -54,7 +54,7 @@ fn the_ui_follows_the_cluster() {
         "No quorum.",
         "stale by",
         "h1:4150",
-        "last known to be connected",
+        "which has been away for",
     ]);
 
     browser.evaluate("location.hash = '#/'");

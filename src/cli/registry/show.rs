@@ -225,6 +225,8 @@ impl Explained {
         rows.extend(members.iter().map(|member| {
             let (connected, last_ping) = if member.inherited {
                 ("before its restart".into(), "-".into())
+            } else if member.away_ms.is_some() {
+                ("before it became unreachable".into(), "-".into())
             } else {
                 (
                     format_ago(member.connected_ms),
@@ -239,9 +241,7 @@ impl Explained {
                 member.hidden.clone().unwrap_or_else(|| "-".into()),
             ]
         }));
-        let is_ping_unknown =
-            |member: &&ExplainedConnection| last_ping_ms(member).is_none() && !member.inherited;
-        let footnote = if members.iter().any(is_ping_unknown) {
+        let footnote = if rows.iter().any(|[.., last_ping, _]| last_ping == "?") {
             "?: unknown, because that member does not respond or is not in --endpoints\n"
         } else {
             ""

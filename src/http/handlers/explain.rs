@@ -1,7 +1,6 @@
 //! Serves GET /explain (why a topic lists a producer, or does not), /events (what changed, when, and who caused it),
 //! and /idle (the topics and channels without nsqds, and when they expire).
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -13,7 +12,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use crate::api::{
     Explained, ExplainedProducer, ExplainedTopic, History, HistoryEvent, IdleName, IdleNames,
-    PinnedName,
+    PinnedName, StatusMember,
 };
 use crate::http::SharedState;
 use crate::http::connection::client::ClientSocket;
@@ -145,15 +144,24 @@ fn not_found(node: &NodeHandle, topic: &str, context: &ExplainContext) -> HttpEr
 }
 
 pub(super) fn explain_context(node: &NodeHandle, query_context: QueryContext) -> ExplainContext {
-    let names: BTreeMap<_, _> = node
-        .status()
-        .members
-        .into_iter()
-        .map(|member| (member.id, member.name))
+    let status = node.status();
+    let members = Vec::from_iter(status.members.into_iter().map(StatusMember::from));
+    // With a quorum, the registry has the leader's verdict, which is the same at all members.
+    let unreachable = members
+        .iter()
+        .filter(|member| status.leader.is_none() && member.id != status.id)
+        .filter(|member| !member.has_replied_recently())
+        .map(|member| {
+            let ago = member.last_contact_ms;
+            let ago = ago.unwrap_or_else(|| to_millis(node.staleness()));
+            (member.id, query_context.now.saturating_sub(ago))
+        })
         .collect();
+    let names = members.into_iter().map(|member| (member.id, member.name));
     ExplainContext {
-        local_member: node.member_id(),
-        names,
+        local_member: status.id,
+        names: names.collect(),
+        unreachable,
         now: query_context.now,
         is_read_only: node.is_read_only(),
     }

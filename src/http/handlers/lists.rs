@@ -112,6 +112,7 @@ pub(in crate::http) async fn nsqds(
             // The member may not have an id yet.
             local_member: 0,
             names: [(0, name)].into(),
+            unreachable: [].into(),
             now: query_context.now,
             is_read_only: false,
         };
@@ -142,12 +143,17 @@ async fn serve_nsqds<S: RegistrySource + Clone + Send + Sync + 'static>(
         PoolKind::Registry,
         Some(PendingScope::Connections),
         move |node, pending, writer, query_context| {
+            let mut context = explain_context(node, query_context);
+            // The response names only the members that the context names.
+            context
+                .names
+                .retain(|id, _| !context.unreachable.contains_key(id));
             listing::write_nsqds(
                 node,
                 pending,
                 PageSizes::default(),
                 query_context,
-                &explain_context(node, query_context),
+                &context,
                 connections,
                 writer,
             )?;

@@ -258,13 +258,11 @@ function memberCard(member, { health, status, healthError }) {
 }
 
 /** The names of the members that an nsqd is connected to. */
-function memberTags(names, state) {
+function memberTags(names) {
   if (!names) {
     return "…";
   }
-  const unreachable = unreachableMembers(state);
-  const memberTag = (name) => (unreachable.includes(name) ? tag("warning", `${name} (unreachable)`) : tag("neutral", name));
-  return names.length > 0 ? names.toSorted(compareText).map((name) => [memberTag(name), " "]) : tag("warning", "none");
+  return names.length > 0 ? names.toSorted(compareText).map((name) => [tag("neutral", name), " "]) : tag("warning", "none");
 }
 
 // Topics
@@ -419,19 +417,12 @@ function memberNames(producer) {
   return producer.members.filter(isConnected).map((member) => member.name);
 }
 
-/** Why an nsqd is listed or hidden. Without a quorum, the registry cannot record that a member has become unreachable. */
-function producerSummary(producer, state) {
-  const unreachable = unreachableMembers(state);
-  const isOutdated = memberNames(producer).some((name) => unreachable.includes(name));
-  return isOutdated ? producer.summary.replace("it is connected to", "it was last known to be connected to") : producer.summary;
-}
-
 /** The nsqds of a topic, with the reason why each is listed or hidden. */
 function producerTable(state) {
   const { producers, summary, topic: { name, former_producers: former, deleted_channels: deleted } } = state.explanation;
   // The summary starts by naming the nsqd and the topic, which the table already shows.
   const reason = (producer) => link(route("explain", name, address(producer)),
-    producerSummary(producer, state).split(` for ${name}: `)[1] ?? producer.summary);
+    producer.summary.split(` for ${name}: `)[1] ?? producer.summary);
   const departure = ({ unregistered_ms: unregistered, disconnected_ms: disconnected }) => (
     unregistered === null ? `disconnected ${ago(disconnected)}` : `unregistered the topic ${ago(unregistered)}`);
   return h("div", {},
@@ -458,7 +449,7 @@ function producerTable(state) {
           sortKey: (producer) => Number(producer.listed),
         },
         { label: "Reason", cell: reason },
-        { label: "Members", cell: (producer) => memberTags(memberNames(producer), state) },
+        { label: "Members", cell: (producer) => memberTags(memberNames(producer)) },
       ],
     }),
     former.length > 0 && muted("Former nsqds: ", former.map((entry) => `${entry.producer} (${departure(entry)})`).join(", ")),
@@ -482,8 +473,7 @@ export function nsqds(state) {
   }
   const nsqdOf = nsqdLookup(state);
   const membersOf = (node) => nsqdOf(node)?.members;
-  const unreachable = unreachableMembers(state);
-  const reachableCount = (node) => membersOf(node)?.filter((name) => !unreachable.includes(name)).length;
+  const memberCount = (node) => membersOf(node)?.length;
   const tombstones = (node) => node.tombstones.filter(Boolean).length;
   return [
     h("h1", {}, "nsqds"),
@@ -497,12 +487,12 @@ export function nsqds(state) {
       states: {
         pending: (node) => nsqdOf(node)?.pending,
         "with tombstones": (node) => tombstones(node) > 0,
-        "with fewer than 2 members": (node) => reachableCount(node) < 2,
+        "with fewer than 2 members": (node) => memberCount(node) < 2,
       },
       columns: [
         { label: "nsqd", cell: (node) => [nsqdLink(address(node)), pendingTag(nsqdOf(node)?.pending)], sortKey: address },
         { label: "Hostname", cell: (node) => node.hostname, sortKey: (node) => node.hostname },
-        { label: "Members", cell: (node) => memberTags(membersOf(node), state), sortKey: (node) => reachableCount(node) ?? 0 },
+        { label: "Members", cell: (node) => memberTags(membersOf(node)), sortKey: (node) => memberCount(node) ?? 0 },
         { label: "Version", cell: (node) => node.version, sortKey: (node) => node.version },
         { label: "HTTP port", cell: (node) => statsLink(node.broadcast_address, node.http_port) },
         { label: "Topics", numeric: true, cell: (node) => number(node.topics.length), sortKey: (node) => node.topics.length },
@@ -531,7 +521,7 @@ export function nsqd(state) {
     h("div", {}, pending && banner("warning", "Some registrations of this nsqd are not committed yet, so other members may not list them.")),
     h("dl", { class: "details" },
       field("Hostname", node.hostname),
-      field("Members", memberTags(members, state)),
+      field("Members", memberTags(members)),
       field("Version", node.version),
       field("HTTP address", statsLink(node.broadcast_address, node.http_port, `${node.broadcast_address}:${node.http_port}`)),
       field("Topics", number(node.topics.length))),
@@ -671,7 +661,7 @@ export function explain(state) {
   }
   return [
     heading,
-    banner(producer.listed && !producer.pending ? "good" : "warning", `${producerSummary(producer, state)}.`),
+    banner(producer.listed && !producer.pending ? "good" : "warning", `${producer.summary}.`),
     connectionTable(producer.members, state),
   ];
 }
@@ -685,10 +675,8 @@ const HIDDEN_REASONS = {
 
 function connectionTable(connections, state) {
   const { topicName, nsqdAddress, status } = state;
-  const unreachable = unreachableMembers(state);
-  const stateTag = ({ name, hidden }) => {
-    // Without a quorum, the registry cannot record that a member is away.
-    const problem = hidden ?? (unreachable.includes(name) && "member_away");
+  const stateTag = ({ hidden, away_ms: awayMs }) => {
+    const problem = hidden ?? (awayMs !== null && "member_away");
     return problem ? tag("warning", HIDDEN_REASONS[problem] ?? problem) : tag("good", "active");
   };
   const lastPing = ({ id, name, inherited, heard_ms: heardMs }) => {
