@@ -136,14 +136,7 @@ pub(super) async fn run(cluster: ClusterCommand) -> Result<(), CliError> {
     let output = cluster.client_args.output;
     match cluster.subcommand {
         ClusterSubcommand::Status => status(&client, output).await,
-        ClusterSubcommand::Members => {
-            let body = client.get("/cluster/members").await?;
-            let members = Members::parse(&body)?;
-            if members.leader.is_none() {
-                print_note("there is no leader with a quorum: showing one member's local view");
-            }
-            print_result(output, &body, &members.to_table())
-        }
+        ClusterSubcommand::Members => status::list_members(&client, output).await,
         ClusterSubcommand::Add {
             name,
             address,

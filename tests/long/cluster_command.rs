@@ -136,6 +136,12 @@ fn without_a_quorum_nothing_is_changed() {
         Some(0),
         "what is known here"
     );
+    wait_until("the table shows who is down", || {
+        let table = run_successfully(&all, &["list"]);
+        let rows = table.lines().skip(1);
+        let states = rows.filter_map(|row| row.split_whitespace().nth(4));
+        states.eq(["up", "unreachable", "unreachable"])
+    });
 }
 
 #[test]

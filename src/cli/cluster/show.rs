@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlookupd_raft::health::{MemberHealth, PEER_SILENCE_TIMEOUT, Role, human_duration};
 use serde_json::Value;
 
-use crate::api::{Member, Members};
+use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
 use crate::cli::client::parse_response;
 use crate::cli::output::{format_table, shell_quote};
 use crate::error::CliError;
@@ -21,6 +21,27 @@ impl Member {
     pub(in crate::cli) fn has_recent_contact(&self) -> bool {
         self.heard_ms
             .is_some_and(|ago| Duration::from_millis(ago) <= PEER_SILENCE_TIMEOUT)
+    }
+
+    /// The problem of the member, as seen by the leader.
+    fn problem(&self) -> Option<String> {
+        let health = MemberHealth {
+            id: self.id,
+            name: self.name.clone(),
+            address: self.peer_address.clone(),
+            is_reachable: false,
+            refusal: None,
+            role: match &*self.role {
+                "announced" => Role::Announced,
+                "learner" => Role::Learner,
+                _ => Role::Voter,
+            },
+            lag: self.lag,
+            since_last_ack: self.heard_ms.map(Duration::from_millis),
+            version: None,
+            feature_level: 0,
+        };
+        health.problem()
     }
 }
 
@@ -78,61 +99,95 @@ impl Members {
 
     /// Lists the problems that the leader knows of.
     pub(super) fn problems(&self) -> Vec<String> {
-        let members = self.members.iter().map(|member| MemberHealth {
-            id: member.id,
-            name: member.name.clone(),
-            address: member.peer_address.clone(),
-            is_reachable: false,
-            refusal: None,
-            role: match &*member.role {
-                "announced" => Role::Announced,
-                "learner" => Role::Learner,
-                _ => Role::Voter,
-            },
-            lag: member.lag,
-            since_last_ack: member.heard_ms.map(Duration::from_millis),
-            version: None,
-            feature_level: 0,
-        });
-        members.filter_map(|member| member.problem()).collect()
+        self.members.iter().filter_map(Member::problem).collect()
     }
 
-    pub(super) fn to_table(&self) -> String {
-        let mut rows = vec![
-            [
-                "ID", "NAME", "ADDRESS", "ROLE", "BEHIND", "HEARD", "VERSION", "LEVEL",
-            ]
-            .map(String::from),
+    pub(super) fn to_table(&self, view: &LocalView) -> String {
+        let header = [
+            "ID", "NAME", "ADDRESS", "ROLE", "STATE", "BEHIND", "HEARD", "VERSION",
         ];
+        let mut rows = vec![header.map(String::from)];
         rows.extend(self.members.iter().map(|member| {
             let role = if member.leader {
-                "leader".into()
+                "leader"
             } else {
-                member.role.clone()
+                &member.role
             };
             let dash = || "-".to_string();
+            // A single member does not listen for peers.
+            let address = match split_host_port(&member.peer_address) {
+                Ok((_, "0")) => dash(),
+                _ => member.peer_address.clone(),
+            };
+            let heard_ms = member
+                .heard_ms
+                .or_else(|| view.contact(member)?.last_contact_ms);
             [
                 member.id.to_string(),
                 member.name.clone(),
-                member.peer_address.clone(),
-                role,
+                address,
+                role.into(),
+                self.state_of(member, view).into(),
                 member.lag.map_or_else(dash, |lag| lag.to_string()),
-                member.heard_ms.map_or_else(dash, |ms| {
+                heard_ms.map_or_else(dash, |ms| {
                     format!("{} ago", human_duration(Duration::from_millis(ms)))
                 }),
                 member.version.clone().unwrap_or_else(dash),
-                format_level(member.feature_level),
             ]
         }));
         format_table(&rows)
     }
+
+    /// The state of a member, in one word. The problems of the cluster have the details.
+    fn state_of(&self, member: &Member, view: &LocalView) -> &'static str {
+        let responds = member.id == view.own_id
+            || member.has_recent_contact()
+            || view
+                .contact(member)
+                .is_some_and(StatusMember::has_replied_recently);
+        // Only the leader knows how far the members are.
+        let has_progress = self.members.iter().any(|member| member.heard_ms.is_some());
+        if member.role == "announced" {
+            "not-joined"
+        } else if !responds {
+            "unreachable"
+        } else if view.alarms.iter().any(|alarm| alarm.member == member.name) {
+            "alarm"
+        } else if has_progress && member.problem().is_some() {
+            "behind"
+        } else {
+            "up"
+        }
+    }
+
+    /// A line with the cluster's feature level, if the levels of the members are known to differ.
+    pub(super) fn feature_level_line(&self) -> Option<String> {
+        let levels = self.members.iter().map(|member| member.feature_level);
+        let known = levels.filter(|level| *level > 0);
+        let (lowest, highest) = (known.clone().min()?, known.max()?);
+        (lowest < highest)
+            .then(|| format!("feature level: {lowest}, although some members support {highest}\n"))
+    }
 }
 
-/// Formats a feature level, if known.
-pub(super) fn format_level(level: u32) -> String {
-    match level {
-        0 => "-".into(),
-        level => level.to_string(),
+/// What the responding member knows by itself, even without a leader.
+pub(super) struct LocalView<'a> {
+    own_id: u64,
+    contacts: &'a [StatusMember],
+    alarms: &'a [MemberAlarm],
+}
+
+impl<'a> LocalView<'a> {
+    pub(super) fn new(status: &'a ClusterStatus, health: &'a ClusterHealth) -> Self {
+        LocalView {
+            own_id: status.id,
+            contacts: &status.members,
+            alarms: &health.alarms,
+        }
+    }
+
+    fn contact(&self, member: &Member) -> Option<&StatusMember> {
+        self.contacts.iter().find(|known| known.id == member.id)
     }
 }
 
@@ -165,18 +220,77 @@ pub(super) mod tests {
         }
     }
 
+    /// The table at member 1, which has had these contacts. The member `full` has an alarm.
+    fn table(members: &Members, contacts_ms: &[(u64, u64)]) -> String {
+        let contacts = contacts_ms.iter().map(|&(id, ago)| StatusMember {
+            id,
+            name: String::new(),
+            peer_address: String::new(),
+            voter: true,
+            joined: true,
+            version: None,
+            feature_level: 0,
+            last_contact_ms: Some(ago),
+        });
+        members.to_table(&LocalView {
+            own_id: 1,
+            contacts: &contacts.collect::<Vec<_>>(),
+            alarms: &[MemberAlarm {
+                member: "full".into(),
+                kind: "no_space".into(),
+                summary: String::new(),
+            }],
+        })
+    }
+
     #[test]
-    fn members_are_shown_as_a_table() {
-        let table = members("a leader 0, bb voter 12, c announced").to_table();
+    fn members_are_shown_with_their_states() {
+        let members = members(
+            "a leader 0, b voter 12, c announced, d voter 12000, e learner 1, full voter 12000",
+        );
         assert_eq!(
-            table,
+            table(&members, &[(6, 100)]),
             "\
-ID  NAME  ADDRESS  ROLE       BEHIND  HEARD      VERSION  LEVEL
-1   a     a:4162   leader     0       0 ms ago   0.1.0    1
-2   bb    bb:4162  voter      0       12 ms ago  0.1.0    1
-3   c     c:4162   announced  -       -          -        -
+ID  NAME  ADDRESS    ROLE       STATE        BEHIND  HEARD      VERSION
+1   a     a:4162     leader     up           0       0 ms ago   0.1.0
+2   b     b:4162     voter      up           0       12 ms ago  0.1.0
+3   c     c:4162     announced  not-joined   -       -          -
+4   d     d:4162     voter      unreachable  0       12 s ago   0.1.0
+5   e     e:4162     learner    behind       0       1 ms ago   0.1.0
+6   full  full:4162  voter      alarm        0       12 s ago   0.1.0
 "
         );
+    }
+
+    #[test]
+    fn without_a_leader_the_states_follow_from_local_contacts() {
+        let members = members("a voter, b voter, c voter, d learner");
+        assert_eq!(
+            table(&members, &[(2, 150_000), (4, 100)]),
+            "\
+ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
+1   a     a:4162   voter    up           0       -              -
+2   b     b:4162   voter    unreachable  0       2 minutes ago  -
+3   c     c:4162   voter    unreachable  0       -              -
+4   d     d:4162   learner  up           0       100 ms ago     -
+"
+        );
+    }
+
+    #[test]
+    fn a_member_without_a_peer_port_has_no_address() {
+        let mut members = members("a leader 0");
+        members.members[0].peer_address = "127.0.0.1:0".into();
+        assert!(table(&members, &[]).contains("\n1   a     -        leader"));
+    }
+
+    #[test]
+    fn the_feature_level_is_shown_only_if_the_members_differ() {
+        let mut members = members("a leader 0, b voter 0, c announced");
+        assert_eq!(members.feature_level_line(), None);
+        members.members[1].feature_level = 2;
+        let line = "feature level: 1, although some members support 2\n";
+        assert_eq!(members.feature_level_line().unwrap(), line);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Runs `raftlookupd status` and `raftlookupd cluster status`: prints the state of a cluster on one screen.
+//! Runs `raftlookupd status`, `cluster status` and `cluster members`: prints the state of a cluster on one screen.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,17 @@ use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Members};
 use crate::cli::client::{ClusterClient, parse_response};
-use crate::cli::cluster::show::format_level;
-use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_result};
+use crate::cli::cluster::show::LocalView;
+use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 
-/// The end of the help of both commands.
+/// The end of the help of `status` and `cluster status`.
 pub(in crate::cli) const STATUS_HELP: &str = "\
 Example:
   raftlookupd status --endpoints=host1:4161,host2:4161
+STATE: up, unreachable, behind (it responds, but has not caught up), alarm (it reports a problem of its own)
+or not-joined.
 JSON fields: those of /cluster/members, and healthy, complaints, warnings, failure_tolerance,
 pending_registrations (a count for each member that has some) and registry {topics, channels, producers}.
 Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.";
@@ -27,8 +29,8 @@ pub(in crate::cli) async fn status(
 ) -> Result<(), CliError> {
     let mut response = client.get("/cluster/members").await?;
     let members = Members::parse(&response)?;
-    let health: ClusterHealth = parse_response(&client.get("/cluster/health").await?)?;
-    let cluster_status: ClusterStatus = parse_response(&client.get("/cluster/status").await?)?;
+    let (cluster_status, health) = fetch_status_and_health(client).await?;
+    let table = members.to_table(&LocalView::new(&cluster_status, &health));
     let mut problems = health.complaints;
     // A distant leader does not respond within the timeout of a probe.
     if let Some(position) = problems
@@ -74,7 +76,7 @@ pub(in crate::cli) async fn status(
         fields.insert("registry".into(), totals);
     }
     let tolerance = health.failure_tolerance;
-    let mut details = String::new();
+    let mut details = members.feature_level_line().unwrap_or_default();
     for warning in &warnings {
         details += &format!("warning: {}\n", escape(warning));
     }
@@ -85,16 +87,13 @@ pub(in crate::cli) async fn status(
         );
     }
     let text = format!(
-        "{}\nregistry: {}\nfailure tolerance: {}\n\
-         feature level: {}\n{details}{}\n",
-        members.to_table(),
+        "{table}\nregistry: {}\nfailure tolerance: {}\n{details}{}\n",
         format_registry_size(
             cluster_status.topics,
             cluster_status.channels,
             cluster_status.producers
         ),
         tolerance.map_or_else(|| "-".into(), |members| members.to_string()),
-        format_level(members.feature_level),
         if is_healthy {
             "healthy".into()
         } else {
@@ -113,6 +112,29 @@ pub(in crate::cli) async fn status(
         (false, true) => unhealthy(FailureKind::Other),
         (false, false) => unhealthy(FailureKind::NoQuorum),
     }
+}
+
+/// Prints only the members.
+pub(super) async fn list_members(
+    client: &ClusterClient,
+    output: OutputFormat,
+) -> Result<(), CliError> {
+    let response = client.get("/cluster/members").await?;
+    let members = Members::parse(&response)?;
+    if members.leader.is_none() {
+        print_note("there is no leader with a quorum: showing one member's local view");
+    }
+    let (cluster_status, health) = fetch_status_and_health(client).await?;
+    let table = members.to_table(&LocalView::new(&cluster_status, &health));
+    print_result(output, &response, &table)
+}
+
+async fn fetch_status_and_health(
+    client: &ClusterClient,
+) -> Result<(ClusterStatus, ClusterHealth), CliError> {
+    let health = parse_response(&client.get("/cluster/health").await?)?;
+    let status = parse_response(&client.get("/cluster/status").await?)?;
+    Ok((status, health))
 }
 
 /// Puts the reason for a problem, or what to do about it, on a line of its own.
