@@ -130,7 +130,7 @@ groups:
           runbook: docs/monitoring.md#raftlookupdslowcommits
 
       - alert: RaftlookupdWritesSlow
-        expr: nsqlookup_writes_slow == 1
+        expr: max without (type) (nsqlookup_alarm{type="writes_slow"}) == 1
         for: 30s
         labels:
           severity: critical
@@ -157,7 +157,7 @@ groups:
           runbook: docs/monitoring.md#raftlookupddisklow
 
       - alert: RaftlookupdReadOnly
-        expr: nsqlookup_read_only == 1
+        expr: max without (type) (nsqlookup_alarm{type=~"no_space|no_memory"}) == 1
         for: 30s
         labels:
           severity: critical
@@ -245,6 +245,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use a changed file, and would not start again"
           runbook: docs/monitoring.md#raftlookupdfileunusable
+
+      # Every alarm makes the cluster unhealthy. This rule covers those without a rule of their own, such as
+      # name_unresolved, and the alarms of later releases.
+      - alert: RaftlookupdAlarm
+        expr: |
+          nsqlookup_alarm{
+            type!~"no_space|no_memory|disk_hangs|reads_fail|writes_fail|writes_slow",
+            type!~"state_differs|settings_differ|forked|rolled_back|backups_fail|file_unusable"
+          } == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has raised the alarm {{ $labels.type }}: run raftlookupd status"
+          runbook: docs/monitoring.md#raftlookupdalarm
 
       - alert: RaftlookupdBackupOld
         expr: |

@@ -261,9 +261,9 @@ tests:
   - interval: 30s
     name: RaftlookupdWritesSlow
     input_series:
-      - series: 'nsqlookup_writes_slow{job="raftlookupd",instance="a:4161"}'
+      - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="writes_slow"}'
         values: '0x4 1x10'
-      - series: 'nsqlookup_writes_slow{job="raftlookupd",instance="b:4161"}'
+      - series: 'nsqlookup_alarm{job="raftlookupd",instance="b:4161",type="writes_slow"}'
         values: '0x4 1 0x9'
     alert_rule_test:
       - eval_time: 2m
@@ -324,7 +324,7 @@ tests:
   - interval: 30s
     name: RaftlookupdReadOnly
     input_series:
-      - series: 'nsqlookup_read_only{job="raftlookupd",instance="a:4161"}'
+      - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="no_space"}'
         values: '0x4 1x10'
     alert_rule_test:
       - eval_time: 2m
@@ -620,3 +620,24 @@ tests:
             exp_annotations:
               summary: "a:4161 cannot use a changed file, and would not start again"
               runbook: docs/monitoring.md#raftlookupdfileunusable
+
+  - interval: 30s
+    name: RaftlookupdAlarm
+    input_series:
+      - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="name_unresolved"}'
+        values: '0x4 1x20'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RaftlookupdAlarm
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: RaftlookupdAlarm
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+              instance: a:4161
+              type: name_unresolved
+            exp_annotations:
+              summary: "a:4161 has raised the alarm name_unresolved: run raftlookupd status"
+              runbook: docs/monitoring.md#raftlookupdalarm

@@ -5,6 +5,9 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use raftlookupd_raft::health::Alarm;
+use serde_json::json;
+
 use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
@@ -160,6 +163,31 @@ fn each_alert_fires_when_it_should() {
             guide.contains(&format!("`{name}`")),
             "{name} is not explained"
         );
+    }
+}
+
+/// Each alarm makes the cluster unhealthy, so an operator who only watches Prometheus must learn of it.
+#[test]
+fn each_alarm_fires_exactly_one_alert() {
+    let tests = Alarm::KINDS.map(|kind| {
+        let alarm = format!(r#"nsqlookup_alarm{{job="raftlookupd",instance="a",type="{kind}"}}"#);
+        json!({
+            "name": kind,
+            "interval": "1m",
+            "input_series": [{ "series": alarm, "values": "1x15" }],
+            "promql_expr_test": [{
+                "expr": r#"count by (instance) (ALERTS{alertstate="firing",instance="a"})"#,
+                "eval_time": "15m",
+                "exp_samples": [{ "labels": r#"{instance="a"}"#, "value": 1 }],
+            }],
+        })
+    });
+    let rules = deploy_path("prometheus/alerts.yml");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let content = json!({ "rule_files": [rules], "tests": tests });
+    std::fs::write(file.path(), content.to_string()).unwrap();
+    if let Some(tested) = promtool(&["test", "rules", file.path().to_str().unwrap()], "") {
+        assert_passed(&tested);
     }
 }
 
