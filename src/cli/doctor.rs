@@ -35,17 +35,48 @@ use findings::{
     diagnose,
 };
 
-/// Finds out why consumers cannot reach nsqds, or why nsqds cannot reach members
-///
-/// Run it on the machine of a consumer or an nsqd. It queries each endpoint, and then connects to each listed nsqd, as
-/// a consumer would. Any client can register any address, so the doctor only asks each nsqd for its identity. It sends
-/// no token, follows no redirects, reads at most 64 KiB, and skips link-local and cloud metadata addresses.
-#[derive(Debug, Args)]
-#[command(after_help = "\
+/// The end of the command's help.
+const HELP: &str = "\
 Examples:
   raftlookupd doctor --endpoints=host1:4161,host2:4161,host3:4161
   raftlookupd doctor orders           check only the nsqds of this topic
-Exit status: 0 nothing is wrong, 1 a problem was found or the token was refused, 3 no endpoint responds.")]
+
+Each finding comes with advice, and ends with one of these kinds:
+  address-unknown    The name that an nsqd announces does not resolve on this machine.
+  address-unusable   An nsqd announces a loopback or link-local address, which other machines cannot use.
+  unreachable        An nsqd does not accept connections from this machine.
+  another-nsqd       Another nsqd responds at the announced address.
+  http-unreachable   An nsqd cannot be identified through its HTTP port.
+  one-address        Several nsqds may announce the same address.
+  one-member         An nsqd is connected to only one member.
+  no-member          An nsqd is still listed, but connected to no reachable member.
+  tombstoned         Tombstones hide all nsqds of a topic.
+  no-such-topic      The topic is unknown, or has no nsqd.
+  names-alike        Two names differ only in case.
+  member-silent      An endpoint does not respond.
+  members-unasked    Some members are missing from --endpoints.
+  members-differ     The endpoints belong to different clusters, or their registries differ.
+  lists-differ       The members were started with different values of --initial-cluster.
+  cluster            A member reports a problem of its cluster.
+  member-address     nsqds may be unable to fetch channels from the address that a member announces.
+  security-differs   A member has other tokens, allow-lists or TLS settings.
+  channels-refused   The members require a token for /channels, which nsqd cannot send.
+
+Any client can register any address, so the doctor only connects to an nsqd's TCP port, and requests /info
+from its HTTP port. It sends no token, follows no redirects, reads at most 64 KiB, and skips link-local and
+cloud metadata addresses. It checks 16 nsqds at a time, for at most one minute. Each nsqd logs the check as
+\"failed to read protocol version - EOF\", which is harmless.
+
+JSON fields: checked, warnings, and findings [{kind, about, problem, advice}].
+Exit status: 0 nothing is wrong, 1 a problem was found or the token was refused, 3 no endpoint responds.
+Warnings about certificates and clocks do not change it.";
+
+/// Finds out why consumers cannot reach nsqds, or why nsqds cannot reach members
+///
+/// Run it on the machine of a consumer or an nsqd, with all members in --endpoints. It queries each endpoint, and then
+/// connects to each listed nsqd, as a consumer would.
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
 pub(super) struct DoctorCommand {
     /// Only check the nsqds of this topic
     #[arg(value_parser = parse_topic_or_channel)]

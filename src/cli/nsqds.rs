@@ -73,6 +73,13 @@ enum NsqdsSubcommand {
     /// registered nsqd. If an nsqd does not register with a new member within 30 seconds, its previous list is
     /// restored. The change is lost when the nsqd restarts, so also add the members to the nsqd's configuration.
     #[command(after_help = "\
+By default, the command only adds members. The flags --replace and --members also drop addresses, and require
+every member to be running. An address is dropped only after the nsqd has connected to all members that it
+keeps, and is restored if one of those connections closes. Addresses whose target is uncertain are printed
+instead, so that you can remove them yourself: 0.0.0.0, a name with several addresses and, for an nsqd on
+another machine, a loopback address or a name that does not resolve.
+
+JSON fields: changes [{nsqd, added, dropped}] and skipped [{nsqd, reason}].
 Exit status: 0 done (without --yes: changes shown); 1 an nsqd could not be changed; 3 no endpoint responds;
 5 there is no such nsqd; 6 a member does not respond, so nothing can be dropped.")]
     Update(UpdateArgs),

@@ -1,26 +1,6 @@
 //! Evaluates the data that `raftlookupd doctor` has collected. PURE.
 //!
-//! | kind | observation |
-//! |---|---|
-//! | `member-silent` | an endpoint does not respond |
-//! | `members-unasked` | the cluster has more members than endpoints were given |
-//! | `members-differ` | endpoints belong to different clusters, or hold different data |
-//! | `lists-differ` | members were started with different `--initial-cluster` |
-//! | `cluster` | a member reports a problem of the cluster |
-//! | `security-differs` | a member has other tokens, allow-lists or TLS settings |
-//! | `channels-refused` | a new nsqd would not get the channels of its topics there |
-//! | `member-address` | nsqds cannot use the address that a member announces |
-//! | `tombstoned` | tombstones hide all nsqds of a topic |
-//! | `no-such-topic` | the topic is unknown, or lists no nsqd |
-//! | `names-alike` | topics or nsqds whose names differ only in case |
-//! | `address-unknown` | an nsqd's address cannot be resolved here |
-//! | `address-unusable` | other machines cannot use an nsqd's address |
-//! | `unreachable` | the address does not accept connections from here |
-//! | `another-nsqd` | another program, or another nsqd, responds at the address |
-//! | `http-unreachable` | the nsqd cannot be identified, since its HTTP port does not respond |
-//! | `one-address` | one address is announced from several machines, or over several connections to a member |
-//! | `one-member` | an nsqd is registered at a single member |
-//! | `no-member` | an nsqd is still listed, but connected to no member |
+//! The command's help lists the kinds of findings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -567,10 +547,12 @@ mod tests {
     fn finding_kinds(change: impl FnOnce(&mut Survey)) -> Vec<&'static str> {
         let mut survey = healthy_survey();
         change(&mut survey);
-        diagnose(&survey)
-            .iter()
-            .map(|findings| findings.kind)
-            .collect()
+        let kinds: Vec<_> = diagnose(&survey).iter().map(|one| one.kind).collect();
+        for kind in &kinds {
+            let entry = format!("\n  {kind} ");
+            assert!(crate::cli::doctor::HELP.contains(&entry), "{kind}");
+        }
+        kinds
     }
 
     fn kinds_for_probe(probe: ProbeResult) -> Vec<&'static str> {
