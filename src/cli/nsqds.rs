@@ -337,6 +337,8 @@ async fn usable_members(
                 usable.insert(member.name.clone(), address.clone());
                 continue;
             }
+            // Only a leader reports who responds.
+            (false, _) if response.leader.is_none() => "does not belong to a quorum",
             (false, _) => "does not respond",
             (true, None) => "has not reported its address for nsqds",
         };

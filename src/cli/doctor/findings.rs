@@ -450,8 +450,9 @@ fn check_nsqd(
     }
     if nsqd.members.as_ref().is_some_and(BTreeSet::is_empty) {
         let problem = "is still listed, but connected to no member".into();
-        let advice = "New topics of this nsqd are not listed. If a member has just restarted, wait half a minute. \
-                      Otherwise, check that the nsqd is running and that its --lookupd-tcp-address is correct.";
+        let advice = "New topics of this nsqd are not listed. Start any member that is down, and wait half a minute \
+                      after a member's restart. Otherwise, check that the nsqd is running and that its \
+                      --lookupd-tcp-address is correct.";
         add("no-member", problem, advice);
     }
     if let [member] = nsqd.members.iter().flatten().collect::<Vec<_>>()[..]
