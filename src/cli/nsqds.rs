@@ -108,13 +108,16 @@ pub(super) async fn run(nsqds: NsqdsCommand) -> Result<(), CliError> {
     match nsqds.subcommand {
         None => {
             let response = client.get("/nsqds").await?;
-            print_result(output, &response, &nsqd_table(&parse_response(&response)?))
+            print_result(output, &response, &nsqd_table(parse_response(&response)?))
         }
         Some(NsqdsSubcommand::Update(update)) => run_update(&client, output, update).await,
     }
 }
 
-fn nsqd_table(response: &api::Nsqds) -> String {
+fn nsqd_table(mut response: api::Nsqds) -> String {
+    response
+        .nsqds
+        .sort_by_cached_key(|nsqd| nsqd.producer.sort_key());
     let mut rows = vec![["NSQD", "VERSION", "MEMBERS"].map(String::from)];
     rows.extend(response.nsqds.iter().map(|nsqd| {
         let members = if nsqd.members.is_empty() {

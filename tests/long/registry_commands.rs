@@ -125,6 +125,7 @@ fn nsqds_are_shown_in_the_order_of_their_addresses() {
     });
     for args in [
         &["nodes"][..],
+        &["nsqds"],
         &["lookup", "orders"],
         &["explain", "orders"],
     ] {
