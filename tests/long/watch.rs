@@ -49,7 +49,7 @@ fn watchers_follow_a_topic_through_the_death_of_the_leader() {
         .map(|watcher| watcher.last_event_id.clone());
     assert_eq!(indexes[0], indexes[1], "they do not depend on the member");
     assert_eq!(poll.join().unwrap().json()["topics"][0], "orders");
-    assert_eq!(printed(), "+ producer h1:4150");
+    assert_eq!(printed(), "+ nsqd h1:4150");
 
     cluster.members[leader].kill();
     let [mut lost, mut follower, mut last] = watchers;
@@ -71,7 +71,7 @@ fn watchers_follow_a_topic_through_the_death_of_the_leader() {
     for watcher in [&mut follower, &mut last, &mut resumed, &mut fresh] {
         assert_eq!(watcher.wait_for_producers(&["h1", "h2"]), 1);
     }
-    assert_eq!(printed(), "+ producer h2:4150");
+    assert_eq!(printed(), "+ nsqd h2:4150");
     assert!(unrelated.has_no_event());
     let _ = command.kill();
     let _ = command.wait();

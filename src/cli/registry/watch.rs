@@ -192,7 +192,7 @@ impl TopicView {
         };
         let producers = found.producers.iter().map(|producer| {
             format!(
-                "producer {}",
+                "nsqd {}",
                 join_host_port(&producer.broadcast_address, producer.tcp_port)
             )
         });
@@ -256,15 +256,15 @@ mod tests {
         for (response, lines) in [
             (
                 lookup(&["h1"], &["billing"]),
-                vec!["+ channel billing", "+ producer h1:4150"],
+                vec!["+ channel billing", "+ nsqd h1:4150"],
             ),
             (
                 lookup(&["h2"], &["billing"]),
-                vec!["- producer h1:4150", "+ producer h2:4150"],
+                vec!["- nsqd h1:4150", "+ nsqd h2:4150"],
             ),
             (
                 json!({ "message": "TOPIC_NOT_FOUND" }),
-                vec!["- channel billing", "- producer h2:4150"],
+                vec!["- channel billing", "- nsqd h2:4150"],
             ),
         ] {
             assert_eq!(view.update(&response).unwrap(), lines);
