@@ -220,6 +220,25 @@ fn a_closed_log_does_not_stop_a_member() {
     }
 }
 
+/// The survivor is a follower, which keeps naming its dead leader.
+#[test]
+fn a_follower_logs_the_beginning_and_the_end_of_an_outage() {
+    let mut cluster = Cluster::start(3, &[]);
+    let follower = (cluster.leader() + 1) % 3;
+    cluster.members.rotate_left(follower);
+    let (survivor, others) = cluster.members.split_first_mut().unwrap();
+    let count = |text| survivor.log().matches(text).count();
+    // A slow start can count as an outage, too.
+    let (lost, regained) = ("WARNING: quorum lost", "the outage is over duration=");
+    wait_until("there is no outage", || count(lost) == count(regained));
+    let before = count(lost);
+
+    others.iter_mut().for_each(Member::kill);
+    wait_until("the beginning is logged", || count(lost) > before);
+    others[0].start();
+    wait_until("the end is logged", || count(regained) > before);
+}
+
 #[test]
 fn a_request_is_logged_with_the_status_that_the_client_receives() {
     let cluster = Cluster::start(1, &[]);

@@ -11,12 +11,54 @@ use crate::cluster_state::view::ClusterView;
 use crate::error::{FatalError, FatalSender, root_cause};
 use crate::types::{PeerNode, Raft};
 
-#[derive(PartialEq, Eq)]
+/// An election usually takes much less than this, and is not worth a warning.
+const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
 struct LoggedState {
     leader: Option<MemberId>,
-    has_quorum: bool,
     members: BTreeSet<MemberId>,
     voters: BTreeSet<MemberId>,
+}
+
+/// The beginning or the end of an outage.
+#[derive(Debug, PartialEq, Eq)]
+enum QuorumChange {
+    Lost,
+    Regained { after: Duration },
+}
+
+/// Tells outages from elections.
+struct OutageTracker {
+    /// A shorter time without a quorum is not reported.
+    min_duration: Duration,
+    without_quorum_since: Option<Instant>,
+    is_reported: bool,
+}
+
+impl OutageTracker {
+    fn new(leader_loss_timeout: Duration) -> OutageTracker {
+        OutageTracker {
+            // Elections take longer with a longer --election-timeout.
+            min_duration: MIN_OUTAGE_DURATION.max(leader_loss_timeout),
+            without_quorum_since: None,
+            is_reported: false,
+        }
+    }
+
+    fn observe(&mut self, has_quorum: bool, now: Instant) -> Option<QuorumChange> {
+        if has_quorum {
+            let after = now - self.without_quorum_since.take()?;
+            return std::mem::take(&mut self.is_reported)
+                .then_some(QuorumChange::Regained { after });
+        }
+        let since = *self.without_quorum_since.get_or_insert(now);
+        if self.is_reported || now - since < self.min_duration {
+            return None;
+        }
+        self.is_reported = true;
+        Some(QuorumChange::Lost)
+    }
 }
 
 /// Logs changes until Raft stops.
@@ -27,29 +69,30 @@ pub(crate) async fn log_transitions(
     fatal_sender: FatalSender,
 ) {
     let mut metrics = raft.server_metrics();
-    let mut logged = LoggedState {
-        leader: None,
-        has_quorum: true,
-        members: BTreeSet::new(),
-        voters: BTreeSet::new(),
-    };
-    let mut leader_since = Instant::now();
-    let mut warn_at = None;
+    let mut logged = LoggedState::default();
+    let mut outage = OutageTracker::new(view.leader_loss_timeout());
     loop {
         metrics.mark_unchanged();
-        let leader = view.leader();
-        if leader != logged.leader {
-            leader_since = Instant::now();
-            // A planned leadership transfer has no leader either, for a few milliseconds.
-            warn_at = leader.is_none().then(|| leader_since + election_timeout);
-        }
-        if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
-            tracing::warn!(term = view.term(), "no leader is known");
-        }
         let nodes = view.nodes();
-        let now = observe(&view, leader, nodes.keys(), leader_since);
+        let now = LoggedState {
+            leader: view.leader(),
+            members: nodes.keys().copied().collect(),
+            voters: view.stable_voters(),
+        };
         log_changes(&view, &nodes, &logged, &now);
         logged = now;
+        let has_quorum = view.confirmed_leader().is_some();
+        match outage.observe(has_quorum, Instant::now()) {
+            Some(QuorumChange::Lost) => tracing::warn!(
+                term = view.term(),
+                "quorum lost: this member knows no leader with a quorum, so its responses may be stale"
+            ),
+            Some(QuorumChange::Regained { after }) => {
+                let duration = format!("{:.1}s", after.as_secs_f64());
+                tracing::info!(duration, "quorum regained: the outage is over");
+            }
+            None => {}
+        }
         // The time since the last quorum grows without a change in the metrics.
         match tokio::time::timeout(election_timeout, metrics.changed()).await {
             Ok(Ok(())) | Err(_) => {}
@@ -68,22 +111,6 @@ fn fatal_error_of(raft: &Raft) -> FatalError {
         Err(Fatal::Panicked) => FatalError::Other("raft's core panicked".into()),
         Err(Fatal::Stopped) => FatalError::Other("raft was stopped".into()),
         Ok(()) => FatalError::Other("raft's core has stopped".into()),
-    }
-}
-
-fn observe<'a>(
-    view: &ClusterView,
-    leader: Option<MemberId>,
-    members: impl Iterator<Item = &'a MemberId>,
-    leader_since: Instant,
-) -> LoggedState {
-    // A newly elected leader still has the time of its previous leadership.
-    let age = view.quorum_age().map(|age| age.min(leader_since.elapsed()));
-    LoggedState {
-        leader,
-        has_quorum: !view.is_leader() || age.is_none_or(|age| age < view.leader_loss_timeout()),
-        members: members.copied().collect(),
-        voters: view.stable_voters(),
     }
 }
 
@@ -112,15 +139,50 @@ fn log_changes(
             None => tracing::info!(term, "waiting for an election"),
         }
     }
-    match (before.has_quorum, now.has_quorum) {
-        (true, false) => tracing::warn!("quorum lost: the other members do not respond"),
-        (false, true) => tracing::info!("quorum regained"),
-        _ => {}
-    }
     let changed = now.members != before.members || now.voters != before.voters;
     if changed && !now.members.is_empty() {
         let voters = now.voters.len();
         let learners = now.members.len().saturating_sub(voters);
-        tracing::info!(voters, learners, "membership");
+        if before.members.is_empty() {
+            tracing::info!(voters, learners, "the membership is loaded");
+        } else {
+            tracing::info!(voters, learners, "the membership has changed");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The changes after observations that are one second apart, each with its second. `+` means a quorum.
+    fn changes(observations: &str, leader_loss_timeout: Duration) -> Vec<(u64, QuorumChange)> {
+        let (mut tracker, start) = (OutageTracker::new(leader_loss_timeout), Instant::now());
+        let observe = |(second, observation)| {
+            let now = start + Duration::from_secs(second);
+            Some((second, tracker.observe(observation == '+', now)?))
+        };
+        (0..)
+            .zip(observations.chars())
+            .filter_map(observe)
+            .collect()
+    }
+
+    #[test]
+    fn an_outage_is_reported_once_and_ends_with_its_duration() {
+        let after = Duration::from_secs(6);
+        assert_eq!(
+            changes("+------++", Duration::ZERO),
+            [
+                (4, QuorumChange::Lost),
+                (7, QuorumChange::Regained { after })
+            ]
+        );
+    }
+
+    #[test]
+    fn an_election_is_not_an_outage() {
+        assert_eq!(changes("--+---+--+", Duration::ZERO), []);
+        assert_eq!(changes("+------+", Duration::from_secs(6)), []);
     }
 }
