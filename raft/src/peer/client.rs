@@ -263,13 +263,18 @@ impl PeerClient {
         }
         let failure = error.filter(|error| !matches!(error, CallError::Remote(_)));
         let refusal = failure.and_then(|error| self.describe_refusal(error));
+        let has_responded_before = self.contacts.last(peer).last_response.is_some();
         let (earlier_failures, is_joining) = self.contacts.update(peer, |contact| {
             contact.refusal = refusal;
             (record_call(contact, failure), is_joining(contact, failure))
         });
         match failure {
             None if earlier_failures >= FAILURES_BEFORE_WARNING => {
-                tracing::info!(peer = name, address, "peer responds again");
+                if has_responded_before {
+                    tracing::info!(peer = name, address, "peer responds again");
+                } else {
+                    tracing::info!(peer = name, address, "peer responds for the first time");
+                }
             }
             Some(error)
                 if earlier_failures + 1 == FAILURES_BEFORE_WARNING
