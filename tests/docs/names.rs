@@ -14,19 +14,14 @@ use crate::stories::run_story;
 use crate::{page_paths, parse_page, read_repo_file, repo_root};
 
 /// Flags of other programs, and of the benchmark.
-const FOREIGN_FLAGS: [&str; 12] = [
+const FOREIGN_FLAGS: [&str; 7] = [
     "--admin-user",
-    "--broadcast-tcp-port",
     "--consumer-opt",
     "--folder",
     "--list",
     "--lookupd-http-address",
     "--lookupd-tcp-address",
-    "--no-default-features",
-    "--only",
     "--profile",
-    "--set",
-    "--tcp",
 ];
 
 /// File system paths, which look like endpoints.
@@ -187,21 +182,24 @@ fn flags_and_variables_exist() {
 
 #[test]
 fn the_reference_has_every_setting() {
-    let usage = config::usage();
-    let (_, after_heading) = usage.split_once("with one dash or two:").unwrap();
-    let (flags, _) = after_heading.split_once("\nEach flag can also").unwrap();
+    let usage = config::usage().replace(", with one dash or two:", ":");
+    let start = usage.find("nsqlookupd's flags:").unwrap();
+    let (flags, _) = usage[start..].split_once("\n\nEach flag can also").unwrap();
     let reference = read_repo_file("docs/reference.md");
-    for row in flags.split("\n  -").skip(1).map(setting_row) {
+    for group in flags.split("\n\n") {
+        let table: String = group.split("\n  -").skip(1).map(setting_row).collect();
+        let heading = group.split(":\n").next().unwrap();
+        let section =
+            format!("### {heading}\n\n| flag | default | meaning |\n|---|---|---|\n{table}\n");
         assert!(
-            reference.contains(&row),
-            "docs/reference.md must have this row:\n{row}"
+            reference.contains(&section),
+            "docs/reference.md must have this section:\n{section}"
         );
     }
 }
 
 /// Formats a table row from a flag's entry in the usage text, which is given without its first dash.
 fn setting_row(usage: &str) -> String {
-    let usage = usage.split("\n\n").next().unwrap();
     // raftlookupd's own flags are in columns. nsqlookupd's flags have their help on the next line.
     let (flag, help) = match usage.strip_prefix('-') {
         Some(own) => {
