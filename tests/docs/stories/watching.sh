@@ -1,7 +1,7 @@
 cluster
 nsqd_with nsqd1 orders billing
 background 'raftlookupd watch orders'
-prints ' nsqd1:4150'
+prints '+ nsqd nsqd1:4150'
 background 'curl -N'
 prints 'id: '
 shows 'topics?wait=30s' 'X-Raftlookupd-Index'
