@@ -40,7 +40,10 @@ const FILE_SYSTEM_PATHS: [&str; 9] = [
 /// A script that prints the endpoints and metrics that members do not have.
 const PRINT_UNKNOWN_SCRIPT: &str = r#"
 cluster
-metrics=$(curl -s 127.0.0.1:4161/metrics)
+# Only the leader reports its failure tolerance, and not right after an election.
+until metrics=$(curl -s 127.0.0.{1,2,3}:4161/metrics) && grep -q '^nsqlookup_failure_tolerance' <<<"$metrics"; do
+  pause
+done
 for name in $names; do
   case $name in
     /*) curl -sf -X OPTIONS "127.0.0.1:4161$name" >/dev/null || echo "$name" ;;
