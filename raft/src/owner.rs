@@ -66,6 +66,12 @@ pub trait SessionOwner: Send {
     /// Whether there is more to propose, even though the last call returned nothing.
     fn has_more(&self) -> bool;
 
+    /// Whether an event of the batch in flight is no longer wanted. The batcher then leaves it out of retries, and the
+    /// registry reports it as refused, unless an earlier attempt was committed.
+    fn is_obsolete(&self, _event: &Event) -> bool {
+        false
+    }
+
     /// The batch is committed, and the registry has refused the listed events. The batch may not be applied locally
     /// yet.
     fn on_committed(&mut self, incarnation: u64, sequence: u64, refused: &[(u32, Refusal)]);

@@ -238,12 +238,18 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         let is_needed =
             self.includes_pending() && state.owner.may_have_pending(self.registry_state);
         let mut pending = SharedPending::default();
-        if let Some(scope) = is_needed.then(scope).flatten() {
+        let scope = is_needed.then(scope).flatten();
+        if let Some(scope) = &scope {
             let (registry_state, context) = (self.registry_state, self.query_context);
             // Boxed, so that the futures of reads without pending registrations stay small.
-            pending = Box::pin(state.owner.find_pending(&scope, registry_state, context)).await;
+            pending = Box::pin(state.owner.find_pending(scope, registry_state, context)).await;
         }
-        if self.registry_state == RegistryState::Missing && pending.additions() == 0 {
+        let lists_nothing = match scope {
+            // Consumers read only the nsqds.
+            Some(PendingScope::Lookup(_)) => pending.nsqds.is_empty(),
+            _ => pending.additions() == 0,
+        };
+        if self.registry_state == RegistryState::Missing && lists_nothing {
             return Err(state.loading_error());
         }
         Ok(pending)

@@ -124,10 +124,10 @@ impl OwnerHandle {
                 let now = state.now();
                 match &node {
                     Some(node) => {
-                        let has_quorum = node.staleness() < MAX_STALENESS;
-                        node.read(|db| state.owner.tick(now, Some(db), has_quorum));
+                        let staleness = Some(node.staleness()).filter(|it| *it < MAX_STALENESS);
+                        node.read(|db| state.owner.tick(now, Some(db), staleness));
                     }
-                    None => state.owner.tick(now, None, false),
+                    None => state.owner.tick(now, None, None),
                 }
                 let discarded = state.owner.take_discarded();
                 self.apply_effects(state);
@@ -205,8 +205,8 @@ impl OwnerHandle {
     /// Ends the session. Waits briefly until its registrations are removed.
     pub(crate) async fn close(&self, session: SessionId) {
         self.lock().connections.remove(&session);
-        let closed = self.run_command(ChangeKind::Removal, |owner, now, _, can_commit| {
-            owner.close(now, session, can_commit)
+        let closed = self.run_command(ChangeKind::Removal, |owner, now, db, can_commit| {
+            owner.close(now, session, db, can_commit)
         });
         self.wait(closed).await;
     }
@@ -707,6 +707,10 @@ impl SessionOwner for OwnerState {
 
     fn has_more(&self) -> bool {
         self.owner.has_work()
+    }
+
+    fn is_obsolete(&self, event: &Event) -> bool {
+        self.owner.is_obsolete(event)
     }
 
     fn on_committed(&mut self, incarnation: u64, sequence: u64, rejected: &[(u32, Refusal)]) {

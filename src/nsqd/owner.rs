@@ -3,7 +3,8 @@
 //! For each producer, the names that its open sessions have registered are *wanted*, and the names that the registry
 //! holds for (producer, this member) are *recorded*. The reconciler compares the two and proposes the difference
 //! whenever a batch has room. There is no queue of events, so a name that is no longer wanted when the batch is built
-//! is not proposed. A change is *undecided* until this member has applied it.
+//! is not proposed, and its claim is withdrawn from a batch that has to be sent again. A change is
+//! *undecided* until this member has applied it.
 //!
 //! # The reconciler's cases
 //!
@@ -68,11 +69,13 @@
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
 //! - `tick`: timeouts and periodic checks.
 //! - While the member cannot commit, `overdue` tracks the affected producers, `wanted` has the rules for what responses
-//!   say about them, and `pending` applies these rules to one response. `recovery` covers the time after an outage.
+//!   say about them, and `pending` applies these rules to one response. `orphans` keeps the pending names that outlive
+//!   their sessions, and `recovery` covers the time after an outage.
 
 mod batches;
 mod budget;
 mod commands;
+mod orphans;
 mod overdue;
 mod pending;
 mod producer;
@@ -97,6 +100,7 @@ use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMill
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use budget::{LatencyTracker, SampleStart};
+use orphans::Orphans;
 use overdue::OverdueProducers;
 pub use pending::{Doubt, PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::{ProducerState, ProposedChange, WaitCondition};
@@ -131,6 +135,7 @@ pub struct Owner {
     was_removals_only: bool,
     waiting_commands: BTreeMap<Ticket, WaitingCommand>,
     overdue: OverdueProducers,
+    orphans: Orphans,
     last_session: u64,
     last_ticket: u64,
     /// The number of the last REGISTER. REGISTERs are numbered in order of arrival.
@@ -176,6 +181,8 @@ struct InFlightBatch {
     last_register: u64,
     /// Already recorded names whose REGISTERs this batch confirms.
     unconfirmed: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
+    /// The orphans that this batch creates, after its changes.
+    orphans: Vec<SharedRegistrationKey>,
     started: SampleStart,
     /// When the batch became known to be committed, and the waiting commands got their replies.
     committed_at: Option<MonotonicTime>,
@@ -215,6 +222,7 @@ impl Owner {
             was_removals_only: false,
             waiting_commands: BTreeMap::new(),
             overdue: OverdueProducers::default(),
+            orphans: Orphans::default(),
             last_session: 0,
             last_ticket: 0,
             last_register: 0,
@@ -252,7 +260,9 @@ impl Owner {
 
     /// Whether there may be something to propose.
     pub fn has_work(&self) -> bool {
-        !self.producer_queue.is_empty() && self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
+        let can_create = self.orphans.is_due() && !self.was_removals_only;
+        (!self.producer_queue.is_empty() || can_create)
+            && self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
     }
 
     /// Whether any change waits to be proposed or applied.
@@ -323,6 +333,7 @@ impl Owner {
             self.producer_queue.clear();
             self.waiting_commands.clear();
             self.keep_closed_sessions(sessions.into_values());
+            self.orphans = Orphans::default();
             self.undecided_bytes = 0;
             return;
         }
@@ -487,7 +498,7 @@ impl Owner {
         OwnerCounts {
             sessions: self.sessions.len(),
             surplus_sessions: self.sessions.len() - with_sessions.count(),
-            undecided_bytes: self.undecided_bytes,
+            undecided_bytes: self.undecided_bytes + self.orphans.bytes,
             repairs: self.audit_repairs,
             inherited: inherited.map_or(0, |(local, db)| {
                 db.inherited_count(local.member, local.incarnation)

@@ -154,6 +154,9 @@ fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
         (r#"{"channels":["billing"]}"#, false)
     );
     new.disconnect();
+    assert_eq!(member.lookup("mails"), Some(Vec::new()));
+    let deleted = member.post("/topic/delete?topic=mails").unwrap();
+    assert_eq!(deleted.status, 200, "{deleted:?}");
     for target in AFFECTED_TARGETS {
         let response = member.get(target).unwrap();
         assert!(
@@ -221,6 +224,11 @@ fn a_member_without_a_registry_lists_its_nsqds_but_never_an_empty_list() {
     ] {
         assert_eq!(member.get(target).unwrap().status, 503, "{target}");
     }
+    new.disconnect();
+    assert_eq!(member.get("/lookup?topic=orders").unwrap().status, 503);
+    assert!(shows_new_names(
+        &member.get("/channels?topic=orders").unwrap()
+    ));
 }
 
 #[test]

@@ -106,7 +106,7 @@ fn a_large_producer_is_audited_incrementally() {
     let repair = loop {
         ticks += 1;
         assert!(ticks < 1_000, "the difference is not found");
-        owner.tick(at_second(0), Some(db), true);
+        owner.tick(at_second(0), Some(db), Some(Duration::ZERO));
         let mut events = Vec::new();
         for batch in 0.. {
             if !owner.has_work() || !events.is_empty() {

@@ -31,7 +31,7 @@ pub enum BatcherStage {
 #[derive(Debug)]
 pub struct InFlightBatch {
     pub batch: MemberBatch,
-    requests: Vec<RequestId>,
+    pub requests: Vec<RequestId>,
 }
 
 /// The effects of a decided batch.
@@ -171,6 +171,17 @@ impl Member {
         self.sequence = batch.sequence;
         let in_flight = self.in_flight.insert(InFlightBatch { batch, requests });
         Some(&in_flight.batch)
+    }
+
+    /// Withdraws the obsolete events of the batch in flight, as the batcher does before a retry.
+    pub fn prepare_retry(&mut self) {
+        let events = self
+            .in_flight
+            .iter_mut()
+            .flat_map(|it| &mut it.batch.events);
+        for event in events.filter(|event| self.owner.is_obsolete(event)) {
+            *event = Event::Sweep;
+        }
     }
 
     /// Handles the outcome of a batch of this member.

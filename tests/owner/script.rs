@@ -13,6 +13,7 @@
 //! | `settle` | proposes, commits, applies and confirms until nothing is left to do |
 //! | `1 proposes: attach h1, claim h1 t/c` | expects this batch of member 1, which is then in flight; also `nothing` |
 //! | `1 commits`, `1 applies` | commits its batch in flight; applies all committed entries |
+//! | `1 retries` | prepares its batch in flight for another attempt |
 //! | `1 confirms` | completes the barriers at member 1 |
 //! | `log: delete t/c` | commits this event without applying it; also `delete t`, `create t`, `create t/c` |
 //! | `no quorum`, `quorum` | |
@@ -204,6 +205,10 @@ impl Scenario {
             [member, "gets", "a", "snapshot"] => self.install_snapshot(parse_member_id(member)),
             [member, "applies"] => self.apply(parse_member_id(member)),
             [member, "commits"] => self.commit(parse_member_id(member)),
+            [member, "retries"] => {
+                let member = self.members.get_mut(&parse_member_id(member)).unwrap();
+                member.prepare_retry();
+            }
             [member, "confirms"] => self.confirm(parse_member_id(member)),
             [member, "proposes:", expected @ ..] => {
                 let proposed = self.propose(parse_member_id(member));
@@ -337,7 +342,7 @@ impl Scenario {
             "REGISTER" => owner.register(now, id, register(rest[0], channel), db, can_add),
             "UNREGISTER" => owner.unregister(now, id, rest[0], channel, db, quorum),
             "PING" => owner.ping(now, id, can_add),
-            "ends" => owner.close(now, id, quorum),
+            "ends" => owner.close(now, id, db, quorum),
             other => panic!("{other:?} is no command"),
         };
         client.reply_state = to_reply_state(reply);
@@ -493,10 +498,17 @@ impl Scenario {
             let now = self.now();
             let ids: Vec<MemberId> = self.members.keys().copied().collect();
             for id in &ids {
+                let has_quorum = self.has_quorum && !self.isolated.contains(id);
+                if has_quorum {
+                    self.apply(*id);
+                }
                 let member = self.members.get_mut(id).unwrap();
                 for _ in 0..10 {
-                    let has_quorum = self.has_quorum && !self.isolated.contains(id);
-                    member.owner.tick(now, member.db.as_ref(), has_quorum);
+                    member.owner.tick(
+                        now,
+                        member.db.as_ref(),
+                        has_quorum.then_some(Duration::ZERO),
+                    );
                 }
                 member.needs_empty_batch |= member.is_recorded_away();
                 if !self.isolated.contains(id) {
@@ -735,6 +747,11 @@ fn delete_scenarios() {
 #[test]
 fn read_only_scenarios() {
     run_scenarios("read-only.txt", include_str!("scripts/read-only.txt"));
+}
+
+#[test]
+fn orphan_scenarios() {
+    run_scenarios("orphans.txt", include_str!("scripts/orphans.txt"));
 }
 
 #[test]

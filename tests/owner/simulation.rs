@@ -13,6 +13,7 @@
 //!   name that it has not unregistered, and reconnects within its grace period.
 //! - An nsqd that has stopped is unlisted within a minute, unless a member that is away holds it.
 //! - A member that has its data lists every nsqd with a live session there, whether or not it can commit ([`pending`]).
+//! - A name that a member has refused outlives its session, and does not return after its deletion.
 //! - Ephemeral names are removed with their last claim.
 //! - All registries are equal at the same log index.
 //! - At the end, each nsqd is listed for exactly the names of its open sessions, nothing is

@@ -52,7 +52,7 @@ impl Cluster {
         cluster.ping();
         cluster.register("c", channels);
         let now = cluster.now();
-        cluster.member.owner.close(now, cluster.session, true);
+        cluster.member.owner.close(now, cluster.session, None, true);
         cluster.run_for(10);
         (cluster.commit_millis, cluster.barrier_millis) = (10, 3);
         cluster.identify();

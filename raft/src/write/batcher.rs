@@ -4,7 +4,8 @@
 //!
 //! A batch is built when the outcome of the previous batch is known. It contains the queued requests, and the events
 //! that the sessions' owner finds missing in the registry at that moment. So an event that is no longer wanted is never
-//! proposed. A retry leaves out the requests whose clients have stopped waiting (see `requests`).
+//! proposed. A retry leaves out the requests whose clients have stopped waiting (see `requests`), and the events that
+//! the owner no longer wants.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +30,9 @@ use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
 use crate::write::latency::{WriteLatency, registration_timeout};
 use crate::write::proposer::Proposer;
-use crate::write::requests::{BatchRequests, RequestQueue, SubmittedEvent, Waiter, withdraw};
+use crate::write::requests::{
+    BatchRequests, RequestQueue, SubmittedEvent, WITHDRAWN_EVENT, Waiter, withdraw,
+};
 use crate::write::resource_limits::{ResourceLimits, SpaceLevel};
 
 /// The size of one batch. The entry that carries it must reach the followers within a heartbeat
@@ -117,6 +120,16 @@ impl InFlightBatch {
         });
         if !self.waiters.is_empty() {
             self.batch.at = clock.now();
+        }
+    }
+
+    /// Withdraws the events that the owner no longer wants. A batch may be retried for as long as an outage lasts.
+    fn withdraw_obsolete(&mut self, owner: &SharedOwner) {
+        let owner = owner.lock();
+        for event in &mut self.batch.events {
+            if owner.is_obsolete(event) {
+                *event = WITHDRAWN_EVENT;
+            }
         }
     }
 }
@@ -365,7 +378,11 @@ impl Batcher {
     ) -> Option<BatchResult> {
         let batch = in_flight.batch.clone();
         deps.state.batches().record_sent(batch);
+        let mut is_retry = false;
         loop {
+            if std::mem::replace(&mut is_retry, true) {
+                in_flight.withdraw_obsolete(&deps.owner);
+            }
             // Every attempt has the same sequence number. An earlier attempt may still be committed, but only the first
             // one in the log is applied.
             in_flight.prepare_send(&deps.clock);

@@ -13,6 +13,7 @@ use raftlookupd_raft::storage::registry::db::{
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::budget::LatencyTracker;
+use super::orphans::is_listed;
 use super::producer::{ProposedChange, Withdrawal};
 use super::reconcile::{ReconcileStep, Reconciler};
 use super::{Effect, Now, Ticket, Verdict};
@@ -105,13 +106,15 @@ impl Owner {
         if builder.events.is_empty() {
             self.repeat_one_claim(&mut builder);
         }
-        if !builder.changes.is_empty() {
+        let orphans = self.create_orphans(&mut builder);
+        if !builder.events.is_empty() {
             self.in_flight.push_back(InFlightBatch {
                 sequence,
                 first_position: budget.first_position,
                 changes: builder.changes,
                 last_register: self.last_register,
                 unconfirmed: builder.names_to_confirm,
+                orphans,
                 started: self.start_sample(db),
                 committed_at: None,
                 is_overdue: false,
@@ -172,6 +175,46 @@ impl Owner {
         } else {
             self.drop_if_idle(id);
         }
+    }
+
+    /// Adds the creations of the orphans that are due, as far as the batch has room. Returns their names.
+    fn create_orphans(&mut self, builder: &mut BatchBuilder<'_>) -> Vec<SharedRegistrationKey> {
+        let mut created = Vec::new();
+        if builder.budget.removals_only || self.in_flight.len() >= MAX_IN_FLIGHT_BATCHES {
+            return created;
+        }
+        while builder.has_room() && builder.comparisons_left > 0 && self.orphans.is_due() {
+            builder.comparisons_left -= 1;
+            let Some(name) = self.orphans.pop_due() else {
+                continue;
+            };
+            if is_listed(&name, builder.db) {
+                self.orphans.settle(self.now.monotonic, name, builder.db);
+                continue;
+            }
+            let (topic, channel) = &name;
+            let (topic, channel) = (topic.to_string(), channel.as_deref().map(String::from));
+            builder.bytes +=
+                topic.len() + channel.as_ref().map_or(0, String::len) + EVENT_OVERHEAD_BYTES;
+            builder.events.push(match channel {
+                Some(channel) => Event::CreateChannel { topic, channel },
+                None => Event::CreateTopic { topic },
+            });
+            created.push(name);
+        }
+        created
+    }
+
+    /// Whether an event of the batch in flight is a claim that no session wants any more. If it were sent again after an
+    /// outage, it would list an nsqd that has stopped, and could bring back a name that was deleted meanwhile.
+    pub fn is_obsolete(&self, event: &Event) -> bool {
+        matches!(event, Event::Claim { producer, topic, channel } if !self.is_wanted(producer, topic, channel.as_deref()))
+    }
+
+    /// Whether an open session of the producer has registered the name.
+    pub(super) fn is_wanted(&self, id: &ProducerId, topic: &str, channel: Option<&str>) -> bool {
+        self.sessions_of(id)
+            .any(|session| session.claims.contains(topic, channel))
     }
 
     /// Records one name again, so that there is a batch that can confirm its REGISTER.
@@ -337,6 +380,9 @@ impl Owner {
         for (id, name) in batch.unconfirmed {
             self.confirm_if_still_recorded(&id, name, batch.last_register, db);
         }
+        for name in batch.orphans {
+            self.orphans.settle(self.now.monotonic, name, db);
+        }
     }
 
     /// Confirms the REGISTERs of a name up to this number, if the name is still recorded. It was already recorded when
@@ -410,9 +456,11 @@ impl Owner {
             ProposedChange::Claimed(_, name) => {
                 producer.undecided.names.remove(&name);
                 if is_rejected {
-                    disagrees = true;
-                    producer.registered.insert(name);
+                    producer.registered.insert(name.clone());
                     producer.start_full_scan();
+                    // An obsolete claim was withdrawn, which is no reason to hold up the producer.
+                    let (topic, channel) = &name;
+                    disagrees = self.is_wanted(&id, topic, channel.as_deref());
                 } else {
                     self.on_claim_applied(&id, name, last_register, db);
                 }

@@ -164,14 +164,16 @@ impl Owner {
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
-        let mut channels = None;
+        let (mut channels, mut overdue) = (None, Vec::new());
         self.update_session(session, |session| {
             session.last_heard = now.cluster;
+            overdue = session.overdue.names_within(&name);
             match &name {
                 (topic, None) => channels = session.unregister_topic(topic),
                 (topic, Some(channel)) => session.unregister_channel(topic, channel),
             }
         });
+        self.keep_orphans(overdue, db);
         self.stop_serving(&id, topic, channel);
         self.dequeue_unwanted(&id, &name);
         let mut withdrawn = Withdrawal::explicit(&name);
@@ -194,6 +196,7 @@ impl Owner {
         };
         state.last_ping = now.monotonic;
         state.last_heard = now.cluster;
+        state.has_left_orphans = false;
         let is_first = !std::mem::replace(&mut state.has_pinged, true);
         let id = state.producer.clone();
         let Some(producer) = self.producers.get_mut(&id) else {
@@ -251,11 +254,19 @@ impl Owner {
     }
 
     /// Ends a session. The reply resolves when its registrations are removed.
-    pub fn close(&mut self, now: Now, session: SessionId, can_commit: bool) -> CommandReply {
+    pub fn close(
+        &mut self,
+        now: Now,
+        session: SessionId,
+        db: Option<&RegistrationDb>,
+        can_commit: bool,
+    ) -> CommandReply {
         let can_commit = self.begin_command(now, can_commit);
+        let overdue = self.sessions.get(&session).map(Session::overdue_names);
         let Some(id) = self.remove_session(session) else {
             return CommandReply::Now(Verdict::Done);
         };
+        self.keep_orphans(overdue.unwrap_or_default(), db);
         let timeout = if can_commit {
             CLOSE_TIMEOUT
         } else {
@@ -297,11 +308,7 @@ impl Owner {
             .take_while(|(queued_topic, queued_channel)| {
                 queued_topic == topic && (channel.is_none() || queued_channel == channel)
             })
-            .filter(|(topic, channel)| {
-                !self
-                    .sessions_of(id)
-                    .any(|session| session.claims.contains(topic, channel.as_deref()))
-            })
+            .filter(|(topic, channel)| !self.is_wanted(id, topic, channel.as_deref()))
             .cloned()
             .collect();
         if let Some(producer) = self.producers.get_mut(id) {
@@ -400,6 +407,7 @@ impl Owner {
             self.force_close(session, CloseReason::SessionUndecidedLimit);
             return true;
         }
+        self.drop_excess_orphans();
         if self.undecided_bytes <= self.settings.max_undecided_bytes_total {
             return false;
         }

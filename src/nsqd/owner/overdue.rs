@@ -85,9 +85,9 @@ impl OverdueProducers {
 }
 
 impl Owner {
-    /// Whether any producer is overdue.
+    /// Whether any producer is overdue, or has left orphans.
     pub fn has_overdue(&self) -> bool {
-        !self.overdue.all.is_empty()
+        !self.overdue.all.is_empty() || self.orphans.len() > 0
     }
 
     /// A number that increases whenever a command or a check may have changed the pending registrations. They also
@@ -98,12 +98,8 @@ impl Owner {
 
     /// The number of attachments, topics and channels that could not be committed in time.
     pub(super) fn count_pending(&self, db: &RegistrationDb) -> usize {
-        self.overdue
-            .all
-            .iter()
-            .filter_map(|id| self.wanted(id, db))
-            .map(|wanted| wanted.count_pending())
-            .sum()
+        let wanted = self.overdue.all.iter().filter_map(|id| self.wanted(id, db));
+        self.orphans.len() + wanted.map(|wanted| wanted.count_pending()).sum::<usize>()
     }
 
     pub(super) fn set_overdue(&mut self, id: &Arc<ProducerId>) {
@@ -172,7 +168,7 @@ impl Owner {
 
     /// Stops serving a name that was deleted over HTTP. Otherwise, nsqds would create a deleted channel again.
     pub(super) fn remove_overdue_name(&mut self, topic: &str, channel: Option<&str>) {
-        let mut is_removed = false;
+        let mut is_removed = self.orphans.delete(topic, channel);
         for session in self.sessions.values_mut() {
             is_removed |= session.overdue.remove(topic, channel);
         }

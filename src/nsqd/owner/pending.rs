@@ -4,19 +4,22 @@
 //! therefore believes its own sessions about their nsqds, and the registry about all other nsqds. The differences are
 //! the *pending registrations*. Nothing here is replicated or stored.
 //!
-//! The owner only remembers which producers are [overdue](super::overdue). A [`PendingScan`] compares their sessions
-//! with the registry by the rules in [`wanted`](super::wanted), so a difference ends as soon as its change is committed.
-//! The exception is the [`recovery`](super::recovery) from an outage.
+//! The owner only remembers which producers are [overdue](super::overdue), and the [orphans](super::orphans) that they
+//! have left. A [`PendingScan`] compares both with the registry, sessions by the rules in [`wanted`](super::wanted), so a
+//! difference ends as soon as its change is committed. The exception is the [`recovery`](super::recovery) from an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
-use raftlookupd_raft::storage::registry::db::{OwnedProducer, QueryContext, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    OwnedProducer, QueryContext, RegistrationDb, SharedRegistrationKey,
+};
 use raftlookupd_raft::storage::registry::rows::{AttachmentNumber, ProducerNumber};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::Owner;
+use super::orphans::is_listed;
 use super::overdue::ProducerSet;
 use super::producer::ProducerState;
 use super::session::Session;
@@ -134,8 +137,7 @@ pub struct PendingScan {
     context: QueryContext,
     has_quorum: bool,
     found: PendingRegistrations,
-    /// Whether the additions are complete.
-    is_at_removals: bool,
+    stage: ScanStage,
     /// The last producer that the previous step examined.
     producer_cursor: Option<Arc<ProducerId>>,
     /// The last topic or channel of that producer that was examined, if there may be more.
@@ -146,6 +148,15 @@ pub struct PendingScan {
     listed: Vec<(ProducerNumber, Option<Doubt>)>,
 }
 
+/// What a scan is looking for. Orphans come after sessions, so that a session that ends meanwhile hides no name.
+#[derive(Debug)]
+enum ScanStage {
+    Additions,
+    /// The orphans after this one.
+    Orphans(Option<SharedRegistrationKey>),
+    Removals,
+}
+
 impl PendingScan {
     /// Starts a scan.
     pub fn new(scope: PendingScope, context: QueryContext, has_quorum: bool) -> Self {
@@ -154,7 +165,7 @@ impl PendingScan {
             context,
             has_quorum,
             found: PendingRegistrations::default(),
-            is_at_removals: false,
+            stage: ScanStage::Additions,
             producer_cursor: None,
             name_cursor: None,
             claim_cursor: None,
@@ -164,10 +175,14 @@ impl PendingScan {
 
     /// Examines some more producers and names. Returns the result once all are examined.
     pub fn step(&mut self, owner: &Owner, db: &RegistrationDb) -> Option<PendingRegistrations> {
-        if !self.is_at_removals {
-            self.is_at_removals = self.find_additions(owner, db);
+        if matches!(self.stage, ScanStage::Additions) && self.find_additions(owner, db) {
+            self.stage = ScanStage::Orphans(None);
         }
-        let is_done = self.is_at_removals && self.find_removals(owner, db);
+        if let ScanStage::Orphans(after) = &mut self.stage {
+            let after = after.take();
+            self.stage = self.find_orphans(after, owner, db);
+        }
+        let is_done = matches!(self.stage, ScanStage::Removals) && self.find_removals(owner, db);
         is_done.then(|| std::mem::take(&mut self.found))
     }
 
@@ -188,6 +203,34 @@ impl PendingScan {
             }
             scan.add_names(&wanted, after, db)
         })
+    }
+
+    /// Examines the next page of orphans, and returns where the scan continues.
+    fn find_orphans(
+        &mut self,
+        after: Option<SharedRegistrationKey>,
+        owner: &Owner,
+        db: &RegistrationDb,
+    ) -> ScanStage {
+        let (has_topics, has_channels) = match self.scope {
+            PendingScope::Lookup(_) => (true, true),
+            PendingScope::Channels(_) => (false, true),
+            PendingScope::Topics => (true, false),
+            PendingScope::Nodes | PendingScope::Connections => return ScanStage::Removals,
+        };
+        for (number, name) in (1..).zip(owner.orphans.after(after, self.scope.topic())) {
+            let (topic, channel) = name;
+            if has_topics && db.channels(topic).is_none() {
+                self.found.topics.insert(topic.clone());
+            }
+            if has_channels && !is_listed(name, db) {
+                self.found.channels.extend(channel.clone());
+            }
+            if number == MAX_SCAN_STEP {
+                return ScanStage::Orphans(Some(name.clone()));
+            }
+        }
+        ScanStage::Removals
     }
 
     /// Continues to look for what the registry has too much. Returns whether all of it is found.

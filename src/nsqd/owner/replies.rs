@@ -299,13 +299,8 @@ impl Owner {
         let (Some(producer), Some(local)) = (self.producers.get(id), self.local) else {
             return true;
         };
-        let is_wanted = producer.sessions.iter().any(|session| {
-            self.sessions
-                .get(session)
-                .is_some_and(|session| session.claims.contains(topic, channel))
-        });
         let is_undecided = producer.undecided.attachment || producer.undecided.affects(name);
-        !is_wanted
+        !self.is_wanted(id, topic, channel)
             && (is_undecided
                 || db.is_claim_recorded(local.member, id, topic, channel)
                 || db.release_has_effect(local.member, id, topic, channel))

@@ -135,6 +135,20 @@ impl Claims {
         names
     }
 
+    /// Returns the name, and its channels if it is a topic, as far as they are in this set.
+    pub(super) fn names_within(&self, name: &SharedRegistrationKey) -> Vec<SharedRegistrationKey> {
+        let (topic, channel) = name;
+        let mut names = Vec::from_iter(
+            self.contains(topic, channel.as_deref())
+                .then(|| name.clone()),
+        );
+        if channel.is_none() {
+            let channels = self.channels_after(topic, None);
+            names.extend(channels.map(|channel| (topic.clone(), Some(channel.clone()))));
+        }
+        names
+    }
+
     /// Each topic with its channels.
     pub(super) fn into_topics(self) -> impl Iterator<Item = (Arc<str>, Channels)> {
         self.0.into_iter()
@@ -175,6 +189,8 @@ pub(super) struct Session {
     pub(super) overdue: Claims,
     /// The registry is known to have the overdue names up to this one.
     pub(super) recorded_until: Option<SharedRegistrationKey>,
+    /// Whether the session has fallen silent, and its overdue names have become orphans.
+    pub(super) has_left_orphans: bool,
     pub(super) budget: WaitBudget,
     pub(super) start: StartProgress,
 }
@@ -202,6 +218,7 @@ impl Session {
             queued_unregisters: 0,
             overdue: Claims::default(),
             recorded_until: None,
+            has_left_orphans: false,
             budget: WaitBudget::new(last_ping),
             start: StartProgress::default(),
         }
@@ -289,6 +306,12 @@ impl Session {
         self.overdue.names_after(after, 1).pop()
     }
 
+    /// All overdue names that the registry is not known to have.
+    pub(super) fn overdue_names(&self) -> Vec<SharedRegistrationKey> {
+        self.overdue
+            .names_after(self.recorded_until.as_ref(), usize::MAX)
+    }
+
     pub(super) fn is_unconfirmed(&self, name: &SharedRegistrationKey) -> bool {
         self.unconfirmed.contains_key(name)
     }
@@ -321,7 +344,8 @@ impl Session {
     }
 }
 
-fn name_bytes((topic, channel): &SharedRegistrationKey) -> usize {
+/// What an undecided name counts towards the limits.
+pub(super) fn name_bytes((topic, channel): &SharedRegistrationKey) -> usize {
     NAME_OVERHEAD_BYTES + topic.len() + channel.as_ref().map_or(0, |channel| channel.len())
 }
 

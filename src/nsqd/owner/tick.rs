@@ -3,6 +3,7 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftlookupd_raft::owner::DisconnectTimes;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
@@ -25,9 +26,12 @@ const MAX_INHERITED_CHECKS_PER_TICK: usize = 512;
 const MAX_AUDITS_PER_TICK: usize = 256;
 
 impl Owner {
-    /// Checks some of the producers. Eight calls cover all of them.
-    pub fn tick(&mut self, now: Now, db: Option<&RegistrationDb>, has_quorum: bool) {
+    /// Checks some of the producers. Eight calls cover all of them. `staleness` is how far the registry may be behind,
+    /// or `None` if there is no quorum.
+    pub fn tick(&mut self, now: Now, db: Option<&RegistrationDb>, staleness: Option<Duration>) {
         self.now = now;
+        let has_quorum = staleness.is_some();
+        self.orphans.set_staleness(now.monotonic, staleness);
         self.track_outage(has_quorum);
         let grace = self.grace.check(now.monotonic, has_quorum);
         self.grace_cutoff = grace
@@ -45,6 +49,7 @@ impl Owner {
         let no_registry = RegistrationDb::new();
         for id in ids {
             self.drop_if_unrecorded(&id, db);
+            self.keep_orphans_of_silent_sessions(&id, db);
             self.check_producer(&id);
             self.count_unregistered(&id);
             self.check_overdue(&id, db.unwrap_or(&no_registry));
@@ -132,6 +137,29 @@ impl Owner {
         producer.keep_claims_until = None;
         producer.retry_at = None;
         producer.is_queued = false;
+    }
+
+    /// Keeps serving the overdue topics and channels of sessions that have fallen silent. A machine that dies does not
+    /// close its connections.
+    fn keep_orphans_of_silent_sessions(&mut self, id: &ProducerId, db: Option<&RegistrationDb>) {
+        let sessions = self
+            .producers
+            .get(id)
+            .into_iter()
+            .flat_map(|known| &known.sessions);
+        let has_fallen_silent =
+            |session: &Session| self.is_silent(session) && !session.has_left_orphans;
+        let silent: Vec<SessionId> = sessions
+            .filter(|session| self.sessions.get(session).is_some_and(has_fallen_silent))
+            .copied()
+            .collect();
+        for session in silent {
+            if let Some(session) = self.sessions.get_mut(&session) {
+                session.has_left_orphans = true;
+                let overdue = session.overdue_names();
+                self.keep_orphans(overdue, db);
+            }
+        }
     }
 
     /// Closes silent sessions if another one is not silent, since the nsqd has reconnected.

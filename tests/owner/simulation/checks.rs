@@ -48,6 +48,8 @@ pub struct CheckerState {
     released_at: BTreeMap<(usize, Name), Time>,
     /// For each member, its incarnations and when their first batches were committed.
     incarnation_starts: BTreeMap<MemberId, Vec<(u64, Time)>>,
+    /// When a request to delete each name was last committed, whether or not the name was listed.
+    pub delete_requested_at: [Time; NAME_COUNT],
     /// Ephemeral names with claims.
     claimed_ephemeral: [bool; NAME_COUNT],
     /// Producers whose attachments an entry expires, with their members.
@@ -243,8 +245,13 @@ impl World {
                 self.checker.detached_at[producer_index(producer)] =
                     Some(at.saturating_sub(START_CLOCK_MS));
             }
-            Event::DeleteTopic { topic } => self.record_delete(Name::find(topic, None)),
+            Event::DeleteTopic { topic } => {
+                let name = Name::find(topic, None);
+                self.checker.delete_requested_at[name.with_channels()].fill(self.now);
+                self.record_delete(name);
+            }
             Event::DeleteChannel { topic, channel } => {
+                self.checker.delete_requested_at[Name::find(topic, Some(channel)).0] = self.now;
                 let listed = self.log.registry.channels(topic);
                 let is_listed =
                     listed.is_some_and(|mut channels| channels.any(|listed| listed == channel));

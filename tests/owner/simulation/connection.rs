@@ -241,10 +241,10 @@ impl World {
                 };
                 self.nodes[node_index].sessions.remove(&session);
                 self.connections[connection].session = None;
-                let reply = self.nodes[node_index]
-                    .member
+                let member = &mut self.nodes[node_index].member;
+                let reply = member
                     .owner
-                    .close(now, session, can_commit);
+                    .close(now, session, member.db.as_ref(), can_commit);
                 self.apply_effects(node_index);
                 self.close_server_side(connection);
                 self.handle_reply(node_index, waiting_command, reply);
@@ -318,6 +318,12 @@ impl World {
         let resumed = self.nodes[self.connections[connection].node_index].resumed_at;
         if took > MAX_RESPONSE_TIME && resumed < since {
             self.report_violation("slow", format!("{} took {took} ms", message.command));
+        }
+        if let Command::Register(name) = message.command {
+            let node_index = self.connections[connection].node_index;
+            self.nodes[node_index]
+                .excuses
+                .record_register(name, since..self.now, verdict);
         }
         match message.command {
             Command::Register(name) if verdict == Verdict::Done => {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{CloseReason, CommandReply, Effect, SessionId, Ticket, Verdict};
 use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, GracePeriod};
@@ -53,6 +54,8 @@ pub struct Node {
     /// Since when the member has reached a leader and applied entries without delay; `None` if it does not.
     pub healthy_since: Option<Time>,
     pub last_contact: Time,
+    /// The last tick at which it had a quorum, and had applied the whole log.
+    caught_up_at: Time,
     /// The end of its last pause.
     pub resumed_at: Time,
     /// When its process last died.
@@ -97,6 +100,7 @@ impl Node {
             barriers: Vec::new(),
             healthy_since: None,
             last_contact: 0,
+            caught_up_at: 0,
             resumed_at: 0,
             died_at: 0,
             rng,
@@ -132,6 +136,7 @@ impl World {
         }
         node.is_up = true;
         node.start_count += 1;
+        node.excuses.forget_registers();
         node.grace_period = GracePeriod::default();
         node.incarnation = node.incarnation.max(node.member.incarnation) + 1;
         let (id, incarnation) = (node.member.id, node.incarnation);
@@ -308,7 +313,11 @@ impl World {
         // The member measures its free space regularly, and wakes the batcher when there is enough again.
         member.is_woken |=
             (self.now.saturating_sub(TICK_INTERVAL)..=self.now).contains(&node.read_only_until);
-        member.owner.tick(now, member.db.as_ref(), has_quorum);
+        if has_quorum && member.applied == self.log.len() {
+            node.caught_up_at = self.now;
+        }
+        let staleness = has_quorum.then(|| Duration::from_millis(self.now - node.caught_up_at));
+        member.owner.tick(now, member.db.as_ref(), staleness);
         node.uncommitted_disconnects = member.owner.uncommitted_disconnects();
         self.apply_effects(node_index);
         let process = self.process_id(node_index);
@@ -361,6 +370,7 @@ impl World {
                         .events
                 )
             );
+            self.check_orphans_were_not_deleted(node_index);
             let process = self.process_id(node_index);
             let latency = self.nodes[node_index].rng.between(1, 10);
             self.schedule(latency, SimEvent::DeliverBatch(process));
@@ -439,6 +449,7 @@ impl World {
             .member
             .install_snapshot(now, db, applied);
         self.nodes[node_index].barriers.clear();
+        self.nodes[node_index].excuses.forget_registers();
         // The grace period, and the time until the next tick.
         self.nodes[node_index].excuses.closed_until = self.now + 47_000;
         self.write_checkpoint(node_index);
@@ -529,7 +540,7 @@ impl World {
         self.nodes[node_index]
             .member
             .owner
-            .close(now, session, can_commit);
+            .close(now, session, None, can_commit);
         self.close_server_side(connection);
     }
 

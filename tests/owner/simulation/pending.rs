@@ -1,7 +1,10 @@
 //! Checks that a member that has its data lists every nsqd with a live session there, unless the nsqd is tombstoned or
-//! the name was deleted, and that it adds nothing else to its registry.
+//! the name was deleted. It also keeps the names that it has refused, unless they are ephemeral or were deleted. It adds
+//! nothing else to its registry.
 
-use raftlookupd::nsqd::owner::PendingScope;
+use std::ops::Range;
+
+use raftlookupd::nsqd::owner::{PendingScope, Verdict};
 use raftlookupd_storage::event::{Event, Proposal};
 use raftlookupd_storage::registry::db::QueryContext;
 use raftlookupd_storage::registry::values::ProducerId;
@@ -16,6 +19,9 @@ use super::world::{TOMBSTONE_LIFETIME, Time, World};
 /// producer twice, and does so at every second tick.
 const DETECTION_TIMEOUT: Time = 5_000;
 
+/// Time within which a member that has a quorum learns of a deletion: the longest delay of an entry, and a tick.
+const DELETION_DELAY: Time = 4_000;
+
 /// When a member last applied the events that justify a missing name.
 #[derive(Default)]
 pub struct Exemptions {
@@ -26,6 +32,31 @@ pub struct Exemptions {
     away_at: Time,
     /// The sessions that the last snapshots closed are served until this time.
     pub closed_until: Time,
+    /// When the member last answered a REGISTER of each name, since it started or installed a snapshot.
+    registered_at: [Time; NAME_COUNT],
+    /// When it received the last of those that it refused.
+    refused_at: [Time; NAME_COUNT],
+}
+
+impl Exemptions {
+    /// Records a REGISTER, with the time from its arrival to its response.
+    pub fn record_register(&mut self, name: Name, time: Range<Time>, verdict: Verdict) {
+        for name in [name, name.topic()] {
+            self.registered_at[name.0] = time.end;
+            if verdict != Verdict::Done {
+                self.refused_at[name.0] = time.start;
+            }
+        }
+    }
+
+    pub fn forget_registers(&mut self) {
+        (self.registered_at, self.refused_at) = Default::default();
+    }
+}
+
+/// Whether a name stays listed without an nsqd.
+fn is_persistent(name: Name) -> bool {
+    !name.is_ephemeral() && !name.topic().is_ephemeral()
 }
 
 impl World {
@@ -75,7 +106,71 @@ impl World {
                 self.report_violation("not served", format!("{text} at m{}", node_index + 1));
             } else if let Some(text) = unwanted {
                 self.report_violation("invented", format!("{text} at m{}", node_index + 1));
+            } else if let Some(name) = self.find_forgotten(node_index) {
+                self.report_violation("forgotten", format!("{name} at m{}", node_index + 1));
             }
+        }
+    }
+
+    /// Finds a name whose REGISTER the member has refused, and that its responses lack although it was not deleted.
+    fn find_forgotten(&self, node_index: usize) -> Option<Name> {
+        let node = &self.nodes[node_index];
+        let db = node.member.db.as_ref()?;
+        Name::all().find(|name| {
+            let refused_at = node.excuses.refused_at[name.0];
+            let is_served = || {
+                let scope = PendingScope::Lookup(name.topic_text().into());
+                let pending = node
+                    .member
+                    .pending(scope, self.query_context_at(node_index), false);
+                name.channel_text()
+                    .map_or(!pending.topics.is_empty(), |channel| {
+                        pending.channels.contains(channel)
+                    })
+            };
+            is_persistent(*name)
+                && refused_at > node.excuses.deleted_at[name.0]
+                && self.now > refused_at.max(node.resumed_at) + DETECTION_TIMEOUT
+                && db
+                    .shared_key(name.topic_text(), name.channel_text())
+                    .is_none()
+                && !self.is_falling_silent(node_index)
+                && !is_served()
+        })
+    }
+
+    /// Whether a session has fallen silent so recently that the member may not have checked it since.
+    fn is_falling_silent(&self, node_index: usize) -> bool {
+        let mut open = self
+            .open_connections
+            .iter()
+            .map(|id| &self.connections[*id]);
+        open.any(|open| {
+            let silent_at = open.last_ping + self.conditions.inactive_timeout;
+            open.node_index == node_index
+                && (silent_at..silent_at + DETECTION_TIMEOUT).contains(&self.now)
+        })
+    }
+
+    /// Checks that the member's new batch creates only names that were registered there since their last deletion.
+    pub fn check_orphans_were_not_deleted(&mut self, node_index: usize) {
+        let node = &self.nodes[node_index];
+        let in_flight = node.member.in_flight.iter();
+        let events = in_flight.flat_map(|it| &it.batch.events[it.requests.len()..]);
+        let mut created = events.filter_map(|event| match event {
+            Event::CreateTopic { topic } => Some(Name::find(topic, None)),
+            Event::CreateChannel { topic, channel } => Some(Name::find(topic, Some(channel))),
+            _ => None,
+        });
+        let deleted = created.find(|name| {
+            let deleted_at = self.checker.delete_requested_at[name.0];
+            let since = deleted_at.max(node.resumed_at);
+            !is_persistent(*name)
+                || node.excuses.registered_at[name.0] <= deleted_at
+                    && since + DELETION_DELAY < self.now
+        });
+        if let Some(name) = deleted {
+            self.report_violation("returned", format!("{name} at m{}", node_index + 1));
         }
     }
 
@@ -172,9 +267,11 @@ impl World {
                     })
                 };
                 let has_channel = |channel: &str| {
-                    sessions.iter().any(|session| {
-                        wants(session, Name::find(topic.topic_text(), Some(channel)))
-                    })
+                    let name = Name::find(topic.topic_text(), Some(channel));
+                    let excuses = &self.nodes[node_index].excuses;
+                    sessions.iter().any(|session| wants(session, name))
+                        || is_persistent(name)
+                            && excuses.registered_at[name.0] >= excuses.deleted_at[name.0].max(1)
                 };
                 let is_wanted = pending.nsqds.keys().all(has_nsqd)
                     && pending.channels.iter().all(|channel| has_channel(channel));

@@ -286,6 +286,7 @@ impl World {
         };
         if !self.reaches_leader(node_index) || self.nodes[node_index].drops_batches_until > self.now
         {
+            self.nodes[node_index].member.prepare_retry();
             self.schedule(30, SimEvent::DeliverBatch(process));
             return;
         }

@@ -46,6 +46,7 @@ impl FetchReadIndex for AlwaysConfirmed {
 #[derive(Default)]
 struct FakeOwner {
     topics: Vec<&'static str>,
+    obsolete: Vec<Event>,
     committed: Vec<(u64, u64)>,
 }
 
@@ -67,6 +68,9 @@ impl SessionOwner for FakeOwner {
     }
     fn has_more(&self) -> bool {
         false
+    }
+    fn is_obsolete(&self, event: &Event) -> bool {
+        self.obsolete.contains(event)
     }
     fn on_committed(&mut self, incarnation: u64, sequence: u64, _: &[(u32, Refusal)]) {
         self.committed.push((incarnation, sequence));
@@ -224,6 +228,21 @@ fn a_batch_with_an_unknown_outcome_is_retried() {
         fixture.commit_next_batch(2, &["a"]).await;
         request.await.unwrap();
         fixture.commit_next_batch(3, &["b"]).await;
+    });
+}
+
+#[test]
+fn an_event_that_the_owner_no_longer_wants_is_not_proposed_again() {
+    run(async {
+        let mut fixture = Fixture::fenced().await;
+        fixture.owner.lock().unwrap().topics = vec!["obsolete", "wanted"];
+        fixture.batcher.wake();
+        let (batch, outcome) = fixture.next().await;
+        assert_batch(&batch, 2, &["obsolete", "wanted"]);
+        fixture.owner.lock().unwrap().obsolete = vec![create_topic("obsolete")];
+        outcome.send(None).unwrap();
+        let (batch, _outcome) = fixture.next().await;
+        assert_eq!(batch.events, [Event::Sweep, create_topic("wanted")]);
     });
 }
 

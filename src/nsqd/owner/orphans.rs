@@ -1,0 +1,145 @@
+//! Keeps pending topics and channels that no live session wants any more, and creates them. PURE.
+//!
+//! nsqlookupd keeps a name that is not ephemeral until it is deleted, so that the next nsqd that opens the topic gets
+//! the channel. A pending name therefore outlives its session, as an *orphan*.
+//!
+//! | what happens | the orphan |
+//! |---|---|
+//! | its session unregisters it, ends or falls silent | is served without an nsqd |
+//! | this member has caught up since | is created, unless the registry lists it already |
+//! | it is deleted over HTTP | is dropped |
+//! | a snapshot replaces the registry | is dropped, because the snapshot does not show whether it was deleted |
+//! | the undecided changes reach their limit | is dropped before any session is closed, the oldest first |
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
+
+use super::session::name_bytes;
+use super::{MonotonicTime, Owner};
+
+/// The pending names that have no session.
+#[derive(Debug, Default)]
+pub(super) struct Orphans {
+    names: BTreeSet<SharedRegistrationKey>,
+    /// The names that are not in a batch, each with the time at which it was queued. Deleted names stay in the queue
+    /// until their turn.
+    queue: VecDeque<(MonotonicTime, SharedRegistrationKey)>,
+    /// The size of the queue.
+    pub(super) bytes: usize,
+    /// This member has applied every deletion before this time. `None` without a quorum.
+    caught_up_at: Option<MonotonicTime>,
+}
+
+impl Orphans {
+    pub(super) fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    /// The orphans that follow `after`, in order: those of one topic, or all.
+    pub(super) fn after<'a>(
+        &'a self,
+        after: Option<SharedRegistrationKey>,
+        topic: Option<&'a Arc<str>>,
+    ) -> impl Iterator<Item = &'a SharedRegistrationKey> {
+        let first = topic.map_or(Unbounded, |topic| Included((topic.clone(), None)));
+        self.names
+            .range((after.map_or(first, Excluded), Unbounded))
+            .take_while(move |(other, _)| topic.is_none_or(|topic| topic == other))
+    }
+
+    /// Records how far the registry may be behind; `None` without a quorum.
+    pub(super) fn set_staleness(&mut self, now: MonotonicTime, staleness: Option<Duration>) {
+        self.caught_up_at = staleness.and_then(|staleness| now.checked_sub(staleness));
+    }
+
+    /// Whether the next name may be created. Any earlier, it could undo a deletion that this member has not applied.
+    pub(super) fn is_due(&self) -> bool {
+        let next = self.queue.front();
+        next.is_some_and(|(queued_at, _)| Some(*queued_at) < self.caught_up_at)
+    }
+
+    /// Takes the next name that is due off the queue, unless it was deleted. It stays an orphan until it is
+    /// [settled](Self::settle).
+    pub(super) fn pop_due(&mut self) -> Option<SharedRegistrationKey> {
+        let name = self.is_due().then(|| self.pop()).flatten()?;
+        self.names.contains(&name).then_some(name)
+    }
+
+    /// Forgets a name that the registry lists. Otherwise queues the name again, because the leader drops a creation that
+    /// arrives late.
+    pub(super) fn settle(
+        &mut self,
+        now: MonotonicTime,
+        name: SharedRegistrationKey,
+        db: &RegistrationDb,
+    ) {
+        if self.names.remove(&name) && !is_listed(&name, db) {
+            self.insert(now, name);
+        }
+    }
+
+    /// Drops a channel, or a topic with its channels. Returns whether there was such an orphan.
+    pub(super) fn delete(&mut self, topic: &str, channel: Option<&str>) -> bool {
+        let topic = Arc::from(topic);
+        if let Some(channel) = channel {
+            return self.names.remove(&(topic, Some(channel.into())));
+        }
+        let deleted: Vec<SharedRegistrationKey> = self.after(None, Some(&topic)).cloned().collect();
+        for name in &deleted {
+            self.names.remove(name);
+        }
+        !deleted.is_empty()
+    }
+
+    fn insert(&mut self, now: MonotonicTime, name: SharedRegistrationKey) {
+        if self.names.insert(name.clone()) {
+            self.bytes += name_bytes(&name);
+            self.queue.push_back((now, name));
+        }
+    }
+
+    fn pop(&mut self) -> Option<SharedRegistrationKey> {
+        let (_, name) = self.queue.pop_front()?;
+        self.bytes -= name_bytes(&name);
+        Some(name)
+    }
+}
+
+pub(super) fn is_listed((topic, channel): &SharedRegistrationKey, db: &RegistrationDb) -> bool {
+    db.shared_key(topic, channel.as_deref()).is_some()
+}
+
+impl Owner {
+    /// Keeps those of a session's overdue names that outlive it.
+    pub(super) fn keep_orphans(
+        &mut self,
+        names: Vec<SharedRegistrationKey>,
+        db: Option<&RegistrationDb>,
+    ) {
+        for name in names {
+            let (topic, channel) = &name;
+            let is_persistent =
+                !is_ephemeral(topic) && !channel.as_deref().is_some_and(is_ephemeral);
+            if is_persistent && !db.is_some_and(|db| is_listed(&name, db)) {
+                self.orphans.insert(self.now.monotonic, name);
+                self.overdue.revision += 1;
+            }
+        }
+        self.drop_excess_orphans();
+    }
+
+    /// Drops orphans until the undecided changes are within their limit, or none is left.
+    pub(super) fn drop_excess_orphans(&mut self) {
+        while self.undecided_bytes + self.orphans.bytes > self.settings.max_undecided_bytes_total
+            && let Some(name) = self.orphans.pop()
+        {
+            self.orphans.names.remove(&name);
+            self.overdue.revision += 1;
+        }
+    }
+}
