@@ -163,6 +163,7 @@ pub struct StartupStatus(Arc<Mutex<StartupState>>);
 #[derive(Debug)]
 struct StartupState {
     wait: Option<StartupWait>,
+    started_at: Instant,
     last_progress: Instant,
 }
 
@@ -170,6 +171,7 @@ impl Default for StartupState {
     fn default() -> Self {
         StartupState {
             wait: None,
+            started_at: Instant::now(),
             last_progress: Instant::now(),
         }
     }
@@ -197,6 +199,11 @@ impl StartupStatus {
         Some((wait.reason.clone(), wait.since.elapsed()))
     }
 
+    /// The time since the member started.
+    pub fn elapsed(&self) -> Duration {
+        self.0.lock().started_at.elapsed()
+    }
+
     /// Records that the member is no longer waiting.
     pub(crate) fn clear(&self) {
         self.0.lock().wait = None;
@@ -208,7 +215,7 @@ impl StartupStatus {
     }
 
     /// When the member last received or applied some of the cluster's data, or else when it started.
-    pub fn last_progress(&self) -> Instant {
+    pub(crate) fn last_progress(&self) -> Instant {
         self.0.lock().last_progress
     }
 }

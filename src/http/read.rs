@@ -25,8 +25,8 @@ use crate::text::durations::unix_millis;
 /// Longer than an election, and short enough to respond within a second.
 pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// A member without a registry responds from its sessions once it has received no data for this long. Until then,
-/// consumers are better served by a member that has the whole list.
+/// A member that has no registry this long after its start responds from its sessions, even while it is catching up. An
+/// error would not send a starting consumer to another member: go-nsq's first poll asks only its first address.
 const NO_REGISTRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The consistency that a client requests with the query parameter `consistency`.
@@ -122,7 +122,7 @@ impl RegistrySource for NoRegistry {
     }
 }
 
-/// Begins a read of this member's sessions alone, if the member has no registry and is not receiving one.
+/// Begins a read of this member's sessions alone, if the member has no registry to serve.
 pub(super) fn begin_read_without_registry(
     state: &AppState,
     consistency: Consistency,
@@ -130,7 +130,7 @@ pub(super) fn begin_read_without_registry(
     if state.node.borrow().is_some() || consistency == Consistency::Linearizable {
         return None;
     }
-    let waited = state.startup.last_progress().elapsed();
+    let waited = state.startup.elapsed();
     (waited >= NO_REGISTRY_DELAY).then(|| {
         state.metrics.record_read(consistency.read_kind(true));
         RegistryRead {
