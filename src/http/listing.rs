@@ -323,8 +323,8 @@ fn write_lookup(
     let listed = |db: &RegistrationDb, cursor| {
         db.listed_producers_after(topic, cursor, query_context, sizes.names)
     };
-    let numbers = collect_all_pages(source, listed, writer)?;
-    if numbers.is_none() && pending.additions() == 0 {
+    let listed = collect_all_pages(source, listed, writer)?;
+    if listed.is_none() && pending.additions() == 0 {
         return Err(HttpError::TopicNotFound);
     }
     writer.write_raw(b"{\"channels\":");
@@ -340,7 +340,8 @@ fn write_lookup(
     let (mut is_first, mut pages) = (true, Vec::new());
     // The writer may wait for memory, which it must not do while the registry is locked.
     let mut json = Vec::new();
-    for producers in split_into_pages(&numbers.unwrap_or_default(), sizes.producers) {
+    let numbers = Vec::from_iter(listed.into_iter().flatten().map(|listed| listed.number));
+    for producers in split_into_pages(&numbers, sizes.producers) {
         json.clear();
         let count = source.read(|db| {
             if let Some(slices) = previous.and_then(|old| old.unchanged_page(producers, db)) {
@@ -368,6 +369,8 @@ fn write_lookup(
         write_producer(nsqd.view(), writer);
     }
     writer.write_raw(b"]}");
+    // Absent nsqds come last in the body, whatever their numbers.
+    pages.sort_by(|one, other| one.producers.cmp(&other.producers));
     Ok(pages)
 }
 

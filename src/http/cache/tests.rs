@@ -37,10 +37,29 @@ impl TestRegistry {
     }
 
     fn apply(&mut self, member: MemberId, events: Vec<Event>) {
+        let last = self
+            .db
+            .member(member)
+            .map(|row| (row.incarnation, row.sequence));
+        let (incarnation, sequence) = last.unwrap_or((1, 0));
+        self.apply_as(member, (incarnation, sequence + 1), events);
+    }
+
+    fn restart(&mut self, member: MemberId) {
+        let incarnation = self.db.member(member).map_or(0, |row| row.incarnation);
+        self.apply_as(member, (incarnation + 1, 1), Vec::new());
+    }
+
+    fn apply_as(
+        &mut self,
+        member: MemberId,
+        (incarnation, sequence): (u64, u64),
+        events: Vec<Event>,
+    ) {
         let batch = MemberBatch {
             member,
-            incarnation: 1,
-            sequence: self.db.member(member).map_or(0, |row| row.sequence) + 1,
+            incarnation,
+            sequence,
             at: self.now,
             events,
         };
@@ -51,7 +70,7 @@ impl TestRegistry {
         self.db.apply(&proposal).unwrap();
     }
 
-    /// Applies an event, moves the clock, or installs a snapshot.
+    /// Applies an event, moves the clock, restarts a member, or installs a snapshot.
     fn apply_random_change(&mut self, rng: &mut StdRng) {
         let member = rng.random_range(1..=2);
         match rng.random_range(0..40) {
@@ -80,6 +99,7 @@ impl TestRegistry {
                 ahead.apply(member, vec![random_event(rng, self.now)]);
                 self.db.replace(ahead.db.reloaded().unwrap());
             }
+            11 => self.restart(member),
             _ => self.apply(member, vec![random_event(rng, self.now)]),
         }
     }
@@ -157,6 +177,7 @@ fn random_event(rng: &mut StdRng, at: UnixMillis) -> Event {
             topic,
             channel: name,
         },
+        16 => Event::Vacate { producer, at },
         _ => Event::Tombstone {
             topic,
             node: format!("{}:4151", producer.broadcast_address),
@@ -330,6 +351,15 @@ fn a_response_with_copied_pages_equals_a_fresh_one() {
 fn only_the_page_of_a_changed_producer_is_written_again() {
     let (mut registry, cache) = (registry_with_three_pages(), ResponseCache::default());
     let listing = lookup("a");
+    // The first producer is absent, and comes last.
+    let (first, at) = (producer(0), 0);
+    registry.apply(
+        1,
+        vec![Event::Vacate {
+            producer: first,
+            at,
+        }],
+    );
     // In upper case, the copied pages can be told from those that are written again.
     let marked = rebuild(&registry, &cache, &listing)
         .unwrap()
@@ -346,15 +376,17 @@ fn only_the_page_of_a_changed_producer_is_written_again() {
     for host in ["H0", "H1000", "h1", "h1001", "H2", "H1002"] {
         assert!(body.contains(&format!("\"{host}\"")), "{host}: {body}");
     }
+    assert!(body.find("\"H0\"") > body.find("\"H1002\""), "{body}");
 }
 
-/// Producer 0 has the topic `a`, and producer 1 has the topic `b`.
+/// Producer 0 has the topic `a`, and producer 1 has the topic `b`. Both members have started.
 fn registry_with_two_topics() -> TestRegistry {
     let mut registry = TestRegistry::default();
     for (host, topic) in [(0, "a"), (1, "b")] {
         let events = vec![attach(producer(host), 0), claim(producer(host), topic)];
         registry.apply(1, events);
     }
+    registry.restart(2);
     registry
 }
 

@@ -18,7 +18,7 @@ use crate::http::response_pool::BuiltBody;
 /// A page of producers in the body of a lookup.
 #[derive(Debug)]
 pub(in crate::http) struct WrittenPage {
-    /// In ascending order.
+    /// In the order of the body.
     pub(super) producers: Box<[ProducerNumber]>,
     /// Where the body has their JSON, without a separator at either end.
     pub(super) bytes: Range<usize>,
@@ -57,7 +57,7 @@ impl PreviousResponse {
     }
 }
 
-/// Splits sorted producers into pages whose producers share a revision. The boundaries are at fixed numbers, so a
+/// Splits the producers of a lookup into pages whose producers share a revision. The boundaries are at fixed numbers, so a
 /// producer that joins or leaves does not shift the other pages.
 pub(super) fn split_into_pages(
     producers: &[ProducerNumber],

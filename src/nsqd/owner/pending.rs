@@ -13,9 +13,9 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use raftlookupd_raft::storage::registry::db::{
-    OwnedProducer, QueryContext, RegistrationDb, SharedRegistrationKey,
+    ListedProducer, OwnedProducer, QueryContext, RegistrationDb, SharedRegistrationKey,
 };
-use raftlookupd_raft::storage::registry::rows::{AttachmentNumber, ProducerNumber};
+use raftlookupd_raft::storage::registry::rows::AttachmentNumber;
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::Owner;
@@ -71,7 +71,7 @@ pub struct PendingRegistrations {
 /// Why an nsqd may have stopped, in the order in which a lookup lists such nsqds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Doubt {
-    /// It has no session here, and without a quorum the other members cannot report on it.
+    /// It has no session here, and no other member vouches for it: there is no quorum, or its attachments are absent.
     Unknown,
     /// Its sessions here have ended or fallen silent.
     Disconnected,
@@ -144,8 +144,8 @@ pub struct PendingScan {
     name_cursor: Option<Arc<str>>,
     /// The last of the topic's claims that was examined.
     claim_cursor: Option<AttachmentNumber>,
-    /// The nsqds of the topic that stay listed. The registry orders them by their numbers.
-    listed: Vec<(ProducerNumber, Option<Doubt>)>,
+    /// The nsqds of the topic that stay listed.
+    listed: Vec<(ListedProducer, Option<Doubt>)>,
 }
 
 /// What a scan is looking for. Orphans come after sessions, so that a session that ends meanwhile hides no name.
@@ -237,7 +237,10 @@ impl PendingScan {
     fn find_removals(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
         let producers = &owner.overdue.with_removals;
         let has_releases = |topic: &Arc<str>| db.has_releases_in(topic);
+        // The registry cannot tell that an overdue nsqd is connected, and belongs before the absent ones.
+        let has_overdue = |topic: &Arc<str>| owner.overdue.by_topic.contains_key(topic);
         let may_differ = !producers.is_empty()
+            || db.has_absent_attachments() && self.scope.topic().is_some_and(has_overdue)
             || !self.has_quorum
             || owner.is_recovering() && self.scope.topic().is_some_and(has_releases);
         match self.scope.clone() {
@@ -287,11 +290,11 @@ impl PendingScan {
 
     /// Examines the next page of the nsqds that the registry lists for a topic. Returns whether it was the last page.
     fn examine_listed(&mut self, topic: &Arc<str>, owner: &Owner, db: &RegistrationDb) -> bool {
-        let (numbers, next) = db
+        let (page, next) = db
             .listed_producers_after(topic, self.claim_cursor, self.context, MAX_SCAN_STEP)
             .unwrap_or_default();
-        for number in numbers {
-            let numbers = [number];
+        for listed in page {
+            let numbers = [listed.number];
             let mut views = db.listed_producers_among(topic, &numbers, self.context);
             let Some(id) = views.next().map(|view| view.id) else {
                 continue;
@@ -300,11 +303,11 @@ impl PendingScan {
                 self.found.hide(id, topic);
                 continue;
             }
-            let doubt = self.doubt_about(id, owner, db);
+            let doubt = self.doubt_about(id, listed.is_absent, owner, db);
             self.found
                 .doubtful
                 .extend(doubt.map(|doubt| (id.clone(), doubt)));
-            self.listed.push((number, doubt));
+            self.listed.push((listed, doubt));
         }
         self.claim_cursor = next;
         if next.is_some() {
@@ -318,12 +321,20 @@ impl PendingScan {
         true
     }
 
-    fn doubt_about(&self, id: &ProducerId, owner: &Owner, db: &RegistrationDb) -> Option<Doubt> {
+    fn doubt_about(
+        &self,
+        id: &ProducerId,
+        is_absent: bool,
+        owner: &Owner,
+        db: &RegistrationDb,
+    ) -> Option<Doubt> {
         let producer = owner.producers.get(id);
         let doubt = if self.has_quorum {
             let is_overdue = owner.overdue.with_removals.contains(id)
                 && producer.is_some_and(ProducerState::has_unapplied_removals);
-            is_overdue.then_some(Doubt::Disconnected)
+            is_overdue
+                .then_some(Doubt::Disconnected)
+                .or(is_absent.then_some(Doubt::Unknown))
         } else {
             Some(producer.map_or(Doubt::Unknown, |_| Doubt::Disconnected))
         };

@@ -33,6 +33,8 @@ pub(super) struct WantedView<'a> {
     /// `None` if all sessions were closed by a snapshot.
     producer: Option<&'a ProducerState>,
     sessions: Vec<&'a Session>,
+    /// Whether the attachment stays absent, because this member is read-only.
+    is_held_back: bool,
     db: &'a RegistrationDb,
 }
 
@@ -93,6 +95,7 @@ impl WantedView<'_> {
     pub(super) fn needs_repair(&self) -> bool {
         let member = self.db.member(self.member);
         !self.is_active()
+            || self.is_held_back
             || member.is_some_and(|member| member.away.is_some())
             || self.producer.is_some_and(|producer| {
                 let mut removed = producer.removed_remotely.iter();
@@ -130,13 +133,15 @@ impl Owner {
             .filter(|session| !self.is_silent(session))
             .filter(|session| removed.is_none_or(|it| it.was_heard_after_removal(session)))
             .collect();
+        // A member without an id has no registry either, so no id has any claims.
+        let member = self.local.map_or(0, |local| local.member);
         Some(WantedView {
             id,
             producer,
             newest: sessions.last()?,
             sessions,
-            // A member without an id has no registry either, so no id has any claims.
-            member: self.local.map_or(0, |local| local.member),
+            is_held_back: self.was_removals_only && !db.members_of(id).contains(&member),
+            member,
             db,
         })
     }

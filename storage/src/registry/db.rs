@@ -31,8 +31,8 @@
 //! | tombstoned | topic of a producer | an operator has hidden the producer there | no | its lifetime, or the last claim |
 //! | idle | name | it has no producers | | a claim; removal after a while, unless it is pinned |
 //!
-//! Absent attachments stay listed, because their nsqds are most likely alive. A release at a present member also
-//! removes the name from the absent attachments.
+//! Absent attachments stay listed, because their nsqds are most likely alive, but lookups list connected nsqds first. A
+//! release at a present member also removes the name from the absent attachments.
 //!
 //! # Invariants
 //! - Deterministic: no clock, no randomness, ordered maps wherever order is visible. Time comes
@@ -91,7 +91,8 @@ pub use member_queries::{InheritedCursor, RecordedAttachment, SharedRegistration
 use members::Member;
 pub use pages::{NodePage, OwnedProducer};
 pub use queries::{
-    HiddenReason, ProducerCounter, ProducerStates, ProducerView, QueryContext, Totals,
+    HiddenReason, ListedProducer, ProducerCounter, ProducerStates, ProducerView, QueryContext,
+    Totals,
 };
 use retention::Retention;
 pub use retention::{IdleAgeKey, IdleName, RetentionStatus};

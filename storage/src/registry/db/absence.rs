@@ -211,6 +211,8 @@ impl RegistrationDb {
         let producer = expect_entry(&self.attachments, &number, "attachment")?
             .row
             .producer;
+        // The order of lookups depends on it.
+        change_set.invalidations.producers.push(producer);
         self.record_session_end(producer, at, change_set)
     }
 

@@ -52,7 +52,7 @@ pub struct Invalidations {
     /// Producers with a changed attachment. Lookups show a producer's newest session, even if another session has
     /// registered the topic.
     pub(super) producers: Vec<ProducerNumber>,
-    /// Whether a member was found to be away, returned, or was removed.
+    /// Whether a member was found to be away, returned, restarted, or was removed.
     pub(super) members_changed: bool,
 }
 

@@ -242,7 +242,7 @@ impl RegistrationDb {
         change(row);
         let new = row.clone();
         change_set.invalidations.members_changed |=
-            (old.away, old.removed) != (new.away, new.removed);
+            (old.away, old.removed, old.incarnation) != (new.away, new.removed, new.incarnation);
         // A member without any state has no row.
         let empty = MemberRow::default();
         let to_row = |row: MemberRow| Row::Member(id, row);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::{Producer, ProducerView, QueryContext, RegistrationDb};
+use super::{ListedProducer, Producer, ProducerView, QueryContext, RegistrationDb};
 use crate::registry::rows::{AttachmentNumber, ProducerNumber};
 use crate::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
 
@@ -248,7 +248,7 @@ impl RegistrationDb {
         claimants.filter_map(copy).collect()
     }
 
-    /// Returns the producers that a topic lists, in the order of their attachments after the cursor, and the next
+    /// Returns the producers that a topic lists through its attachments after the cursor, and the next
     /// cursor if there are more. Returns `None` if the topic is not listed.
     pub fn listed_producers_after(
         &self,
@@ -256,12 +256,10 @@ impl RegistrationDb {
         cursor: Option<AttachmentNumber>,
         context: QueryContext,
         limit: usize,
-    ) -> Option<(Vec<ProducerNumber>, Option<AttachmentNumber>)> {
+    ) -> Option<(Vec<ListedProducer>, Option<AttachmentNumber>)> {
         let topic = self.topics.get(topic)?;
         let (claims, next) = topic.claims_after(cursor.as_ref(), limit);
-        let mut numbers = self.listed_producers(claims, context);
-        numbers.retain(|number| !topic.is_tombstoned(*number, context));
-        Some((numbers, next))
+        Some((self.listed_producers(topic, claims, context), next))
     }
 
     /// Returns those of the given producers that a topic lists.

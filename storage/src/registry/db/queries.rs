@@ -37,6 +37,16 @@ pub struct ProducerView<'a> {
     pub attached_at: UnixMillis,
 }
 
+/// A producer that a topic lists. Lookups list producers in this type's order: connected ones first, because consumers
+/// dial in order, and wait a second for each nsqd that has stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ListedProducer {
+    /// Whether only absent attachments list it, so that it may have stopped.
+    pub is_absent: bool,
+    /// Its number.
+    pub number: ProducerNumber,
+}
+
 /// The registry's totals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
@@ -71,11 +81,10 @@ impl RegistrationDb {
         context: QueryContext,
     ) -> Option<impl Iterator<Item = ProducerView<'_>>> {
         let topic = self.topics.get(topic)?;
-        let numbers = self.listed_producers(topic.claims.iter(), context);
-        let shown = numbers
-            .into_iter()
-            .filter(move |number| !topic.is_tombstoned(*number, context));
-        Some(shown.filter_map(|number| self.view(self.producers.get(&number)?)))
+        let listed = self
+            .listed_producers(topic, topic.claims.iter(), context)
+            .into_iter();
+        Some(listed.filter_map(|listed| self.view(self.producers.get(&listed.number)?)))
     }
 
     /// Whether /nodes lists the producer.
@@ -121,21 +130,38 @@ impl RegistrationDb {
         }
     }
 
-    /// The producers that these claims list, once each.
+    /// The producers that these claims of a topic list, once each and in order, without tombstoned ones.
     pub(super) fn listed_producers<'a>(
         &self,
+        topic: &Topic,
         claims: impl Iterator<Item = (&'a AttachmentNumber, &'a TopicClaim)>,
         context: QueryContext,
-    ) -> Vec<ProducerNumber> {
-        let mut numbers: Vec<ProducerNumber> = claims
+    ) -> Vec<ListedProducer> {
+        let may_be_absent = self.has_absent_attachments();
+        let is_absent = |number| {
+            let producer = self.producers.get(&number);
+            producer.is_some_and(|producer| !self.is_connected(producer, context))
+        };
+        let mut listed: Vec<ListedProducer> = claims
             .filter(|(_, claim)| !claim.releasing)
             .filter_map(|(number, _)| self.attachments.get(number))
             .filter(|attachment| self.is_listed(attachment, context))
             .map(|attachment| attachment.row.producer)
+            .filter(|number| !topic.is_tombstoned(*number, context))
+            .map(|number| ListedProducer {
+                is_absent: may_be_absent && is_absent(number),
+                number,
+            })
             .collect();
-        numbers.sort_unstable();
-        numbers.dedup();
-        numbers
+        listed.sort_unstable();
+        listed.dedup();
+        listed
+    }
+
+    /// Whether a present attachment lists the producer.
+    fn is_connected(&self, producer: &Producer, context: QueryContext) -> bool {
+        let mut listed = self.listed_attachments(producer, context);
+        listed.any(|(number, _)| self.is_present(number))
     }
 
     /// The attachments that make their producers listed.
@@ -464,12 +490,12 @@ impl ProducerCounter {
         if producer.attachments.is_empty() {
             return None;
         }
-        let mut listed = db.listed_attachments(producer, context).peekable();
-        Some(if listed.peek().is_none() {
+        let mut listed = db.listed_attachments(producer, context);
+        Some(if listed.next().is_none() {
             &mut states.inactive
         } else if is_tombstoned {
             &mut states.tombstoned
-        } else if listed.any(|(number, _)| db.is_present(number)) {
+        } else if db.is_connected(producer, context) {
             &mut states.listed
         } else {
             &mut states.absent
