@@ -8,7 +8,7 @@ use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistration
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use super::Owner;
-use super::producer::{ProducerState, WaitCondition, Withdrawal};
+use super::producer::{AbsentScan, ProducerState, WaitCondition, Withdrawal};
 use super::session::Session;
 use super::{CloseReason, CommandReply, Effect, Now, Register, SessionId, Verdict};
 
@@ -202,6 +202,11 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Done);
         };
+        // A scan that is in progress continues, or frequent PINGs would keep it at its first page.
+        producer.absent_scan = Some(AbsentScan {
+            pinged_at: now.cluster,
+            cursor: producer.absent_scan.take().and_then(|scan| scan.cursor),
+        });
         let mut changed = false;
         if producer.keep_claims_until.take().is_some() {
             producer.is_reconnecting = false;
@@ -371,6 +376,8 @@ impl Owner {
         if let Some(producer) = self.producers.get_mut(&id) {
             producer.sessions.retain(|open| *open != session);
             producer.disconnected_at = self.now.cluster;
+            // The remaining sessions may not have registered everything.
+            producer.absent_scan = None;
             // Sessions are ordered by start.
             let newest = producer.sessions.last().copied();
             let newest_pinged =

@@ -41,6 +41,8 @@ pub(super) struct ProducerState {
     pub(super) needs_restore: bool,
     /// Since when the registry has failed to show the attachment, or names that were confirmed earlier.
     pub(super) needs_repair_since: Option<MonotonicTime>,
+    /// The comparison with the topics of absent attachments, if one is due since the last PING.
+    pub(super) absent_scan: Option<AbsentScan>,
     /// Registered names to compare with the registry.
     pub(super) registered: BTreeSet<SharedRegistrationKey>,
     /// Withdrawn names to compare with the registry.
@@ -118,6 +120,15 @@ pub(super) struct FullScan {
     pub(super) session: Option<SessionId>,
     /// Whether it is a periodic check, which should find nothing.
     pub(super) is_audit: bool,
+}
+
+/// A comparison of the topics that absent attachments claim with the wanted topics, page by page.
+#[derive(Debug)]
+pub(super) struct AbsentScan {
+    /// When the nsqd last showed, with a PING, that it has registered all its topics here. On the cluster's clock.
+    pub(super) pinged_at: UnixMillis,
+    /// The last topic that was compared.
+    pub(super) cursor: Option<Arc<str>>,
 }
 
 /// Changes that were proposed but not applied here yet.

@@ -1,5 +1,5 @@
-//! Checks all producers in turn for silent and abandoned sessions, and for disconnects that are not recorded yet.
-//! Audits one producer per tick.
+//! Checks all producers in turn for silent and abandoned sessions, for topics that their nsqds no longer have, and for
+//! disconnects that are not recorded yet. Audits one producer per tick.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use raftlookupd_raft::owner::DisconnectTimes;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use crate::nsqd::owner::producer::{FullScan, ProducerState};
+use crate::nsqd::owner::producer::{AbsentScan, FullScan, ProducerState, Withdrawal};
 use crate::nsqd::owner::session::Session;
 use crate::nsqd::owner::{CloseReason, Effect, MonotonicTime, Now, SessionId};
 use crate::nsqd::owner::{LocalMember, Owner};
@@ -20,6 +20,9 @@ const MIN_CHECKS_PER_TICK: usize = 64;
 
 /// Number of inherited attachments checked per tick: less than half a millisecond of work.
 const MAX_INHERITED_CHECKS_PER_TICK: usize = 512;
+
+/// Number of topics of absent attachments that one check of a producer compares.
+const MAX_ABSENT_TOPICS_PER_CHECK: usize = 512;
 
 /// Limit of names audited per tick, about half a millisecond of work. A million registrations of one nsqd
 /// take a quarter of an hour.
@@ -47,7 +50,11 @@ impl Owner {
             .collect();
         self.check_cursor = ids.last().cloned();
         let no_registry = RegistrationDb::new();
+        let with_absent = db.filter(|db| has_quorum && db.has_absent_attachments());
         for id in ids {
+            if let Some(db) = with_absent {
+                self.withdraw_absent_topics(&id, db);
+            }
             self.drop_if_unrecorded(&id, db);
             self.keep_orphans_of_silent_sessions(&id, db);
             self.check_producer(&id);
@@ -117,6 +124,41 @@ impl Owner {
             self.enqueue(id);
         } else {
             self.drop_if_idle(id);
+        }
+    }
+
+    /// Unregisters the topics that only absent attachments claim, and that the nsqd had not registered here by its PING.
+    /// It has restarted without them, or another nsqd has taken its address. Consumers would create them there.
+    fn withdraw_absent_topics(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
+        let scan = self
+            .producers
+            .get(id)
+            .and_then(|known| known.absent_scan.as_ref());
+        let (Some(scan), Some(local)) = (scan, self.local) else {
+            return;
+        };
+        // A member that was alive after the PING may have newer topics. The scan also stays due in case a member that
+        // has already died is recorded as away later.
+        let (after, limit) = (scan.cursor.as_deref(), MAX_ABSENT_TOPICS_PER_CHECK);
+        let Some(mut topics) = db.absent_topics_after(id, scan.pinged_at, after, limit) else {
+            return;
+        };
+        let cursor = topics.last().filter(|_| topics.len() == limit).cloned();
+        let next = cursor.is_some().then_some(AbsentScan { cursor, ..*scan });
+        topics.retain(|topic| {
+            !self.is_wanted(id, topic, None) && db.release_has_effect(local.member, id, topic, None)
+        });
+        if !topics.is_empty() {
+            self.enqueue(id);
+        }
+        let Some(producer) = self.producers.get_mut(id) else {
+            return;
+        };
+        producer.absent_scan = next;
+        for name in topics.into_iter().map(|topic| (topic, None)) {
+            if producer.unregistered.insert(name.clone()) {
+                producer.withdrawn.push_back(Withdrawal::explicit(&name));
+            }
         }
     }
 

@@ -606,6 +606,7 @@ impl World {
         for producer in 0..PRODUCER_COUNT {
             if self.is_unique(producer) {
                 self.check_removals(producer);
+                self.check_pinging_nsqd_has_its_topics(producer);
                 self.check_stopped_nsqd_is_unlisted(producer);
             }
         }
@@ -778,6 +779,54 @@ impl World {
             self.report_violation(
                 "unattended",
                 format!("h{producer} has stopped, held by {holders:?}"),
+            );
+        }
+    }
+
+    /// Checks that no member that is away holds a topic which a later PING at a present member has shown to be gone.
+    fn check_pinging_nsqd_has_its_topics(&mut self, producer: usize) {
+        let mut stale = None;
+        for (here, there) in
+            (0..MEMBER_COUNT).flat_map(|here| (0..MEMBER_COUNT).map(move |there| (here, there)))
+        {
+            let row = self.log.registry.member(self.nodes[there].member.id);
+            let (Some(away), [session]) = (
+                row.and_then(|row| row.away),
+                &self.sessions_at(here, producer)[..],
+            ) else {
+                continue;
+            };
+            let session = &self.connections[*session];
+            let ended = self
+                .checker
+                .session_ended_at
+                .iter()
+                .map(|ended| ended[producer]);
+            let changed = ended.max().max(Some(session.changed_at));
+            let is_shown = session.has_pinged
+                && self.is_settled(here)
+                && self.is_present(here, producer)
+                && away.since < START_CLOCK_MS + session.last_ping
+                && changed.is_some_and(|at| at + SETTLE_TIMEOUT < session.last_ping)
+                && session.last_ping + SETTLE_TIMEOUT < self.now;
+            let is_stale = |name: &Name| {
+                let holds = |other| other != there && self.is_recorded(other, producer, *name);
+                let released_at = self.checker.released_at.get(&(producer, *name));
+                name.is_topic()
+                    && session.oracle.state_of(*name).wanted == Wanted::No
+                    && self.is_recorded(there, producer, *name)
+                    && !(0..MEMBER_COUNT).any(holds)
+                    && released_at.is_none_or(|at| *at < session.last_ping)
+            };
+            stale = stale.or(Name::all()
+                .find(is_stale)
+                .filter(|_| is_shown)
+                .map(|name| (name, there)));
+        }
+        if let Some((name, there)) = stale {
+            self.report_violation(
+                "not its topic",
+                format!("h{producer} {name} at m{}", there + 1),
             );
         }
     }

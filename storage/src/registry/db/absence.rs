@@ -10,6 +10,7 @@
 //! the name listed: the remembered release removes it once the member is recorded as away, or
 //! restarts.
 
+use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
@@ -164,6 +165,28 @@ impl RegistrationDb {
             }
         }
         found
+    }
+
+    /// Returns up to `limit` topics after `topic` that a producer has claimed in absent attachments, whose members were
+    /// last known to be alive before `at`. Returns `None` if it has no such attachment.
+    pub fn absent_topics_after(
+        &self,
+        producer: &ProducerId,
+        at: UnixMillis,
+        topic: Option<&str>,
+        limit: usize,
+    ) -> Option<BTreeSet<Arc<str>>> {
+        let mut absent = self
+            .attachments_of(producer)
+            .filter(|(_, number)| self.last_heard_before(*number, at))
+            .filter_map(|(_, number)| self.attachments.get(&number))
+            .peekable();
+        absent.peek()?;
+        let range = (topic.map_or(Unbounded, Excluded), Unbounded);
+        let topics: BTreeSet<&Arc<str>> = absent
+            .flat_map(|attachment| attachment.topics.range::<str, _>(range).take(limit))
+            .collect();
+        Some(topics.into_iter().take(limit).cloned().collect())
     }
 
     /// When the member of an attachment first restarted after recording it.
