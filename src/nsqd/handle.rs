@@ -366,21 +366,40 @@ impl OwnerHandle {
                 AwaitedReply::Verdict {
                     mut ticket,
                     receiver,
-                    deadline,
-                } => match tokio::time::timeout_at(deadline.into(), receiver).await {
-                    Ok(Ok(Verdict::NeedsBarrier)) => (ticket, deadline),
-                    Ok(Ok(verdict)) => {
+                    mut deadline,
+                } => match self.receive(ticket.ticket, receiver, &mut deadline).await {
+                    Some(Verdict::NeedsBarrier) => (ticket, deadline),
+                    Some(verdict) => {
                         ticket.is_armed = false;
                         return verdict;
                     }
-                    // The deadline has passed, or the session was closed.
-                    Ok(Err(_)) | Err(_) => return ticket.expire(),
+                    None => return ticket.expire(),
                 },
             };
             awaited = match self.confirm(ticket, deadline).await {
                 Ok(next) => next,
                 Err(verdict) => return verdict,
             };
+        }
+    }
+
+    /// Waits for a verdict until the deadline, which the owner may extend.
+    async fn receive(
+        &self,
+        ticket: Ticket,
+        mut receiver: oneshot::Receiver<Verdict>,
+        deadline: &mut Instant,
+    ) -> Option<Verdict> {
+        loop {
+            if let Ok(verdict) = tokio::time::timeout_at((*deadline).into(), &mut receiver).await {
+                return verdict.ok();
+            }
+            let state = self.lock();
+            let Some(extension) = state.owner.extension(state.now(), ticket) else {
+                // The verdict may have been sent while this task waited for the lock.
+                return receiver.try_recv().ok();
+            };
+            *deadline = Instant::now() + extension;
         }
     }
 

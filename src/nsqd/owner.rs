@@ -428,7 +428,7 @@ pub enum Verdict {
 pub enum CommandReply {
     /// Respond with this verdict at once.
     Now(Verdict),
-    /// Wait for an [`Effect::Reply`] for at most this long, then expire the ticket.
+    /// Wait for an [`Effect::Reply`] for this long and any [extension](Owner::extension), then expire the ticket.
     Wait(Ticket, Duration),
     /// Wait for a barrier for at most this long, then confirm the ticket, or expire it.
     WaitForBarrier(Ticket, Duration),

@@ -94,6 +94,18 @@ impl Cluster {
         (self.session, _) = owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), true);
     }
 
+    /// Lets this many other nsqds connect at once.
+    fn connect_others(&mut self, count: i64) {
+        for tcp_port in 0..count {
+            let nsqd = ProducerId {
+                broadcast_address: format!("other{}", self.millis),
+                tcp_port,
+            };
+            let (now, owner) = (self.now(), &mut self.member.owner);
+            owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), true);
+        }
+    }
+
     fn ping(&mut self) {
         let now = self.now();
         self.member.owner.ping(now, self.session, true);
@@ -171,7 +183,10 @@ impl Cluster {
                         return self.wait(CommandReply::WaitForBarrier(ticket, remaining));
                     }
                 }
-                self.expire(ticket)
+                match self.member.owner.extension(self.now(), ticket) {
+                    Some(extension) => self.wait(CommandReply::Wait(ticket, extension)),
+                    None => self.expire(ticket),
+                }
             }
             CommandReply::WaitForBarrier(ticket, timeout) => {
                 let timeout = u64::try_from(timeout.as_millis()).unwrap();
@@ -215,6 +230,35 @@ fn slow_commits_delay_an_nsqd_by_seconds_and_lose_no_name() {
         cluster.run_for(3 * commit_millis);
         assert_eq!(cluster.recorded_channels(), 1_000);
     }
+}
+
+/// A batch holds about 1,700 of the others' events, so its commit is not slow for its size.
+#[test]
+fn the_load_of_others_refuses_only_commands_that_would_miss_the_timeout_of_nsqd() {
+    let mut cluster = Cluster::new();
+    cluster.commit_millis = 150;
+    cluster.connect_others(6_000);
+    let behind = cluster.register("behind", 1);
+    assert!(
+        behind.confirmed == 1 && behind.millis > 500,
+        "{} ms",
+        behind.millis
+    );
+
+    cluster.connect_others(11_000);
+    let too_far = cluster.register("too-far", 1);
+    assert!(
+        too_far.confirmed == 0 && too_far.millis < 900,
+        "{} ms",
+        too_far.millis
+    );
+    // The wait has cost the session nothing.
+    let (now, owner) = (cluster.now(), &mut cluster.member.owner);
+    let reply = owner.register(now, cluster.session, register("next", None), None, true);
+    assert!(
+        matches!(reply, CommandReply::Wait(_, timeout) if timeout.as_millis() == 500),
+        "{reply:?}"
+    );
 }
 
 #[test]

@@ -12,6 +12,10 @@ use super::producer::{MAX_QUEUED_NAMES, ProducerState, ProposedChange, WaitCondi
 use super::{CloseReason, CommandReply, Effect, Now, SessionId, Ticket, Verdict};
 use super::{Owner, WaitingCommand};
 
+/// How long a command may wait behind the changes of other sessions. The rest of nsqd's second is for the time that the
+/// command and its response spend in the queues of a busy member.
+const BACKLOG_TIMEOUT: Duration = Duration::from_millis(800);
+
 impl Owner {
     /// Makes a command wait for its change, for at most `timeout`. Replies at once if the timeout is zero.
     pub(super) fn wait_for(
@@ -116,13 +120,29 @@ impl Owner {
         }
     }
 
+    /// Returns how much longer a command should wait after its timeout, because it is only behind the changes of other
+    /// sessions. Rejecting it would not relieve the cluster.
+    pub fn extension(&self, now: Now, ticket: Ticket) -> Option<Duration> {
+        let waiting = self.waiting_commands.get(&ticket)?;
+        let waited = now.monotonic.saturating_sub(waiting.started_at);
+        let may_wait = (self.settings.commit_timeout..BACKLOG_TIMEOUT).contains(&waited);
+        (may_wait && self.is_behind_backlog(waiting))
+            .then(|| BACKLOG_TIMEOUT.saturating_sub(waited))
+    }
+
+    /// Whether this member's batches have gone on while the command waited, as fast as their size allows.
+    fn is_behind_backlog(&self, waiting: &WaitingCommand) -> bool {
+        self.is_busy() && self.progress_at > waiting.started_at && self.commit_latency.is_fast()
+    }
+
     /// Expires a command that was not decided in time. Returns its verdict.
     pub fn expire(&mut self, now: Now, ticket: Ticket) -> Verdict {
         self.now = now;
         let Some(waiting) = self.waiting_commands.remove(&ticket) else {
             return Verdict::Unavailable;
         };
-        if now.monotonic.saturating_sub(waiting.started_at) >= self.settings.commit_timeout {
+        let waited = now.monotonic.saturating_sub(waiting.started_at);
+        if waited >= self.settings.commit_timeout && !self.is_behind_backlog(&waiting) {
             match waiting.barrier {
                 Some(_) => self
                     .barrier_latency

@@ -622,6 +622,13 @@ impl World {
             return;
         }
         let now = self.time_at(node_index);
+        if let Some(extension) = self.nodes[node_index].member.owner.extension(now, ticket) {
+            return self.handle_reply(
+                node_index,
+                waiting_command,
+                CommandReply::Wait(ticket, extension),
+            );
+        }
         let verdict = self.nodes[node_index].member.owner.expire(now, ticket);
         self.apply_effects(node_index);
         self.respond(waiting_command, verdict);
