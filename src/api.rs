@@ -126,6 +126,12 @@ pub struct RegisteredNsqd<S: Default = String> {
     /// The names of the members that the nsqd is connected to. Empty if all of its members are unreachable or have lost
     /// the connection.
     pub members: Vec<S>,
+    /// The names of the members that still have a record of the nsqd, but are away or have lost the connection.
+    #[serde(default)]
+    pub absent_members: Vec<S>,
+    /// Whether lookups omit the nsqd, because it sends no PINGs or its members have been away for too long.
+    #[serde(default)]
+    pub hidden: bool,
     /// The source address and port of each connection from the nsqd to the responding member. More than one entry can
     /// mean that two nsqds announce the same address.
     pub connections: Vec<String>,

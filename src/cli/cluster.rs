@@ -15,12 +15,13 @@ use clap::{Args, Subcommand};
 use raftlookupd_raft::health::PEER_SILENCE_TIMEOUT;
 use serde_json::{Value, json};
 
-use crate::api::{Member, Members, Nsqds, RegisteredNsqd};
-use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
+use crate::api::{Member, Members, RegisteredNsqd};
+use crate::cli::client::{ClientArgs, ClusterClient};
+use crate::cli::nsqds::{fetch_all_nsqds, nsqd_name};
 use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::config::parse_member_name;
 use crate::error::{CliError, FailureKind};
-use crate::net::address::{check_host_port, join_host_port};
+use crate::net::address::check_host_port;
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
 pub(super) use status::{STATUS_HELP, status};
@@ -324,6 +325,8 @@ async fn replace(
         ));
         ExpectedMember::Announced(member_id(&result))
     };
+    // With the same name, the old member's nsqds are forgotten as soon as the new member is a voter.
+    let nsqds = fetch_all_nsqds(client).await;
     let new_id = wait_for_voter(client, name, expected, timeout).await?;
     let result = json!({
         "id": new_id, "name": name, "replaced": { "id": old.id, "name": old.name },
@@ -347,6 +350,8 @@ async fn replace(
         print_note(&format!(
             "nsqds reconnect to {name} within half a minute: wait for them before you replace another member"
         ));
+    } else if old.name == name {
+        report_stranded_nsqds(&nsqds, name);
     }
     suggest_nsqds_update(client, "update --replace before you replace another member").await;
     Ok(())
@@ -484,28 +489,32 @@ async fn remove(
 
 /// Tells the user how nsqds learn of a membership change, if there are nsqds. Each nsqd has its own list of members.
 async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
-    if !listed_nsqds(client).await.is_empty() {
+    if fetch_all_nsqds(client)
+        .await
+        .is_ok_and(|all| !all.is_empty())
+    {
         print_note(&format!(
             "to update the lookupd addresses of running nsqds, run raftlookupd nsqds {command}"
         ));
     }
 }
 
-/// The listed nsqds; empty if the request fails, since they are only needed for advice.
-async fn listed_nsqds(client: &ClusterClient) -> Vec<RegisteredNsqd> {
-    let response = client.get("/nsqds").await;
-    let known = response.and_then(|response| parse_response::<Nsqds>(&response));
-    known.map_or(Vec::new(), |known| known.nsqds)
-}
-
 /// Reports the nsqds that were connected only to this member. The cluster has forgotten them, so no later command can.
-fn report_stranded_nsqds(before: &[RegisteredNsqd], member: &str) {
-    for nsqd in before.iter().filter(|nsqd| nsqd.members == [member]) {
-        let address = join_host_port(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port);
+fn report_stranded_nsqds(before: &Result<Vec<RegisteredNsqd>, CliError>, member: &str) {
+    if let Err(error) = before {
+        print_note(&format!(
+            "cannot tell whether an nsqd was connected only to {member}: {}",
+            error.reason
+        ));
+    }
+    let has_no_other = |nsqd: &&RegisteredNsqd| {
+        nsqd.members == [member] || nsqd.members.is_empty() && nsqd.absent_members == [member]
+    };
+    for nsqd in before.iter().flatten().filter(has_no_other) {
         print_note(&format!(
             "the nsqd {} was connected only to {member}, and is no longer listed: give that nsqd another \
              --lookupd-tcp-address",
-            escape(&address)
+            escape(&nsqd_name(nsqd))
         ));
     }
 }
@@ -519,7 +528,7 @@ async fn request_removal(
     let existing = Members::parse(&before)?.find(member).cloned();
     let force = if force { "true" } else { "false" };
     let params = [("name", member), ("force", force)];
-    let connected = listed_nsqds(client).await;
+    let nsqds = fetch_all_nsqds(client).await;
     let response = match (
         client.post_idempotent("/cluster/remove", &params).await,
         existing,
@@ -531,7 +540,7 @@ async fn request_removal(
         }
         (response, _) => response,
     }?;
-    report_stranded_nsqds(&connected, response["name"].as_str().unwrap_or_default());
+    report_stranded_nsqds(&nsqds, response["name"].as_str().unwrap_or_default());
     Ok(response)
 }
 

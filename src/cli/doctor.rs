@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{
-    Channels, ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics,
+    Channels, ClusterHealth, ClusterStatus, Explained, ListedNsqd, Nodes, Nsqds, Producer, Topics,
 };
 use crate::cli::address::Address;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
@@ -25,6 +25,7 @@ use crate::cli::dial::resolve;
 use crate::cli::nsqd_client::{
     NsqdError, STEP_TIMEOUT, check_connect, fetch_info, is_loopback, is_unusable, try_addresses,
 };
+use crate::cli::nsqds::{is_stranded, nsqd_name};
 use crate::cli::output::{pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
 use crate::error::{CliError, FailureKind};
@@ -50,6 +51,7 @@ Each finding comes with advice, and ends with one of these kinds:
   one-address        Several nsqds may announce the same address.
   one-member         An nsqd is connected to only one member.
   no-member          An nsqd is still listed, but connected to no reachable member.
+  hidden             An nsqd is no longer listed, because all its members are down.
   tombstoned         Tombstones hide all nsqds of a topic.
   no-such-topic      The topic is unknown, or has no nsqd.
   names-alike        Two names differ only in case.
@@ -181,6 +183,14 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
     };
     let registry = fetch_registry(&client, endpoint, topic).await;
     let (topics, mut nsqds) = registry.map_err(|error| survey_error(&[error.context(endpoint)]))?;
+    let hidden = fetch_hidden(&client, endpoint, topic)
+        .await
+        .unwrap_or_else(|error| {
+            print_note(&format!(
+                "{endpoint}: cannot check for hidden nsqds: {error}"
+            ));
+            BTreeMap::new()
+        });
     for (endpoint, member) in responding {
         if let Err(reason) = record_connections(&client, endpoint, &member, &mut nsqds).await {
             print_note(&format!(
@@ -193,6 +203,7 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
         topic: topic.map(String::from),
         topics,
         nsqds,
+        hidden,
     })
 }
 
@@ -311,6 +322,39 @@ async fn fetch_registry(
             ..SurveyedNsqd::default()
         });
     Ok((topics.topics, nsqds.collect()))
+}
+
+/// Returns the nsqds that are hidden because their members are down, each with these members: those of one topic, or
+/// all.
+async fn fetch_hidden(
+    client: &ClusterClient,
+    endpoint: &Address,
+    topic: Option<&str>,
+) -> Result<BTreeMap<String, Vec<String>>, CliError> {
+    let all: Nsqds = client
+        .get_from(endpoint, "/nsqds", &[("hidden", "true")])
+        .await?;
+    let stranded = all.nsqds.into_iter().filter(is_stranded);
+    let mut hidden: BTreeMap<_, _> = stranded
+        .map(|nsqd| (nsqd_name(&nsqd), nsqd.absent_members))
+        .collect();
+    if let Some(topic) = topic.filter(|_| !hidden.is_empty()) {
+        // Only an explanation has the topics of hidden nsqds.
+        let producers = match client
+            .get_from::<Explained>(endpoint, "/explain", &[("topic", topic)])
+            .await
+        {
+            Ok(explained) => explained.producers,
+            Err(error) if error.kind == FailureKind::NotFound => Vec::new(),
+            Err(error) => return Err(error),
+        };
+        let of_topic: BTreeSet<String> = producers
+            .iter()
+            .map(|nsqd| join_host_port(&nsqd.broadcast_address, nsqd.tcp_port))
+            .collect();
+        hidden.retain(|address, _| of_topic.contains(address));
+    }
+    Ok(hidden)
 }
 
 fn producer_key(producer: &Producer) -> (String, u16) {
@@ -437,10 +481,9 @@ mod tests {
             ..SurveyedNsqd::default()
         };
         Survey {
-            members: Vec::new(),
             topic: topic.map(String::from),
-            topics: Vec::new(),
             nsqds: vec![nsqd],
+            ..Survey::default()
         }
     }
 

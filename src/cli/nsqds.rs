@@ -69,8 +69,9 @@ pub(super) struct NsqdsCommand {
 enum NsqdsSubcommand {
     /// Adds missing members to the lookupd lists of running nsqds
     ///
-    /// The nsqds are updated one at a time. An nsqd is changed only if this machine can reach it and it matches the
-    /// registered nsqd. If an nsqd does not register with a new member within 30 seconds, its previous list is
+    /// This includes nsqds that are hidden because all their members are down. The nsqds are updated one at a time. An
+    /// nsqd is changed only if this machine can reach it and it matches the registered nsqd.
+    /// If an nsqd does not register with a new member within 30 seconds, its previous list is
     /// restored. The change is lost when the nsqd restarts, so also add the members to the nsqd's configuration.
     #[command(after_help = "\
 By default, the command only adds members. The flags --replace and --members also drop addresses, and require
@@ -130,8 +131,24 @@ fn nsqd_table(mut response: api::Nsqds) -> String {
     format_table(&rows)
 }
 
+/// Fetches all nsqds that the registry has, including the hidden ones. Members up to version 0.4.0 omit those.
+pub(super) async fn fetch_all_nsqds(
+    client: &ClusterClient,
+) -> Result<Vec<RegisteredNsqd>, CliError> {
+    let all: api::Nsqds = client
+        .get_as("/nsqds", &[("hidden", "true")], MAX_RESPONSE_BYTES)
+        .await?;
+    Ok(all.nsqds)
+}
+
+/// Whether lookups omit an nsqd because none of its members is left. It may be running, with messages that no consumer
+/// finds.
+pub(super) fn is_stranded(nsqd: &RegisteredNsqd) -> bool {
+    nsqd.hidden && nsqd.members.is_empty()
+}
+
 /// The address by which clients know an nsqd.
-fn nsqd_name(nsqd: &RegisteredNsqd) -> String {
+pub(super) fn nsqd_name(nsqd: &RegisteredNsqd) -> String {
     join_host_port(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port)
 }
 
@@ -155,10 +172,12 @@ async fn run_update(
     update: UpdateArgs,
 ) -> Result<(), CliError> {
     let members = usable_members(client, update.replace || update.members.is_some()).await?;
-    let (selected, others) = select_nsqds(
-        client.get_as("/nsqds", &[], MAX_RESPONSE_BYTES).await?,
-        &update.nsqds,
-    )?;
+    let mut all = fetch_all_nsqds(client).await?;
+    all.retain(|nsqd| !nsqd.hidden || is_stranded(nsqd));
+    let (selected, others) = select_nsqds(all, &update.nsqds)?;
+    // A hidden nsqd may have stopped long ago. The update fails for it only if it was named.
+    let is_optional = |nsqd: &&RegisteredNsqd| nsqd.hidden && update.nsqds.is_empty();
+    let optional: BTreeSet<String> = selected.iter().filter(is_optional).map(nsqd_name).collect();
     let (verified, skipped) = verify_all(selected, &members).await?;
     let options = PlanOptions {
         members_per_nsqd: update.members.map(usize::from),
@@ -205,8 +224,12 @@ async fn run_update(
         ),
         (false, false) => print_note("nothing was changed: use --yes to apply the changes"),
     }
-    if update.yes && !skipped.is_empty() {
-        let reason = format!("{} left out", pluralize(skipped.len(), "nsqd"));
+    let left_out = skipped
+        .iter()
+        .filter(|it| !optional.contains(&it.nsqd))
+        .count();
+    if update.yes && left_out > 0 {
+        let reason = format!("{} left out", pluralize(left_out, "nsqd"));
         return Err(CliError::new(FailureKind::Other, reason));
     }
     Ok(())
@@ -214,7 +237,7 @@ async fn run_update(
 
 /// Splits the nsqds into the selected ones and the others. Without names, all are selected.
 fn select_nsqds(
-    all: api::Nsqds,
+    all: Vec<RegisteredNsqd>,
     names: &[String],
 ) -> Result<(Vec<RegisteredNsqd>, Vec<RegisteredNsqd>), CliError> {
     let plain_address = |nsqd: &RegisteredNsqd| {
@@ -223,14 +246,14 @@ fn select_nsqds(
             nsqd.producer.broadcast_address, nsqd.producer.tcp_port
         )
     };
-    let is_known = |given: &String| all.nsqds.iter().any(|nsqd| plain_address(nsqd) == *given);
+    let is_known = |given: &String| all.iter().any(|nsqd| plain_address(nsqd) == *given);
     if let Some(unknown) = names.iter().find(|given| !is_known(given)) {
         let reason = format!("no nsqd {unknown} is registered; see raftlookupd nsqds");
         return Err(CliError::new(FailureKind::NotFound, reason));
     }
     let is_wanted =
         |nsqd: &RegisteredNsqd| names.is_empty() || names.contains(&plain_address(nsqd));
-    Ok(all.nsqds.into_iter().partition(is_wanted))
+    Ok(all.into_iter().partition(is_wanted))
 }
 
 /// Verifies the nsqds concurrently. Both returned lists are sorted by name.

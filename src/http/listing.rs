@@ -506,33 +506,42 @@ fn write_nodes(
     Ok(has_tombstones)
 }
 
-/// GET /nsqds. `connections` returns `None` for an nsqd that was not requested.
+/// GET /nsqds. `connections` receives each nsqd with whether it is hidden, and returns `None` if it was not requested.
 pub(super) fn write_nsqds(
     source: &impl RegistrySource,
     pending: &PendingRegistrations,
     sizes: PageSizes,
     query_context: QueryContext,
     explain_context: &ExplainContext,
-    connections: impl Fn(&OwnedProducer) -> Option<Vec<String>>,
+    connections: impl Fn(&OwnedProducer, bool) -> Option<Vec<String>>,
     writer: &mut impl BodyWriter,
 ) -> Result<(), BuildError> {
     writer.write_raw(b"{\"nsqds\":[");
     let mut is_first = true;
-    let mut write = |nsqd: &OwnedProducer, members: &BTreeSet<MemberId>, writer: &mut _| {
-        let Some(connections) = connections(nsqd) else {
+    let mut write = |nsqd: &OwnedProducer,
+                     mut members: BTreeMap<MemberId, bool>,
+                     is_listed: bool,
+                     writer: &mut _| {
+        let pending = pending.nsqds.get(&nsqd.id);
+        let hidden = !is_listed && pending.is_none();
+        let Some(connections) = connections(nsqd, hidden) else {
             return;
         };
         write_separator(&mut is_first, writer);
-        let names = members
-            .iter()
-            .filter_map(|id| explain_context.names.get(id));
-        let pending = pending.nsqds.get(&nsqd.id);
+        members.extend(pending.map(|_| (explain_context.local_member, true)));
+        let names = |is_present: bool| {
+            let ids = members.iter().filter(|(_, it)| **it == is_present);
+            let names = ids.filter_map(|(id, _)| explain_context.names.get(id));
+            names.map(String::as_str).collect()
+        };
         let pending_topics = pending.iter().flat_map(|pending| pending.topics.keys());
         BodyWriter::write_json(
             writer,
             &RegisteredNsqd {
                 producer: Producer::from(nsqd.view()),
-                members: names.map(String::as_str).collect(),
+                members: names(true),
+                absent_members: names(false),
+                hidden,
                 connections,
                 pending: pending.is_some(),
                 pending_topics: pending_topics.map(|topic| &**topic).collect(),
@@ -541,27 +550,37 @@ pub(super) fn write_nsqds(
     };
     let mut unlisted = unlisted_nsqds(pending);
     let read_page = |db: &RegistrationDb, cursor| {
-        let (nsqds, next) = db.producers_after(cursor, Some(query_context), sizes.producers);
-        let with_members = |nsqd: OwnedProducer| (db.members_of(&nsqd.id), nsqd);
-        (nsqds.into_iter().map(with_members).collect(), next)
+        let (nsqds, next) = db.producers_after(cursor, None, sizes.producers);
+        let with_state = |nsqd: OwnedProducer| {
+            let present = db.members_of(&nsqd.id);
+            let ids = explain_context.names.keys().copied();
+            // Each member that has a record of the nsqd, with whether the nsqd is connected to it.
+            let members: BTreeMap<MemberId, bool> = ids
+                .filter(|id| db.recorded_attachment(*id, &nsqd.id).is_some())
+                .map(|id| (id, present.contains(&id)))
+                .collect();
+            (members, db.lists_producer(&nsqd.id, query_context), nsqd)
+        };
+        (nsqds.into_iter().map(with_state).collect(), next)
     };
-    write_all_pages(source, read_page, writer, |(members, nsqd), writer| {
-        let local_member = unlisted
-            .remove(&nsqd.id)
-            .map(|_| explain_context.local_member);
-        write(
-            &nsqd,
-            &members.into_iter().chain(local_member).collect(),
-            writer,
-        );
-        Ok(())
-    })?;
+    write_all_pages(
+        source,
+        read_page,
+        writer,
+        |(members, is_listed, nsqd), writer| {
+            // A pending session is newer than a hidden one.
+            let newer = unlisted.remove(&nsqd.id).filter(|_| !is_listed);
+            write(
+                newer.map_or(&nsqd, |newer| &newer.producer),
+                members,
+                is_listed,
+                writer,
+            );
+            Ok(())
+        },
+    )?;
     for nsqd in unlisted.values() {
-        write(
-            &nsqd.producer,
-            &[explain_context.local_member].into(),
-            writer,
-        );
+        write(&nsqd.producer, BTreeMap::new(), false, writer);
     }
     writer.write_raw(b"]}");
     Ok(())

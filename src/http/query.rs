@@ -85,6 +85,15 @@ impl QueryParams {
         }
     }
 
+    /// Returns whether a parameter is `true`, or has no value.
+    pub(super) fn switch(&self, name: &str, error_name: &'static str) -> Result<bool, HttpError> {
+        match self.get(name).as_deref() {
+            None | Some("false") => Ok(false),
+            Some("true" | "") => Ok(true),
+            Some(_) => Err(HttpError::InvalidArg(error_name)),
+        }
+    }
+
     fn find(&self, name: &str) -> Option<Cow<'_, [u8]>> {
         self.0
             .split('&')

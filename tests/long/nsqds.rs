@@ -122,6 +122,58 @@ fn a_removal_names_the_nsqds_that_lose_their_only_member() {
 }
 
 #[test]
+fn an_nsqd_whose_only_member_is_down_is_named_and_brought_back() {
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
+    let mut cluster = Cluster::start(3, &["--inactive-producer-timeout=3s"]);
+    let directory = tempfile::tempdir().unwrap();
+    let nsqd = NsqProcess::nsqd(&program, directory.path(), &[cluster.members[2].tcp_port]);
+    nsqd.create_channel("orders", "billing");
+    // No command dials this address.
+    let mut stopped = cluster.members[2].connect_nsqd("0.0.0.0");
+    stopped.register_with_retry("mails", "");
+    wait_until("the nsqd is recorded", || {
+        let explained = cluster.members[0].get("/explain?topic=orders");
+        explained.is_some_and(|it| it.status == 200)
+    });
+    cluster.members[2].kill();
+    let member = &cluster.members[0];
+    wait_until("both nsqds are hidden", || {
+        member
+            .get("/nsqds")
+            .is_some_and(|it| it.body == r#"{"nsqds":[]}"#)
+            && member
+                .get("/nsqds?hidden=true")
+                .is_some_and(|it| it.body.contains(r#""members":[],"absent_members":["c"]"#))
+    });
+    let ports = [member.http_port, cluster.members[1].http_port];
+    let finding = format!("127.0.0.1:{}: is hidden from consumers", nsqd.tcp_port);
+    for (args, is_named) in [
+        (&["doctor"][..], true),
+        (&["doctor", "orders"], true),
+        (&["doctor", "mails"], false),
+        (&["doctor", "other"], false),
+    ] {
+        let output = run_cli(&ports, args).expect_code(1);
+        assert_eq!(output.stdout.contains(&finding), is_named, "{output:?}");
+        assert!(!output.stderr.contains("cannot check"), "{output:?}");
+    }
+
+    let output = run_cli(&ports, &["nsqds", "update", "--yes"]).expect_code(0);
+    assert!(output.stderr.contains("skipping 0.0.0.0"), "{output:?}");
+    assert_eq!(configured_lookupds(&nsqd).len(), 3);
+    let stderr = run_cli(&ports, &["cluster", "remove", "c"])
+        .expect_code(0)
+        .stderr;
+    assert!(
+        stderr.contains("0.0.0.0:4150 was connected only to c"),
+        "{stderr}"
+    );
+    assert_eq!(stderr.matches("was connected only").count(), 1, "{stderr}");
+}
+
+#[test]
 fn members_that_announce_one_address_cannot_be_added_to_nsqds() {
     let mut cluster = Cluster::prepare(3, &[]);
     let port = cluster.members[0].tcp_port;

@@ -26,6 +26,8 @@ pub(super) struct Survey {
     pub(super) topic: Option<String>,
     pub(super) topics: Vec<String>,
     pub(super) nsqds: Vec<SurveyedNsqd>,
+    /// The addresses of the nsqds that are hidden because their members are down, each with these members.
+    pub(super) hidden: BTreeMap<String, Vec<String>>,
 }
 
 impl Survey {
@@ -191,6 +193,14 @@ pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
         .unwrap_or_default();
     for nsqd in &survey.nsqds {
         check_nsqd(nsqd, members, is_single_machine, &mut findings);
+    }
+    for (address, members) in &survey.hidden {
+        let problem = format!(
+            "is hidden from consumers, because it was connected only to {}",
+            members.join(" and ")
+        );
+        let advice = "If the nsqd is still running, run raftlookupd nsqds update to connect it to the other members.";
+        findings.push(Finding::new("hidden", address, problem, advice));
     }
     findings
 }
@@ -541,6 +551,7 @@ mod tests {
                 origins: ["10.0.0.7".into()].into(),
                 probe: Some(ProbeResult::Verified),
             }],
+            hidden: BTreeMap::new(),
         }
     }
 
@@ -554,6 +565,15 @@ mod tests {
             assert!(crate::cli::doctor::HELP.contains(&entry), "{kind}");
         }
         kinds
+    }
+
+    #[test]
+    fn an_nsqd_that_is_hidden_with_its_members_is_a_finding() {
+        let hidden = [("nsqd2:4150".into(), vec!["c".into()])];
+        assert_eq!(
+            finding_kinds(|survey| survey.hidden = hidden.into()),
+            ["hidden"]
+        );
     }
 
     fn kinds_for_probe(probe: ProbeResult) -> Vec<&'static str> {

@@ -85,11 +85,7 @@ pub(in crate::http) fn add(query: &QueryParams) -> RequestedChange {
 /// POST /cluster/remove?name=NAME_OR_ID[&force=true].
 pub(in crate::http) fn remove(query: &QueryParams) -> RequestedChange {
     let member = query.require("name", "NAME")?;
-    let force = match query.get("force").as_deref() {
-        None | Some("false") => false,
-        Some("true" | "") => true,
-        Some(_) => return Err(HttpError::InvalidArg("FORCE")),
-    };
+    let force = query.switch("force", "FORCE")?;
     Ok(MembershipChange::Remove { member, force })
 }
 

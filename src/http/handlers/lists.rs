@@ -95,7 +95,7 @@ pub(in crate::http) async fn nodes(
     serve(&state, &client, Listing::Nodes, consistency, poll).await
 }
 
-/// GET /nsqds[?producer=ADDRESS:PORT].
+/// GET /nsqds[?producer=ADDRESS:PORT][&hidden=true].
 pub(in crate::http) async fn nsqds(
     State(state): State<SharedState>,
     client: ClientSocket,
@@ -106,6 +106,14 @@ pub(in crate::http) async fn nsqds(
         .get("producer")
         .map(|text| parse_producer(&text))
         .transpose()?;
+    let with_hidden = query.switch("hidden", "HIDDEN")?;
+    let is_requested = move |nsqd: &OwnedProducer, is_hidden: bool| {
+        let is_match = |only: &ProducerId| {
+            only.broadcast_address == nsqd.id.broadcast_address
+                && [nsqd.id.tcp_port, nsqd.info.http_port].contains(&only.tcp_port)
+        };
+        (with_hidden || !is_hidden) && only.as_ref().is_none_or(is_match)
+    };
     if let Some(read) = begin_read_without_registry(&state, consistency) {
         let name = state.member_name.clone();
         let context = move |_: &_, query_context: QueryContext| ExplainContext {
@@ -116,26 +124,22 @@ pub(in crate::http) async fn nsqds(
             now: query_context.now,
             is_read_only: false,
         };
-        return Ok(serve_nsqds(&state, &client, read, only, context).await);
+        return Ok(serve_nsqds(&state, &client, read, is_requested, context).await);
     }
     let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
-    Ok(serve_nsqds(&state, &client, read, only, explain_context).await)
+    Ok(serve_nsqds(&state, &client, read, is_requested, explain_context).await)
 }
 
 async fn serve_nsqds<S: RegistrySource + Clone + Send + Sync + 'static>(
     state: &AppState,
     client: &ClientSocket,
     read: RegistryRead<S>,
-    only: Option<ProducerId>,
+    is_requested: impl Fn(&OwnedProducer, bool) -> bool + Send + 'static,
     explain_context: impl FnOnce(&S, QueryContext) -> ExplainContext + Send + 'static,
 ) -> ApiResponse {
     let owner = state.owner.clone();
-    let connections = move |nsqd: &OwnedProducer| {
-        let is_requested = only.as_ref().is_none_or(|only| {
-            only.broadcast_address == nsqd.id.broadcast_address
-                && [nsqd.id.tcp_port, nsqd.info.http_port].contains(&only.tcp_port)
-        });
-        is_requested.then(|| owner.remote_addresses(&nsqd.id))
+    let connections = move |nsqd: &OwnedProducer, is_hidden| {
+        is_requested(nsqd, is_hidden).then(|| owner.remote_addresses(&nsqd.id))
     };
     read.respond_large_with_pending(
         state,

@@ -178,6 +178,8 @@ arguments! {
     "The `host:port` at which the other members reach the member."
     FORCE "force" false (Boolean) "false" ["maybe"]
     "Set to `true` to remove the member even if the cluster could lose its quorum."
+    HIDDEN "hidden" false (Boolean) "true" ["maybe"]
+    "Set to `true` to also list the nsqds that lookups omit, such as those whose only member has been away for too long."
     TO "to" false (Text) "a" []
     "The name or ID of the new leader. The default is the fastest voter that can accept writes."
     PORT "port" false (UpTo(65535)) "9117" ["0"]
@@ -312,7 +314,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Lists the connected nsqds and their topics."
             "GET /debug" (CONSISTENCY) json::<Registrations>() => [Busy, ResponseTooLarge]
             "Lists the nsqds of each registration, including inactive nsqds, keyed by `CATEGORY:TOPIC:CHANNEL`."
-            "GET /nsqds" (PRODUCER, CONSISTENCY) json::<Nsqds>() => [Busy, ResponseTooLarge]
+            "GET /nsqds" (PRODUCER, HIDDEN, CONSISTENCY) json::<Nsqds>() => [Busy, ResponseTooLarge]
             "Lists the connected nsqds and the members that each nsqd is connected to."
             "GET /prometheus/targets" (PORT, CONSISTENCY) json::<ScrapeTargets>() => [Busy, ResponseTooLarge]
             "Lists the connected nsqds for Prometheus's HTTP service discovery (`http_sd_configs`)."
