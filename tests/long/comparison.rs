@@ -5,13 +5,16 @@
 //! running member must come to satisfy these rules while the fault lasts:
 //!
 //! - It lists every nsqd that the nsqlookupd in its place lists, with that nsqd's channels.
-//! - Without a quorum, it omits a connected nsqd that does not have the topic, as nsqlookupd does.
-//! - Without a quorum, it lists the connected nsqds before all others, because consumers dial in order.
+//! - It also names the channels that this nsqlookupd remembers without an nsqd, unless the topic is ephemeral or the
+//!   member has lost its data.
+//! - It omits a connected nsqd that does not have the topic, as nsqlookupd does.
+//! - It lists the connected nsqds before stopped ones, and without a quorum before all others, because consumers dial in
+//!   order.
 //!
-//! A random history rarely stays without a quorum for long enough, so a fixed history exercises every rule.
+//! A random history rarely stays in one state for long enough, so fixed histories exercise every rule.
 //! `COMPARISON_SEEDS=20` plays more random histories.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -25,7 +28,7 @@ use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
 use crate::support::proxy::LinkState;
 use crate::support::timing::DEFAULT_ELECTION_TIMEOUT_FLAG;
-use crate::support::{WAIT_TIMEOUT, wait_until};
+use crate::support::wait_until;
 
 const SERVER_COUNT: usize = 3;
 const STEP_COUNT: usize = 16;
@@ -36,13 +39,9 @@ const CHANNELS: [&str; 2] = ["audit", "billing"];
 /// A member counts as having no quorum once it reports this staleness.
 const NO_QUORUM_STALENESS_MS: u64 = 3_000;
 
-/// The ways in which a response can break the rules.
-const VIOLATIONS: [&str; 4] = [
-    "an nsqd is missing",
-    "a channel is missing",
-    "an nsqd is listed for a topic that it does not have",
-    "a connected nsqd comes after another one",
-];
+/// Time within which a member must satisfy the rules. After the grace period of 45 seconds, a stopped nsqd would be
+/// unlisted anyway.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(35);
 
 type Host = &'static str;
 
@@ -74,7 +73,10 @@ struct Nsqd {
 #[derive(Debug, Default)]
 struct Model {
     down: BTreeSet<usize>,
+    wiped: BTreeSet<usize>,
     nsqds: BTreeMap<Host, Nsqd>,
+    /// The channels of the ordinary topic that were registered at each server since its start.
+    remembered: BTreeSet<(usize, String)>,
 }
 
 impl Model {
@@ -103,7 +105,11 @@ impl Model {
 
     fn apply(&mut self, step: &Step) {
         match *step {
-            Step::Kill(server) | Step::Wipe(server) => drop(self.down.insert(server)),
+            Step::Kill(server) => drop(self.down.insert(server)),
+            Step::Wipe(server) => {
+                self.down.insert(server);
+                self.wiped.insert(server);
+            }
             Step::Start(server) => drop(self.down.remove(&server)),
             Step::Isolate(_) | Step::LoseQuorum(_) | Step::Heal => {}
             Step::StartNsqd(host, ref servers, topic) => {
@@ -119,6 +125,14 @@ impl Model {
                 self.nsqds.get_mut(host).unwrap().topics.remove(topic);
             }
         }
+        for server in 0..SERVER_COUNT {
+            let channels = self.lookup(server, TOPICS[0]).channels.into_iter();
+            self.remembered
+                .extend(channels.map(|channel| (server, channel)));
+        }
+        // A wiped member may receive a snapshot, which drops the pending names that have no nsqd.
+        self.remembered
+            .retain(|(server, _)| !self.down.contains(server) && !self.wiped.contains(server));
     }
 
     fn running_servers(&self) -> impl Iterator<Item = usize> {
@@ -130,9 +144,16 @@ impl Model {
         nsqds.filter(move |(_, nsqd)| nsqd.servers.contains(&server))
     }
 
-    /// What an nsqlookupd lists, apart from the channels that no connected nsqd has.
+    /// What an nsqlookupd lists, apart from the channels that a member may forget.
     fn lookup(&self, server: usize, topic: &str) -> Lookup {
         let mut lookup = Lookup::default();
+        let remembered = self
+            .remembered
+            .iter()
+            .filter(|(at, _)| *at == server && topic == TOPICS[0]);
+        lookup
+            .channels
+            .extend(remembered.map(|(_, channel)| channel.clone()));
         for (host, nsqd) in self.connected_nsqds(server) {
             if let Some(channels) = nsqd.topics.get(topic) {
                 lookup.hosts.push(host.into());
@@ -154,12 +175,18 @@ struct Lookup {
 }
 
 impl Lookup {
-    /// A request that fails lists nothing.
+    /// Requests the nsqds as a consumer does, and the channels as an nsqd does. A request that fails lists nothing.
     fn fetch(port: u16, topic: &str) -> Lookup {
-        let target = format!("/lookup?topic={}", topic.replace('#', "%23"));
-        http::request(port, "GET", &target)
-            .filter(|response| response.status == 200)
-            .map_or_else(Lookup::default, |response| Lookup::parse(&response))
+        let get = |path: &str| {
+            let target = format!("/{path}?topic={}", topic.replace('#', "%23"));
+            http::request(port, "GET", &target).filter(|response| response.status == 200)
+        };
+        let channels = get("channels")
+            .map(|response| serde_json::from_value(response.json()["channels"].clone()).unwrap());
+        Lookup {
+            channels: channels.unwrap_or_default(),
+            ..get("lookup").map_or_else(Lookup::default, |response| Lookup::parse(&response))
+        }
     }
 
     fn parse(response: &Response) -> Lookup {
@@ -170,7 +197,7 @@ impl Lookup {
             hosts: producers
                 .map(|producer| producer["broadcast_address"].as_str().unwrap().into())
                 .collect(),
-            channels: serde_json::from_value(json["channels"].clone()).unwrap(),
+            channels: BTreeSet::new(),
             lacks_quorum: staleness
                 .is_some_and(|ms| ms.parse::<u64>().unwrap() >= NO_QUORUM_STALENESS_MS),
         }
@@ -275,24 +302,47 @@ fn inject_fault(members: &mut FaultyCluster, step: &Step) {
 }
 
 /// Returns the rules that a member's response breaks.
-fn find_violations(ours: &Lookup, theirs: &Lookup, connected: &[Host]) -> Vec<&'static str> {
+fn find_violations(
+    ours: &Lookup,
+    theirs: &Lookup,
+    model: &Model,
+    server: usize,
+) -> Vec<&'static str> {
     let is_live = |host: &String| theirs.hosts.contains(host);
-    let is_retired = |host: &String| connected.contains(&host.as_str()) && !is_live(host);
-    let is_broken = [
-        !theirs.hosts.iter().all(|host| ours.hosts.contains(host)),
-        !theirs.channels.is_subset(&ours.channels),
-        ours.lacks_quorum && ours.hosts.iter().any(is_retired),
-        ours.lacks_quorum && !ours.hosts.is_sorted_by_key(|host| !is_live(host)),
+    let is_retired = |host: &String| {
+        !is_live(host)
+            && model
+                .connected_nsqds(server)
+                .any(|(other, _)| other == host)
+    };
+    let belongs_last = |host: &&String| {
+        !is_live(host) && (ours.lacks_quorum || !model.nsqds.contains_key(host.as_str()))
+    };
+    let mut last = ours.hosts.iter().skip_while(|host| !belongs_last(host));
+    let rules = [
+        (
+            !theirs.hosts.iter().all(|host| ours.hosts.contains(host)),
+            "an nsqd is missing",
+        ),
+        (
+            !theirs.channels.is_subset(&ours.channels),
+            "a channel is missing",
+        ),
+        (
+            ours.hosts.iter().any(is_retired),
+            "an nsqd is listed for a topic that it does not have",
+        ),
+        (
+            last.any(is_live),
+            "a connected nsqd comes after another one",
+        ),
     ];
-    let all = VIOLATIONS.into_iter().zip(is_broken);
-    all.filter_map(|(violation, is_broken)| is_broken.then_some(violation))
-        .collect()
+    let broken = rules.into_iter().filter(|(is_broken, _)| *is_broken);
+    broken.map(|(_, violation)| violation).collect()
 }
 
-/// Plays a history. Returns the violations that members without a quorum have avoided: those that they would have
-/// committed by repeating their first response of the outage.
-fn play(mut next_step: impl FnMut(&Model) -> Option<Step>) -> BTreeSet<&'static str> {
-    let (mut first_of_outage, mut avoided) = (BTreeMap::new(), BTreeSet::new());
+/// Plays a history, and checks the rules after each step.
+fn play(mut next_step: impl FnMut(&Model) -> Option<Step>) {
     let mut members = FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG]);
     let (mut model, mut sessions) = (Model::default(), Sessions::default());
     let mut reference = find_program("nsqlookupd").map(|program| Nsqlookupds {
@@ -316,34 +366,23 @@ fn play(mut next_step: impl FnMut(&Model) -> Option<Step>) -> BTreeSet<&'static 
                 || model.lookup(server, topic),
                 |reference| reference.lookup(&model, server, topic),
             );
-            let connected: Vec<Host> = model
-                .connected_nsqds(server)
-                .map(|(host, _)| host)
-                .collect();
             let member = &members.cluster.members[server];
-            let deadline = Instant::now() + WAIT_TIMEOUT;
-            let ours = loop {
+            let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+            loop {
                 sessions.ping(&model, server, member.tcp_port);
                 let ours = Lookup::fetch(member.http_port, topic);
-                let violations = find_violations(&ours, &theirs, &connected);
+                let violations = find_violations(&ours, &theirs, &model, server);
                 if violations.is_empty() {
-                    break ours;
+                    break;
                 }
                 assert!(
                     Instant::now() < deadline,
                     "server {server}, {topic}: {violations:?}: {ours:?}, but nsqlookupd has {theirs:?}"
                 );
                 std::thread::sleep(Duration::from_millis(50));
-            };
-            if ours.lacks_quorum {
-                let first = first_of_outage.entry((server, topic)).or_insert(ours);
-                avoided.extend(find_violations(first, &theirs, &connected));
-            } else {
-                first_of_outage.remove(&(server, topic));
             }
         }
     }
-    avoided
 }
 
 #[test]
@@ -356,9 +395,14 @@ fn consumers_are_never_worse_off_than_with_nsqlookupd() {
     }
 }
 
+fn play_steps<const N: usize>(steps: [Step; N]) {
+    let mut steps = steps.into_iter();
+    play(|_| steps.next());
+}
+
 #[test]
-fn a_long_outage_exercises_every_rule() {
-    let mut steps = VecDeque::from([
+fn a_member_without_a_quorum_follows_the_rules() {
+    play_steps([
         Step::StartNsqd("h1", vec![0], "orders"),
         Step::StartNsqd("h2", vec![0], "orders"),
         Step::LoseQuorum(0),
@@ -366,6 +410,31 @@ fn a_long_outage_exercises_every_rule() {
         Step::Register("h2", "orders", "audit"),
         Step::Unregister("h2", "orders"),
         Step::StartNsqd("h3", vec![0], "orders"),
+        Step::Register("h3", "orders", "billing"),
+        Step::StopNsqd("h3"),
+        Step::StartNsqd("h1", vec![0], "live#ephemeral"),
+        Step::Heal,
     ]);
-    assert_eq!(play(|_| steps.pop_front()), VIOLATIONS.into());
+}
+
+#[test]
+fn members_follow_the_rules_while_another_one_is_away() {
+    play_steps([
+        Step::StartNsqd("h1", vec![0, 2], "orders"),
+        Step::Kill(2),
+        Step::StopNsqd("h1"),
+        Step::StartNsqd("h2", vec![0], "orders"),
+        Step::StartNsqd("h1", vec![1], "live#ephemeral"),
+    ]);
+}
+
+#[test]
+fn a_member_without_a_registry_follows_the_rules() {
+    play_steps([
+        Step::Kill(2),
+        Step::Wipe(1),
+        Step::Start(1),
+        Step::StartNsqd("h1", vec![0, 1], "orders"),
+        Step::Register("h1", "orders", "audit"),
+    ]);
 }
