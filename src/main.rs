@@ -17,6 +17,23 @@ use raftlookupd::version;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+/// jemalloc's options, which it reads before `main`. A variable in `.cargo/config.toml` could set them without unsafe
+/// code, but `cargo install` ignores that file unless it is given a path.
+///
+/// One allocation per 512 KiB is sampled with its stack, as in Go's runtime; this cannot be enabled later. Unused memory
+/// returns to the system after one second instead of ten. With the default of four arenas per core, a member is a third
+/// larger and keeps growing slowly, because each arena keeps its own free space.
+#[cfg(feature = "profiles")]
+#[expect(
+    unsafe_code,
+    reason = "jemalloc finds its options by the name of a symbol"
+)]
+// SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to define. A reference to a byte array
+// has the same layout, and this array ends with a zero.
+#[unsafe(export_name = "_rjem_malloc_conf")]
+static ALLOCATOR_OPTIONS: &[u8; 75] =
+    b"prof:true,prof_active:true,lg_prof_sample:19,dirty_decay_ms:1000,narenas:1\0";
+
 fn main() -> ExitCode {
     system_limits::disable_huge_pages();
     let mut args = std::env::args_os();
