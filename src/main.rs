@@ -40,10 +40,27 @@ fn main() -> ExitCode {
     let program = args.next().unwrap_or_default();
     match parse_args(&program, args) {
         Ok(CliAction::RunMember(args)) => member_main(args),
-        Ok(CliAction::RunCommand(command)) => command_exit_code(block_on(command.run())),
+        Ok(CliAction::RunCommand(command)) => {
+            exit_on_spawn_failure(|reason| print_error(&format!("raftlookupd: {reason}")));
+            let checked = system_limits::check_for_command().map_err(CliError::from);
+            command_exit_code(checked.and_then(|workers| block_on(workers, command.run())))
+        }
         Ok(CliAction::Print(text)) => print_result(&text),
         Err(error) => report_error(log_fatal, &error),
     }
+}
+
+/// Ends the process with one line if a library panics because it cannot start a thread. Only the panicking thread would
+/// end otherwise, and the rest of the process would wait for it.
+fn exit_on_spawn_failure(report: impl Fn(&str) + Send + Sync + 'static) {
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        let Some(reason) = system_limits::describe_spawn_failure(info) else {
+            return default_hook(info);
+        };
+        report(&reason);
+        std::process::exit(1);
+    }));
 }
 
 /// Reports the failure of a command, and returns its exit status.
@@ -76,14 +93,17 @@ fn member_main(args: Vec<OsString>) -> ExitCode {
         Ok(Invocation::Version) => print_result(&version::full_text()),
         Ok(Invocation::Member { config, warnings }) => {
             let settings = config.log_settings();
-            if let Err(error) = system_limits::check() {
-                return report_error(|reason| settings.fatal(reason), &error);
-            }
+            let workers = match system_limits::check_for_member() {
+                Ok(workers) => workers,
+                Err(error) => return report_error(|reason| settings.fatal(reason), &error),
+            };
+            let hook_settings = settings.clone();
+            exit_on_spawn_failure(move |reason| hook_settings.fatal(reason));
             let (log, log_guard) = settings.start();
             for warning in warnings {
                 tracing::warn!("{warning}");
             }
-            let result = block_on(run_member(*config, log));
+            let result = block_on(workers, run_member(*config, log));
             if let Err(error @ Error::Fatal(raftlookupd_raft::Error::DataPathOutdated(_))) = &result
             {
                 tracing::warn!(%error, "starting again");
@@ -115,12 +135,17 @@ async fn run_member(config: Config, log: Log) -> Result<()> {
 }
 
 fn block_on<T, E: From<Error>>(
+    workers: usize,
     future: impl Future<Output = std::result::Result<T, E>>,
 ) -> std::result::Result<T, E> {
-    let runtime = tokio::runtime::Runtime::new().map_err(|source| Error::System {
-        action: "start the runtime",
-        source,
-    })?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(workers)
+        .enable_all()
+        .build()
+        .map_err(|source| Error::System {
+            action: "start the runtime",
+            source,
+        })?;
     let result = runtime.block_on(future);
     // Blocking tasks must not delay the exit.
     runtime.shutdown_background();

@@ -14,6 +14,8 @@ use raftlookupd_raft::is_panic_fatal;
 use raftlookupd_raft::storage::panics::panic_message;
 use tokio::sync::watch;
 
+use crate::server::system_limits::describe_spawn_failure;
+
 /// Receives the first fatal panic in this process.
 #[derive(Debug)]
 pub(super) struct PanicMonitor(watch::Receiver<Option<String>>);
@@ -24,6 +26,10 @@ impl PanicMonitor {
         let (fatal, receiver) = watch::channel(None);
         let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
+            if describe_spawn_failure(info).is_some() {
+                // The program's own hook ends the process.
+                return default_hook(info);
+            }
             let description = describe(info);
             if is_panic_fatal() && fatal.borrow().is_none() {
                 fatal.send_replace(Some(description));

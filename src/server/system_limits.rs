@@ -1,31 +1,51 @@
-//! Checks that the system grants the threads and the memory that a member needs, and derives the connection limits from
-//! the limit of open files.
+//! Decides how many threads the program uses, checks that the system grants them and the memory that a member needs,
+//! and derives the connection limits from the limit of open files.
 //!
 //! Without threads or memory, libraries abort in the middle of the start, some of them without a message. If the store
 //! cannot open a file, the member stops, so the many nsqds that reconnect after a restart must not use up all file
 //! descriptors.
 
 use std::io;
+use std::num::NonZero;
+use std::panic::PanicHookInfo;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::{Builder, JoinHandle};
 
 use parking_lot::Mutex;
+use raftlookupd_raft::storage::panics::panic_message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::error::{Error, Result};
 
-/// The threads that a member uses while it starts, plus a margin for calls that block on a slow disk.
-const REQUIRED_THREADS: usize = 24;
+/// The most threads that serve the clients of a member, whatever the number of processors. A container's limit of
+/// tasks does not grow with the machine.
+const MAX_MEMBER_WORKERS: usize = 8;
+
+/// Besides its workers, a member has threads for Raft, its logs and its tables, and for calls that block on a slow disk.
+const OTHER_MEMBER_THREADS: usize = 22;
+
+/// With a tight limit, a member makes do with two workers.
+const MIN_MEMBER_THREADS: usize = OTHER_MEMBER_THREADS + 2;
+
+/// A command mostly waits for responses.
+const COMMAND_WORKERS: usize = 1;
+
+/// A command also needs a thread that resolves names.
+const COMMAND_THREADS: usize = COMMAND_WORKERS + 1;
+
+/// What to do about a thread that cannot be started.
+const THREAD_LIMIT_ADVICE: &str =
+    "raise TasksMax (systemd), the pids limit of the container, or ulimit -u";
 
 /// Most of the address space is only reserved, by each thread.
 const REQUIRED_ADDRESS_SPACE_BYTES: u64 = 1 << 30;
 
-/// Checks that a member gets the threads and the memory that it needs.
+/// Checks that a member gets the threads and the memory that it needs. Returns the number of its workers.
 ///
 /// # Errors
 /// [`Error::SystemLimit`], with the limit to raise.
-pub fn check() -> Result<()> {
+pub fn check_for_member() -> Result<usize> {
     let granted = getrlimit(Resource::As).current;
     if let Some(granted) = granted.filter(|granted| *granted < REQUIRED_ADDRESS_SPACE_BYTES) {
         return Err(Error::SystemLimit(format!(
@@ -35,10 +55,30 @@ pub fn check() -> Result<()> {
             REQUIRED_ADDRESS_SPACE_BYTES >> 20
         )));
     }
+    let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let workers = processors.min(MAX_MEMBER_WORKERS);
+    let wanted = MIN_MEMBER_THREADS.max(OTHER_MEMBER_THREADS + workers);
+    let granted = count_threads("a member", MIN_MEMBER_THREADS, wanted)?;
+    Ok(workers.min(granted - OTHER_MEMBER_THREADS))
+}
+
+/// Checks that a command gets the threads that it needs. Returns the number of its workers.
+///
+/// # Errors
+/// [`Error::SystemLimit`], with the limit to raise.
+pub fn check_for_command() -> Result<usize> {
+    count_threads("a command", COMMAND_THREADS, COMMAND_THREADS)?;
+    Ok(COMMAND_WORKERS)
+}
+
+/// Returns how many of the `wanted` threads can run at once, and fails if that is less than `required`. The check comes
+/// first because tokio, once it has one thread, does not report that it cannot start another. The work then waits
+/// forever.
+fn count_threads(user: &str, required: usize, wanted: usize) -> Result<usize> {
     let (release, receiver) = channel();
     let receiver = Arc::new(Mutex::new(receiver));
     let mut threads = Vec::new();
-    let started = (0..REQUIRED_THREADS).try_for_each(|_| {
+    let started = (0..wanted).try_for_each(|_| -> io::Result<()> {
         threads.push(spawn_waiting_thread(receiver.clone())?);
         Ok(())
     });
@@ -48,12 +88,22 @@ pub fn check() -> Result<()> {
         // It cannot panic.
         let _ = thread.join();
     }
-    started.map_err(|error: io::Error| {
-        Error::SystemLimit(format!(
-            "the system allows only {count} more threads, and a member needs {REQUIRED_THREADS} ({error}): raise \
-             TasksMax (systemd), the pids limit of the container, or ulimit -u"
-        ))
-    })
+    match started {
+        Err(error) if count < required => Err(Error::SystemLimit(format!(
+            "the system allows only {count} more threads, and {user} needs {required} ({error}): {THREAD_LIMIT_ADVICE}"
+        ))),
+        _ => Ok(count),
+    }
+}
+
+/// Describes a panic with which tokio, tracing or the standard library reports that a thread cannot be started. Returns
+/// `None` for other panics. That can happen after the check, because other processes share the limit.
+pub fn describe_spawn_failure(info: &PanicHookInfo<'_>) -> Option<String> {
+    let message = panic_message(info.payload());
+    let is_spawn_failure = ["OS can't spawn", "failed to spawn"]
+        .iter()
+        .any(|start| message.starts_with(start));
+    is_spawn_failure.then(|| format!("cannot start a thread ({message}): {THREAD_LIMIT_ADVICE}"))
 }
 
 /// Starts a thread that waits until the sender is dropped.
