@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use rustix::io::Errno;
 use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
@@ -52,7 +53,8 @@ pub(super) async fn connect(address: SocketAddr, mss: TcpMss) -> io::Result<TcpS
 /// start in order and overlap, so an address that drops packets delays the next one only briefly.
 ///
 /// # Errors
-/// The error of the attempt that failed last.
+/// The error of the attempt that failed last. An address to which there is no route counts only if all are like that:
+/// many names have an IPv6 address that nobody uses, and its error would hide a refusal at the address that matters.
 pub async fn connect_to_any<T, F>(
     addresses: &[SocketAddr],
     connect: impl Fn(SocketAddr) -> F,
@@ -63,7 +65,7 @@ where
 {
     let mut untried = addresses.iter().copied();
     let mut attempts = JoinSet::new();
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = None;
     loop {
         if let Some(address) = untried.next() {
             attempts.spawn(connect(address));
@@ -72,13 +74,26 @@ where
             biased;
             ended = attempts.join_next() => match ended {
                 Some(Ok(Ok(connection))) => return Ok(connection),
-                Some(Ok(Err(error))) => last_error = error,
-                Some(Err(cancelled)) => last_error = cancelled.into(),
-                None => return Err(last_error),
+                Some(Ok(Err(error))) if is_unrouted(&error) => last_error = last_error.or(Some(error)),
+                Some(Ok(Err(error))) => last_error = Some(error),
+                Some(Err(cancelled)) => last_error = Some(cancelled.into()),
+                None => break,
             },
             () = tokio::time::sleep(CONNECTION_ATTEMPT_DELAY), if untried.len() > 0 => {}
         }
     }
+    Err(last_error
+        .unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address")))
+}
+
+/// Whether an attempt has failed because this machine cannot reach the address at all.
+fn is_unrouted(error: &io::Error) -> bool {
+    use io::ErrorKind::{AddrNotAvailable, HostUnreachable, NetworkDown, NetworkUnreachable};
+    // A kernel without IPv6 cannot even create the socket.
+    matches!(
+        error.kind(),
+        AddrNotAvailable | HostUnreachable | NetworkDown | NetworkUnreachable
+    ) || Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT)
 }
 
 #[cfg(test)]
@@ -92,6 +107,7 @@ mod tests {
     enum Host {
         Accepts(u64),
         Fails(u64),
+        Unrouted(u64),
     }
 
     /// Returns the position of the host that was connected to, or else of the host whose error is reported, and the
@@ -103,10 +119,14 @@ mod tests {
         let connect = |address: SocketAddr| {
             let host = hosts[usize::from(address.port())];
             async move {
-                let (Host::Accepts(delay) | Host::Fails(delay)) = host;
+                let (Host::Accepts(delay) | Host::Fails(delay) | Host::Unrouted(delay)) = host;
                 tokio::time::sleep(Duration::from_millis(delay)).await;
                 match host {
                     Host::Accepts(_) => Ok(address.port()),
+                    Host::Unrouted(_) => Err(io::Error::new(
+                        io::ErrorKind::NetworkUnreachable,
+                        address.port().to_string(),
+                    )),
                     Host::Fails(_) => Err(io::Error::other(address.port().to_string())),
                 }
             }
@@ -128,6 +148,18 @@ mod tests {
             (&[Accepts(300), silent], 0, 300),
         ] {
             assert_eq!(race(hosts).await, (Ok(expected), took), "{hosts:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_address_without_a_route_hides_no_other_error() {
+        use Host::{Fails, Unrouted};
+        for (hosts, reported) in [
+            (&[Fails(1), Unrouted(1)][..], "0"),
+            (&[Unrouted(1), Fails(1), Unrouted(1)], "1"),
+            (&[Unrouted(1)], "0"),
+        ] {
+            assert_eq!(race(hosts).await.0, Err(reported.into()), "{hosts:?}");
         }
     }
 
