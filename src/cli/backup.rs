@@ -313,7 +313,9 @@ async fn save_to_file(
         Ok(line)
     };
     let line = checked().map_err(storage_error)?;
-    new_file.commit().map_err(storage_error)?;
+    new_file
+        .commit_on_any_file_system()
+        .map_err(storage_error)?;
     print_text(&format!("{display_name}: {line}\n"))
 }
 

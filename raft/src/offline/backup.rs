@@ -162,7 +162,7 @@ impl ReadyBackup {
             let mut contents = self.header.chain(self.snapshot.take(self.snapshot_bytes));
             let copied = std::io::copy(&mut contents, &mut file);
             copied.map_err(raftlookupd_storage::Error::io("write", file.temp_path()))?;
-            Ok(file.commit()?)
+            Ok(file.commit_on_any_file_system()?)
         })
         .await
     }

@@ -157,6 +157,36 @@ impl Write for AtomicFile {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+
+    /// As [`commit`](Self::commit), for a file outside the data path. Some network shares and shared folders of virtual
+    /// machines cannot sync a directory. The file is complete there all the same, and nothing more can be done for it.
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit).
+    pub fn commit_on_any_file_system(self) -> Result<()> {
+        let dir = parent_dir(&self.path).to_path_buf();
+        match self.commit() {
+            Err(Error::Io { path, source, .. }) if path == dir && cannot_sync_dirs(&source) => {
+                Ok(())
+            }
+            committed => committed,
+        }
+    }
+}
+
+/// Whether a directory was not synced because that is unsupported or forbidden there, and not because a write failed.
+fn cannot_sync_dirs(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    let unsupported = [
+        Errno::INVAL,
+        Errno::NOTSUP,
+        Errno::OPNOTSUPP,
+        Errno::NOSYS,
+        Errno::BADF,
+        Errno::ACCESS,
+        Errno::PERM,
+    ];
+    Errno::from_io_error(error).is_some_and(|errno| unsupported.contains(&errno))
 }
 
 impl Drop for AtomicFile {
@@ -247,6 +277,19 @@ mod tests {
 #[cfg(test)]
 mod space_tests {
     use super::*;
+
+    #[test]
+    fn a_failed_write_is_not_mistaken_for_a_directory_that_cannot_be_synced() {
+        use rustix::io::Errno;
+        for (errno, expected) in [
+            (Errno::INVAL, true),
+            (Errno::NOTSUP, true),
+            (Errno::IO, false),
+            (Errno::NOSPC, false),
+        ] {
+            assert_eq!(cannot_sync_dirs(&errno.into()), expected, "{errno}");
+        }
+    }
 
     #[test]
     fn free_space_is_measured() {
