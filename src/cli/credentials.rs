@@ -7,6 +7,7 @@ use hyper::header::HeaderValue;
 use rustls::ClientConfig;
 
 use crate::cli::address::Address;
+use crate::cli::output::print_note;
 use crate::config::TOKEN_VAR;
 use crate::error::{CliError, FailureKind};
 use crate::security::tls::{self, IdentityFiles};
@@ -80,7 +81,13 @@ impl TlsArgs {
             return tls::cli_client_config(None, None);
         }
         let ca = match &self.ca_file {
-            Some(file) => read_flag_file("--ca-file", file)?,
+            Some(file) => {
+                let ca = read_flag_file("--ca-file", file)?;
+                for reason in tls::skipped_ca_blocks(&ca) {
+                    print_note(&format!("warning: {reason}"));
+                }
+                ca
+            }
             None => default_cas()?,
         };
         tls::cli_client_config(Some(&ca), self.identity()?)

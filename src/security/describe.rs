@@ -1,5 +1,7 @@
 //! Describes the errors of rustls in plain sentences. Its own texts are the names of enum variants. PURE.
 
+use std::net::IpAddr;
+
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
@@ -85,16 +87,28 @@ fn describe_webpki_error(error: &webpki::Error) -> String {
 fn describe_wrong_name(expected: &str, presented: &[String]) -> String {
     // rustls formats the names like `DnsName("a.example")` and `IpAddress(10.0.0.1)`.
     let names = presented.iter().map(|name| {
-        let (_, name) = name.split_once('(').unwrap_or(("", name));
-        name.trim_matches(['"', ')'])
+        let (kind, value) = name.split_once('(').unwrap_or(("", name));
+        let value = value.trim_matches(['"', ')']);
+        match kind {
+            "DnsName" => format!("DNS:{value}"),
+            "IpAddress" => format!("IP:{value}"),
+            _ => name.clone(),
+        }
     });
+    let kind = if expected.parse::<IpAddr>().is_ok() {
+        "IP"
+    } else {
+        "DNS"
+    };
     match names.collect::<Vec<_>>().join(", ") {
         names if names.is_empty() => {
             format!(
                 "is not valid for {expected}: it has no subjectAltName, and the common name does not count"
             )
         }
-        names => format!("is not valid for {expected}, only for {names}"),
+        names => format!(
+            "is not valid for {expected}, only for {names}: its subjectAltName lacks {kind}:{expected}"
+        ),
     }
 }
 

@@ -46,7 +46,7 @@ fn a_renewal_for_another_host_is_not_used() {
     ca.issue_for("members", "elsewhere.example", 2100);
     wait_until("status reports the refusal at both members", || {
         let status = run_cli(&[cluster.members[0].http_port], &["status"]).stdout;
-        let reason = "is not valid for 127.0.0.1, only for elsewhere.example";
+        let reason = "is not valid for 127.0.0.1, only for DNS:elsewhere.example";
         status.matches(reason).count() == 2
     });
     for member in &cluster.members {

@@ -163,7 +163,7 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
     add_to_membership(&cluster, &outsider);
     outsider.args.extend(elsewhere);
     outsider.start();
-    wait_for_log_at_any_member(&cluster, "not valid for 127.0.0.1, only for h9.example");
+    wait_for_log_at_any_member(&cluster, "not valid for 127.0.0.1, only for DNS:h9.example");
 }
 
 /// Sends a request by HTTPS, and returns the status line.

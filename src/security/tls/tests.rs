@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType,
+    date_time_ymd,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -92,7 +93,7 @@ fn a_reload_refuses_what_the_peers_would_refuse() {
     let good = load_peer(&files(issue(Some(&ca), GOOD), &[&ca]), None).unwrap();
     assert_eq!(good.warning, None);
     let defects: [(Edit, bool, &str); 7] = [
-        (OTHER_HOST, true, "is not valid for a, only for b"),
+        (OTHER_HOST, true, "is not valid for a, only for DNS:b"),
         (
             |params| params.subject_alt_names.clear(),
             true,
@@ -199,7 +200,7 @@ fn files_of_the_wrong_kind_are_explained() {
         (
             &certificate[..100].to_vec(),
             &key,
-            "it is not a valid PEM file",
+            "block 1 cannot be used: it is not valid PEM",
         ),
         (
             &certificate,
@@ -232,6 +233,80 @@ fn byte_order_marks_hide_no_certificate() {
         .concat();
     let loaded = load_peer(&[marked(&certificate), marked(&key), cas], None);
     assert_eq!(loaded.err(), None);
+}
+
+#[test]
+fn blocks_are_found_wherever_the_lines_are_broken() {
+    let (first, second) = (ca(2200).pem(), ca(2200).pem());
+    let count = |text: String| {
+        let parsed = Authorities::parse(text.as_bytes()).unwrap();
+        assert_eq!(parsed.skipped, [""; 0], "{text}");
+        parsed.certificates.len()
+    };
+    for change in [
+        |pem: &str| pem.trim_end().to_string(),
+        |pem: &str| pem.replace('\n', "\r\n"),
+        |pem: &str| pem.replace('\n', "\n    "),
+        |pem: &str| pem.replace('\n', " "),
+        |pem: &str| format!("subject=CN = CA\n{pem}"),
+    ] {
+        assert_eq!(count(change(&first) + &change(&second)), 2);
+    }
+    let commented: String = second.lines().flat_map(|line| ["# ", line, "\n"]).collect();
+    assert_eq!(count(first + &commented), 1);
+
+    let (certificate, key) = issue(None, GOOD);
+    let both = [certificate.trim_ascii_end(), &key].concat();
+    let loaded = server_config(&[both.clone(), both], None, time(NOW));
+    assert_eq!(loaded.unwrap().warning, None);
+}
+
+#[test]
+fn an_unusable_block_is_named_at_the_start_and_refused_when_it_is_added() {
+    let (old, new) = (ca(2200), ca(2200).pem());
+    let good = files(issue(Some(&old), GOOD), &[&old]);
+    let running = load_peer(&good, None).unwrap().value;
+    for (block, reason) in [
+        (
+            new.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
+            "it has the format TRUSTED CERTIFICATE",
+        ),
+        (new.replace("-----BEGIN", "BEGIN"), "it is not valid PEM"),
+        (new[..100].to_string(), "it is not valid PEM"),
+        (new.replacen("MII", "AAA", 1), "the certificate is damaged"),
+    ] {
+        let expected = format!("the CA file: block 2 cannot be used: {reason}");
+        let mut changed = good.clone();
+        changed[2].extend(block.bytes());
+        assert_says(load_peer(&changed, Some(&running)).err(), &expected);
+        let started = load_peer(&changed, None).unwrap();
+        assert_says(started.warning, &expected);
+        // The block must not hold back the renewal of the certificate.
+        (changed[0], changed[1]) = issue(Some(&old), GOOD);
+        assert!(load_peer(&changed, Some(&started.value)).is_ok());
+    }
+}
+
+#[test]
+fn an_address_that_was_issued_as_a_name_is_explained() {
+    let ca = ca(2200);
+    let as_name: Edit = |params| {
+        params.subject_alt_names = vec![
+            SanType::DnsName("127.0.0.1".try_into().unwrap()),
+            SanType::IpAddress([10, 0, 0, 1].into()),
+        ];
+    };
+    let host = ServerName::from(Ipv4Addr::LOCALHOST);
+    let loaded = peer_config(
+        &files(issue(Some(&ca), as_name), &[&ca]),
+        Some(&host),
+        None,
+        time(NOW),
+    );
+    assert_says(
+        loaded.unwrap().warning,
+        "only for DNS:127.0.0.1, IP:10.0.0.1: its subjectAltName lacks IP:127.0.0.1",
+    );
 }
 
 /// Performs a handshake with a server that the client knows as `a`. Returns the error of the end that refuses.
