@@ -2,6 +2,7 @@
 
 mod data_path;
 mod panics;
+mod peer_address;
 mod scheduled_backups;
 pub mod signals;
 pub mod system_limits;
@@ -70,6 +71,7 @@ async fn run_with(
     mut tasks: Tasks,
 ) -> Result<()> {
     let panics = PanicMonitor::install();
+    data_path::check_spelling(&config)?;
     tracing::info!("{}", version::nsqlookupd_line());
     tracing::info!("{}", version::raftlookupd_line());
     let metrics = Arc::new(Metrics::new());
@@ -124,6 +126,9 @@ async fn run_with(
         tcp_address: join_host_port(config.broadcast_address(), local_address(&tcp)?.port()),
     };
     let peer_port = peers.log_and_get_port()?;
+    if let Some(listener) = &peers.listener {
+        tasks.spawn_finite(peer_address::check(&config, local_address(listener)?));
+    }
     let servers = Servers::start(tcp, tcp_state, http, app_state)?;
     if let Some(reload_task) = security.take_reload_task() {
         tasks.spawn(reload_task);

@@ -3,6 +3,7 @@
 //! - `durations` and `json` follow Go's rules, as nsqlookupd does.
 //! - `user_file` reads the files that users write, and `toml_file` explains the errors in them.
 //! - `suggestion` finds the word that a misspelled one resembles.
+//! - `typing_mistakes` finds quotes, tildes and templates that were left in a value.
 //! - `escape` makes untrusted text safe to display.
 
 pub(crate) mod durations;
@@ -10,4 +11,5 @@ pub(crate) mod escape;
 pub(crate) mod json;
 pub(crate) mod suggestion;
 pub(crate) mod toml_file;
+pub(crate) mod typing_mistakes;
 pub(crate) mod user_file;

@@ -24,6 +24,7 @@ use crate::cli::output::{OutputFormat, format_registry_size, print_text};
 use crate::cli::recover::chown_to_owner;
 use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};
 use crate::error::{CliError, Error, FailureKind};
+use crate::text::typing_mistakes::check_new_data_path;
 
 /// The file name that means standard input or output.
 const STDIO_PATH: &str = "-";
@@ -57,6 +58,9 @@ fn storage_error(error: StorageError) -> CliError {
 
 /// Creates the data path, and prints what to do next.
 pub(super) async fn run_restore(command: RestoreCommand) -> Result<(), CliError> {
+    if !command.data_path.exists() {
+        check_new_data_path(&command.data_path)?;
+    }
     let name = command
         .name
         .clone()

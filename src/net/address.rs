@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use crate::text::typing_mistakes::find_typing_mistake;
+
 /// Splits at the last colon, and removes the brackets around an IPv6 host.
 pub(crate) fn split_host_port(address: &str) -> Result<(&str, &str), &'static str> {
     let (host, port) = address.rsplit_once(':').ok_or("missing port in address")?;
@@ -35,16 +37,32 @@ pub(crate) fn check_host_port(address: &str) -> Result<(), String> {
 /// Returns a warning about a value that is neither a host name nor a usable IP address. It is not an error, because
 /// nsqlookupd accepts any value.
 pub(crate) fn unusable_host_warning(flag: &str, host: &str) -> Option<String> {
-    let is_host = match host.parse::<IpAddr>() {
-        Ok(address) => !address.is_unspecified(),
-        Err(_) => !host.contains([':', '/', '[', '$', ' ']),
-    };
-    (!is_host).then(|| {
-        format!(
-            "{flag} {host:?} is not a host name or address that other machines can use: nsqds request the \
-             channels of new topics from this address, and would miss them"
-        )
-    })
+    let defect = host_defect(host)?;
+    Some(format!(
+        "{flag} {host:?} is not a host name or address that other machines can use, because {defect}: nsqds request \
+         the channels of new topics from this address, and would miss them"
+    ))
+}
+
+/// Says why other machines cannot dial this host; `None` if they may be able to.
+pub(crate) fn host_defect(host: &str) -> Option<String> {
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return address
+            .is_unspecified()
+            .then(|| "it stands for all local addresses".into());
+    }
+    if let Some(mistake) = find_typing_mistake(host) {
+        return Some(mistake.into());
+    }
+    let is_allowed = |c: &char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+    match host.chars().find(|c| !is_allowed(c)) {
+        Some(other) => Some(format!("it contains {other:?}")),
+        // What an empty variable leaves of a name such as `$POD.$SERVICE.local`.
+        None if host.starts_with('.') || host.contains("..") => {
+            Some("a part of the name is empty".into())
+        }
+        None => None,
+    }
 }
 
 /// The reverse of [`split_host_port`]: puts brackets around an IPv6 host. The port can have any type, because an nsqd
@@ -90,6 +108,13 @@ mod tests {
             "0.0.0.0",
             "::",
             "$(HOSTNAME).x",
+            "10.0.0.1\n",
+            "\"h1\"",
+            "{{host}}",
+            "%H",
+            "h1,h2",
+            "h1\u{200b}",
+            ".lookupd.local",
         ] {
             let warning = unusable_host_warning("x", host).unwrap_or_default();
             assert!(

@@ -27,8 +27,27 @@ use raftlookupd_raft::storage::error::is_out_of_space;
 
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::text::typing_mistakes::{check_new_data_path, find_typing_mistake};
 
 const DEFAULT_DATA_PATH: &str = "raftlookupd-data";
+
+/// Refuses to create a data path that looks mistyped, and warns of one that exists.
+pub(super) fn check_spelling(config: &Config) -> Result<()> {
+    let Some(path) = &config.data_path else {
+        return Ok(());
+    };
+    if !path.exists() {
+        return check_new_data_path(path);
+    }
+    if let Some(mistake) = find_typing_mistake(&path.to_string_lossy()) {
+        tracing::warn!(
+            "the data path {path:?} is probably not the intended one, because {mistake}: the data is in {}. Stop this \
+             member, move that directory, and correct --data-path",
+            absolute(path).display()
+        );
+    }
+    Ok(())
+}
 
 /// The directories that a member may use.
 pub(super) struct DataPathCandidates {

@@ -96,6 +96,20 @@ fn an_unusable_data_path_is_reported() {
 }
 
 #[test]
+fn a_data_path_with_a_tilde_is_used_only_if_it_exists() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
+    member.shell_prelude = format!("cd {}", dir.path().display());
+    member.data_path = "~/data".into();
+    assert_start_fails(&mut member, 2, "a ~ that no shell has expanded");
+    assert!(!dir.path().join("~").exists());
+    std::fs::create_dir_all(dir.path().join("~/data")).unwrap();
+    member.start();
+    member.wait_ready();
+    member.wait_for_log("is probably not the intended one");
+}
+
+#[test]
 fn a_data_path_in_use_is_refused() {
     let cluster = Cluster::start(1, &[]);
     let dir = tempfile::tempdir().unwrap();

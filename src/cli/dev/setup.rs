@@ -7,6 +7,7 @@ use crate::cli::dev::{DevCommand, HOST};
 use crate::config::{self, Invocation};
 use crate::error::{CliError, Error, FailureKind};
 use crate::net::listen;
+use crate::text::typing_mistakes::check_new_data_path;
 
 /// The file in the data path that stores the first port. Members record each other's addresses, so
 /// a cluster must be started on the same ports again.
@@ -16,6 +17,9 @@ impl ClusterPlan {
     /// Creates a plan for this machine, and checks that it is possible.
     pub(super) fn new(args: DevCommand) -> Result<ClusterPlan, CliError> {
         let system = |action| move |source| Error::System { action, source };
+        if !args.data_path.exists() {
+            check_new_data_path(&args.data_path)?;
+        }
         // Absolute, because users paste the commands into terminals with other working directories.
         let data_path =
             std::path::absolute(&args.data_path).map_err(system("make the data path absolute"))?;

@@ -1,0 +1,77 @@
+//! Warns if the other members cannot reach this member's peer listener. They would only report that it does not respond.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::lookup_host;
+
+use crate::config::Config;
+use crate::net::address::{host_defect, split_host_port};
+
+/// The names of the other members may not exist before those have started.
+const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns a task that checks the address on which this member listens, and the one that it announces.
+pub(super) fn check(config: &Config, listener: SocketAddr) -> impl Future<Output = ()> + use<> {
+    let announced = config.peer_broadcast_address(listener.port());
+    // The broadcast address has a warning of its own.
+    if let Ok((host, _)) = split_host_port(&announced)
+        && host != config.broadcast_address()
+        && let Some(defect) = host_defect(host)
+    {
+        tracing::warn!(
+            "the other members cannot reach this member at {announced:?}, because {defect}"
+        );
+    }
+    let addresses = match &config.initial_cluster {
+        Some(members) => members.values().cloned().chain([announced]).collect(),
+        None => Vec::new(),
+    };
+    async move {
+        if listener.ip().to_canonical().is_loopback()
+            && let Some(remote) = find_remote(addresses).await
+        {
+            tracing::warn!(
+                "this member listens for its peers on the loopback address {listener}, which other machines cannot \
+                 reach, but the cluster uses {remote}: set --peer-address to 0.0.0.0:{} or to an address of this \
+                 machine. /etc/hosts often gives a machine's own name a loopback address",
+                listener.port()
+            );
+        }
+    }
+}
+
+/// The first of these `host:port`s that is not on loopback. Waits for names that do not resolve yet.
+async fn find_remote(mut addresses: Vec<String>) -> Option<String> {
+    loop {
+        let mut unresolved = Vec::new();
+        for address in addresses {
+            match lookup_host(address.clone()).await {
+                Ok(mut found) => {
+                    if !found.any(|found| found.ip().to_canonical().is_loopback()) {
+                        return Some(address);
+                    }
+                }
+                Err(_) => unresolved.push(address),
+            }
+        }
+        if unresolved.is_empty() {
+            return None;
+        }
+        addresses = unresolved;
+        tokio::time::sleep(RESOLVE_RETRY_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_an_address_outside_loopback_is_remote() {
+        let local = ["127.0.1.1:4162", "[::1]:4162"].map(String::from).to_vec();
+        assert_eq!(find_remote(local.clone()).await, None);
+        let mixed = [local, vec!["192.0.2.1:4162".into()]].concat();
+        assert_eq!(find_remote(mixed).await.unwrap(), "192.0.2.1:4162");
+    }
+}
