@@ -408,7 +408,12 @@ async fn start_node(
 
 /// Waits until another start is worth trying. The member keeps running, because it can list its nsqds without a disk.
 async fn wait_for_space(dir: &Path, error: &str, startup: &StartupStatus) {
-    let reason = format!("{error}. Free some disk space");
+    let has_no_inodes = disk_space(dir).is_ok_and(|space| space.free_inodes == Some(0));
+    let reason = if has_no_inodes {
+        format!("{error}. The disk has no free inodes: delete some files")
+    } else {
+        format!("{error}. Free some disk space")
+    };
     if startup
         .wait_reason()
         .is_none_or(|(known, _)| known != reason)

@@ -3,7 +3,7 @@
 //! A full disk stops the member, and disks of equal size fill up together. Below the limit, registrations are refused.
 //! Events that unlist a name or an nsqd are still accepted, and a follower still accepts the leader's entries. Below a
 //! quarter of the limit, nothing is appended. If the leader's disk is almost full, its followers refuse the same writes
-//! as the leader.
+//! as the leader. A disk without free inodes counts as full, because it can hold no further segment or snapshot.
 //!
 //! A member that runs out of memory is killed, and killed again after each start, because its registry is still as
 //! large. Any client that may register could cause that. So a member whose memory is almost full refuses the same
@@ -13,17 +13,19 @@ mod thresholds;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_storage::data_dir::DiskUsage;
 use raftlookupd_storage::event::Event;
+use raftlookupd_storage::fs::durable::FileSystemSpace;
 use raftlookupd_storage::memory;
 use raftlookupd_storage::wal::Disk;
 
 use crate::health::Alarm;
 use crate::peer::message::DiskState;
-use thresholds::{effective_min_free, exceeds_memory_limit, is_removal, next_level};
+use thresholds::{effective_min_free, exceeds_memory_limit, inode_level, is_removal, next_level};
 
 pub(crate) use thresholds::SpaceLevel;
 
@@ -33,9 +35,6 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 /// The default memory limit, in quarters of the available memory. The rest is for responses and snapshots.
 const DEFAULT_MAX_MEMORY_QUARTERS: u64 = 3;
 
-/// The log grows by a mebibyte at a time. Less free space than this may not be enough for the next append.
-const MIN_APPEND_BYTES: u64 = 2 << 20;
-
 /// Tracks this member's free disk space and memory use against their limits.
 pub(crate) struct ResourceLimits {
     disk: Arc<dyn Disk>,
@@ -43,11 +42,10 @@ pub(crate) struct ResourceLimits {
     /// The configured limit; `None` for the default.
     configured_min_free: Option<u64>,
     level: AtomicU8,
-    free_bytes: AtomicU64,
-    /// The free bytes below which the member is read-only.
-    min_free_bytes: AtomicU64,
-    /// The memory that this process may use, in bytes; `None` for no limit.
-    max_memory_bytes: Option<u64>,
+    /// The last measurement of the disk.
+    space: Mutex<FileSystemSpace>,
+    /// The memory that this process may use, in bytes; 0 for no limit, and `None` for the default.
+    configured_max_memory: Option<u64>,
     is_memory_full: AtomicBool,
     /// Whether the leader, if it is another member, has little space.
     is_leader_low_on_space: AtomicBool,
@@ -64,17 +62,13 @@ impl ResourceLimits {
         limit: Option<u64>,
         max_memory_bytes: Option<u64>,
     ) -> ResourceLimits {
-        let default = || memory::total_bytes().map(|total| total / 4 * DEFAULT_MAX_MEMORY_QUARTERS);
         let limits = ResourceLimits {
             disk,
             data_path,
             configured_min_free: limit,
             level: AtomicU8::new(SpaceLevel::Enough as u8),
-            free_bytes: AtomicU64::new(0),
-            min_free_bytes: AtomicU64::new(0),
-            max_memory_bytes: max_memory_bytes
-                .or_else(default)
-                .filter(|max_bytes| *max_bytes > 0),
+            space: Mutex::default(),
+            configured_max_memory: max_memory_bytes,
             is_memory_full: AtomicBool::new(false),
             is_leader_low_on_space: AtomicBool::new(false),
             is_sync_hanging: AtomicBool::new(false),
@@ -167,20 +161,36 @@ impl ResourceLimits {
 
     /// Whether the log can certainly grow. A failed append stops the member.
     pub(crate) fn has_room_to_append(&self) -> bool {
-        self.disk_level() < SpaceLevel::Exhausted || self.free_bytes() >= MIN_APPEND_BYTES
+        self.disk_level() < SpaceLevel::Exhausted || self.space.lock().has_room_for_segment()
     }
 
     /// The free bytes at the last measurement.
     pub(crate) fn free_bytes(&self) -> u64 {
-        self.free_bytes.load(Ordering::Relaxed)
+        self.space.lock().free_bytes
     }
 
     /// The alarm while the disk is almost full.
     pub(crate) fn low_disk_alarm(&self) -> Option<Alarm> {
-        (self.disk_level() > SpaceLevel::Enough).then(|| Alarm::NoSpace {
-            path: self.data_path.display().to_string(),
-            free: self.free_bytes(),
-            needed: self.min_free_bytes.load(Ordering::Relaxed),
+        let (level, space) = (self.disk_level(), *self.space.lock());
+        if level == SpaceLevel::Enough {
+            return None;
+        }
+        let path = self.data_path.display().to_string();
+        let needed = effective_min_free(self.configured_min_free, space);
+        Some(match space.free_inodes {
+            // `df` shows free bytes, but no new file can use them.
+            Some(inodes) if inode_level(level, inodes, needed) > SpaceLevel::Enough => {
+                Alarm::NoSpace {
+                    path: format!("{path}, with only {inodes} free inodes (see df -i),"),
+                    free: 0,
+                    needed,
+                }
+            }
+            _ => Alarm::NoSpace {
+                path,
+                free: space.free_bytes,
+                needed,
+            },
         })
     }
 
@@ -198,11 +208,12 @@ impl ResourceLimits {
                 return;
             }
         };
-        self.free_bytes.store(space.free_bytes, Ordering::Relaxed);
+        *self.space.lock() = space;
         let limit = effective_min_free(self.configured_min_free, space);
-        self.min_free_bytes.store(limit, Ordering::Relaxed);
-        let before = self.disk_level();
-        let level = next_level(before, space.free_bytes, limit);
+        let (before, free_inodes) = (self.disk_level(), space.free_inodes);
+        let by_inodes =
+            free_inodes.map_or(SpaceLevel::Enough, |free| inode_level(before, free, limit));
+        let level = next_level(before, space.free_bytes, limit).max(by_inodes);
         if level == before {
             return;
         }
@@ -215,18 +226,29 @@ impl ResourceLimits {
             SpaceLevel::Low => tracing::warn!(
                 free,
                 limit,
+                free_inodes,
                 "disk almost full: this member refuses writes other than deletes until space is freed"
             ),
             SpaceLevel::Exhausted => tracing::error!(
                 free,
                 limit,
+                free_inodes,
                 "disk full: this member accepts no writes, not even from the leader, until space is freed"
             ),
         }
     }
 
+    /// The memory that this process may use now; `None` for no limit. A container or a service can be resized while it
+    /// runs.
+    fn max_memory_bytes(&self) -> Option<u64> {
+        let default = || memory::total_bytes().map(|total| total / 4 * DEFAULT_MAX_MEMORY_QUARTERS);
+        self.configured_max_memory
+            .or_else(default)
+            .filter(|max_bytes| *max_bytes > 0)
+    }
+
     fn update_memory(&self) {
-        let (Some(max_bytes), Some(used)) = (self.max_memory_bytes, memory::used_bytes()) else {
+        let (Some(max_bytes), Some(used)) = (self.max_memory_bytes(), memory::used_bytes()) else {
             return;
         };
         let before = self.is_memory_full();

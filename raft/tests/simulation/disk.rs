@@ -200,6 +200,7 @@ impl Disk for SimulatedDisk {
         Ok(FileSystemSpace {
             free_bytes,
             total_bytes: 16 << 30,
+            free_inodes: None,
         })
     }
 }

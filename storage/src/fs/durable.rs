@@ -199,12 +199,24 @@ impl Drop for AtomicFile {
 }
 
 /// The space of a disk, as available to this process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FileSystemSpace {
     /// Free bytes.
     pub free_bytes: u64,
     /// Total bytes.
     pub total_bytes: u64,
+    /// The number of files that can still be created; `None` if the file system sets no limit.
+    pub free_inodes: Option<u64>,
+}
+
+/// The log grows by a mebibyte at a time. Less free space than this may not be enough for the next append.
+const MIN_APPEND_BYTES: u64 = 2 << 20;
+
+impl FileSystemSpace {
+    /// Whether the log can certainly grow, also by a new file. A failed append stops the member.
+    pub fn has_room_for_segment(self) -> bool {
+        self.free_bytes >= MIN_APPEND_BYTES && self.free_inodes != Some(0)
+    }
 }
 
 /// Measures the file system that contains this directory.
@@ -216,6 +228,7 @@ pub fn disk_space(dir: &Path) -> Result<FileSystemSpace> {
     Ok(FileSystemSpace {
         free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
         total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
+        free_inodes: (stat.f_files > 0).then_some(stat.f_favail),
     })
 }
 

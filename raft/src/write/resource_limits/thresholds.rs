@@ -8,6 +8,9 @@ const DEFAULT_MIN_FREE_BYTES: u64 = 64 << 20;
 
 const DEFAULT_MIN_FREE_DIVISOR: u64 = 20;
 
+/// With fewer free inodes, a disk is almost full. A start, a snapshot and new tables each create a few files.
+const MIN_FREE_INODES: u64 = 64;
+
 /// Hysteresis: the member leaves a level only when the free space exceeds the limit by one part in this many, or when
 /// its memory use is that much below the limit.
 const HYSTERESIS_DIVISOR: u64 = 8;
@@ -51,6 +54,17 @@ pub(super) fn next_level(before: SpaceLevel, free: u64, limit: u64) -> SpaceLeve
     } else {
         SpaceLevel::Enough
     }
+}
+
+/// The level by the number of free inodes. An operator who has turned off the limit of bytes wants none for inodes
+/// either: some network file systems always report that none are free.
+pub(super) fn inode_level(before: SpaceLevel, free: u64, min_free_bytes: u64) -> SpaceLevel {
+    let limit = if min_free_bytes == 0 {
+        0
+    } else {
+        MIN_FREE_INODES
+    };
+    next_level(before, free, limit)
 }
 
 /// Whether an event unlists something, or only does the bookkeeping for such events. A read-only member must accept all
@@ -102,6 +116,22 @@ mod tests {
     }
 
     #[test]
+    fn a_disk_without_inodes_is_full_unless_the_limit_is_turned_off() {
+        for (free, min_free_bytes, expected) in [
+            (1000, 1, SpaceLevel::Enough),
+            (50, 1, SpaceLevel::Low),
+            (0, 1, SpaceLevel::Exhausted),
+            (0, 0, SpaceLevel::Enough),
+        ] {
+            assert_eq!(
+                inode_level(SpaceLevel::Enough, free, min_free_bytes),
+                expected,
+                "{free}"
+            );
+        }
+    }
+
+    #[test]
     fn memory_is_regained_with_a_margin() {
         let mut full = false;
         for (used, expected) in [
@@ -119,8 +149,8 @@ mod tests {
     #[test]
     fn a_small_disk_has_a_small_limit() {
         let space = |total| FileSystemSpace {
-            free_bytes: 0,
             total_bytes: total,
+            ..FileSystemSpace::default()
         };
         assert_eq!(
             effective_min_free(None, space(1 << 40)),
