@@ -242,6 +242,11 @@ impl CheckpointStore {
         Ok(Some(frozen))
     }
 
+    /// Whether another program has removed the tables' files. Writes to them would then fail, or be lost.
+    pub fn are_files_missing(&self) -> bool {
+        expendable::are_files_missing(self.0.data_path())
+    }
+
     /// Whether the tables are frozen for a snapshot.
     pub fn is_frozen(&self) -> bool {
         self.0.state.lock().is_frozen

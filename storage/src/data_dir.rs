@@ -177,7 +177,8 @@ impl Store {
         // From here on, existing files are changed.
         let hard_state = layout::open_hard_state(data_path)?;
         snapshots.prepare()?;
-        let (log, log_was_repaired) = RaftLog::open(&gate, disk.clone(), hard_state, log)?;
+        let records = layout::record_copies(&gate);
+        let (log, log_was_repaired) = RaftLog::open(&gate, disk.clone(), hard_state, records, log)?;
         let mut tables_lost_reason = layout
             .tables_missing
             .then(|| loading::REASON_MISSING.into());

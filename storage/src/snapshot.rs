@@ -13,20 +13,19 @@
 
 pub(crate) mod format;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, BufWriter, ErrorKind, Seek};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
 use crate::fs::durable::{
-    create_private_dir, evict_from_page_cache, list_file_names, numbered_file_name,
+    create_private_dir, evict_from_page_cache, is_file_at, list_file_names, numbered_file_name,
     parse_file_number,
 };
 use crate::fs::sync::{sync_all, sync_dir};
@@ -64,8 +63,10 @@ pub struct SnapshotFiles(Arc<Inner>);
 struct Inner {
     gate: WriteGate,
     dir: PathBuf,
-    /// The index of each file. Locked while files are renamed or removed.
-    indexes: Mutex<BTreeSet<u64>>,
+    /// The length of each file, by its index. Locked while files are renamed or removed.
+    files: Mutex<BTreeMap<u64, u64>>,
+    /// Whether a file was set aside, and none has been written since.
+    needs_replacement: AtomicBool,
     counters: Counters,
 }
 
@@ -105,20 +106,23 @@ impl SnapshotFiles {
     pub(crate) fn list(gate: &WriteGate) -> Result<SnapshotFiles> {
         let dir = gate.data_path().join(DIR);
         let names = list_file_names(&dir)?;
-        let indexes: BTreeSet<u64> = names
+        let mut files = BTreeMap::new();
+        for index in names
             .iter()
             .filter_map(|name| parse_file_number(name, EXTENSION))
-            .collect();
-        for index in &indexes {
+        {
             // A failure to open the file is reported when the file is needed.
-            if let Ok(file) = File::open(dir.join(numbered_file_name(*index, EXTENSION))) {
-                evict_from_page_cache(&file);
-            }
+            let file = File::open(dir.join(numbered_file_name(index, EXTENSION)));
+            let metadata = file
+                .inspect(evict_from_page_cache)
+                .and_then(|file| file.metadata());
+            files.insert(index, metadata.map_or(0, |metadata| metadata.len()));
         }
         Ok(SnapshotFiles(Arc::new(Inner {
             gate: gate.clone(),
             dir,
-            indexes: Mutex::new(indexes),
+            files: Mutex::new(files),
+            needs_replacement: AtomicBool::new(false),
             counters: Counters {
                 write_times: Histogram::new(WRITE_TIME_BUCKETS_MICROS),
                 failed: AtomicU64::new(0),
@@ -139,12 +143,12 @@ impl SnapshotFiles {
 
     /// The index of the last entry that the newest file contains.
     pub fn newest(&self) -> Option<u64> {
-        self.0.indexes.lock().last().copied()
+        self.0.files.lock().keys().next_back().copied()
     }
 
     /// The index of the file before the newest one.
     pub fn second_newest(&self) -> Option<u64> {
-        self.0.indexes.lock().iter().nth_back(1).copied()
+        self.0.files.lock().keys().nth_back(1).copied()
     }
 
     /// Whether a file includes the entries up to this index, so that the log need not keep them.
@@ -154,7 +158,7 @@ impl SnapshotFiles {
 
     /// The indexes of all files, newest first.
     pub fn newest_first(&self) -> Vec<u64> {
-        self.0.indexes.lock().iter().rev().copied().collect()
+        self.0.files.lock().keys().rev().copied().collect()
     }
 
     /// Writes a snapshot of the registry up to the entry at `index`, atomically and durably. Returns its length. After
@@ -200,7 +204,7 @@ impl SnapshotFiles {
         applied_state: &[u8],
         write_records: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
     ) -> Result<u64> {
-        self.0.gate.check_open()?;
+        self.check_writable()?;
         let file = File::create(path).map_err(Error::io("create", path))?;
         let buffered = BufWriter::with_capacity(256 << 10, file);
         let mut writer = SnapshotWriter::begin(buffered, path, state_hash, applied_state)?;
@@ -213,12 +217,18 @@ impl SnapshotFiles {
         Ok(length)
     }
 
+    /// Fails if writes are refused. Creates the directory if another program has removed it.
+    fn check_writable(&self) -> Result<()> {
+        self.0.gate.check_open()?;
+        create_private_dir(&self.0.dir)
+    }
+
     /// Creates the file for a snapshot from another member. It replaces an earlier one.
     ///
     /// # Errors
     /// [`Error::Io`] if it cannot be created.
     pub fn create_receive_file(&self) -> Result<File> {
-        self.0.gate.check_open()?;
+        self.check_writable()?;
         let path = self.0.dir.join(RECEIVE_TEMP_FILE);
         remove_if_exists(&path)?;
         File::options()
@@ -246,9 +256,9 @@ impl SnapshotFiles {
     /// # Errors
     /// [`Error::Io`] if it cannot be written.
     pub fn install_received(&self, file: &mut File, index: u64) -> Result<()> {
-        self.0.gate.check_open()?;
+        self.check_writable()?;
         let path = self.0.dir.join(RECEIVE_TEMP_FILE);
-        if is_file_at(file, &path) {
+        if is_file_at(file, &path)? {
             self.commit_file(&path, file, index)?;
         } else {
             self.install_copy(file, index)?;
@@ -315,17 +325,42 @@ impl SnapshotFiles {
     /// Stops using a file that turned out to be damaged. It is renamed for inspection, replacing an
     /// earlier one.
     pub fn set_aside(&self, index: u64) {
-        let mut indexes = self.0.indexes.lock();
+        let mut files = self.0.files.lock();
         let to = self.0.dir.join(DAMAGED_FILE);
-        if let Err(error) = std::fs::rename(self.path(index), &to) {
+        if let Err(error) = std::fs::rename(self.path(index), &to)
+            && error.kind() != ErrorKind::NotFound
+        {
             tracing::warn!(%error, index, "could not rename a damaged snapshot file");
         }
-        indexes.remove(&index);
+        self.0.needs_replacement.store(true, Ordering::Release);
+        files.remove(&index);
     }
 
-    /// Whether there is no file because the last one was damaged.
+    /// The indexes of the files that another program has removed or truncated. Reads none of them.
+    pub fn find_lost(&self) -> Vec<u64> {
+        let is_lost = |index, length| match std::fs::metadata(self.path(index)) {
+            Ok(metadata) => metadata.len() < length,
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        };
+        // Not locked while the disk is read, since Raft's thread asks for the newest file.
+        let mut lost = self.0.files.lock().clone();
+        lost.retain(|index, length| is_lost(*index, *length));
+        // The oldest file may have been replaced meanwhile.
+        let files = self.0.files.lock();
+        lost.into_keys()
+            .filter(|index| files.contains_key(index))
+            .collect()
+    }
+
+    /// Whether a file was set aside, and none has been written since.
+    pub fn needs_replacement(&self) -> bool {
+        self.0.needs_replacement.load(Ordering::Acquire)
+    }
+
+    /// Whether there is no file because the last one was damaged or lost.
     pub fn all_damaged(&self) -> bool {
-        self.newest().is_none() && self.0.dir.join(DAMAGED_FILE).exists()
+        self.newest().is_none()
+            && (self.needs_replacement() || self.0.dir.join(DAMAGED_FILE).exists())
     }
 
     /// The size of a file.
@@ -341,13 +376,18 @@ impl SnapshotFiles {
     /// Syncs a temporary file, renames it into place, and removes the oldest files beyond the limit.
     fn commit_file(&self, temp_file: &Path, file: &File, index: u64) -> Result<()> {
         sync_all(file).map_err(Error::io("sync", temp_file))?;
-        let mut indexes = self.0.indexes.lock();
+        let length = file
+            .metadata()
+            .map_err(Error::io("measure", temp_file))?
+            .len();
+        let mut files = self.0.files.lock();
         let path = self.path(index);
         std::fs::rename(temp_file, &path).map_err(Error::io("create", &path))?;
         sync_dir(&self.0.dir)?;
-        indexes.insert(index);
-        while indexes.len() > MAX_SNAPSHOT_FILES
-            && let Some(oldest) = indexes.pop_first()
+        files.insert(index, length);
+        self.0.needs_replacement.store(false, Ordering::Release);
+        while files.len() > MAX_SNAPSHOT_FILES
+            && let Some((oldest, _)) = files.pop_first()
         {
             if let Err(error) = remove_if_exists(&self.path(oldest)) {
                 // An old file only takes space.
@@ -399,14 +439,6 @@ pub(crate) fn is_snapshot_file(name: &str) -> bool {
     ]
     .contains(&name)
         || parse_file_number(name, EXTENSION).is_some()
-}
-
-/// Whether this path still leads to the open file.
-pub(crate) fn is_file_at(file: &File, path: &Path) -> bool {
-    match (file.metadata(), std::fs::metadata(path)) {
-        (Ok(file), Ok(named)) => (file.dev(), file.ino()) == (named.dev(), named.ino()),
-        _ => false,
-    }
 }
 
 fn remove_if_exists(path: &Path) -> Result<()> {

@@ -12,6 +12,7 @@
 //!
 //! Opening the log replays all segments (`recovery`, `replay`), and repairs damage if no data was lost. Every sync is
 //! timed (`sync_timer`, `sync_estimate`), and [`RaftLog::scrub`] periodically verifies all segments.
+//! [`RaftLog::check_files`] notices quickly what other programs have done to the files (`damage`).
 //!
 //! # Invariants
 //! - Entries above the purge point are contiguous. On disk this holds at every instant: an
@@ -44,6 +45,7 @@ pub use disk::{Disk, JoinWorker, SystemDisk};
 pub use hard_state::StoredVote;
 pub use raft_log::RaftLog;
 pub use recovery::LogValue;
+pub use shared::damage::LogDamage;
 pub use sync_clock::SyncClock;
 pub use sync_estimate::SyncEstimate;
 pub use sync_thread::{SyncJob, SyncWorker};

@@ -7,6 +7,7 @@ mod crash_points;
 mod damage;
 mod disk_growth;
 mod expendable_tables;
+mod harmed_files;
 mod log_files;
 mod log_repair;
 mod model;

@@ -11,6 +11,7 @@ mod damaged_data;
 mod dev;
 mod doctor;
 mod failover;
+mod harmed_data_path;
 mod history_checker;
 mod logging;
 mod malformed_input;

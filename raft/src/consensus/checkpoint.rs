@@ -104,7 +104,7 @@ impl CheckpointWriter {
         call: impl Fn(&RegistrationDb) -> Result<T>,
     ) -> Result<T> {
         self.state.read(|db| {
-            if !self.store.is_frozen() && self.scrub_report.take_tables_damaged() {
+            if !self.store.is_frozen() && self.needs_rewrite() {
                 self.rewrite_damaged(db, applied_state)?;
             }
             self.store.shrink_if_due(db, applied_state)?;
@@ -114,6 +114,15 @@ impl CheckpointWriter {
                 call(db)
             })
         })
+    }
+
+    /// Whether the tables are damaged or lost. The caller must then rewrite them.
+    fn needs_rewrite(&self) -> bool {
+        if self.store.are_files_missing() {
+            tracing::error!("the files of the registry's tables were deleted: rewriting them");
+            self.scrub_report.record_table_damage();
+        }
+        self.scrub_report.take_tables_damaged()
     }
 
     fn rewrite_damaged(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {

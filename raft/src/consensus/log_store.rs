@@ -253,8 +253,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
-        self.read_entries(start, end, MAX_APPEND_BYTES)
-            .map_err(|error| storage_error(ErrorVerb::Read, error))
+        match self.read_entries(start, end, MAX_APPEND_BYTES) {
+            // An error would stop the member before it has repaired its log. The follower gets a snapshot afterwards.
+            Err(error) if error.is_damage() => {
+                self.read_state.record_unreadable(start);
+                Ok(Vec::new())
+            }
+            read => read.map_err(|error| storage_error(ErrorVerb::Read, error)),
+        }
     }
 }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::EntryPayload;
 use openraft::error::{
     Fatal, InstallSnapshotError, RPCError, RaftError, ReplicationClosed, StreamingError,
     Unreachable,
@@ -14,6 +13,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     SnapshotResponse, VoteRequest, VoteResponse,
 };
+use openraft::{EntryPayload, LogIdOptionExt};
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
@@ -353,6 +353,15 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         mut rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<MemberId>, RpcError<RaftError<MemberId>>> {
+        if rpc.entries.is_empty()
+            && self
+                .read_state
+                .take_unreadable(rpc.prev_log_id.next_index())
+        {
+            // openraft purges no entries that it is still trying to send, and gives up only after a failure.
+            let error = CallError::NoResponse("its next entries are damaged at the leader".into());
+            return Err(RPCError::Unreachable(Unreachable::new(&error)));
+        }
         let withheld = self.first_withheld(&rpc.entries);
         if let Some(position) = withheld {
             rpc.entries.truncate(position);

@@ -20,6 +20,8 @@ pub(crate) struct ReadState {
     vote_changed_at: Mutex<Option<Instant>>,
     membership_index: AtomicU64,
     commit_index: AtomicU64,
+    /// The entry that replication has last failed to read.
+    unreadable_index: Mutex<Option<u64>>,
     /// Locked after `vote`.
     leases: Mutex<ReadLeases>,
     lease_ended: Notify,
@@ -58,6 +60,19 @@ impl ReadState {
 
     pub(crate) fn raise_commit_index(&self, index: u64) {
         self.commit_index.fetch_max(index, Ordering::Release);
+    }
+
+    /// Records that the entries from this index on could not be read for a follower.
+    pub(crate) fn record_unreadable(&self, index: u64) {
+        *self.unreadable_index.lock() = Some(index);
+    }
+
+    /// Whether the entries from this index on could not be read. Each failure is reported once.
+    pub(crate) fn take_unreadable(&self, index: u64) -> bool {
+        let mut unreadable = self.unreadable_index.lock();
+        unreadable
+            .take_if(|unreadable| *unreadable == index)
+            .is_some()
     }
 
     /// Forgets a membership entry that a truncation at `from` removed. Only a follower truncates.

@@ -1,7 +1,8 @@
-//! Maintains the data on disk. This module monitors the store; [`compaction`] bounds the log, and [`scrub`] finds
-//! damage.
+//! Maintains the data on disk. This module monitors the store; [`compaction`] bounds the log, [`scrub`] finds
+//! damage, and [`repair`] replaces what is damaged or lost.
 
 pub(crate) mod compaction;
+pub(crate) mod repair;
 pub(crate) mod scrub;
 
 use std::time::Duration;

@@ -51,6 +51,7 @@ pub(crate) enum AlarmSource {
     Forks,
     SelfCheck,
     LinkProbe,
+    Repair,
 }
 
 /// What this member reports, and what the others have last reported.

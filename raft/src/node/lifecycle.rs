@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{MAX_LOG_GROWTH_BYTES, MemberConfig};
 use crate::consensus::store_monitor::compaction::Compaction;
 use crate::consensus::store_monitor::monitor_store;
+use crate::consensus::store_monitor::repair::Repair;
 use crate::consensus::store_monitor::scrub::Scrubber;
 use crate::election::campaign::LeaderMonitor;
 use crate::election::transfer::transfer_before_shutdown;
@@ -25,7 +26,7 @@ use crate::membership::reconciler::{
 };
 use crate::monitor::keep_alive::KeepAliveTask;
 use crate::monitor::link_probe::LinkProbe;
-use crate::monitor::reports::ReportCollector;
+use crate::monitor::reports::{AlarmSource, ReportCollector};
 use crate::monitor::self_check::SelfCheck;
 use crate::monitor::transitions::log_transitions;
 use crate::monitor::verification::StateVerification;
@@ -48,6 +49,9 @@ const FAILURE_CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a member that has caught up waits for its fence before it serves reads.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a stopping member may take to repair its data path.
+const SHUTDOWN_REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Opens the data path, bootstraps or joins a cluster, and starts to participate.
@@ -94,9 +98,12 @@ impl Node {
     /// Stops the member and closes the store. A leader transfers its leadership first.
     pub(crate) async fn stop(&self, store: &Mutex<Option<Store>>) {
         self.batcher.close();
-        if self.view.is_leader() && !self.view.other_voters().is_empty() {
-            transfer_before_shutdown(&self.leadership_transfer).await;
-        }
+        let transfer = async {
+            if self.view.is_leader() && !self.view.other_voters().is_empty() {
+                transfer_before_shutdown(&self.leadership_transfer).await;
+            }
+        };
+        tokio::join!(biased; self.repair_before_shutdown(), transfer);
         self.stop.cancel();
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");
@@ -115,6 +122,18 @@ impl Node {
         .await;
         if let Err(error) = closed {
             tracing::warn!(%error, "the store did not close cleanly");
+        }
+    }
+
+    /// A clean-up job may restart the service right after it has emptied the files.
+    async fn repair_before_shutdown(&self) {
+        if self.wal.write_failure().is_some() {
+            return;
+        }
+        let repair = self.repair();
+        let repaired = tokio::time::timeout(SHUTDOWN_REPAIR_TIMEOUT, repair.repair(|_| ()));
+        if repaired.await.is_err() {
+            tracing::warn!("the data path was not checked and repaired in time");
         }
     }
 
@@ -278,9 +297,11 @@ impl Node {
             snapshots,
             entries_per_snapshot: self.config.snapshot_count,
             log_bytes_per_snapshot: MAX_LOG_GROWTH_BYTES,
-            scrub_report: self.scrub_report.clone(),
         };
         tasks.spawn(compaction.run());
+        let reports = self.reports.clone();
+        let set_alarm = move |alarm| reports.set_alarm(AlarmSource::Repair, alarm);
+        tasks.spawn(self.repair().run(set_alarm));
         let resource_limits = self.resource_limits.clone();
         let set_hanging = move |is_hanging| resource_limits.set_sync_hanging(is_hanging);
         tasks.spawn(monitor_store(log, self.fatal_sender.clone(), set_hanging));
@@ -338,6 +359,15 @@ impl Node {
             peers.clone(),
             fatal_sender.clone(),
         ));
+    }
+
+    fn repair(&self) -> Repair {
+        Repair {
+            raft: self.raft.clone(),
+            log: self.wal.clone(),
+            snapshots: self.snapshots.clone(),
+            report: self.scrub_report.clone(),
+        }
     }
 
     fn report_collector(&self) -> ReportCollector {

@@ -29,6 +29,12 @@ pub(crate) fn set_aside(data_path: &Path) -> Result<Option<PathBuf>> {
     Ok(Some(set_aside_dir))
 }
 
+/// Whether one of the files that sled creates when it opens is missing.
+pub(super) fn are_files_missing(data_path: &Path) -> bool {
+    let is_missing = |name| matches!(data_path.join(DIR).join(name).try_exists(), Ok(false));
+    ["db", "blobs"].into_iter().any(is_missing)
+}
+
 /// Removes the tables.
 pub(crate) fn discard(data_path: &Path) -> Result<()> {
     TABLES_DIR.remove(data_path)?;

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use crate::checkpoint::DIR as TABLES_DIR;
 use crate::data_dir::{FORMAT_VERSION, MIN_FORMAT_VERSION};
 use crate::error::{Error, Result};
-use crate::fs::durable::{create_private_dir, list_file_names};
+use crate::fs::durable::{create_private_dir, is_file_at, list_file_names};
+use crate::fs::record_copies::RecordCopies;
 use crate::fs::record_file::RecordFile;
 use crate::fs::sync::sync_dir;
-use crate::fs::write_gate::WriteGate;
+use crate::fs::write_gate::{WriteGate, open_locked};
 use crate::own_files;
-use crate::snapshot::is_file_at;
 use crate::wal::hard_state::{FILE_NAME as HARD_STATE_FILE, HardState, HardStateFile};
 use crate::wal::segments::{DIR as LOG_DIR, create_log};
 
@@ -33,28 +33,14 @@ pub(crate) fn lock(data_path: &Path) -> Result<DataPathLock<'_>> {
     let path = data_path.join(LOCK_FILE);
     loop {
         let is_new = !path.exists();
-        let file = File::options()
-            .create(true)
-            .write(true)
-            .truncate(false)
-            .open(&path)
-            .map_err(Error::io("open", &path))?;
-        match file.try_lock() {
-            // Otherwise another process has removed the file in the meantime.
-            Ok(()) if is_file_at(&file, &path) => {
-                return Ok(DataPathLock {
-                    data_path,
-                    file,
-                    is_new,
-                });
-            }
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(Error::Locked {
-                    path: data_path.to_path_buf(),
-                });
-            }
-            Err(TryLockError::Error(error)) => return Err(Error::io("lock", &path)(error)),
+        let file = open_locked(&path)?;
+        // Otherwise another process has removed the file in the meantime.
+        if is_file_at(&file, &path)? {
+            return Ok(DataPathLock {
+                data_path,
+                file,
+                is_new,
+            });
         }
     }
 }
@@ -76,6 +62,21 @@ impl DataPathLock<'_> {
             let _ = std::fs::remove_file(self.data_path.join(LOCK_FILE));
         }
     }
+}
+
+/// Prepares copies of the records that a member needs to start again.
+pub(crate) fn record_copies(gate: &WriteGate) -> RecordCopies {
+    let identifying = [
+        FORMAT_FILE,
+        own_files::IDENTITY_FILE,
+        own_files::BOOT_HISTORY_FILE,
+    ];
+    RecordCopies::new(
+        gate,
+        LOCK_FILE,
+        &identifying,
+        &[own_files::KNOWN_PEERS_FILE],
+    )
 }
 
 /// Whether another process has locked the data path. Changes nothing.

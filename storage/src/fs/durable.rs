@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
@@ -54,6 +55,16 @@ pub(crate) fn parent_dir(path: &Path) -> &Path {
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
     }
+}
+
+/// Whether this path still leads to the open file.
+pub(crate) fn is_file_at(file: &File, path: &Path) -> Result<bool> {
+    let named = match std::fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        named => named.map_err(Error::io("measure", path))?,
+    };
+    let open = file.metadata().map_err(Error::io("measure", path))?;
+    Ok((open.dev(), open.ino()) == (named.dev(), named.ino()))
 }
 
 /// The file names in a directory; empty if it does not exist. A name that is not UTF-8 contains `\u{FFFD}`.
@@ -144,19 +155,6 @@ impl AtomicFile {
         self.file = None;
         sync_dir(parent_dir(&self.path))
     }
-}
-
-impl Write for AtomicFile {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match &mut self.file {
-            Some(file) => file.write(bytes),
-            None => Err(io::ErrorKind::BrokenPipe.into()),
-        }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 
     /// As [`commit`](Self::commit), for a file outside the data path. Some network shares and shared folders of virtual
     /// machines cannot sync a directory. The file is complete there all the same, and nothing more can be done for it.
@@ -187,6 +185,19 @@ fn cannot_sync_dirs(error: &io::Error) -> bool {
         Errno::PERM,
     ];
     Errno::from_io_error(error).is_some_and(|errno| unsupported.contains(&errno))
+}
+
+impl Write for AtomicFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match &mut self.file {
+            Some(file) => file.write(bytes),
+            None => Err(io::ErrorKind::BrokenPipe.into()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl Drop for AtomicFile {
@@ -268,6 +279,19 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_write_is_not_mistaken_for_a_directory_that_cannot_be_synced() {
+        use rustix::io::Errno;
+        for (errno, expected) in [
+            (Errno::INVAL, true),
+            (Errno::NOTSUP, true),
+            (Errno::IO, false),
+            (Errno::NOSPC, false),
+        ] {
+            assert_eq!(cannot_sync_dirs(&errno.into()), expected, "{errno}");
+        }
+    }
+
+    #[test]
     fn only_a_committed_file_replaces_the_old_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.backup");
@@ -290,19 +314,6 @@ mod tests {
 #[cfg(test)]
 mod space_tests {
     use super::*;
-
-    #[test]
-    fn a_failed_write_is_not_mistaken_for_a_directory_that_cannot_be_synced() {
-        use rustix::io::Errno;
-        for (errno, expected) in [
-            (Errno::INVAL, true),
-            (Errno::NOTSUP, true),
-            (Errno::IO, false),
-            (Errno::NOSPC, false),
-        ] {
-            assert_eq!(cannot_sync_dirs(&errno.into()), expected, "{errno}");
-        }
-    }
 
     #[test]
     fn free_space_is_measured() {

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
-use crate::fs::durable::{AtomicFile, parent_dir, read_uncached};
+use crate::fs::durable::{AtomicFile, is_file_at, parent_dir, read_uncached};
 use crate::fs::record_file::{UnsealError, VERSION, seal, unseal};
 use crate::fs::sync::sync_data;
 
@@ -96,6 +96,18 @@ impl SlotFile {
         self.next_slot = second;
         self.write(second, &slot)
             .map_err(Error::io("write", &self.path))
+    }
+
+    /// Creates the file again, with this value, if another program has removed, replaced or truncated it. Returns the
+    /// path in that case.
+    pub(crate) fn restore_if_lost(&mut self, value: &[u8]) -> Result<Option<&Path>> {
+        let metadata = self.file.metadata();
+        let length = metadata.map_err(Error::io("measure", &self.path))?.len();
+        if length >= 2 * SLOT_BYTES as u64 && is_file_at(&self.file, &self.path)? {
+            return Ok(None);
+        }
+        *self = SlotFile::create(&self.path, value)?;
+        Ok(Some(&self.path))
     }
 
     fn write(&self, index: usize, slot: &[u8]) -> std::io::Result<()> {

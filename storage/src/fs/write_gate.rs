@@ -5,11 +5,14 @@
 //! [`read_uncached`](super::durable::read_uncached)). So every writer to the data path checks the same gate, and one
 //! failure anywhere closes it until the restart.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
+
 use crate::error::{Error, Result};
+use crate::fs::durable::{is_file_at, parent_dir};
 
 /// The right to write to a data path. Clones share it; the data path stays locked until the last
 /// one is dropped.
@@ -20,7 +23,24 @@ struct Inner {
     data_path: PathBuf,
     /// The reason why writes are refused; set once.
     close_reason: OnceLock<String>,
-    _lock: File,
+    lock: Mutex<File>,
+}
+
+/// Opens or creates the lock file of a data path, and locks it.
+pub(crate) fn open_locked(path: &Path) -> Result<File> {
+    let file = File::options()
+        .create(true)
+        .write(true)
+        .truncate(false)
+        .open(path)
+        .map_err(Error::io("open", path))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(Error::Locked {
+            path: parent_dir(path).to_path_buf(),
+        }),
+        Err(TryLockError::Error(error)) => Err(Error::io("lock", path)(error)),
+    }
 }
 
 impl WriteGate {
@@ -29,13 +49,28 @@ impl WriteGate {
         WriteGate(Arc::new(Inner {
             data_path: data_path.to_path_buf(),
             close_reason: OnceLock::new(),
-            _lock: lock,
+            lock: Mutex::new(lock),
         }))
     }
 
     /// The data path that the gate protects.
     pub(crate) fn data_path(&self) -> &Path {
         &self.0.data_path
+    }
+
+    /// Whether the file at this path is still the one that is locked.
+    pub(crate) fn is_locked_at(&self, path: &Path) -> Result<bool> {
+        is_file_at(&self.0.lock.lock(), path)
+    }
+
+    /// Locks the file at this path in place of one that was deleted or replaced. Closes the gate if another process
+    /// has been faster.
+    pub(crate) fn lock_again(&self, path: &Path) -> Result<()> {
+        *self.0.lock.lock() = match open_locked(path) {
+            Err(error @ Error::Locked { .. }) => return self.close_if_failed(Err(error)),
+            locked => locked?,
+        };
+        Ok(())
     }
 
     /// Fails if the gate is closed.

@@ -126,7 +126,8 @@ impl Conversion {
         let gate = layout::lock(copy)?.gate()?;
         let applied_state = layout::open_hard_state(copy)?;
         let log = RaftLog::scan(copy, applied_state.get(), &|_| Ok(None))?;
-        let (log, _) = RaftLog::open(&gate, Arc::new(SystemDisk), applied_state, log)?;
+        let records = layout::record_copies(&gate);
+        let (log, _) = RaftLog::open(&gate, Arc::new(SystemDisk), applied_state, records, log)?;
         let entries = log
             .read(0, u64::MAX, usize::MAX)?
             .into_iter()

@@ -148,6 +148,16 @@ impl HardStateFile {
         self.update(|_| true)
     }
 
+    /// Writes the file again if another program has removed, replaced or truncated it, and then calls `on_restored`.
+    pub(crate) fn restore_if_lost(&self, on_restored: impl Fn(&Path)) -> Result<()> {
+        let mut inner = self.inner.lock();
+        let bytes = encode("the durable mark", &inner.hard_state)?;
+        if let Some(path) = inner.file.restore_if_lost(&bytes)? {
+            on_restored(path);
+        }
+        Ok(())
+    }
+
     /// Lowers the stored durable index, before the entries from `from` on are removed.
     pub(crate) fn lower_durable_index(&self, from: u64) -> Result<()> {
         self.update(|hard_state| {

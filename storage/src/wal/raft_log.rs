@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::fs::durable::evict_from_page_cache;
+use crate::fs::record_copies::RecordCopies;
 use crate::fs::throttle::{MAX_READ_BYTES, Throttle};
 use crate::fs::write_gate::WriteGate;
 use crate::histogram::HistogramSnapshot;
@@ -22,6 +23,7 @@ use crate::wal::record::{Position, Record};
 use crate::wal::recovery;
 use crate::wal::recovery::{FindCoveringSnapshot, RecoveredLog, ScannedLog};
 use crate::wal::shared::SharedLog;
+use crate::wal::shared::damage::LogDamage;
 use crate::wal::state::{EntryLocation, QueuedWrite};
 use crate::wal::sync_clock::SyncClock;
 use crate::wal::sync_thread::SyncWorker;
@@ -68,6 +70,7 @@ impl RaftLog {
         gate: &WriteGate,
         clock: Arc<dyn SyncClock>,
         hard_state: HardStateFile,
+        records: RecordCopies,
         log: ScannedLog,
     ) -> Result<(RaftLog, bool)> {
         let recovered = recovery::open(gate, log)?;
@@ -79,7 +82,7 @@ impl RaftLog {
             damage,
         } = recovered;
         let shared = Arc::new(SharedLog::new(
-            gate, clock, hard_state, state, segments, writer,
+            gate, clock, hard_state, records, state, segments, writer,
         ));
         let log = RaftLog { shared };
         let Some(damage) = damage else {
@@ -339,11 +342,11 @@ impl RaftLog {
 }
 
 impl RaftLog {
-    /// Verifies all segments, at the rate that the throttle allows. Returns a description of the first damage.
+    /// Verifies all segments, at the rate that the throttle allows. Damage shows in [`damage`](Self::damage).
     ///
     /// # Errors
     /// [`Error::Io`] if a segment cannot be read, or reading was stopped.
-    pub fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<Option<String>> {
+    pub fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<()> {
         // After a failed write, the files end before the writer's offset.
         self.shared.gate.check_open()?;
         let (last, end) = {
@@ -357,28 +360,35 @@ impl RaftLog {
                 break;
             }
             let path = self.shared.segments.path(number);
-            let data = match read_segment(&file, end, throttle).map_err(Error::io("read", &path)) {
-                Err(error) if error.is_damage() => return Ok(Some(error.to_string())),
-                data => data?,
+            let damage = match read_segment(&file, end, throttle).map_err(Error::io("read", &path))
+            {
+                Err(error) if error.is_damage() => Some(error.to_string()),
+                data => find_damage(number, &data?, end.is_some()),
             };
-            if let Some(damage) = find_damage(number, &data, end.is_some()) {
-                return Ok(Some(format!("segment {number} of the log: {damage}")));
+            if let Some(damage) = damage {
+                self.shared.report_damage(number, &damage);
             }
         }
-        Ok(None)
+        Ok(())
     }
 
-    /// Starts a new segment, so that earlier ones can be removed as soon as they are purged. Returns the index up to
-    /// which the log must be purged for that; `None` if the log has always been empty.
+    /// Restores the files of the log, and the small files of the data path, if they are lost. Finds truncated segments,
+    /// and starts a new segment after a damaged one. Takes microseconds if all is well.
     ///
     /// # Errors
-    /// [`Error::Io`] if the segment cannot be created.
-    pub fn rotate_segment(&self) -> Result<Option<u64>> {
-        self.shared.writer.lock().rotate_segment(&self.shared)?;
-        let end = self.last_or_purged_index();
-        // The earlier segments may be unneeded already.
-        self.shared.wakeup.notify_one();
-        Ok(end)
+    /// [`Error::Io`] if a file cannot be restored, or writes are refused.
+    pub fn check_files(&self) -> Result<()> {
+        self.shared.check_files()
+    }
+
+    /// The damage that is not repaired yet. As long as there is any, the log may be refused at the next start.
+    pub fn damage(&self) -> Option<LogDamage> {
+        self.shared.damage()
+    }
+
+    /// Whether a file was found to be damaged or lost since the last call.
+    pub fn take_damage_news(&self) -> bool {
+        self.shared.take_damage_news()
     }
 }
 
@@ -472,19 +482,20 @@ mod scrub_tests {
         append(&store, 0..100);
         let scrub = || {
             log.scrub(&mut Throttle::new(u64::MAX, NEVER_CANCELLED))
-                .unwrap()
+                .unwrap();
+            log.damage()
         };
         assert_eq!(scrub(), None);
         let [damaged] = &segment_names(dir.path())[..] else {
             panic!("there are several segments");
         };
         flip_bit(dir.path(), damaged, 50_000);
-        let found = scrub().unwrap();
+        let found = scrub().unwrap().description;
         assert!(found.contains("fails its checksum"), "{found}");
 
-        assert_eq!(log.rotate_segment().unwrap(), Some(99));
+        log.check_files().unwrap();
         append(&store, 100..150);
-        assert!(scrub().is_some());
+        assert_eq!(scrub().unwrap().purge_up_to, Some(99));
         log.purge(99, b"point").unwrap();
         while segment_names(dir.path()).contains(damaged) {
             std::thread::yield_now();
@@ -509,9 +520,9 @@ mod scrub_tests {
         let file = File::options().write(true).open(path).unwrap();
         file.write_all_at(&[0; 500], store.log().shared.writer.lock().active.end - 500)
             .unwrap();
-        let found = store
-            .log()
-            .scrub(&mut Throttle::new(u64::MAX, NEVER_CANCELLED));
-        assert!(found.unwrap().is_some());
+        let log = store.log();
+        log.scrub(&mut Throttle::new(u64::MAX, NEVER_CANCELLED))
+            .unwrap();
+        assert!(log.damage().is_some());
     }
 }

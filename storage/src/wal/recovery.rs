@@ -17,7 +17,7 @@ use super::hard_state::HardState;
 use super::record::Record;
 use super::replay::Repair;
 use super::replay::{ReplayResult, replay};
-use super::segments::Segments;
+use super::segments::{OlderSegment, Segments};
 use super::state::{EntryLocation, LogState, SegmentLocation};
 use crate::error::{Error, Result, is_out_of_space};
 use crate::fs::durable::{disk_space, read_uncached};
@@ -153,9 +153,11 @@ pub(super) fn open(gate: &WriteGate, log: ScannedLog) -> Result<RecoveredLog> {
     for number in segments {
         let path = segments::path(&dir, number);
         let file = File::options().read(true).write(true).open(&path);
-        files.insert(number, Arc::new(file.map_err(Error::io("open", &path))?));
+        let file = Arc::new(file.map_err(Error::io("open", &path))?);
+        let file_len = file.metadata().map_err(Error::io("measure", &path))?.len();
+        files.insert(number, OlderSegment { file, file_len });
     }
-    let Some((number, file)) = files.pop_last() else {
+    let Some((number, OlderSegment { file, .. })) = files.pop_last() else {
         return Err(Error::corrupt(data_path, "the log has no segments"));
     };
     let tail = erase_tail(&dir, number, file, replayed)?;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
-use std::io::{ErrorKind, Result as IoResult};
+use std::io::{ErrorKind, Result as IoResult, Seek};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
@@ -13,7 +13,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
-use crate::fs::durable::{list_file_names, numbered_file_name, parse_file_number};
+use crate::fs::durable::{
+    create_private_dir, list_file_names, numbered_file_name, parse_file_number,
+};
 use crate::fs::sync::{sync_all, sync_dir};
 use crate::fs::write_gate::WriteGate;
 use crate::wal::record::{Position, Record};
@@ -25,10 +27,18 @@ pub(super) struct Segments {
     files: Mutex<OpenFiles>,
 }
 
+/// A segment that has a successor, and so never changes.
+#[derive(Clone)]
+pub(super) struct OlderSegment {
+    pub(super) file: Arc<File>,
+    /// The length that the file must have.
+    pub(super) file_len: u64,
+}
+
 /// The open files. There is always a last one.
 struct OpenFiles {
     /// All but the last segment, by number.
-    older: BTreeMap<u64, Arc<File>>,
+    older: BTreeMap<u64, OlderSegment>,
     /// The last segment's number.
     last_number: u64,
     /// The last segment.
@@ -40,7 +50,7 @@ impl OpenFiles {
         if number == self.last_number {
             Some(&self.last_file)
         } else {
-            self.older.get(&number)
+            self.older.get(&number).map(|older| &older.file)
         }
     }
 }
@@ -49,7 +59,7 @@ impl Segments {
     pub(super) fn new(
         gate: &WriteGate,
         dir: PathBuf,
-        older: BTreeMap<u64, Arc<File>>,
+        older: BTreeMap<u64, OlderSegment>,
         last: u64,
         file: Arc<File>,
     ) -> Segments {
@@ -69,12 +79,15 @@ impl Segments {
         }
     }
 
-    /// Adds the segment that follows the last one.
-    pub(super) fn add(&self, number: u64, file: Arc<File>) {
+    /// Adds the segment that follows the last one, whose file has ended up with the length `previous_len`.
+    pub(super) fn add(&self, number: u64, file: Arc<File>, previous_len: u64) {
         let mut files = self.files.lock();
         let last = files.last_number;
         debug_assert!(number == last + 1, "segment {number} follows {last}");
-        let before = std::mem::replace(&mut files.last_file, file);
+        let before = OlderSegment {
+            file: std::mem::replace(&mut files.last_file, file),
+            file_len: previous_len,
+        };
         files.older.insert(last, before);
         files.last_number = number;
     }
@@ -101,9 +114,31 @@ impl Segments {
         files
             .older
             .iter()
-            .map(|(number, file)| (*number, file.clone()))
+            .map(|(number, older)| (*number, older.file.clone()))
             .chain([(files.last_number, files.last_file.clone())])
             .collect()
+    }
+
+    /// All but the last segment, by number.
+    pub(super) fn older(&self) -> BTreeMap<u64, OlderSegment> {
+        self.files.lock().older.clone()
+    }
+
+    /// Copies an open segment back to its path, durably, and returns the copy, which is used from now on. Nothing may
+    /// write to the segment meanwhile.
+    pub(super) fn restore(&self, number: u64, open: &File) -> Result<Arc<File>> {
+        let copy = Arc::new(create_file(&self.dir, number, |mut copy| {
+            // All other reads and writes name their offset, so the position of the file is free to use.
+            let mut open = open;
+            open.rewind()?;
+            std::io::copy(&mut open, &mut copy).map(drop)
+        })?);
+        let mut files = self.files.lock();
+        match files.older.get_mut(&number) {
+            Some(older) => older.file = copy.clone(),
+            None => files.last_file = copy.clone(),
+        }
+        Ok(copy)
     }
 
     /// The numbers of the oldest segment and of the last one.
@@ -211,7 +246,16 @@ pub(super) fn create(dir: &Path, number: u64, records: &[Record<'_>]) -> Result<
         };
         record.encode(position, &mut initial_records);
     }
-    let end = initial_records.len() as u64;
+    let file = create_file(dir, number, |file| {
+        write_padded(file, &initial_records, 0, &mut 0)
+    })?;
+    Ok((file, initial_records.len() as u64))
+}
+
+/// Creates the file of a segment with the contents that `write` gives it, atomically and durably.
+fn create_file(dir: &Path, number: u64, write: impl FnOnce(&File) -> IoResult<()>) -> Result<File> {
+    // Another program may have removed the directory.
+    create_private_dir(dir)?;
     let path = path(dir, number);
     let temporary = path.with_extension(TEMP_EXTENSION);
     let file = File::options()
@@ -221,12 +265,12 @@ pub(super) fn create(dir: &Path, number: u64, records: &[Record<'_>]) -> Result<
         .write(true)
         .open(&temporary)
         .map_err(Error::io("create", &temporary))?;
-    write_padded(&file, &initial_records, 0, &mut 0)
+    write(&file)
         .and_then(|()| sync_all(&file))
         .map_err(Error::io("write", &temporary))?;
     std::fs::rename(&temporary, &path).map_err(Error::io("create", &path))?;
     sync_dir(dir)?;
-    Ok((file, end))
+    Ok(file)
 }
 
 /// Writes at `offset`. If that extends the file, preallocates zeros after the new end.
@@ -258,7 +302,11 @@ pub(super) fn write_zeros(file: &File, range: Range<u64>) -> IoResult<()> {
 /// Removes the oldest segment, durably.
 pub(super) fn remove(dir: &Path, number: u64) -> Result<()> {
     let path = path(dir, number);
-    std::fs::remove_file(&path).map_err(Error::io("remove", &path))?;
+    match std::fs::remove_file(&path) {
+        // Another program has removed it, perhaps with its directory.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        removed => removed.map_err(Error::io("remove", &path))?,
+    }
     // Synced after each removal: if a crash loses some removals, there must be no gap.
     sync_dir(dir)
 }

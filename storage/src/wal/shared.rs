@@ -1,5 +1,6 @@
 //! Holds the state that the log's handles share with the sync thread, and the locks that protect it.
 
+pub(super) mod damage;
 pub(super) mod writer;
 
 use std::io::{Error as IoError, ErrorKind};
@@ -9,10 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::error::{Error, Result};
+use crate::fs::record_copies::RecordCopies;
 use crate::fs::write_gate::WriteGate;
 use crate::wal::hard_state::HardStateFile;
 use crate::wal::record::Record;
 use crate::wal::segments::Segments;
+use crate::wal::shared::damage::DamageReport;
 use crate::wal::shared::writer::Writer;
 use crate::wal::state::{EntryLocation, LogState, QueuedWrite, SegmentLocation};
 use crate::wal::sync_clock::SyncClock;
@@ -24,8 +27,11 @@ pub(super) struct SharedLog {
     pub(super) clock: Arc<dyn SyncClock>,
     pub(super) hard_state: HardStateFile,
     pub(super) segments: Segments,
+    /// The other files without which the log would be of no use.
+    records: RecordCopies,
+    damage: Mutex<DamageReport>,
     pub(super) sync_timer: SyncTimer,
-    /// Locked while the disk is written and synced. Taken before `state`.
+    /// Locked while segments are written, synced, restored or removed. Taken before `state`.
     pub(super) writer: Mutex<Writer>,
     /// Never locked during I/O.
     pub(super) state: Mutex<LogState>,
@@ -41,6 +47,7 @@ impl SharedLog {
         gate: &WriteGate,
         clock: Arc<dyn SyncClock>,
         hard_state: HardStateFile,
+        records: RecordCopies,
         state: LogState,
         segments: Segments,
         writer: Writer,
@@ -49,6 +56,8 @@ impl SharedLog {
             gate: gate.clone(),
             hard_state,
             segments,
+            records,
+            damage: Mutex::default(),
             sync_timer: SyncTimer::new(clock.clone()),
             clock,
             writer: Mutex::new(writer),
@@ -123,7 +132,9 @@ impl SharedLog {
             .map(|(index, location)| {
                 let bytes = match location {
                     EntryLocation::Memory(bytes) => bytes.to_vec(),
-                    EntryLocation::Segment(in_segment) => self.read_entry(*index, *in_segment)?,
+                    EntryLocation::Segment(in_segment) => self
+                        .read_entry(*index, *in_segment)
+                        .inspect_err(|error| self.report_read_error(*index, *in_segment, error))?,
                 };
                 Ok((*index, bytes))
             })
@@ -143,6 +154,13 @@ impl SharedLog {
             ))) if found == index => Ok(bytes.to_vec()),
             Ok(_) => Err(self.corruption_error(format!("log entry {index} is missing"))),
             Err(damage) => Err(self.corruption_error(format!("log entry {index} {damage}"))),
+        }
+    }
+
+    fn report_read_error(&self, index: u64, location: SegmentLocation, error: &Error) {
+        if error.is_damage() {
+            let what = format!("entry {index} cannot be read");
+            self.report_damage(location.position.segment, &what);
         }
     }
 

@@ -249,9 +249,11 @@ impl SyncWorker {
     }
 
     fn remove_oldest_segment(&mut self, first_needed: u64) -> Result<()> {
+        // Otherwise a concurrent check could restore the segment.
+        let mut writer = self.shared.writer.lock();
         if first_needed > self.removable_before {
             // The purge point must be durable before the segments are removed. The snapshot is durable already.
-            self.shared.writer.lock().sync(&self.shared)?;
+            writer.sync(&self.shared)?;
             self.removable_before = first_needed;
         }
         self.shared.segments.remove_oldest()

@@ -6,13 +6,11 @@
 //! Backups take snapshots too, but purge nothing. So entries are counted from the last compaction, and not from the
 //! newest snapshot.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_storage::snapshot::SnapshotFiles;
 use raftlookupd_storage::wal::RaftLog;
 
-use super::scrub::ScrubReport;
 use crate::types::{LogId, Raft, RaftMetrics};
 
 /// Interval between checks of the log's length.
@@ -37,8 +35,6 @@ pub(crate) struct Compaction {
     pub(crate) entries_per_snapshot: u64,
     /// The number of log bytes between two snapshots.
     pub(crate) log_bytes_per_snapshot: u64,
-    /// Damage that calls for a snapshot.
-    pub(crate) scrub_report: Arc<ScrubReport>,
 }
 
 fn index(id: Option<LogId>) -> u64 {
@@ -60,9 +56,6 @@ impl Compaction {
         let mut last_compaction = None;
         loop {
             tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
-            if self.purge_damaged().await.is_none() {
-                return;
-            }
             let bytes = self.log.live_bytes();
             retained_bytes = bytes.min(retained_bytes);
             let metrics = self.raft.metrics().borrow().clone();
@@ -71,9 +64,7 @@ impl Compaction {
             // Installing a snapshot purges the log as well.
             let compacted = compacted.max(index(metrics.purged));
             let entries = index(metrics.last_applied).saturating_sub(compacted);
-            if !self.needs_repair_snapshot(&metrics)
-                && !self.is_due(entries, bytes - retained_bytes)
-            {
+            if !self.is_due(entries, bytes - retained_bytes) {
                 continue;
             }
             match self.compact(&metrics).await {
@@ -99,28 +90,6 @@ impl Compaction {
             || (entries >= self.entries_per_snapshot && worthwhile)
     }
 
-    /// Whether a snapshot is needed to replace something damaged. openraft takes none if nothing
-    /// was applied since the last one.
-    fn needs_repair_snapshot(&self, metrics: &RaftMetrics) -> bool {
-        let applied = metrics.last_applied.map(|id| id.index);
-        let frees_log = |up_to| applied >= Some(up_to) && !self.snapshots.covers(up_to);
-        index(metrics.last_applied) > index(metrics.snapshot)
-            && (self.scrub_report.wants_snapshot()
-                || self.scrub_report.pending_purge().is_some_and(frees_log))
-    }
-
-    /// Purges a damaged part of the log as soon as a snapshot includes it. `None` if Raft has
-    /// stopped.
-    async fn purge_damaged(&self) -> Option<()> {
-        if let Some(up_to) = self.scrub_report.pending_purge()
-            && self.snapshots.covers(up_to)
-        {
-            self.raft.trigger().purge_log(up_to).await.ok()?;
-            self.scrub_report.record_purged();
-        }
-        Some(())
-    }
-
     /// Takes a snapshot, and purges the log up to the previous one. Returns whether the snapshot was taken, or `None`
     /// if Raft has stopped.
     async fn compact(&self, metrics: &RaftMetrics) -> Option<bool> {
@@ -134,7 +103,6 @@ impl Compaction {
         if taken.await.is_err() {
             return Some(false);
         }
-        self.scrub_report.record_snapshot_taken();
         if let Some(up_to) = self.snapshots.second_newest() {
             self.raft.trigger().purge_log(up_to).await.ok()?;
         }

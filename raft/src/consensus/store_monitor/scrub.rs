@@ -1,12 +1,13 @@
 //! Checks the data on disk for damage, about once a day.
 //!
 //! A member rarely reads what it has written, so damage would otherwise surface too late: at the next start, or when a
-//! peer needs the entries. Until then nothing is lost, since the registry is also in memory. A damaged snapshot file is
-//! replaced by a new one, a damaged part of the log is purged after a new snapshot, and damaged tables are rewritten.
+//! peer needs the entries. Until then nothing is lost, since the registry is also in memory, from which
+//! [`repair`](super::repair) replaces what is damaged.
+//!
 //! The tables are read, and checked against the state hash, whenever a snapshot is taken.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
@@ -44,14 +45,10 @@ impl ScrubCounts {
     }
 }
 
-/// Counts damage, and records which repairs are pending.
+/// Counts damage, and records whether the tables must be rewritten.
 #[derive(Debug, Default)]
 pub(crate) struct ScrubReport {
     counts: Mutex<ScrubCounts>,
-    /// Whether a new snapshot is needed.
-    snapshot_wanted: AtomicBool,
-    /// The last entry to purge, plus one; 0 for none.
-    purge_end: AtomicU64,
     tables_damaged: AtomicBool,
 }
 
@@ -67,32 +64,11 @@ impl ScrubReport {
     /// Records that a snapshot file was damaged and is no longer used.
     pub(crate) fn record_snapshot_damage(&self) {
         self.update_counts(|counts| counts.damaged_snapshots += 1);
-        self.snapshot_wanted.store(true, Ordering::Release);
     }
 
-    /// Whether a new snapshot is needed.
-    pub(crate) fn wants_snapshot(&self) -> bool {
-        self.snapshot_wanted.load(Ordering::Acquire)
-    }
-
-    /// Records that a snapshot was taken.
-    pub(crate) fn record_snapshot_taken(&self) {
-        self.snapshot_wanted.store(false, Ordering::Release);
-    }
-
-    /// The log was damaged.
+    /// Records that the log, or a small file beside it, was damaged or lost.
     pub(crate) fn record_log_damage(&self) {
         self.update_counts(|counts| counts.log_damage += 1);
-    }
-
-    /// The last entry of a damaged part of the log, which must be purged.
-    pub(crate) fn pending_purge(&self) -> Option<u64> {
-        self.purge_end.load(Ordering::Acquire).checked_sub(1)
-    }
-
-    /// Records that the damaged part of the log was purged.
-    pub(crate) fn record_purged(&self) {
-        self.purge_end.store(0, Ordering::Release);
     }
 
     /// Records that the tables cannot be read. They are rewritten before the next snapshot.
@@ -178,17 +154,6 @@ impl Scrubber {
             self.snapshots.set_aside(index);
             self.report.record_snapshot_damage();
         }
-        let Some(damage) = self.log.scrub(throttle)? else {
-            return Ok(());
-        };
-        tracing::error!(
-            damage,
-            "the log is damaged: purging that part after a new snapshot; check this member's disk"
-        );
-        self.report.record_log_damage();
-        let last = self.log.rotate_segment()?;
-        let up_to = last.map_or(0, |last| last.saturating_add(1));
-        self.report.purge_end.store(up_to, Ordering::Release);
-        Ok(())
+        self.log.scrub(throttle)
     }
 }

@@ -119,7 +119,7 @@ fn after_a_failed_sync_nothing_is_reported_durable() {
 }
 
 #[test]
-fn a_log_that_was_deleted_is_not_durable() {
+fn an_append_to_a_deleted_log_restores_it() {
     // FUSE and NFS keep a link to a deleted file for as long as it is open.
     let deleted = tempfile::NamedTempFile::new().unwrap().into_file();
     if deleted.metadata().unwrap().nlink() > 0 {
@@ -130,9 +130,11 @@ fn a_log_that_was_deleted_is_not_durable() {
     let log = store.log();
     append(&log, 0).unwrap();
     std::fs::remove_dir_all(segments::log_dir(dir.path())).unwrap();
-    let error = append(&log, 1).unwrap_err().to_string();
-    assert!(error.contains("deleted while this member ran"), "{error}");
-    assert_writes_fail(&log);
+    append(&log, 1).unwrap();
+    let after_crash = tempfile::tempdir().unwrap();
+    copy_dir(dir.path(), after_crash.path());
+    let restored = Store::open(after_crash.path()).unwrap().log();
+    assert_eq!(restored.read(0, 9, usize::MAX).unwrap().len(), 2);
 }
 
 #[test]
@@ -153,7 +155,7 @@ fn after_a_failed_write_nothing_is_written() {
 fn a_segment_that_cannot_be_created_stops_all_writes() {
     for damage in [
         |log: &RaftLog, _: &Path| break_sync(log),
-        |_: &RaftLog, path: &Path| std::fs::remove_dir_all(path).unwrap(),
+        |_: &RaftLog, path: &Path| std::fs::create_dir(path.join("0000000000000002.tmp")).unwrap(),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();

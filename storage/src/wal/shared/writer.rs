@@ -1,11 +1,9 @@
 //! Appends changes to the active segment in order, syncs them, and rotates segments.
 //!
-//! Only the sync thread uses the writer, except that the scrubber rotates the segment. Nothing is written after a
-//! failed write or sync: see [`WriteGate`](crate::fs::write_gate::WriteGate).
+//! Only the sync thread uses the writer, except that a check for [damage](super::damage) restores and rotates segments.
+//! Nothing is written after a failed write or sync: see [`WriteGate`](crate::fs::write_gate::WriteGate).
 
 use std::fs::File;
-use std::io::{Error as IoError, ErrorKind};
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -175,6 +173,10 @@ impl Writer {
         if buffer.bytes.is_empty() {
             return Ok(());
         }
+        if active.end > active.file_len {
+            // Once the file has grown, its length no longer shows that it was truncated.
+            log.check_length(active.number, &active.file, active.file_len);
+        }
         let offset = active.end - buffer.bytes.len() as u64;
         debug_assert!(offset <= active.file_len, "the log ends beyond its file");
         // This may extend the file by preallocated zeros.
@@ -194,12 +196,12 @@ impl Writer {
     /// Makes everything that was added survive a power failure.
     pub(in crate::wal) fn sync(&mut self, log: &SharedLog) -> Result<()> {
         self.flush(log)?;
-        let synced = log
-            .sync_timer
-            .measure(|| sync_data(&self.active.file))
-            .and_then(|()| check_not_deleted(&self.active.file));
+        let synced = log.sync_timer.measure(|| sync_data(&self.active.file));
         let failed = |error| Error::io("sync", &log.segments.path(self.active.number))(error);
-        log.gate.close_if_failed(synced.map_err(failed))?;
+        let synced = synced
+            .map_err(failed)
+            .and_then(|()| log.restore_if_deleted(&mut self.active));
+        log.gate.close_if_failed(synced)?;
         self.durable_index = self.last_index;
         self.active.synced_offset = self.active.end;
         Ok(())
@@ -229,6 +231,7 @@ impl Writer {
         // A segment with a successor is complete: only the end of the last one may be torn.
         let synced = log.sync_timer.measure(|| sync_data(&self.active.file));
         synced.map_err(Error::io("sync", &log.segments.path(self.active.number)))?;
+        log.restore_if_deleted(&mut self.active)?;
         let purged = self.purged.as_ref().map(|(up_to, point)| Record::Purged {
             up_to: *up_to,
             point,
@@ -240,7 +243,7 @@ impl Writer {
         let path = log.segments.path(number);
         let length = file.metadata().map_err(Error::io("read", &path))?.len();
         let file = Arc::new(file);
-        log.segments.add(number, file.clone());
+        log.segments.add(number, file.clone(), self.active.file_len);
         self.active = ActiveSegment {
             number,
             end,
@@ -251,29 +254,4 @@ impl Writer {
         self.durable_index = self.last_index;
         Ok(())
     }
-}
-
-/// Fails if the file was deleted. Syncing such a file succeeds, but its data is lost when the process exits.
-fn check_not_deleted(file: &File) -> std::result::Result<(), IoError> {
-    match link_count(file)? {
-        0 => {
-            let reason = "it was deleted while this member ran. Start the member again: if the cluster has other \
-                          members, it gets its data from them";
-            Err(IoError::new(ErrorKind::NotFound, reason))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn link_count(file: &File) -> std::result::Result<u64, IoError> {
-    // Requests only the link count. Once a file's timestamps have been read, Linux updates its inode at the next write,
-    // which doubles the work of the sync thread. Some containers do not permit this call.
-    #[cfg(target_os = "linux")]
-    {
-        use rustix::fs::{AtFlags, StatxFlags, statx};
-        if let Ok(found) = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
-            return Ok(found.stx_nlink.into());
-        }
-    }
-    Ok(file.metadata()?.nlink())
 }

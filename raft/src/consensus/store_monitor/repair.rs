@@ -1,0 +1,138 @@
+//! Checks every second that the data path would survive a restart, and repairs it from memory if it would not.
+//!
+//! A clean-up job that empties or deletes files runs on all machines alike, so the other members are no help. The log
+//! restores lost files by itself (see [`RaftLog::check_files`]). What remains needs a new snapshot: it replaces a lost
+//! snapshot file, and allows damaged segments to be purged. Entries that are not committed yet cannot be purged, so a
+//! member without a quorum may have to wait for one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::snapshot::SnapshotFiles;
+use raftlookupd_storage::wal::RaftLog;
+use tokio::time::Instant;
+
+use super::scrub::ScrubReport;
+use crate::health::Alarm;
+use crate::runtime::run_blocking;
+use crate::types::Raft;
+
+/// Interval between checks of the files.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between the steps of a repair.
+const STEP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The pause between requests for a snapshot doubles up to this length. On a full disk, each attempt writes a file in
+/// vain.
+const MAX_SNAPSHOT_BACKOFF: Duration = Duration::from_secs(10);
+
+/// A repair that takes longer than this raises an alarm.
+const ALARM_DELAY: Duration = Duration::from_secs(3);
+
+/// Repairs the data path of a running member.
+#[derive(Clone)]
+pub(crate) struct Repair {
+    pub(crate) raft: Raft,
+    pub(crate) log: RaftLog,
+    pub(crate) snapshots: SnapshotFiles,
+    pub(crate) report: Arc<ScrubReport>,
+}
+
+impl Repair {
+    /// Runs for as long as the member does.
+    pub(crate) async fn run(self, set_alarm: impl Fn(Option<Alarm>)) {
+        loop {
+            let raise = |problem: &str| {
+                set_alarm(Some(Alarm::WritesFail(format!(
+                    "its data path is damaged, and may not survive a restart, so take a backup first ({problem})"
+                ))));
+            };
+            self.repair(raise).await;
+            set_alarm(None);
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns as soon as the data path is intact. Passes the problem to `on_delay` for as long as that is overdue.
+    pub(crate) async fn repair(&self, on_delay: impl Fn(&str)) {
+        let (started_at, mut has_repaired) = (Instant::now(), false);
+        let (mut next_snapshot_at, mut backoff) = (started_at, STEP_INTERVAL);
+        while let Some(problem) = self.find_problem().await {
+            // Requests fail only if Raft has stopped, which another task reports.
+            if self.needs_snapshot() && Instant::now() >= next_snapshot_at {
+                let _ = self.raft.trigger().snapshot().await;
+                next_snapshot_at = Instant::now() + backoff;
+                backoff = MAX_SNAPSHOT_BACKOFF.min(2 * backoff);
+            }
+            if let Some(up_to) = self
+                .purge_target()
+                .filter(|up_to| self.has_snapshot_of(*up_to))
+            {
+                let _ = self.raft.trigger().purge_log(up_to).await;
+            }
+            if started_at.elapsed() >= ALARM_DELAY {
+                on_delay(&problem);
+            }
+            has_repaired = true;
+            tokio::time::sleep(STEP_INTERVAL).await;
+        }
+        if has_repaired {
+            tracing::info!("the data path is intact again");
+        }
+    }
+
+    /// Restores what can be restored without a snapshot, and describes what is still wrong.
+    async fn find_problem(&self) -> Option<String> {
+        let repair = self.clone();
+        if let Err(error) = run_blocking(move || Ok(repair.check_files()?)).await {
+            return Some(error.to_string());
+        }
+        let lost_snapshot = self
+            .snapshots
+            .needs_replacement()
+            .then(|| "a snapshot file is not replaced yet".into());
+        self.log
+            .damage()
+            .map(|damage| damage.description)
+            .or(lost_snapshot)
+    }
+
+    fn check_files(&self) -> raftlookupd_storage::Result<()> {
+        let checked = self.log.check_files();
+        if self.log.take_damage_news() {
+            self.report.record_log_damage();
+        }
+        // The directory may now hold other data, whose files must not be moved.
+        checked?;
+        for index in self.snapshots.find_lost() {
+            tracing::error!(
+                index,
+                "a snapshot file was deleted or truncated: taking a new one; make sure that no other program changes \
+                 the data path"
+            );
+            self.snapshots.set_aside(index);
+            self.report.record_snapshot_damage();
+        }
+        Ok(())
+    }
+
+    /// The index up to which the log must be purged to get rid of its damaged segments.
+    fn purge_target(&self) -> Option<u64> {
+        self.log.damage()?.purge_up_to
+    }
+
+    fn needs_snapshot(&self) -> bool {
+        // What has been applied is saved at once, even if the purge must wait for later entries.
+        let applied = self.raft.metrics().borrow().last_applied.map(|id| id.index);
+        let wanted = self.purge_target().min(applied);
+        self.snapshots.needs_replacement()
+            || wanted.is_some_and(|index| !self.has_snapshot_of(index))
+    }
+
+    /// Whether a snapshot file includes this entry, and openraft knows that. It purges no further than it knows.
+    fn has_snapshot_of(&self, index: u64) -> bool {
+        let known = self.raft.metrics().borrow().snapshot.map(|id| id.index);
+        known >= Some(index) && self.snapshots.covers(index)
+    }
+}

@@ -1,0 +1,220 @@
+//! Finds files that were harmed under an open log, and repairs them as far as the log can by itself.
+//!
+//! The segments are named `*.log`, so clean-up jobs take them for disposable text. A running member rarely reads its
+//! files, and would notice only at its next start, when it no longer has the registry in memory.
+//!
+//! | what has happened | repair |
+//! |---|---|
+//! | a segment was deleted, renamed, compressed or replaced | It is still open, and is copied back. |
+//! | a segment was truncated or overwritten, or fails a checksum | A new segment is started. The caller takes a snapshot and purges the log: see [`LogDamage`]. |
+//! | the hard state, a record, the lock or the whole directory is lost | It is written again from memory. |
+//! | the directory holds other data, or another process has locked it | None: the gate closes, and the member stops. |
+
+use std::fs::File;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::fs::durable::{disk_space, is_file_at};
+use crate::wal::record::{Position, Record};
+use crate::wal::shared::SharedLog;
+use crate::wal::shared::writer::ActiveSegment;
+use crate::wal::state::EntryLocation;
+
+/// How long an append waits before it restores a deleted segment. The program that has deleted it may still be removing
+/// directories.
+const RESTORE_DELAY: Duration = Duration::from_millis(100);
+
+/// After this many failures, the append fails, and the member stops.
+const MAX_RESTORE_ATTEMPTS: usize = 5;
+
+/// Damage that only a snapshot can repair. It ends when the damaged segments have been removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogDamage {
+    /// The file, and what is wrong with it.
+    pub description: String,
+    /// The index up to which the log must still be purged.
+    pub purge_up_to: Option<u64>,
+}
+
+/// What has been found so far.
+#[derive(Default)]
+pub(super) struct DamageReport {
+    /// The number of the newest damaged segment, and a description. Earlier segments are removed before it anyway.
+    newest: Option<(u64, String)>,
+    /// Whether a file was found to be damaged or lost since this was last reset.
+    has_news: bool,
+}
+
+impl SharedLog {
+    /// Restores lost files, and looks for damage that can be found without reading whole segments.
+    pub(in crate::wal) fn check_files(&self) -> Result<()> {
+        self.gate.check_open()?;
+        self.restore_small_files()?;
+        let mut writer = self.writer.lock();
+        let active = &mut writer.active;
+        self.check_length(active.number, &active.file, active.file_len);
+        self.check_header(active);
+        for (number, older) in self.segments.older().into_iter().rev() {
+            self.check_length(number, &older.file, older.file_len);
+        }
+        self.restore_segments(active)?;
+        let is_active_damaged = self
+            .damage
+            .lock()
+            .newest
+            .as_ref()
+            .is_some_and(|(number, _)| *number == active.number);
+        // A failed rotation would stop the member, and with it the only intact copy of its data.
+        if is_active_damaged && disk_space(self.segments.dir())?.has_room_for_segment() {
+            writer.rotate_segment(self)?;
+            drop(writer);
+            // The earlier segments may be unneeded already.
+            self.wake_thread();
+        }
+        Ok(())
+    }
+
+    /// Restores all lost files if the active segment was deleted. Syncing such a file succeeds, but its data is lost
+    /// when the process exits.
+    pub(super) fn restore_if_deleted(&self, active: &mut ActiveSegment) -> Result<()> {
+        let failed = |error| Error::io("measure", &self.segments.path(active.number))(error);
+        if link_count(&active.file).map_err(failed)? > 0 {
+            return Ok(());
+        }
+        let mut restored = Ok(());
+        for _ in 0..MAX_RESTORE_ATTEMPTS {
+            std::thread::sleep(RESTORE_DELAY);
+            restored = self
+                .restore_small_files()
+                .and_then(|()| self.restore_segments(active));
+            if restored.is_ok() {
+                break;
+            }
+        }
+        restored
+    }
+
+    fn restore_small_files(&self) -> Result<()> {
+        // The records come first, because they show whether the directory still belongs to this member.
+        self.records.check(|path| self.report_restored(path))?;
+        self.hard_state
+            .restore_if_lost(|path| self.report_restored(path))
+    }
+
+    /// The caller must have locked the writer.
+    fn restore_segments(&self, active: &mut ActiveSegment) -> Result<()> {
+        for (number, file) in self.segments.all() {
+            let path = self.segments.path(number);
+            if is_file_at(&file, &path)? {
+                continue;
+            }
+            let copy = self.segments.restore(number, &file)?;
+            if number == active.number {
+                active.file = copy;
+            }
+            self.report_restored(&path);
+        }
+        Ok(())
+    }
+
+    fn report_restored(&self, path: &Path) {
+        tracing::error!(
+            file = %path.display(),
+            "a file of the data path was deleted, replaced or damaged, and has been restored: make sure that no other \
+             program changes the data path"
+        );
+        self.damage.lock().has_news = true;
+    }
+
+    /// Reports a segment that is shorter than it should be.
+    pub(super) fn check_length(&self, number: u64, file: &File, expected: u64) {
+        if let Ok(metadata) = file.metadata()
+            && metadata.len() < expected
+        {
+            let found = metadata.len();
+            self.report_damage(
+                number,
+                &format!("it has {found} bytes instead of {expected}"),
+            );
+        }
+    }
+
+    /// Reports a segment that was overwritten.
+    fn check_header(&self, active: &ActiveSegment) {
+        let number = active.number;
+        let position = Position {
+            segment: number,
+            offset: 0,
+        };
+        let mut expected = Vec::new();
+        Record::Header { number }.encode(position, &mut expected);
+        let mut found = vec![0; expected.len()];
+        if active.file.read_exact_at(&mut found, 0).is_ok() && found != expected {
+            self.report_damage(number, "its beginning was overwritten");
+        }
+    }
+
+    /// Records that the contents of a segment are damaged, unless it is about to be removed anyway.
+    pub(in crate::wal) fn report_damage(&self, number: u64, what: &str) {
+        let (oldest, _) = self.segments.number_range();
+        let mut report = self.damage.lock();
+        if number < oldest
+            || report
+                .newest
+                .as_ref()
+                .is_some_and(|(newest, _)| number <= *newest)
+        {
+            return;
+        }
+        let damage = format!("{}: {what}", self.segments.path(number).display());
+        tracing::error!(
+            damage,
+            "the log is damaged: purging that part after a new snapshot; check this member's disk, and make sure that \
+             no other program changes the data path"
+        );
+        *report = DamageReport {
+            newest: Some((number, damage)),
+            has_news: true,
+        };
+    }
+
+    pub(in crate::wal) fn damage(&self) -> Option<LogDamage> {
+        let (oldest, _) = self.segments.number_range();
+        let (number, description) = self
+            .damage
+            .lock()
+            .newest
+            .clone()
+            .filter(|(number, _)| *number >= oldest)?;
+        let is_affected = |location: &EntryLocation| matches!(location, EntryLocation::Segment(found) if found.position.segment <= number);
+        let state = self.state.lock();
+        let last = state
+            .entries
+            .iter()
+            .rev()
+            .find(|(_, location)| is_affected(location));
+        Some(LogDamage {
+            description,
+            purge_up_to: last.map(|(index, _)| *index),
+        })
+    }
+
+    pub(in crate::wal) fn take_damage_news(&self) -> bool {
+        std::mem::take(&mut self.damage.lock().has_news)
+    }
+}
+
+fn link_count(file: &File) -> std::io::Result<u64> {
+    // Requests only the link count. Once a file's timestamps have been read, Linux updates its inode at the next write,
+    // which doubles the work of the sync thread. Some containers do not permit this call.
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{AtFlags, StatxFlags, statx};
+        if let Ok(found) = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
+            return Ok(found.stx_nlink.into());
+        }
+    }
+    Ok(file.metadata()?.nlink())
+}
