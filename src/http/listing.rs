@@ -552,7 +552,8 @@ pub(super) fn write_nsqds(
     let read_page = |db: &RegistrationDb, cursor| {
         let (nsqds, next) = db.producers_after(cursor, None, sizes.producers);
         let with_state = |nsqd: OwnedProducer| {
-            let present = db.members_of(&nsqd.id);
+            let mut present = db.members_of(&nsqd.id);
+            present.retain(|id| !explain_context.unreachable.contains_key(id));
             let ids = explain_context.names.keys().copied();
             // Each member that has a record of the nsqd, with whether the nsqd is connected to it.
             let members: BTreeMap<MemberId, bool> = ids

@@ -73,4 +73,6 @@ fn without_a_quorum_no_dead_member_counts_as_connected() {
     assert!(table.contains("before it became unreachable"), "{table}");
     let listed = run_cli(&port, &["nsqds", "--output=json"]).json();
     assert_eq!(listed["nsqds"][0]["members"], serde_json::json!(["a"]));
+    let absent = &listed["nsqds"][0]["absent_members"];
+    assert_eq!(*absent, serde_json::json!(["b"]));
 }

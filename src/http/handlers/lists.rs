@@ -147,17 +147,12 @@ async fn serve_nsqds<S: RegistrySource + Clone + Send + Sync + 'static>(
         PoolKind::Registry,
         Some(PendingScope::Connections),
         move |node, pending, writer, query_context| {
-            let mut context = explain_context(node, query_context);
-            // The response names only the members that the context names.
-            context
-                .names
-                .retain(|id, _| !context.unreachable.contains_key(id));
             listing::write_nsqds(
                 node,
                 pending,
                 PageSizes::default(),
                 query_context,
-                &context,
+                &explain_context(node, query_context),
                 connections,
                 writer,
             )?;
