@@ -29,6 +29,9 @@ const REGISTRY_SIZE: RegistrySize = RegistrySize::Small;
 /// The time between a connect and a disconnect, which gives 20 of each per second.
 const CHURN_INTERVAL: Duration = Duration::from_millis(25);
 
+/// nsqd closes its connection if a response takes longer.
+const NSQD_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Returns the workloads that are possible with a program, in the order in which they run.
 pub(super) fn workloads(kind: TargetKind) -> Vec<&'static str> {
     match kind {
@@ -90,15 +93,25 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
     Ok(())
 }
 
-/// Connects an nsqd and registers its names one by one, like nsqd. Also returns how many registrations were temporarily
-/// refused.
-async fn connect_nsqd(address: SocketAddr, host: String) -> Result<(Session, usize)> {
+/// The registrations of one nsqd that did not get `OK` in time.
+#[derive(Default)]
+struct Failures {
+    /// Temporarily refused.
+    refused: u32,
+    /// Answered after [`NSQD_TIMEOUT`].
+    late: u32,
+}
+
+/// Connects an nsqd and registers its names one by one, like nsqd.
+async fn connect_nsqd(address: SocketAddr, host: String) -> Result<(Session, Failures)> {
     let mut session = Session::open(address, &host).await?;
-    let mut refused = 0;
+    let mut failures = Failures::default();
     for line in register_commands(REGISTRY_SIZE) {
-        refused += usize::from(session.command(&line).await? == Outcome::Refused);
+        let sent_at = Instant::now();
+        failures.refused += u32::from(session.command(&line).await? == Outcome::Refused);
+        failures.late += u32::from(sent_at.elapsed() > NSQD_TIMEOUT);
     }
-    Ok((session, refused))
+    Ok((session, failures))
 }
 
 /// Connects all nsqds at once, spread over the members. Returns when every member lists all nsqds, because refused
@@ -109,18 +122,18 @@ async fn connect_fleet(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resul
         let address = context.target.member_for(number).tcp;
         connect_nsqd(address, format!("nsqd-{number}.example.org"))
     });
-    let (sessions, refused): (_, Vec<usize>) = load::try_join_all(joins).await?.into_iter().unzip();
+    let (sessions, failures): (_, Vec<Failures>) =
+        load::try_join_all(joins).await?.into_iter().unzip();
     let path =
         lookup_path(&topic_name(REGISTRY_SIZE.topic_count() - 1)) + "&consistency=linearizable";
     for member in &context.target.members {
         wait_until_listed(member.http, &path, nsqds).await?;
     }
     context.record(CONNECT_WORKLOAD, "s", started.elapsed().as_secs_f64());
-    context.record(
-        CONNECT_WORKLOAD,
-        "refused",
-        refused.iter().sum::<usize>() as f64,
-    );
+    let refused: u32 = failures.iter().map(|it| it.refused).sum();
+    context.record(CONNECT_WORKLOAD, "refused", refused.into());
+    let late: u32 = failures.iter().map(|it| it.late).sum();
+    context.record(CONNECT_WORKLOAD, "late", late.into());
     Ok(sessions)
 }
 
