@@ -1,7 +1,8 @@
 //! Makes the next local read linearizable, with the ReadIndex protocol (thesis, 6.4).
 //!
 //! Requests share rounds: a request that arrives during a round joins the next one. A round obtains the read index from
-//! [`read_index`], and waits until this member has applied it.
+//! [`read_index`], and waits until this member has applied it. If rounds are long, they overlap, so that a request
+//! waits for little more than one round trip.
 //!
 //! This assumes that the member has applied the leader's entries and no others, with the same result. That is not true
 //! after data paths were restored from older copies and the history has forked, or after a hardware fault. So a member
@@ -13,6 +14,8 @@
 
 mod read_index;
 
+use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -46,6 +49,13 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// For this long after a slow round, reads count as slow.
 const SLOW_ROUND_PERIOD: Duration = Duration::from_secs(1);
 
+/// This many rounds may overlap. Each needs a connection of its own, and the pool keeps no more than these open.
+const MAX_ROUNDS: u32 = 4;
+
+/// Shorter rounds do not overlap. More messages would cost more than they save, and timers are no finer than a
+/// millisecond.
+const MIN_OVERLAPPED_ROUND: Duration = Duration::from_millis(2);
+
 /// Obtains read indexes from the cluster.
 pub(crate) trait FetchReadIndex: Send + Sync + 'static {
     /// The index that must be applied before a read that starts now; `None` if no leader has confirmed one.
@@ -60,8 +70,8 @@ pub(crate) struct Barrier {
     is_verified: AtomicBool,
     /// The number of reads under a lease.
     leased_reads: AtomicU64,
-    waiters: Mutex<Vec<oneshot::Sender<()>>>,
-    waiter_arrived: Notify,
+    waiters: Mutex<Waiters>,
+    round_needed: Notify,
     status: Mutex<RoundStatus>,
 }
 
@@ -72,6 +82,48 @@ struct RoundStatus {
     failing_since: Option<Instant>,
     /// When a round last succeeded later than a round trip may take.
     last_slow_round: Option<Instant>,
+    /// How long after the start of a round the next one may begin; `None` if only after its end.
+    overlap_delay: Option<Duration>,
+}
+
+/// The callers that wait for a round.
+#[derive(Default)]
+struct Waiters {
+    /// Each caller with the number of the first round that begins after its arrival, in ascending order.
+    queue: VecDeque<(u64, oneshot::Sender<()>)>,
+    next_round: u64,
+    /// Whether a caller has arrived, or a round has ended, since the last round began.
+    has_changed: bool,
+}
+
+impl Waiters {
+    fn push(&mut self, waiter: oneshot::Sender<()>) {
+        self.queue.push_back((self.next_round, waiter));
+        self.has_changed = true;
+    }
+
+    /// Returns the number of a new round, if one is needed.
+    fn begin_round(&mut self, is_failing: bool) -> Option<u64> {
+        self.queue.retain(|(_, waiter)| !waiter.is_closed());
+        let is_needed = std::mem::take(&mut self.has_changed) && !self.queue.is_empty();
+        (is_needed || is_failing).then(|| {
+            self.next_round += 1;
+            self.next_round - 1
+        })
+    }
+
+    /// Releases the callers that arrived before the `confirmed` round began. The others get another round, even if one
+    /// is in progress for them: that round may have to open a connection first.
+    fn end_round(&mut self, confirmed: Option<u64>) {
+        let count = self
+            .queue
+            .partition_point(|(first, _)| Some(*first) <= confirmed);
+        for (_, waiter) in self.queue.drain(..count) {
+            // The caller may have given up.
+            let _ = waiter.send(());
+        }
+        self.has_changed = true;
+    }
 }
 
 impl Barrier {
@@ -89,11 +141,12 @@ impl Barrier {
             is_verified: AtomicBool::new(false),
             leased_reads: AtomicU64::new(0),
             waiters: Mutex::default(),
-            waiter_arrived: Notify::new(),
+            round_needed: Notify::new(),
             status: Mutex::new(RoundStatus {
                 last_confirmed: None,
                 failing_since: None,
                 last_slow_round: None,
+                overlap_delay: None,
             }),
         });
         tasks.spawn_on(barrier.clone().run(client), runtime);
@@ -114,7 +167,7 @@ impl Barrier {
     pub(crate) fn fail_fast(&self) {
         self.status.lock().failing_since = Instant::now().checked_sub(FAIL_FAST_THRESHOLD);
         // Starts the probes.
-        self.waiter_arrived.notify_one();
+        self.round_needed.notify_one();
     }
 
     /// After `Ok`, a read includes everything acknowledged by any member before this call.
@@ -137,7 +190,7 @@ impl Barrier {
         }
         let (done, confirmed) = oneshot::channel();
         self.waiters.lock().push(done);
-        self.waiter_arrived.notify_one();
+        self.round_needed.notify_one();
         match tokio::time::timeout(timeout, confirmed).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(Error::NoQuorum),
@@ -169,43 +222,83 @@ impl Barrier {
     }
 
     async fn run(self: Arc<Self>, client: impl FetchReadIndex) {
-        let mut batch = Vec::new();
+        let turn = tokio::sync::Mutex::new(());
+        let [a, b, c, d] = [(); MAX_ROUNDS as usize].map(|()| self.run_rounds(&client, &turn));
+        tokio::join!(a, b, c, d);
+    }
+
+    /// Runs one round after the other. Only the loop that has the `turn` begins a round, and it passes the turn on only
+    /// during a long round.
+    async fn run_rounds(&self, client: &impl FetchReadIndex, turn: &tokio::sync::Mutex<()>) {
+        let mut own_turn = None;
         loop {
-            let is_failing = self.status.lock().failing_since.is_some();
-            batch.append(&mut self.waiters.lock());
-            batch.retain(|waiter| !waiter.is_closed());
-            if batch.is_empty() && !is_failing {
-                self.waiter_arrived.notified().await;
+            if own_turn.is_none() {
+                own_turn = Some(turn.lock().await);
+            }
+            let (is_failing, overlap_delay) = {
+                let status = self.status.lock();
+                (status.failing_since.is_some(), status.overlap_delay)
+            };
+            let Some(number) = self.waiters.lock().begin_round(is_failing) else {
+                self.round_needed.notified().await;
                 // Requests that have already arrived on other connections join this round, instead of
                 // waiting for the next one.
                 tokio::task::yield_now().await;
                 continue;
-            }
+            };
             let started = Instant::now();
-            if self.run_round(&client).await {
-                let mut status = self.status.lock();
-                status.last_confirmed = Some(started);
-                status.failing_since = None;
-                if started.elapsed() > self.source.view.rpc_timeout() {
-                    status.last_slow_round = Some(Instant::now());
-                }
-                drop(status);
-                for waiter in batch.drain(..) {
-                    // The caller may have given up.
-                    let _ = waiter.send(());
-                }
+            let mut round = pin!(self.run_round(client));
+            let is_confirmed = match overlap_delay {
+                None => round.await,
+                Some(delay) => match tokio::time::timeout(delay, &mut round).await {
+                    Ok(is_confirmed) => is_confirmed,
+                    Err(_) => {
+                        own_turn = None;
+                        round.await
+                    }
+                },
+            };
+            if is_confirmed {
+                self.record_success(started);
             } else {
-                // Not the round's start: this process may have been suspended since.
-                let now = Instant::now();
-                let failing = now - *self.status.lock().failing_since.get_or_insert(now);
-                let pause = if batch.is_empty() {
-                    PROBE_INTERVAL
-                } else {
-                    failing.clamp(MIN_RETRY_BACKOFF, MAX_RETRY_BACKOFF)
-                };
-                self.source.view.wait_for_leader_change(pause).await;
+                self.back_off().await;
+            }
+            self.waiters
+                .lock()
+                .end_round(is_confirmed.then_some(number));
+            if own_turn.is_none() {
+                self.round_needed.notify_one();
             }
         }
+    }
+
+    fn record_success(&self, started: Instant) {
+        let (mut status, took) = (self.status.lock(), started.elapsed());
+        status.last_confirmed = status.last_confirmed.max(Some(started));
+        status.failing_since = None;
+        status.overlap_delay = (took >= MIN_OVERLAPPED_ROUND).then(|| took / MAX_ROUNDS);
+        if took > self.source.view.rpc_timeout() {
+            status.last_slow_round = Some(Instant::now());
+        }
+    }
+
+    /// Records a failed round, and pauses.
+    async fn back_off(&self) {
+        let failing = {
+            let mut status = self.status.lock();
+            status.overlap_delay = None;
+            // Not the round's start: this process may have been suspended since.
+            status
+                .failing_since
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+        };
+        let pause = if self.waiters.lock().queue.is_empty() {
+            PROBE_INTERVAL
+        } else {
+            failing.clamp(MIN_RETRY_BACKOFF, MAX_RETRY_BACKOFF)
+        };
+        self.source.view.wait_for_leader_change(pause).await;
     }
 
     async fn run_round(&self, client: &impl FetchReadIndex) -> bool {

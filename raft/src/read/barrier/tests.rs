@@ -127,6 +127,38 @@ fn a_request_never_joins_a_round_in_progress() {
 }
 
 #[test]
+fn a_bounded_number_of_long_rounds_overlap_and_confirm_only_earlier_requests() {
+    run(async {
+        let (mut fixture, round_trip) = (Fixture::new(), Duration::from_millis(40));
+        let first = fixture.start_read(READ_TIMEOUT).await;
+        tokio::time::sleep(round_trip).await;
+        assert!(fixture.round().await.send(Some(0)).is_ok() && fixture.is_idle());
+        first.await.unwrap().unwrap();
+
+        let (mut callers, mut rounds) = (Vec::new(), Vec::new());
+        for _ in 0..=MAX_ROUNDS {
+            callers.push(fixture.start_read(READ_TIMEOUT).await);
+            rounds.extend(fixture.read_index_client.try_recv());
+            tokio::time::sleep(round_trip / 2).await;
+        }
+        assert_eq!(rounds.len(), MAX_ROUNDS as usize);
+        let released = |callers: &[Caller]| Vec::from_iter(callers.iter().map(Caller::is_finished));
+        // A round overtakes the one before it.
+        rounds.remove(1).send(Some(0)).unwrap();
+        settle().await;
+        assert_eq!(released(&callers), [true, true, false, false, false]);
+        rounds.remove(0).send(Some(0)).unwrap();
+        rounds.remove(0).send(None).unwrap();
+        settle().await;
+        assert_eq!(released(&callers), [true, true, false, false, false]);
+        fixture.round().await.send(Some(0)).unwrap();
+        for caller in callers {
+            caller.await.unwrap().unwrap();
+        }
+    });
+}
+
+#[test]
 fn a_lease_replaces_rounds_until_it_ends() {
     run(async {
         let mut fixture = Fixture::new();
