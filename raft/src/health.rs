@@ -9,14 +9,9 @@ use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
-/// A peer that was not heard from for longer than this counts as unreachable, is recorded as away, and is not part of a
-/// quorum. Followers send their leader a keep-alive every second, and all members request each other's reports every
-/// two seconds.
-pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// A member that lacks more entries than this counts as behind. A burst of registrations stays far
-/// below it, since one entry carries the events of many sessions.
-pub const MAX_HEALTHY_LAG_ENTRIES: u64 = 10_000;
+use crate::fitness::Replication;
+pub use crate::fitness::quorum::BrokenLink;
+pub use crate::fitness::{MAX_QUORUM_AGE, PEER_SILENCE_TIMEOUT, is_running};
 
 /// Formats a duration for humans, in its largest unit and without needless digits.
 pub fn human_duration(duration: Duration) -> String {
@@ -257,9 +252,9 @@ impl Alarm {
                 format!("writes at {member} take {took}, with {leader} as the leader")
             }
             Alarm::ReadsFail(reason) => {
-                format!("linearizable reads and writes fail at {member}: {reason}")
+                format!("linearizable reads fail at {member}: {reason}")
             }
-            Alarm::WritesFail(reason) => format!("writes fail at {member}: {reason}"),
+            Alarm::WritesFail(reason) => format!("{member} fails its check of writes: {reason}"),
             Alarm::NameUnresolved { address, error } => format!(
                 "{member} cannot resolve {address}, and would not find that peer after a restart: {error}"
             ),
@@ -316,17 +311,6 @@ impl RaisedAlarm {
     }
 }
 
-/// A member that cannot open new connections to another member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BrokenLink {
-    /// The member that dials.
-    pub from: MemberId,
-    /// The member that it dials.
-    pub to: MemberId,
-    /// The error of its last attempt.
-    pub error: String,
-}
-
 /// A member, as seen by the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberHealth {
@@ -336,8 +320,8 @@ pub struct MemberHealth {
     pub name: String,
     /// The address of its peer interface.
     pub address: String,
-    /// Whether it responds to the local member.
-    pub is_reachable: bool,
+    /// Time since it last responded to the local member; `None` if it is not known to run.
+    pub since_last_response: Option<Duration>,
     /// Why the process at its address rejects the local member, and what to do. `None` if it does not, or if no process
     /// runs there.
     pub refusal: Option<String>,
@@ -355,10 +339,14 @@ pub struct MemberHealth {
 }
 
 impl MemberHealth {
+    /// Whether its process responds to the local member.
+    pub fn is_running(&self) -> bool {
+        is_running(self.since_last_response)
+    }
+
     /// Whether the leader has heard from it recently.
     pub fn has_recent_ack(&self) -> bool {
-        self.since_last_ack
-            .is_some_and(|ago| ago <= PEER_SILENCE_TIMEOUT)
+        Replication::new(self.since_last_ack, self.lag) != Replication::Stalled
     }
 }
 
@@ -406,7 +394,8 @@ pub struct Health {
     pub id: MemberId,
     /// The leader, if one is known and has a quorum.
     pub leader: Option<MemberId>,
-    /// Whether the leadership is being transferred as planned. `leader` may then be the transferee.
+    /// Whether the leader is so new that it has not heard from all members yet. `leader` may then be the transferee of
+    /// a planned transfer.
     pub is_handing_over: bool,
     /// Whether the leader has reported the members' progress.
     pub has_progress: bool,
@@ -442,7 +431,7 @@ impl Health {
             (Some(_), _) if self.is_handing_over => {
                 let members = self.members.iter();
                 let members =
-                    members.filter(|member| !member.is_reachable || member.role != Role::Voter);
+                    members.filter(|member| !member.is_running() || member.role != Role::Voter);
                 problems.extend(members.filter_map(MemberHealth::problem));
             }
             (Some(_), false) => problems.push(NO_PROGRESS_PROBLEM.into()),
@@ -453,7 +442,7 @@ impl Health {
                         .alarms
                         .iter()
                         .filter(|alarm| !alarm.is_from_self_check());
-                    member.is_reachable && alarms.any(|alarm| alarm.member == member.name)
+                    member.is_running() && alarms.any(|alarm| alarm.member == member.name)
                 };
                 let members = self.members.iter().filter(|member| !has_own_alarm(member));
                 problems.extend(members.filter_map(MemberHealth::problem));
@@ -470,7 +459,7 @@ impl Health {
     fn link_problems(&self) -> Vec<String> {
         let running = |id| {
             let member = self.members.iter().find(|member| member.id == id)?;
-            (member.is_reachable || member.has_recent_ack()).then_some(member)
+            (member.is_running() || member.has_recent_ack()).then_some(member)
         };
         let mut dialling: BTreeMap<_, Vec<&str>> = BTreeMap::new();
         for link in &self.broken_links {
@@ -500,7 +489,7 @@ impl Health {
             problem += &format!(", and changes of the last {stale} may be missing");
         }
         let others = self.members.iter().filter(|member| {
-            member.role == Role::Voter && !member.is_reachable && member.id != self.id
+            member.role == Role::Voter && !member.is_running() && member.id != self.id
         });
         let (refusing, silent): (Vec<_>, Vec<_>) =
             others.partition(|member| member.refusal.is_some());
@@ -540,34 +529,48 @@ impl MemberHealth {
     /// The problem of a member, as seen by the leader.
     pub fn problem(&self) -> Option<String> {
         let (name, name_and_address) = (&self.name, self.name_and_address());
-        match (self.role, self.since_last_ack, self.lag) {
-            (Role::Announced, ..) => Some(format!(
+        match (self.role, Replication::new(self.since_last_ack, self.lag)) {
+            (Role::Announced, _) => Some(format!(
                 "{name} has not joined yet: start {name_and_address} with an empty data path"
             )),
-            (_, since_last_ack, _) if self.is_reachable && !self.has_recent_ack() => Some(format!(
-                "{name} responds, but has not accepted log entries{}",
-                since_last_ack.map_or(String::new(), |ago| format!(" for {}", human_duration(ago)))
-            )),
-            _ if !self.has_recent_ack() && self.refusal.is_some() => Some(format!(
-                "{name_and_address} refuses the other members: {}",
-                self.refusal.as_deref().unwrap_or_default()
-            )),
-            (_, None, _) => Some(format!(
-                "{name} does not respond to the leader: start {name_and_address}"
-            )),
-            (_, Some(ago), _) if ago > PEER_SILENCE_TIMEOUT => Some(format!(
-                "{name} has not responded for {}: start {name_and_address} again. If its disk is lost, start it with an \
-                 empty data path",
-                human_duration(ago)
-            )),
-            (Role::Learner, _, lag) => Some(format!(
+            (_, Replication::Stalled) => Some(self.describe_stall()),
+            (Role::Learner, _) => Some(format!(
                 "{name} does not vote yet: it lacks {} entries",
-                lag.unwrap_or_default()
+                self.lag.unwrap_or_default()
             )),
-            (Role::Voter, _, Some(lag)) if lag > MAX_HEALTHY_LAG_ENTRIES => {
+            (Role::Voter, Replication::Behind(lag)) => {
                 Some(format!("{name} is {lag} entries behind"))
             }
-            (Role::Voter, ..) => None,
+            (Role::Voter, Replication::KeepsUp) => None,
+        }
+    }
+
+    fn describe_stall(&self) -> String {
+        let (name, name_and_address) = (&self.name, self.name_and_address());
+        let stalled_for = self
+            .since_last_ack
+            .filter(|ago| *ago > PEER_SILENCE_TIMEOUT)
+            .map(human_duration);
+        // The member may have stopped since its last response, so the sentence does not claim that it still responds.
+        if let Some(responded) = self.since_last_response.filter(|_| self.is_running()) {
+            let period =
+                stalled_for.map_or("from this leader".into(), |time| format!("for {time}"));
+            let responded = human_duration(responded);
+            return format!(
+                "{name} has not accepted log entries {period}, but responded {responded} ago"
+            );
+        }
+        match (&self.refusal, stalled_for) {
+            (Some(refusal), _) => {
+                format!("{name_and_address} refuses the other members: {refusal}")
+            }
+            (None, None) => {
+                format!("{name} does not respond to the leader: start {name_and_address}")
+            }
+            (None, Some(time)) => format!(
+                "{name} has not responded for {time}: start {name_and_address} again. If its disk is lost, start it with an \
+                 empty data path"
+            ),
         }
     }
 }
@@ -575,13 +578,14 @@ impl MemberHealth {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fitness::MAX_HEALTHY_LAG_ENTRIES;
 
     fn member(id: MemberId, role: Role, heard_secs: Option<u64>, lag: u64) -> MemberHealth {
         MemberHealth {
             id,
             name: format!("m{id}"),
             address: format!("host{id}:4162"),
-            is_reachable: heard_secs.is_some_and(|secs| secs < 4),
+            since_last_response: heard_secs.map(Duration::from_secs),
             refusal: None,
             role,
             lag: heard_secs.map(|_| lag),
@@ -671,7 +675,7 @@ mod tests {
                  many members is lost, see `raftlookupd recover --help`"
             ]
         );
-        health.members[0].is_reachable = true;
+        health.members[0].since_last_response = Some(Duration::ZERO);
         health.staleness = Duration::ZERO;
         assert_eq!(health.problems(), ["there is no leader with a quorum"]);
     }
@@ -679,11 +683,11 @@ mod tests {
     #[test]
     fn a_reachable_member_is_not_reported_as_down() {
         let mut full = member(2, Role::Voter, Some(12), 0);
-        full.is_reachable = true;
+        full.since_last_response = Some(Duration::ZERO);
         let mut health = health(vec![full]);
         assert_eq!(
             health.problems(),
-            ["m2 responds, but has not accepted log entries for 12 s"]
+            ["m2 has not accepted log entries for 12 s, but responded 0 ms ago"]
         );
         health.alarms = vec![Alarm::DiskHangs.raised_by("m2")];
         assert_eq!(
@@ -695,10 +699,10 @@ mod tests {
     #[test]
     fn the_operator_is_not_told_to_start_a_running_member() {
         let mut foreign = member(2, Role::Voter, Some(12), 0);
-        foreign.is_reachable = false;
+        foreign.since_last_response = None;
         foreign.refusal = Some("they differ. Mend it".into());
         let mut health = health(vec![foreign, member(3, Role::Voter, Some(12), 0)]);
-        health.members[1].is_reachable = false;
+        health.members[1].since_last_response = None;
         let start =
             "start m3 at host3:4162 again. If its disk is lost, start it with an empty data path";
         assert_eq!(
@@ -751,9 +755,9 @@ mod tests {
         health
             .members
             .iter_mut()
-            .for_each(|member| member.is_reachable = true);
+            .for_each(|member| member.since_last_response = Some(Duration::ZERO));
         assert!(health.is_healthy(), "{:?}", health.problems());
-        health.members[2].is_reachable = false;
+        health.members[2].since_last_response = None;
         assert_eq!(
             health.problems(),
             ["m3 does not respond to the leader: start m3 at host3:4162"]

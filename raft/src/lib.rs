@@ -10,6 +10,7 @@
 //! | `write` | the path of an event from a member to the leader, and into the log |
 //! | `consensus` | everything that openraft calls: the log store, the state machine and the network |
 //! | `read` | the barrier that makes a local read linearizable |
+//! | `fitness` | whether a member runs, works and can lead; how many voters may fail |
 //! | `election` | campaigns, stepping down and leadership transfer |
 //! | `membership` | bootstrap, and adding, promoting, moving and removing members |
 //! | `monitor` | the failure detector, alarms and the comparison of registries |
@@ -20,7 +21,7 @@
 //! | `node` | builds and connects all of the above, and supervises their [`Tasks`] |
 //!
 //! Imports point one way. `node` uses all other modules; below it come `offline` and `maintenance`, then `membership`,
-//! `election`, `monitor`, `write`, `read`, `consensus`, `cluster_state` and `peer`.
+//! `election`, `monitor`, `write`, `read`, `consensus`, `cluster_state`, `peer` and `fitness`.
 //!
 //! # Standard Raft, and what is ours
 //!
@@ -31,9 +32,9 @@
 //! | votes, log replication, the commit rule | openraft | 3.4 to 3.6 |
 //! | persistent state | `consensus::log_store` | 3.8 |
 //! | pre-vote | `election::rules` | 9.6 and 4.2.3. openraft 0.9 lacks it, so its election timer is off |
-//! | check-quorum | `election::rules` | 6.2. We require contact in both directions, because of one-way links |
+//! | check-quorum | `fitness::leader` | 6.2. We require contact in both directions, because of one-way links |
 //! | leadership transfer | `election::transfer` | 3.10 |
-//! | a slow leader steps down | `election::campaign` | ours: heartbeats do not show that a leader can commit |
+//! | a slow leader steps down | `fitness::leader` | ours: heartbeats do not show that a leader can commit |
 //! | learners that catch up | `membership::changes` | 4.2.1 |
 //! | joint consensus | openraft, `membership::changes` | 4.3 |
 //! | bootstrap | `membership::bootstrap` | ours: waiting for all members tells a wiped member from a late one |
@@ -63,6 +64,7 @@ mod consensus;
 mod election;
 mod environment;
 pub mod error;
+mod fitness;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/checks/peers.rs"]
 pub mod fuzzing;

@@ -5,13 +5,12 @@
 //!   changes.
 //! - `reconciler`: the member's side. It requests admission, reports its address, and detects its removal.
 //! - `forward`: forwards an operator's change to the leader.
-//! - `quorum_check`: determines which changes would cost the cluster its quorum or its failure tolerance; pure.
 //!
 //! # Rules
 //! - An operator announces a new name. The announcement is a learner without an instance, so it is replicated, listed,
 //!   and has a fixed node id.
-//! - A learner becomes a voter once it has caught up (thesis, 4.2.1). A learner that was never reached is never
-//!   promoted.
+//! - A learner becomes a voter once it has caught up (thesis, 4.2.1), and stores a new entry in time.
+//! - Without `--force`, every change of the voters must pass [`fitness::guard`](crate::fitness::guard).
 //! - A member that has lost its disk is admitted under a new node id, and replaces its old node as a voter. A voter
 //!   that has lost its votes but kept its id could split the cluster.
 //! - A removed member is first demoted to a learner. Then the registry records the removal, so that the node id is
@@ -22,5 +21,4 @@
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod forward;
-pub(crate) mod quorum_check;
 pub(crate) mod reconciler;

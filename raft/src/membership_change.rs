@@ -6,6 +6,8 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
+use crate::fitness::Replication;
+
 /// A membership change that an operator can request at any member. It is displayed as its CLI command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipChange {
@@ -25,7 +27,7 @@ pub enum MembershipChange {
     },
     /// Transfers leadership to another voter.
     TransferLeader {
-        /// Its name or node id; `None` for the most up-to-date one.
+        /// Its name or node id; `None` for the best one.
         to: Option<String>,
     },
     /// Changes the address of a member that is unreachable.
@@ -69,6 +71,13 @@ pub struct ReplicationProgress {
     pub id: MemberId,
     /// The number of log entries that the member lacks; `None` if the leader has never reached it.
     pub lag: Option<u64>,
-    /// The time since the leader sent the last message that the member has acknowledged.
+    /// The time since the leader sent the last message that the member has acknowledged; `None` if the member has
+    /// acknowledged none since the election.
     pub since_last_ack: Option<Duration>,
+}
+
+impl ReplicationProgress {
+    pub(crate) fn replication(&self) -> Replication {
+        Replication::new(self.since_last_ack, self.lag)
+    }
 }

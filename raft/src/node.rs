@@ -30,14 +30,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster_state::feature_levels::FeatureLevels;
 use crate::cluster_state::identity::OwnMembership;
-use crate::cluster_state::leader_contact::{LeaderContact, StepDownState};
+use crate::cluster_state::leader_contact::LeaderContact;
 use crate::cluster_state::view::ClusterView;
 use crate::config::MemberConfig;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::registry_state::RegistryState;
 use crate::consensus::replication::ReadSignals;
 use crate::consensus::store_monitor::scrub::ScrubReport;
-use crate::election::campaign::{CommitProbe, ElectionDriver, RaftCore};
+use crate::election::campaign::{ElectionDriver, RaftCore};
+use crate::election::commit_probe::CommitProbe;
 use crate::election::transfer::LeadershipTransfer;
 use crate::error::FatalSender;
 use crate::membership::changes::MembershipCoordinator;
@@ -101,7 +102,6 @@ pub(crate) struct Node {
     pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
     pub(crate) elections: Arc<ElectionDriver<RaftCore>>,
     pub(crate) leader_contact: Arc<LeaderContact>,
-    pub(crate) step_down: Arc<StepDownState>,
     pub(crate) reports: Arc<Reports>,
     pub(crate) fork_monitor: Arc<ForkMonitor>,
     pub(crate) quorum_confirmer: QuorumConfirmer,

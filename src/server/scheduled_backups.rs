@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, NaiveDateTime};
+use raftlookupd_raft::health::MAX_QUORUM_AGE;
 use raftlookupd_raft::storage::backup::BackupOrigin;
 use raftlookupd_raft::storage::fs::durable::TEMP_SUFFIX;
 use raftlookupd_raft::{Error, NodeHandle};
@@ -21,9 +22,6 @@ use crate::version;
 
 /// Interval between checks whether a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A leader that has been without a quorum for longer does not take backups.
-const MAX_QUORUM_AGE: Duration = Duration::from_secs(1);
 
 /// Timeout of the barrier before a backup.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);

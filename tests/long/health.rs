@@ -206,7 +206,7 @@ fn a_member_whose_reads_fail_is_reported_without_any_client() {
     let follower = (leader + 1) % 3;
     // The leader's heartbeats still arrive, and are acknowledged.
     faulty.links.set_link(follower, leader, LinkState::Cut);
-    let problem = format!("reads and writes fail at {}", members[follower].name);
+    let problem = format!("reads fail at {}", members[follower].name);
     wait_for_complaint(&members[leader], &problem);
     assert_eq!(probe(&members[follower], "/readyz?sync").status, 503);
 }

@@ -12,9 +12,8 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 
-use crate::health::BrokenLink;
+use crate::fitness::quorum::{BrokenLink, connected_to, largest_connected_group, spare};
 use crate::peer::contacts::Contacts;
-use crate::peer::links::{connected_to, largest_connected_group};
 use crate::peer::message::LinkReport;
 use crate::types::{PeerNode, ServerMetrics, StoredMembership};
 
@@ -44,16 +43,6 @@ pub(crate) struct ClusterView {
 pub(crate) struct JointVoters {
     pub(crate) old: BTreeSet<MemberId>,
     pub(crate) new: BTreeSet<MemberId>,
-}
-
-/// The smallest majority of this many members.
-pub(crate) fn majority(total: usize) -> usize {
-    total / 2 + 1
-}
-
-/// Whether this many members are a majority.
-pub(crate) fn is_majority(count: usize, total: usize) -> bool {
-    count >= majority(total)
 }
 
 impl ClusterView {
@@ -106,6 +95,12 @@ impl ClusterView {
     /// which operators allow for in `--election-timeout`. A slower request is better retried.
     pub(crate) fn rpc_timeout(&self) -> Duration {
         self.rpc_timeout
+    }
+
+    /// How long a working member may take to store an entry. Beyond that, a REGISTER times out once the quorum needs
+    /// the member.
+    pub(crate) fn store_timeout(&self) -> Duration {
+        2 * self.rpc_timeout
     }
 
     /// How long a leader may lack a quorum before it counts as lost.
@@ -162,6 +157,12 @@ impl ClusterView {
     /// The address and name of a member.
     pub(crate) fn node(&self, id: MemberId) -> Option<PeerNode> {
         self.with_membership(|membership| membership.membership().get_node(&id).cloned())
+    }
+
+    /// The name of a member; its id if it is not one.
+    pub(crate) fn name(&self, id: MemberId) -> String {
+        self.node(id)
+            .map_or_else(|| id.to_string(), |node| node.name)
     }
 
     /// Whether this id belongs to a member.
@@ -223,30 +224,7 @@ impl ClusterView {
     /// membership change.
     pub(crate) fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
         self.with_membership(|membership| {
-            let configs = membership.membership().get_joint_config();
-            let has_majority = |voters: &BTreeSet<MemberId>| {
-                is_majority(voters.intersection(members).count(), voters.len())
-            };
-            !configs.is_empty() && configs.iter().all(has_majority)
-        })
-    }
-
-    /// How many of these members may fail, in the worst case, before the rest lose the quorum; 0 if
-    /// they have none now.
-    pub(crate) fn failure_tolerance(&self, members: &BTreeSet<MemberId>) -> usize {
-        self.with_membership(|membership| {
-            membership
-                .membership()
-                .get_joint_config()
-                .iter()
-                .map(|voters| {
-                    voters
-                        .intersection(members)
-                        .count()
-                        .saturating_sub(majority(voters.len()))
-                })
-                .min()
-                .unwrap_or(0)
+            spare(membership.membership().get_joint_config(), members).is_some()
         })
     }
 
@@ -329,41 +307,6 @@ mod tests {
 
     fn view(configs: &[&[MemberId]], leader: Option<MemberId>) -> ClusterView {
         FakeMetrics::new(configs, leader).view()
-    }
-
-    #[test]
-    fn a_quorum_is_a_majority_of_each_voter_set() {
-        let sizes = [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)];
-        for (total, least) in sizes {
-            assert!(
-                is_majority(least, total) && !is_majority(least - 1, total),
-                "{total}"
-            );
-        }
-        let quorum = |configs: &[&[MemberId]], members: &[MemberId]| {
-            view(configs, None).is_quorum(&members.iter().copied().collect())
-        };
-        assert!(quorum(&[&[1, 2, 3]], &[1, 3]));
-        assert!(!quorum(&[&[1, 2, 3]], &[1, 9]), "a learner does not count");
-        assert!(!quorum(&[&[1, 2, 3], &[3, 4, 5]], &[1, 2, 3]));
-        assert!(quorum(&[&[1, 2, 3], &[3, 4, 5]], &[1, 3, 4]));
-        assert!(!quorum(&[], &[1]), "there is no cluster yet");
-    }
-
-    #[test]
-    fn failure_tolerance_counts_spare_voters() {
-        let tolerance = |configs: &[&[MemberId]], members: &[MemberId]| {
-            view(configs, None).failure_tolerance(&members.iter().copied().collect())
-        };
-        assert_eq!(tolerance(&[&[1, 2, 3]], &[1, 2, 3]), 1);
-        assert_eq!(tolerance(&[&[1, 2, 3]], &[1, 3, 9]), 0);
-        assert_eq!(tolerance(&[&[1, 2, 3]], &[1]), 0);
-        assert_eq!(tolerance(&[&[1, 2, 3, 4]], &[1, 2, 3, 4]), 1);
-        assert_eq!(tolerance(&[&[1, 2, 3, 4, 5]], &[1, 2, 3, 4, 5]), 2);
-        let joint: &[&[MemberId]] = &[&[1, 2, 3], &[3, 4, 5]];
-        assert_eq!(tolerance(joint, &[1, 2, 3, 4]), 0);
-        assert_eq!(tolerance(joint, &[1, 2, 3, 4, 5]), 1);
-        assert_eq!(tolerance(&[], &[1]), 0);
     }
 
     #[test]

@@ -1,7 +1,6 @@
-//! Carries out the decisions of [`ElectionPolicy`]: campaigns, step-downs, and the commit probes by which a leader with
-//! slow writes finds out whether another member would be faster.
+//! Carries out the decisions of [`ElectionPolicy`], as a candidate and as a voter.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,48 +14,20 @@ use tokio::time::Instant;
 use crate::cluster_state::leader_contact::{LeaderContact, StepDown, StepDownState};
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::durable_index::DurableIndex;
-use crate::election::rules;
 use crate::election::rules::{
-    Campaign, ElectionPolicy, ElectionState, ElectionStep, JITTER_PERIOD, LOW_PRIORITY_PERIOD,
-    LeaderAction, LeaderCheck, LeaderState, PriorityInputs,
+    Campaign, ElectionPolicy, ElectionState, ElectionStep, PriorityInputs,
 };
-use crate::election::transfer::LeadershipTransfer;
-use crate::health::RaisedAlarm;
-use crate::monitor::reports::{ComparisonTracker, Reports};
+use crate::monitor::reports::ComparisonTracker;
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::identity::boot_history::AckWatermark;
-use crate::peer::message::{
-    CommitProbeRequest, EarlyVoteRequest, Hello, PreVoteRequest, PreVoteResponse, ProbeEntryRequest,
-};
-use crate::peer::rate_limit::LogRateLimiter;
+use crate::peer::message::{EarlyVoteRequest, Hello, PreVoteRequest, PreVoteResponse};
 use crate::peer::verifier::PeerVerifier;
-use crate::read::barrier::Barrier;
 use crate::types::{LeaderId, LogId, PeerNode, Raft, Vote};
-use crate::write::proposer::Proposer;
 use crate::write::resource_limits::ResourceLimits;
 
 /// After this many heartbeat intervals without a message, the leader may be down, so its port is probed. openraft sends
 /// heartbeats every 1.5 intervals.
 const MISSED_HEARTBEATS_BEFORE_PROBE: u32 = 3;
-
-/// Interval between checks of the leader's quorum and writes.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A leader steps down once the other voters have been better connected for this long. Until each of them has probed its
-/// links again, a fault that affects all members looks like a fault of the leader.
-const POOR_LINKS_TIMEOUT: Duration = Duration::from_secs(7);
-
-/// A probe entry is larger than a packet, since a network may drop only large packets.
-const PROBE_ENTRY_BYTES: usize = 2048;
-
-/// Keeps a commit probe cheap.
-const MIN_PROBE_ENTRY_INTERVAL: Duration = Duration::from_millis(20);
-
-/// How long to wait for the results of the other members after the end of a probe.
-const PROBE_RESULT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The longest probe that a leader may request.
-const MAX_PROBE_DURATION: Duration = Duration::from_secs(30);
 
 /// The operations of Raft that elections use.
 pub(crate) trait ElectionCore: Send + Sync + 'static {
@@ -182,7 +153,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
     pub(crate) async fn run(self: Arc<Self>, resource_limits: Arc<ResourceLimits>) {
         let started = Instant::now();
         let mut departed: Option<DepartedLeader> = None;
-        while let Some(election_state) = self.core.election_state().await {
+        while let Some(election_state) = self.election_state().await {
             let leader = election_state.vote.leader_id;
             // A leader that is heard from again has stayed, because no other member took over.
             let is_silent = |departed: &DepartedLeader| {
@@ -229,7 +200,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
             tokio::select! {
                 step_down = self.leader_contact.wait_for_step_down() => {
                     // The voters decide how the transferee is elected, and they may have changed during the wait.
-                    let Some(election_state) = self.core.election_state().await else {
+                    let Some(election_state) = self.election_state().await else {
                         break;
                     };
                     departed = self.on_step_down(step_down, &election_state).await.or(departed);
@@ -244,6 +215,16 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 () = tokio::time::sleep(remaining.unwrap_or(Duration::MAX).min(self.policy.leader_lease)) => {}
             }
         }
+    }
+
+    /// This member's state; `None` if Raft has stopped.
+    async fn election_state(&self) -> Option<ElectionState> {
+        let mut state = self.core.election_state().await?;
+        // A member with a slow disk waits longer before it campaigns. The transferee must not, or another voter would win.
+        if self.view.contacts().recent_transferee() == Some(state.own_id) {
+            state.sync_time = Duration::ZERO;
+        }
+        Some(state)
     }
 
     /// Handles a leader's announcement that it steps down. Returns the departed leader if this member must still wait
@@ -354,7 +335,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 () = tokio::time::sleep_until(next_pre_vote_at.min(deadline)) => {}
             }
             // A leader or another candidate may have reached openraft meanwhile, so decide each step on fresh state.
-            let Some(current) = self.core.election_state().await else {
+            let Some(current) = self.election_state().await else {
                 break;
             };
             // A slow disk extends the timeout. If it has recovered, do not keep waiting for a voter that is gone.
@@ -429,7 +410,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
         candidate: MemberId,
         request: PreVoteRequest,
     ) -> Option<PreVoteResponse> {
-        let election_state = self.core.election_state().await?;
+        let election_state = self.election_state().await?;
         let is_stepping_down = self.step_down.is_stepping_down();
         let granted =
             self.policy
@@ -450,205 +431,6 @@ impl<C: ElectionCore> ElectionDriver<C> {
     /// its own.
     pub(crate) fn outranks(&self, candidate: LeaderId) -> bool {
         *self.early_vote_round.vote() > Some(candidate)
-    }
-}
-
-/// Measures how many entries this member could commit as the leader.
-#[derive(Clone)]
-pub(crate) struct CommitProbe {
-    pub(crate) view: ClusterView,
-    pub(crate) peers: PeerClient,
-    pub(crate) durable_index: DurableIndex,
-}
-
-impl CommitProbe {
-    /// Sends dummy entries to all voters for this long, each after a majority has acknowledged the previous one.
-    /// Returns how many entries each member of a majority has acknowledged.
-    pub(crate) async fn run(&self, duration: Duration) -> u32 {
-        let mut acks = BTreeMap::new();
-        let committed = self.send_entries(duration, &mut acks).await;
-        // If packets are lost, the followers take turns in acknowledging entries, and each of them is slow.
-        let has_quorum = |count: &u32| {
-            let followers = acks
-                .iter()
-                .filter(|(_, acks)| *acks >= count)
-                .map(|(id, _)| *id);
-            self.view
-                .is_quorum(&followers.chain([self.view.own_id()]).collect())
-        };
-        (1..=committed).rfind(has_quorum).unwrap_or(0)
-    }
-
-    /// Returns the number of entries that some majority has acknowledged, and counts the responses of each follower.
-    async fn send_entries(&self, duration: Duration, acks: &mut BTreeMap<MemberId, u32>) -> u32 {
-        let end = Instant::now() + duration.min(MAX_PROBE_DURATION);
-        let (mut calls, mut in_flight) = (JoinSet::new(), BTreeSet::new());
-        let mut count = 0;
-        loop {
-            let next =
-                Instant::now() + MIN_PROBE_ENTRY_INTERVAL.max(self.durable_index.sync_time());
-            let mut acknowledged = BTreeSet::from([self.view.own_id()]);
-            while !self.view.is_quorum(&acknowledged) {
-                // Like openraft, send a follower one message at a time.
-                for (id, node) in self.view.other_voters() {
-                    if !acknowledged.contains(&id) && in_flight.insert(id) {
-                        let peers = self.peers.clone();
-                        calls.spawn(async move {
-                            let entry = ProbeEntryRequest(vec![0; PROBE_ENTRY_BYTES]);
-                            // The timeout is longer than the probe, whose end must not count as a failure of the peer.
-                            let response = peers.call(id, &node, entry, MAX_PROBE_DURATION).await;
-                            (id, response.is_ok().then_some(count))
-                        });
-                    }
-                }
-                match tokio::time::timeout_at(end, calls.join_next()).await {
-                    Ok(Some(Ok((id, responded)))) => {
-                        in_flight.remove(&id);
-                        *acks.entry(id).or_default() += u32::from(responded.is_some());
-                        if responded == Some(count) {
-                            acknowledged.insert(id);
-                        } else if responded.is_none() {
-                            // The peer does not respond, so avoid a busy loop.
-                            tokio::time::sleep(MIN_PROBE_ENTRY_INTERVAL).await;
-                        }
-                    }
-                    Ok(Some(Err(_))) => {}
-                    Ok(None) | Err(_) => return count,
-                }
-            }
-            tokio::time::sleep_until(next).await;
-            if Instant::now() >= end {
-                return count;
-            }
-            count += 1;
-        }
-    }
-
-    /// Acknowledges a probe entry after the time that an fsync would take.
-    pub(crate) async fn acknowledge(&self) {
-        tokio::time::sleep(self.durable_index.sync_time()).await;
-    }
-}
-
-/// Monitors the quorum and the write latency of this member while it leads.
-pub(crate) struct LeaderMonitor {
-    pub(crate) policy: ElectionPolicy,
-    pub(crate) view: ClusterView,
-    pub(crate) peers: PeerClient,
-    pub(crate) step_down: Arc<StepDownState>,
-    pub(crate) commit_probe: CommitProbe,
-    pub(crate) barrier: Arc<Barrier>,
-    pub(crate) reports: Arc<Reports>,
-    pub(crate) proposer: Arc<Proposer>,
-    pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
-}
-
-impl LeaderMonitor {
-    /// Runs until the member stops.
-    pub(crate) async fn run(self) {
-        let (view, step_down) = (&self.view, &self.step_down);
-        let mut check = LeaderCheck::new(Instant::now());
-        // While the cluster has no quorum, its leader may step down every few seconds.
-        let warnings = LogRateLimiter::default();
-        let mut last_well_connected = Instant::now();
-        loop {
-            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
-            // A leader with a low priority has stepped down recently, and no other voter could win.
-            let has_poor_links = view.is_leader()
-                && !step_down.has_low_priority()
-                && view.are_others_better_connected();
-            if !has_poor_links {
-                last_well_connected = Instant::now();
-            }
-            if !view.is_leader() || step_down.is_stepping_down() {
-                // The check starts over with each leadership, so that followers have time to get in contact.
-                check = LeaderCheck::new(Instant::now());
-                continue;
-            }
-            let reason = match check.next_action(self.policy, &self.state()) {
-                // Its old connections may still work, but none of them can be replaced. If one is already missing,
-                // requests are slow or fail, and waiting would only prolong the outage.
-                LeaderAction::KeepLeading | LeaderAction::ProbeCommits
-                    if has_poor_links
-                        && (last_well_connected.elapsed() > POOR_LINKS_TIMEOUT
-                            || check.has_been_slow()
-                            || self.is_any_check_failing()) =>
-                {
-                    step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
-                    "new connections fail between this member and a quorum".into()
-                }
-                LeaderAction::KeepLeading => continue,
-                LeaderAction::StepDown => {
-                    "no quorum is in contact with this member in both directions".into()
-                }
-                LeaderAction::ProbeCommits => {
-                    // If all members are slow, an election would only add an outage. So step down only for a voter that
-                    // is measurably faster.
-                    let Some(faster) = self.find_faster_voter().await.filter(|_| view.is_leader())
-                    else {
-                        continue;
-                    };
-                    step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
-                    format!("writes or reads are slow, and {faster} would be a faster leader")
-                }
-            };
-            let is_logged = warnings.allows(&format!("{} {reason}", view.term()));
-            if is_logged {
-                tracing::warn!(reason, "stepping down as leader");
-            }
-            // This member goes silent, so that the leases of its followers expire. It keeps its term, and resumes if
-            // nobody is elected, because it may be the only voter whose log can win.
-            if !self
-                .leadership_transfer
-                .step_down(self.policy.step_down_timeout())
-                .await
-                && is_logged
-            {
-                tracing::warn!("no other member has taken over: continuing as leader");
-            }
-            check = LeaderCheck::new(Instant::now());
-        }
-    }
-
-    fn is_any_check_failing(&self) -> bool {
-        let alarms = self.reports.all_alarms();
-        alarms.iter().any(RaisedAlarm::is_from_self_check)
-    }
-
-    fn state(&self) -> LeaderState {
-        let view = &self.view;
-        let jitter = |id| {
-            let recent = view.contacts().recent_round_trips(id, JITTER_PERIOD);
-            Some((id, *recent.iter().max()? - *recent.iter().min()?))
-        };
-        LeaderState {
-            own_id: view.own_id(),
-            voters: view.voter_sets(),
-            contacts: view.contacts().snapshot(),
-            slowest_write: self.proposer.slowest_write_time(),
-            has_slow_reads: self.barrier.is_slow(),
-            jitter: view.voters().into_iter().filter_map(jitter).collect(),
-        }
-    }
-
-    /// Finds a voter that could commit clearly more entries.
-    async fn find_faster_voter(&self) -> Option<String> {
-        let duration = self.policy.commit_probe_duration();
-        let mut probes = JoinSet::new();
-        for (id, node) in self.view.other_voters() {
-            let peers = self.peers.clone();
-            probes.spawn(async move {
-                let deadline = duration + PROBE_RESULT_TIMEOUT;
-                let count = peers
-                    .call(id, &node, CommitProbeRequest { duration }, deadline)
-                    .await;
-                (count.unwrap_or(0), node.name)
-            });
-        }
-        let own = self.commit_probe.run(duration).await;
-        let (best, name) = probes.join_all().await.into_iter().max()?;
-        tracing::debug!(own, best, name, "writes are slow: compared the members");
-        rules::should_step_down(own, best).then_some(name)
     }
 }
 

@@ -1,9 +1,9 @@
-//! Decides when a member campaigns, and when a leader steps down. PURE.
+//! Decides when a member campaigns. PURE.
 //!
-//! openraft 0.9 campaigns as soon as its election timer expires. This has three problems. A follower that was
+//! openraft 0.9 campaigns as soon as its election timer expires. This has two problems. A follower that was
 //! partitioned deposes a leader that all others follow. A cluster with slow disks never elects a leader, since openraft
-//! drops a vote response that takes longer than an election timeout. And a leader that sends heartbeats but cannot
-//! commit stays in office. So openraft's timer is off, and these rules start every election. **S** is the leader lease:
+//! drops a vote response that takes longer than an election timeout. So openraft's timer is off, and these rules start
+//! every election. [`fitness::leader`](crate::fitness::leader) decides when a leader steps down. **S** is the leader lease:
 //! the upper bound of `--election-timeout`.
 //!
 //! | situation | behaviour |
@@ -16,11 +16,8 @@
 //! | a quorum grants the pre-vote | the member first collects their votes (*early votes*), however long their disks take. Then it starts openraft's election, whose repeated requests no longer need the disk. Meanwhile it denies its own vote to a lower candidate |
 //! | a voter that grants the pre-vote has a higher term | the member starts the election immediately. The election fails, and raises the member's term |
 //! | there has never been a leader, or there is only one voter | S is zero |
-//! | a leader lacks a quorum of voters that *each* acknowledge its messages and send it requests | it steps down (check-quorum; thesis, 6.2), but only while a voter still hears from it. Otherwise it blocks no election |
-//! | new connections fail between the leader and a quorum, but work within a quorum of the other voters | it steps down after seven seconds, or as soon as its writes are slow or a self-check fails, and campaigns last for a minute: see [`ClusterView::are_others_better_connected`](crate::cluster_state::view::ClusterView::are_others_better_connected) |
-//! | writes or reads are slow at the leader, or it loses packets to a quorum, for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
 //! | a leader steps down | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it resumes and checks again, since it may have the longest log |
-//! | a leader transfers its leadership | the transferee campaigns first, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
+//! | a leader transfers its leadership | the transferee campaigns first, however slow its disk is, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
 //!
 //! The goal is liveness: if a majority of the voters run, have healthy disks and reach each other, one of them accepts
 //! writes within ten seconds, whatever happened before and whatever the other members do. That also requires a [sync
@@ -28,20 +25,17 @@
 //! [`must_withhold`](crate::consensus::network::must_withhold).
 //!
 //! Several simpler rules do not work. If voters granted pre-votes before S, openraft would still deny their votes. If a
-//! leader stepped down whenever its writes are slow, or in favour of the member with the best connection, a cluster in
-//! which all members are slow would never settle. If a leader only stopped its heartbeats, retried entries would keep its
-//! followers from campaigning. `raft/tests/simulation/scripts.rs` has the counterexamples to simpler versions of the
-//! other rules.
+//! leader only stopped its heartbeats, retried entries would keep its followers from campaigning.
+//! `raft/tests/simulation/scripts.rs` has the counterexamples to simpler versions of the other rules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use crate::cluster_state::view::is_majority;
-use crate::health::PEER_SILENCE_TIMEOUT;
-use crate::peer::contacts::{ContactSnapshot, LastContact};
+use crate::fitness::contact::{ContactSnapshot, request_timeout};
+use crate::fitness::quorum::is_quorum;
 use crate::types::{LeaderId, LogId, Vote};
 
 /// A voter must be without a leader for this many times the duration of an fsync before it grants a pre-vote. An
@@ -51,26 +45,6 @@ const MIN_TIMEOUT_IN_SYNCS: u32 = 4;
 /// The time from the end of the leader lease until the first member campaigns, if the leader is gone. The lease ends at
 /// slightly different moments at each voter.
 const LEASE_EXPIRY_MARGIN: Duration = Duration::from_millis(30);
-
-/// A voter that has acknowledged no message of its leader for this long does not count for check-quorum.
-const MIN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A leader whose writes were slow for this long starts a commit probe.
-const SLOW_WRITES_THRESHOLD: Duration = Duration::from_secs(2);
-
-/// A leader compares the round trips to each follower within this time, which spans twelve heartbeats. It is shorter than
-/// [`SLOW_WRITES_THRESHOLD`], so that one lost packet alone starts no commit probe.
-pub(crate) const JITTER_PERIOD: Duration = Duration::from_millis(1800);
-
-/// Pause between two commit probes.
-const COMMIT_PROBE_BACKOFF: Duration = Duration::from_secs(3);
-
-/// A voter that could commit no more entries than this in a probe is not worth an election, unless the leader could
-/// commit none.
-const MIN_PROBE_COMMITS: u32 = 4;
-
-/// For this long, a leader that has stepped down because of slow writes or broken links campaigns last.
-pub(crate) const LOW_PRIORITY_PERIOD: Duration = Duration::from_secs(60);
 
 /// A member's state at one moment. It must be read after all messages that openraft has queued. Otherwise, a busy
 /// member would miss that its leader is alive.
@@ -102,31 +76,6 @@ impl ElectionState {
     /// Whether this member and the leader are a quorum by themselves.
     pub(crate) fn is_quorum_with(&self, leader: MemberId) -> bool {
         is_quorum(&self.voters, |id| id == self.own_id || id == leader)
-    }
-}
-
-/// Whether the members that count are a majority of each set of voters.
-fn is_quorum(voters: &[BTreeSet<MemberId>], counts: impl Fn(MemberId) -> bool) -> bool {
-    voters.iter().all(|voters| {
-        let counted = voters.iter().filter(|id| counts(**id));
-        is_majority(counted.count(), voters.len())
-    })
-}
-
-impl ContactSnapshot {
-    /// Whether there was this kind of contact with a peer within the timeout.
-    fn is_recent(
-        &self,
-        peer: MemberId,
-        kind: fn(&LastContact) -> Option<Instant>,
-        timeout: Duration,
-    ) -> bool {
-        let last = self.peers.get(&peer).and_then(kind);
-        last.is_some_and(|last| self.is_within(last, timeout))
-    }
-
-    fn is_within(&self, since: Instant, timeout: Duration) -> bool {
-        self.now.saturating_duration_since(since) < timeout
     }
 }
 
@@ -192,29 +141,10 @@ impl ElectionPolicy {
         contacts: &ContactSnapshot,
         started: Instant,
     ) -> bool {
-        contacts.is_within(started, self.request_timeout())
+        contacts.is_within(started, request_timeout(self.leader_lease))
             || is_quorum(&state.voters, |id| {
-                id == state.own_id || self.has_recent_request(contacts, id)
+                id == state.own_id || contacts.has_called(id, self.leader_lease)
             })
-    }
-
-    /// Whether a peer sends requests to this member.
-    fn has_recent_request(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
-        contacts.is_recent(peer, |last| last.last_request, self.request_timeout())
-    }
-
-    /// Whether a peer acknowledges the messages of this leader.
-    fn has_recent_ack(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
-        contacts.is_recent(peer, |last| last.last_ack, self.ack_timeout())
-    }
-
-    /// Long enough for a heartbeat interval and a round trip, whatever they are configured to be.
-    fn ack_timeout(&self) -> Duration {
-        MIN_ACK_TIMEOUT.max(3 * self.leader_lease)
-    }
-
-    fn request_timeout(&self) -> Duration {
-        PEER_SILENCE_TIMEOUT.max(self.ack_timeout())
     }
 
     /// Whether a voter grants a pre-vote to a candidate with this log. A removed member cannot disrupt the cluster,
@@ -250,21 +180,6 @@ impl ElectionPolicy {
     pub(crate) fn campaign_timeout(&self, state: &ElectionState) -> Duration {
         (2 * self.leaderless_threshold(state)).max(Duration::from_secs(1))
     }
-
-    /// A write that takes longer is slow.
-    fn slow_write_threshold(&self) -> Duration {
-        self.leader_lease / 2
-    }
-
-    /// The duration of a commit probe, which is long enough for several round trips.
-    pub(crate) fn commit_probe_duration(&self) -> Duration {
-        self.leader_lease * 5 / 4
-    }
-
-    /// How long a leader that is stepping down waits for a successor.
-    pub(crate) fn step_down_timeout(&self) -> Duration {
-        (4 * self.leader_lease).max(Duration::from_secs(3))
-    }
 }
 
 /// When a member campaigns, compared with the other voters.
@@ -286,7 +201,7 @@ pub(crate) struct PriorityInputs {
     pub(crate) is_transferee: bool,
     /// Whether it is transferring its leadership, or stepping down.
     pub(crate) is_stepping_down: bool,
-    /// Whether it has stepped down because of slow writes or broken links within [`LOW_PRIORITY_PERIOD`].
+    /// Whether it has recently stepped down because of slow writes or broken links.
     pub(crate) has_low_priority: bool,
     /// Whether its disk and its memory have space, and its disk does not hang.
     pub(crate) accepts_writes: bool,
@@ -424,149 +339,6 @@ impl Campaign {
     }
 }
 
-/// What a leader knows at one moment.
-#[derive(Debug, Clone)]
-pub(crate) struct LeaderState {
-    pub(crate) own_id: MemberId,
-    /// The voters; two sets during a membership change.
-    pub(crate) voters: Vec<BTreeSet<MemberId>>,
-    pub(crate) contacts: ContactSnapshot,
-    /// The duration of the slowest write of the last second.
-    pub(crate) slowest_write: Duration,
-    /// Whether its barrier is slow or fails. Writes over HTTP wait for a barrier first, and are then never proposed.
-    pub(crate) has_slow_reads: bool,
-    /// For each follower, how much longer its slowest heartbeat within [`JITTER_PERIOD`] took than its fastest.
-    pub(crate) jitter: BTreeMap<MemberId, Duration>,
-}
-
-impl LeaderState {
-    fn is_slow(&self, policy: ElectionPolicy) -> bool {
-        let threshold = policy.slow_write_threshold();
-        // A leader that loses packets still commits fast, with whichever follower is not waiting for a retransmission.
-        // But a follower's writes depend on its own link, so they are slow.
-        let is_steady = |id| self.jitter.get(&id) < Some(&threshold);
-        self.has_slow_reads || self.slowest_write > threshold || !is_quorum(&self.voters, is_steady)
-    }
-}
-
-/// What a leader must do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LeaderAction {
-    KeepLeading,
-    /// Run a commit probe, and step down if [`should_step_down`] says so.
-    ProbeCommits,
-    /// Step down without a probe, because the leader has no quorum.
-    StepDown,
-}
-
-/// Decides whether a leader steps down. It is reset at the election, and after each failed attempt to step down.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LeaderCheck {
-    /// Since when the voters have had the chance to get in contact with this leader.
-    since: Instant,
-    slow_writes: SlowWriteTracker,
-    next_probe_at: Instant,
-}
-
-impl LeaderCheck {
-    pub(crate) fn new(now: Instant) -> LeaderCheck {
-        LeaderCheck {
-            since: now,
-            slow_writes: SlowWriteTracker::new(now),
-            next_probe_at: now,
-        }
-    }
-
-    /// Must be called several times a second.
-    pub(crate) fn next_action(
-        &mut self,
-        policy: ElectionPolicy,
-        state: &LeaderState,
-    ) -> LeaderAction {
-        if self.blocks_without_quorum(policy, state) {
-            return LeaderAction::StepDown;
-        }
-        let now = state.contacts.now;
-        let is_slow = state.is_slow(policy);
-        self.slow_writes.record(now, is_slow);
-        if is_slow && self.slow_writes.is_sustained() && now >= self.next_probe_at {
-            self.next_probe_at = now + policy.commit_probe_duration() + COMMIT_PROBE_BACKOFF;
-            return LeaderAction::ProbeCommits;
-        }
-        LeaderAction::KeepLeading
-    }
-
-    /// Whether the leader has been slow for long enough to start a commit probe.
-    pub(crate) fn has_been_slow(&self) -> bool {
-        self.slow_writes.is_sustained()
-    }
-
-    /// Whether this leader has no quorum, but keeps a voter from granting pre-votes to other candidates.
-    fn blocks_without_quorum(&mut self, policy: ElectionPolicy, state: &LeaderState) -> bool {
-        let contacts = &state.contacts;
-        let voters = state.voters.iter().flatten().copied();
-        let followers: Vec<MemberId> = voters
-            .filter(|id| policy.has_recent_ack(contacts, *id))
-            .collect();
-        if followers.is_empty() {
-            // The first follower that returns needs time to send a request.
-            self.since = contacts.now;
-        }
-        // An acknowledgement is dated by when its message was sent, which over a slow link is more than a lease ago. So
-        // use the time of the last response.
-        let is_responding =
-            |id: &MemberId| contacts.is_recent(*id, |last| last.last_response, policy.leader_lease);
-        let is_in_contact = |id| {
-            (followers.contains(&id) || contacts.is_within(self.since, policy.ack_timeout()))
-                && (policy.has_recent_request(contacts, id)
-                    || contacts.is_within(self.since, policy.request_timeout()))
-        };
-        followers.iter().any(is_responding)
-            && !is_quorum(&state.voters, |id| id == state.own_id || is_in_contact(id))
-    }
-}
-
-/// Decides whether a leader's writes are persistently slow. The slow time grows while writes are slow, and shrinks
-/// while they are not, because with packet loss some writes are fast by chance.
-#[derive(Debug, Clone, Copy)]
-struct SlowWriteTracker {
-    slow_time: Duration,
-    last_check: Instant,
-}
-
-impl SlowWriteTracker {
-    fn new(now: Instant) -> SlowWriteTracker {
-        SlowWriteTracker {
-            slow_time: Duration::ZERO,
-            last_check: now,
-        }
-    }
-
-    /// Checks the slowest write of the last second. Must be called several times a second.
-    fn record(&mut self, now: Instant, is_slow: bool) {
-        let elapsed = now.duration_since(self.last_check);
-        self.last_check = now;
-        self.slow_time = if is_slow {
-            (self.slow_time + elapsed).min(SLOW_WRITES_THRESHOLD)
-        } else {
-            self.slow_time.saturating_sub(elapsed)
-        };
-    }
-
-    /// Whether writes have been slow for so long that the leader starts a commit probe.
-    fn is_sustained(&self) -> bool {
-        self.slow_time >= SLOW_WRITES_THRESHOLD
-    }
-}
-
-/// Whether a leader steps down, given the number of entries that it and the best other voter could commit in a probe.
-pub(crate) fn should_step_down(own: u32, best: u32) -> bool {
-    match own {
-        0 => best > 1,
-        _ => best > MIN_PROBE_COMMITS && u64::from(best) * 2 > u64::from(own) * 3,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -683,101 +455,5 @@ mod tests {
             ..voter
         };
         assert!(!grants(&leader) && POLICY.grants_pre_vote(&leader, true, None));
-    }
-
-    /// After how many milliseconds leader 1 of three steps down, if it does within a minute. `ages` returns how many
-    /// milliseconds before a given time a peer last acknowledged a message, responded, and sent a request.
-    fn steps_down_after(
-        policy: ElectionPolicy,
-        ages: impl Fn(MemberId, u64) -> [u64; 3],
-    ) -> Option<u64> {
-        let elected = Instant::now();
-        let mut record = LeaderCheck::new(elected);
-        let at = |millis| elected + Duration::from_millis(millis);
-        (0..60_000).step_by(100).find(|now: &u64| {
-            let contact = |id| {
-                let [accepted, responded, vote_requests] =
-                    ages(id, *now).map(|age| now.checked_sub(age).map(at));
-                let contact = LastContact {
-                    last_ack: accepted,
-                    last_response: responded,
-                    last_request: vote_requests,
-                };
-                (id, contact)
-            };
-            let state = LeaderState {
-                own_id: 1,
-                voters: vec![(1..=3).collect()],
-                contacts: ContactSnapshot {
-                    now: at(*now),
-                    peers: [2, 3].map(contact).into(),
-                },
-                slowest_write: Duration::ZERO,
-                has_slow_reads: false,
-                jitter: BTreeMap::new(),
-            };
-            record.next_action(policy, &state) == LeaderAction::StepDown
-        })
-    }
-
-    const NEVER: u64 = u64::MAX;
-
-    #[test]
-    fn a_leader_needs_a_quorum_of_voters_that_are_each_in_contact_in_both_directions() {
-        for (second, third, expected) in [
-            ([0, 0, 0], [NEVER; 3], None),
-            ([0, 0, NEVER], [0, 0, NEVER], Some(3_000)),
-            ([0, 0, NEVER], [NEVER, NEVER, 0], Some(3_000)),
-            // Nobody hears from the leader, or only a member that is loading.
-            ([NEVER, NEVER, 0], [NEVER; 3], None),
-            ([NEVER, 0, 0], [NEVER; 3], None),
-            // The leader is heard over a link whose round trip exceeds the lease.
-            ([500, 0, NEVER], [NEVER; 3], Some(3_400)),
-        ] {
-            let ages = |id, _| if id == 2 { second } else { third };
-            assert_eq!(
-                steps_down_after(POLICY, ages),
-                expected,
-                "{second:?} {third:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_follower_that_returns_has_time_to_send_a_request() {
-        let returns = |_, now| match now {
-            ..20_000 => [NEVER; 3],
-            20_000..22_000 => [0, 0, NEVER],
-            _ => [0, 0, 0],
-        };
-        assert_eq!(steps_down_after(POLICY, returns), None);
-    }
-
-    /// The pauses are too short for an election.
-    #[test]
-    fn short_pauses_of_its_heartbeats_do_not_keep_a_leader_without_a_quorum() {
-        let pauses = |_, now: u64| {
-            let age = (now % 2_000).saturating_sub(1_400);
-            [age, age, NEVER]
-        };
-        assert_eq!(steps_down_after(POLICY, pauses), Some(3_000));
-    }
-
-    #[test]
-    fn longer_election_timeouts_allow_for_rarer_contact() {
-        let distant = ElectionPolicy {
-            leader_lease: Duration::from_secs(2),
-        };
-        assert_eq!(
-            steps_down_after(distant, |_, _| [4_000, 1_500, 4_000]),
-            None
-        );
-        assert_eq!(steps_down_after(distant, |_, _| [0, 0, NEVER]), Some(6_000));
-    }
-
-    #[test]
-    fn a_leader_steps_down_only_for_a_clearly_faster_voter() {
-        assert!(should_step_down(0, 2) && should_step_down(1, 5) && should_step_down(10, 16));
-        assert!(!should_step_down(0, 1) && !should_step_down(1, 4) && !should_step_down(10, 15));
     }
 }

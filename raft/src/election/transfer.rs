@@ -10,6 +10,7 @@
 
 mod transferee;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -21,11 +22,13 @@ use tokio::time::Instant;
 use crate::cluster_state::leader_contact::StepDownState;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::read_state::ReadState;
+use crate::fitness::Cluster;
+use crate::fitness::successor::CannotLead;
 use crate::peer::client::{PeerClient, RPC_TIMEOUT};
-use crate::peer::message::{DiskStateRequest, StepDownRequest};
+use crate::peer::message::StepDownRequest;
 use crate::types::{Raft, RaftMetrics};
 use crate::write::proposer::Proposer;
-use transferee::choose_transferee;
+pub(crate) use transferee::TransfereeSearch;
 
 /// How long to wait for the entry in flight. Until that entry is in the log, the transferee may seem to be up to date,
 /// but would not get this member's vote.
@@ -33,6 +36,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long the transferee has to receive the last entries.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The same for a leader that steps down anyway, whose slow writes are an outage already.
+const STEP_DOWN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The lower bound of the time for which a leader that steps down waits for a successor.
+const MIN_STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for the election, after the leader lease has expired.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,18 +67,24 @@ pub(crate) struct LeadershipTransfer {
     pub(crate) active_attempts: AtomicUsize,
 }
 
-/// The reason why a transfer failed. This member still leads.
+/// The reason why a transfer failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TransferError {
     /// No other voter can take over.
-    #[error("no other voter responds and can accept writes")]
+    #[error("no other voter works, accepts writes and reaches a quorum")]
     NoTransferee,
+    /// The named member cannot take over.
+    #[error("{0} cannot lead: {1}")]
+    Unfit(String, CannotLead),
     /// The transferee did not receive the last entries in time.
     #[error("{0} has not caught up")]
     Lagging(String),
     /// The transferee was not elected.
     #[error("{0} was not elected in time")]
     NotElected(String),
+    /// The named member has lost the election.
+    #[error("{0} was not elected, and {1} leads instead")]
+    OtherElected(String, String),
 }
 
 /// Resumes proposals and AppendEntries requests when the last guard is dropped.
@@ -92,57 +107,99 @@ impl Drop for TransferGuard<'_> {
 }
 
 impl LeadershipTransfer {
-    /// Transfers leadership to this follower, or to the [best one](transferee). Returns when another member leads.
-    pub(crate) async fn transfer(&self, to: Option<MemberId>) -> Result<MemberId, TransferError> {
-        let transferee = match to {
-            Some(named) => named,
-            None => self
-                .select_transferee()
-                .await
-                .ok_or(TransferError::NoTransferee)?,
+    /// Begins a search for the next leader. Without a measurement, the members that call this one count as working: a
+    /// leader that is stopping or ill cannot wait for a commit, and may be the cause of missing acknowledgements.
+    pub(crate) fn search(&self) -> TransfereeSearch {
+        let (view, contacts) = (&self.view, self.view.contacts().snapshot());
+        let is_calling =
+            |id: &MemberId| *id == view.own_id() || contacts.has_called(*id, self.leader_lease);
+        TransfereeSearch {
+            view: view.clone(),
+            peers: self.peers.clone(),
+            cluster: Cluster {
+                voter_sets: view.voter_sets(),
+                working: view.nodes().into_keys().filter(is_calling).collect(),
+                broken_links: view.broken_links(),
+            },
+            lags: self.lags(),
+            rpc_timeout: self.rpc_timeout(),
+        }
+    }
+
+    /// Transfers leadership to the named member, or else to the best one. Returns when another member leads.
+    pub(crate) async fn transfer(
+        &self,
+        search: TransfereeSearch,
+        named: Option<MemberId>,
+    ) -> Result<MemberId, TransferError> {
+        let Some(named) = named else {
+            let best = search.choose().await.ok_or(TransferError::NoTransferee)?;
+            return self.transfer_to(best).await;
         };
-        let node = self
-            .view
-            .node(transferee)
-            .ok_or(TransferError::NoTransferee)?;
+        // Nothing has paused yet, so a refusal costs nothing.
+        let unfit = |reason| TransferError::Unfit(self.view.name(named), reason);
+        search.check(named).await.map_err(unfit)?;
+        match self.transfer_to(named).await? {
+            leader if leader == named => Ok(named),
+            other => Err(TransferError::OtherElected(
+                self.view.name(named),
+                self.view.name(other),
+            )),
+        }
+    }
+
+    /// Returns the new leader, which is usually the transferee.
+    async fn transfer_to(&self, transferee: MemberId) -> Result<MemberId, TransferError> {
+        let name = self.view.name(transferee);
         self.wait_for_lease().await;
         // The guard also resumes if the caller is cancelled.
         let _guard = TransferGuard::new(self);
-        // An entry that is not decided by then waits for a disk. It is in the log, and `lag` counts it.
+        // An entry that is not decided by then waits for a disk. It is in the log, and `lags` counts it.
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.proposer.pause_and_drain()).await;
-        self.transfer_to(transferee, node.name).await
+        if !self.catches_up(transferee, CATCH_UP_TIMEOUT).await {
+            return Err(TransferError::Lagging(name));
+        }
+        tracing::info!(heir = name, "transferring leadership");
+        if self
+            .is_replaced(Some(transferee), self.leader_lease + ELECTION_TIMEOUT)
+            .await
+        {
+            Ok(self.view.leader().unwrap_or(transferee))
+        } else {
+            Err(TransferError::NotElected(name))
+        }
     }
 
-    async fn transfer_to(
-        &self,
-        transferee: MemberId,
-        name: String,
-    ) -> Result<MemberId, TransferError> {
-        let started_at = Instant::now();
-        while self.lag(transferee) != Some(0) {
-            if started_at.elapsed() > CATCH_UP_TIMEOUT {
-                return Err(TransferError::Lagging(name));
+    /// Steps down, whether or not a successor is ready. Returns whether another member leads in time.
+    pub(crate) async fn step_down(&self, mut successor: Option<MemberId>) -> bool {
+        let _guard = TransferGuard::new(self);
+        self.proposer.pause();
+        // A successor that lacks entries would not get this member's vote, and the others would wait for it in vain.
+        if let Some(id) = successor
+            && !self.catches_up(id, STEP_DOWN_CATCH_UP_TIMEOUT).await
+        {
+            successor = None;
+        }
+        self.is_replaced(successor, MIN_STEP_DOWN_TIMEOUT.max(4 * self.leader_lease))
+            .await
+    }
+
+    /// Whether a member has the whole log within the timeout.
+    async fn catches_up(&self, id: MemberId, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        while self.lags().get(&id) != Some(&0) {
+            if Instant::now() > deadline {
+                return false;
             }
             tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
-        tracing::info!(heir = name, "transferring leadership");
-        self.view.contacts().record_transfer(transferee);
-        self.step_down.begin();
-        self.broadcast_step_down(Some(transferee)).await;
-        let elected = self.view.wait_for_other_leader(Some(self.view.own_id()));
-        let timeout = self.leader_lease + ELECTION_TIMEOUT;
-        match tokio::time::timeout(timeout, elected).await {
-            Ok(()) => Ok(self.view.leader().unwrap_or(transferee)),
-            Err(_) => Err(TransferError::NotElected(name)),
-        }
+        true
     }
 
-    /// Steps down without a transferee. Returns whether another member leads within the timeout.
-    pub(crate) async fn step_down(&self, timeout: Duration) -> bool {
-        let _guard = TransferGuard::new(self);
-        self.proposer.pause();
-        self.step_down.begin();
-        self.broadcast_step_down(None).await;
+    /// Goes silent, so that the leases of the followers expire, and returns whether another member leads within the
+    /// timeout. This member keeps its term and resumes otherwise, because it may be the only voter whose log can win.
+    async fn is_replaced(&self, transferee: Option<MemberId>, timeout: Duration) -> bool {
+        self.announce_step_down(transferee).await;
         let replaced = self.view.wait_for_other_leader(Some(self.view.own_id()));
         tokio::time::timeout(timeout, replaced).await.is_ok()
     }
@@ -160,25 +217,28 @@ impl LeadershipTransfer {
         self.view.rpc_timeout().min(RPC_TIMEOUT)
     }
 
-    async fn select_transferee(&self) -> Option<MemberId> {
-        choose_transferee(&self.view, &self.peers, self.rpc_timeout(), |id| {
-            self.lag(id)
-        })
-        .await
+    /// The number of entries that each member lacks, if this leader has reached it.
+    pub(crate) fn lags(&self) -> BTreeMap<MemberId, u64> {
+        self.lags_up_to(u64::MAX)
     }
 
-    /// The number of entries a member lacks; `None` if it was never reached, or this member does
-    /// not lead.
-    pub(crate) fn lag(&self, id: MemberId) -> Option<u64> {
+    /// Like [`lags`](Self::lags), but ignores the entries after this index.
+    pub(crate) fn lags_up_to(&self, index: u64) -> BTreeMap<MemberId, u64> {
         let metrics = self.raft.metrics();
         let metrics: &RaftMetrics = &metrics.borrow();
-        let matched = metrics.replication.as_ref()?.get(&id).copied().flatten()?;
-        let last = metrics.last_log_index.unwrap_or(0);
-        Some(last.saturating_sub(matched.index))
+        let last = metrics.last_log_index.unwrap_or(0).min(index);
+        let followers = metrics.replication.iter().flatten();
+        let lags = followers
+            .filter_map(|(id, matched)| Some((*id, last.saturating_sub(matched.as_ref()?.index))));
+        lags.chain([(self.view.own_id(), 0)]).collect()
     }
 
-    /// Announces to all members that this leader is stepping down.
-    async fn broadcast_step_down(&self, transferee: Option<MemberId>) {
+    /// Stops sending entries, and tells all members so.
+    async fn announce_step_down(&self, transferee: Option<MemberId>) {
+        if let Some(transferee) = transferee {
+            self.view.contacts().record_transfer(transferee);
+        }
+        self.step_down.begin();
         let (mut calls, rpc_timeout) = (JoinSet::new(), self.rpc_timeout());
         for (id, node) in self.view.nodes() {
             if id == self.view.own_id() {
@@ -199,31 +259,26 @@ impl LeadershipTransfer {
 /// Transfers leadership to a voter that is not shutting down, if there is one.
 pub(crate) async fn transfer_before_shutdown(transfer: &LeadershipTransfer) {
     loop {
-        let Some(transferee) = transfer.select_transferee().await else {
+        let search = transfer.search();
+        let Some(transferee) = search.choose().await else {
             tracing::info!("no other voter can take over the leadership");
             break;
         };
+        let became_unavailable = async {
+            while !matches!(
+                search.check(transferee).await,
+                Err(CannotLead::Unavailable(_))
+            ) {
+                tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
+            }
+        };
         let result = tokio::select! {
-            result = transfer.transfer(Some(transferee)) => result,
-            () = wait_until_unavailable(transfer, transferee) => continue,
+            result = transfer.transfer_to(transferee) => result,
+            () = became_unavailable => continue,
         };
         let Err(transfer_error) = result else { return };
         tracing::info!(stayed = %transfer_error, "could not transfer leadership before stopping");
         break;
     }
-    transfer.step_down.begin();
-    transfer.broadcast_step_down(None).await;
-}
-
-/// Resolves when a member is shutting down, or does not respond.
-async fn wait_until_unavailable(transfer: &LeadershipTransfer, transferee: MemberId) {
-    while let Some(node) = transfer.view.node(transferee)
-        && transfer
-            .peers
-            .call(transferee, &node, DiskStateRequest, transfer.rpc_timeout())
-            .await
-            .is_ok()
-    {
-        tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
-    }
+    transfer.announce_step_down(None).await;
 }

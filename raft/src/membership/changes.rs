@@ -1,6 +1,7 @@
 //! Changes the membership at the request of members and operators. The leader makes one change at a time, through joint
 //! consensus (thesis, 4.3).
 
+mod guard;
 mod interrupted;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,24 +14,21 @@ use openraft::raft::ClientWriteResponse;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
 use tokio::time::error::Elapsed;
 
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::election::transfer::LeadershipTransfer;
-use crate::membership::quorum_check::{self, MembershipStep, ProbedMember, UnsafeChange};
+use crate::fitness::Replication;
+use crate::health::human_duration;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient, RPC_TIMEOUT};
 use crate::peer::message::{
-    Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult, StateHashRequest,
+    Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult,
 };
 use crate::read::barrier::ReadIndexClient;
 use crate::types::{PeerNode, Raft, TypeConfig};
 use crate::write::proposer::Proposer;
-
-/// A learner that lags by at most this many entries may become a voter.
-const MAX_PROMOTION_LAG_ENTRIES: u64 = 100;
 
 /// Timeout for one membership change. The requester then retries.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +47,7 @@ pub(crate) struct MembershipCoordinator {
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
     pub(crate) read_index_client: Arc<ReadIndexClient>,
-    pub(crate) change_lock: Mutex<()>,
+    pub(crate) change_lock: Arc<Mutex<()>>,
     /// Whether this member listens for connections from other members.
     pub(crate) is_listening: bool,
 }
@@ -181,38 +179,30 @@ impl MembershipCoordinator {
 
     /// Makes a learner that has caught up a voter, replacing these members.
     async fn make_voter(&self, id: MemberId, replaced: &BTreeSet<MemberId>) -> RpcResult<()> {
-        let lag = self
-            .leadership_transfer
-            .lag(id)
-            .filter(|lag| *lag <= MAX_PROMOTION_LAG_ENTRIES);
-        if lag.is_none() {
+        // A measurement costs a log entry, which is wasted on a learner that is still far behind.
+        let keeps_up = |member: &ReplicationProgress| {
+            member.id == id && member.replication() == Replication::KeepsUp
+        };
+        if !self.progress()?.iter().any(keeps_up) {
             return Err(RemoteError::Rejected("it has not caught up yet".into()));
         }
         // The replacement cannot be undone, and the learner may have taken long to catch up. So the evidence with which
         // it was admitted is collected again.
-        if !self.read_index_client.confirm_leadership().await {
-            return Err(RemoteError::NotLeader);
-        }
         let mut leaving = self.view.nodes();
         leaving.retain(|id, _| replaced.contains(id));
         self.check_instances_are_gone(leaving.values().collect())
             .await?;
-        let steps = match replaced.first() {
-            None => vec![None],
-            Some(_) => replaced.iter().copied().map(Some).collect(),
-        };
-        let probed = self.probe_members(&self.view.nodes()).await;
-        for replaces in steps {
-            let step = MembershipStep::Promote {
-                learner: id,
-                replaces,
-            };
-            quorum_check::check(&probed, step, true)
-                .map_err(|unsafe_change| RemoteError::Rejected(unsafe_change.to_string()))?;
-        }
-        let mut voters = self.view.voters();
+        let mut voters = &self.view.voters() - replaced;
         voters.insert(id);
-        voters.retain(|voter| !replaced.contains(voter));
+        let cluster = self.measure().await?.cluster;
+        if !cluster.working.contains(&id) {
+            let timeout = human_duration(self.view.store_timeout());
+            return Err(RemoteError::Rejected(format!(
+                "it has not stored a new log entry within {timeout}"
+            )));
+        }
+        self.check_change(&cluster, &voters)
+            .map_err(|harm| RemoteError::Rejected(format!("with this member, {harm}")))?;
         self.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
         let mut to_remove: BTreeSet<MemberId> = self.view.nodes().into_keys().collect();
         to_remove.retain(|id| replaced.contains(id));
@@ -284,22 +274,20 @@ impl MembershipCoordinator {
         if !self.view.is_leader() {
             return Err(RemoteError::NotLeader);
         }
+        let lags = self.leadership_transfer.lags();
+        // An acknowledgement from an earlier leadership says nothing about the time since then.
+        let elected_at = self.leadership_transfer.read_state.vote_changed_at();
+        let since_last_ack = |id| {
+            if id == self.view.own_id() {
+                return Some(Duration::ZERO);
+            }
+            let last_ack = self.view.contacts().last(id).last_ack?;
+            (Some(last_ack) >= elected_at).then(|| last_ack.elapsed())
+        };
         let progress = self.view.nodes().into_keys().map(|id| ReplicationProgress {
             id,
-            lag: if id == self.view.own_id() {
-                Some(0)
-            } else {
-                self.leadership_transfer.lag(id)
-            },
-            since_last_ack: if id == self.view.own_id() {
-                Some(Duration::ZERO)
-            } else {
-                self.view
-                    .contacts()
-                    .last(id)
-                    .last_ack
-                    .map(|at| at.elapsed())
-            },
+            lag: lags.get(&id).copied(),
+            since_last_ack: since_last_ack(id),
         });
         Ok(progress.collect())
     }
@@ -406,10 +394,25 @@ impl MembershipCoordinator {
             let name = node.name;
             return Ok(AffectedMember { id, name });
         }
-        let probed = self.probe_members(&members).await;
-        quorum_check::check(&probed, MembershipStep::Remove(id), force).map_err(to_remote_error)?;
+        let (name, mut voters) = (&node.name, self.view.voters());
+        let is_voter = voters.remove(&id);
+        if voters.is_empty() {
+            return Err(RemoteError::Rejected(format!(
+                "{name} is the only voter: to shut the cluster down, stop it"
+            )));
+        }
+        let mut search = self.leadership_transfer.search();
+        if is_voter && !force {
+            search = self.measure().await?;
+            self.check_change(&search.cluster, &voters)
+                .map_err(|harm| {
+                    RemoteError::Rejected(format!(
+                        "without {name}, {harm}, or repeat the command with --force"
+                    ))
+                })?;
+        }
         if id == self.view.own_id() {
-            let transfer_error = self.leadership_transfer.transfer(None).await.err();
+            let transfer_error = self.leadership_transfer.transfer(search, None).await.err();
             // The next leader will remove this member.
             return Err(
                 transfer_error.map_or(RemoteError::NotLeader, |transfer_error| {
@@ -443,51 +446,20 @@ impl MembershipCoordinator {
     async fn transfer_leadership(&self, to: Option<&str>) -> RpcResult<AffectedMember> {
         let members = self.view.nodes();
         let to = to.map(|member| find_member(&members, member)).transpose()?;
-        if let Some((id, node)) = &to {
-            let name = node.name.clone();
-            if *id == self.view.own_id() {
-                return Ok(AffectedMember { id: *id, name });
-            }
-            if !self.view.voters().contains(id) {
-                return Err(RemoteError::Rejected(format!("{name} does not vote yet")));
-            }
+        if let Some((id, PeerNode { name, .. })) = to.clone()
+            && id == self.view.own_id()
+        {
+            return Ok(AffectedMember { id, name });
         }
+        let search = self.measure().await?;
         let result = self
             .leadership_transfer
-            .transfer(to.map(|(id, _)| id))
-            .await;
-        let id =
-            result.map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()))?;
-        let name = members.get(&id).map(|node| node.name.clone());
-        Ok(AffectedMember {
-            id,
-            name: name.unwrap_or_default(),
-        })
-    }
-
-    /// Finds out which members take part in the cluster now. A process that only responds at a member's address may be
-    /// loading, or may have been restored from an older copy.
-    async fn probe_members(&self, members: &Members) -> Vec<ProbedMember> {
-        let voters = self.view.voters();
-        let mut probes = JoinSet::new();
-        for (id, node) in members.clone() {
-            let peers = self.peers.clone();
-            let (is_self, voter) = (id == self.view.own_id(), voters.contains(&id));
-            probes.spawn(async move {
-                let ping = || peers.call(id, &node, StateHashRequest, CONNECT_AND_RPC_TIMEOUT);
-                let is_reachable = is_self || ping().await.is_ok();
-                let name = node.name;
-                ProbedMember {
-                    id,
-                    name,
-                    is_voter: voter,
-                    is_reachable,
-                }
-            });
-        }
-        let mut probed = probes.join_all().await;
-        probed.sort_by_key(|member| member.id);
-        probed
+            .transfer(search, to.map(|(id, _)| id));
+        let id = result
+            .await
+            .map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()))?;
+        let name = self.view.name(id);
+        Ok(AffectedMember { id, name })
     }
 }
 
@@ -560,13 +532,6 @@ pub(super) fn find_member(members: &Members, name_or_id: &str) -> RpcResult<(Mem
             existing.join(", ")
         ))
     })
-}
-
-fn to_remote_error(unsafe_change: UnsafeChange) -> RemoteError {
-    match unsafe_change {
-        UnsafeChange::UnknownMember(_) => RemoteError::UnknownMember(unsafe_change.to_string()),
-        _ => RemoteError::Rejected(unsafe_change.to_string()),
-    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::cluster_state::view::ClusterView;
 use crate::membership::changes::MembershipCoordinator;
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
 use crate::peer::identity::handshake::ConnectionRefusal;
-use crate::peer::message::{Hello, PromoteRequest};
+use crate::peer::message::{Hello, PromoteRequest, RemoteError};
 use crate::types::PeerNode;
 
 pub(crate) use initial_cluster::warn_if_initial_cluster_differs;
@@ -21,6 +21,9 @@ pub(crate) use removal::monitor_removal;
 
 /// Interval between requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// While the leader refuses the promotion, the interval doubles up to this, because each attempt may cost a log entry.
+const MAX_REFUSAL_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Interval between checks whether this member is still a voter.
 const VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -57,23 +60,31 @@ impl VoterReconciler {
 
     /// Asks the leader to record this member's address and to promote it, until both are done.
     async fn reconcile(&self) {
-        let mut last_logged = tokio::time::Instant::now();
+        let (mut last_logged, mut pause) = (tokio::time::Instant::now(), RETRY_INTERVAL);
         while !self.is_reconciled() {
-            if let Err(error) = self.request_promotion().await
+            let result = self.request_promotion().await;
+            let is_refused = matches!(result, Err(CallError::Remote(RemoteError::Rejected(_))));
+            if let Err(error) = result
                 && last_logged.elapsed() > WAITING_LOG_INTERVAL
             {
                 last_logged = tokio::time::Instant::now();
-                tracing::info!(error, "waiting to be admitted as a voter");
+                tracing::info!(%error, "waiting to be admitted as a voter");
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(if is_refused { pause } else { RETRY_INTERVAL }).await;
+            if is_refused {
+                pause = MAX_REFUSAL_BACKOFF.min(2 * pause);
+            }
         }
     }
 
-    async fn request_promotion(&self) -> Result<(), String> {
+    async fn request_promotion(&self) -> Result<(), CallError> {
         let request = self.request.clone();
         if self.view.is_leader() {
-            let result = self.membership.promote(request).await;
-            return result.map_err(|remote_error| remote_error.to_string());
+            return self
+                .membership
+                .promote(request)
+                .await
+                .map_err(CallError::Remote);
         }
         let leader = match self.view.remote_leader() {
             Some(leader) => Some(leader),
@@ -81,13 +92,13 @@ impl VoterReconciler {
         };
         let Some((leader, node)) = leader else {
             self.broadcast_address().await;
-            return Err("no leader is known".into());
+            return Err(CallError::NoResponse("no leader is known".into()));
         };
         let result = self
             .peers
             .call(leader, &node, request.clone(), PROMOTE_TIMEOUT)
             .await;
-        let result = match result {
+        match result {
             // Until the leader has recorded this member's new address, it treats it as unknown.
             Err(
                 CallError::ConnectionRefused
@@ -103,8 +114,7 @@ impl VoterReconciler {
                     .await
             }
             result => result,
-        };
-        result.map_err(|error| error.to_string())
+        }
     }
 
     /// Reports this member's address to all other members. Without a leader, the address cannot be recorded in the log,

@@ -16,16 +16,13 @@ use tokio::time::Instant;
 use crate::cluster_state::leader_contact::LeaderContact;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::health::PEER_SILENCE_TIMEOUT;
+use crate::fitness::{MAX_QUORUM_AGE, PEER_SILENCE_TIMEOUT};
 use crate::monitor::failure_detector::{FailureDetector, ObservedMember};
 use crate::peer::client::{PeerClient, RPC_TIMEOUT};
 use crate::peer::contacts::Contacts;
 use crate::peer::message::KeepAliveRequest;
 use crate::read::clock::{ClusterClock, millis};
 use crate::write::proposer::Proposer;
-
-/// A leader without a quorum for this long records no absences: it may itself be cut off.
-const MAX_QUORUM_AGE: Duration = Duration::from_secs(1);
 
 /// Interval between keep-alives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);

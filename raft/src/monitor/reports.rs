@@ -104,11 +104,10 @@ impl Reports {
         }
     }
 
-    /// The progress of all members, as the leader has reported it in the last seconds.
-    pub(crate) fn progress(&self) -> Option<Vec<ReplicationProgress>> {
+    /// The progress of all members as the leader has reported it in the last seconds, and the time of that report.
+    pub(crate) fn progress(&self) -> Option<(Instant, Vec<ReplicationProgress>)> {
         let last = self.leader_progress.lock().clone();
         last.filter(|(at, _)| at.elapsed() < PEER_SILENCE_TIMEOUT)
-            .map(|(_, progress)| progress)
     }
 
     /// Records the progress that the leader has just reported.
@@ -697,7 +696,7 @@ mod tests {
                 collector.collect().await;
                 assert_eq!(reports.all_alarms().len(), expected, "answer {response}");
             }
-            assert_eq!(reports.progress(), Some(PROGRESS.into()));
+            assert_eq!(reports.progress().unwrap().1, PROGRESS);
             tokio::time::sleep(PEER_SILENCE_TIMEOUT).await;
             assert_eq!(reports.progress(), None, "the leader no longer reports it");
             resource_limits.set_leader_low_on_space(true);

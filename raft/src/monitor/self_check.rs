@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::wal::RaftLog;
 use tokio::time::Instant;
 
@@ -19,6 +18,7 @@ use crate::peer::client::PeerClient;
 use crate::peer::message::ProbeEntryRequest;
 use crate::read::barrier::Barrier;
 use crate::write::batcher::Batcher;
+use crate::write::resource_limits::{ResourceLimits, SpaceLevel};
 
 /// Interval between checks that succeed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -77,11 +77,6 @@ impl Failures {
     }
 }
 
-/// The leader to which a series of failures belongs. The series ends when the result changes.
-fn recent_leader(view: &ClusterView) -> Option<MemberId> {
-    view.leader_confirmed_within(MAX_LEADER_SILENCE)
-}
-
 /// Checks one member.
 pub(crate) struct SelfCheck {
     pub(crate) view: ClusterView,
@@ -90,6 +85,7 @@ pub(crate) struct SelfCheck {
     pub(crate) barrier: Arc<Barrier>,
     pub(crate) batcher: Arc<Batcher>,
     pub(crate) wal: RaftLog,
+    pub(crate) resource_limits: Arc<ResourceLimits>,
     pub(crate) reports: Arc<Reports>,
 }
 
@@ -98,14 +94,20 @@ impl SelfCheck {
     pub(crate) async fn run(self) {
         let (mut failures, mut previous_leader, mut committed_events) = (None, None, 0);
         loop {
-            // The lack of a leader, and a learner that catches up, are reported as problems of their own.
             let is_voter = self.view.voters().contains(&self.view.own_id());
-            let leader = recent_leader(&self.view).filter(|_| is_voter);
+            let leader = self.view.leader_confirmed_within(MAX_LEADER_SILENCE);
             if std::mem::replace(&mut previous_leader, leader) != leader {
                 failures = None;
             }
-            if is_voter && self.view.confirmed_leader().is_some() {
-                failures = Failures::update(failures, self.check(&mut committed_events).await);
+            // The lack of a leader, and a learner that catches up, are reported as problems of their own. But a learner's
+            // disk may be the reason why it is not promoted.
+            if self.view.confirmed_leader().is_some() {
+                let result = if is_voter {
+                    self.check(&mut committed_events).await
+                } else {
+                    self.check_disk()
+                };
+                failures = Failures::update(failures, result);
             }
             let alarm = failures.as_ref().and_then(Failures::alarm);
             self.reports.set_alarm(AlarmSource::SelfCheck, alarm);
@@ -128,19 +130,7 @@ impl SelfCheck {
                 human_duration(timeout)
             )));
         }
-        // The probe runs in the background, so later checks see its outcome.
-        if let Some(error) = self.wal.probe_disk() {
-            return Err(Alarm::WritesFail(error));
-        }
-        let running = self.wal.current_sync_elapsed().unwrap_or_default();
-        let sync_time = self.wal.estimated_sync_time().max(running);
-        if sync_time > timeout {
-            let reason = format!(
-                "its disk takes at least {} to sync",
-                human_duration(sync_time)
-            );
-            return Err(Alarm::WritesFail(reason));
-        }
+        self.check_disk()?;
         self.check_distance()?;
         // A real write is the better proof, and may be using the only connection.
         let (_, committed) = self.batcher.event_counts();
@@ -152,6 +142,29 @@ impl SelfCheck {
             sent.await.map_err(|error| {
                 Alarm::WritesFail(format!("it cannot send them to {}: {error}", leader.name))
             })?;
+        }
+        Ok(())
+    }
+
+    /// Checks that this member could store an entry in time.
+    fn check_disk(&self) -> Result<(), Alarm> {
+        if self.resource_limits.level() == SpaceLevel::Exhausted {
+            return Err(Alarm::WritesFail(
+                "its disk is full, so it stores no log entries".into(),
+            ));
+        }
+        // The probe runs in the background, so later checks see its outcome.
+        if let Some(error) = self.wal.probe_disk() {
+            return Err(Alarm::WritesFail(error));
+        }
+        let running = self.wal.current_sync_elapsed().unwrap_or_default();
+        let sync_time = self.wal.estimated_sync_time().max(running);
+        if sync_time > self.view.store_timeout() {
+            let reason = format!(
+                "its disk takes at least {} to sync",
+                human_duration(sync_time)
+            );
+            return Err(Alarm::WritesFail(reason));
         }
         Ok(())
     }
@@ -180,7 +193,7 @@ impl SelfCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixtures::{FakeMetrics, run};
+    use crate::tests::fixtures::run;
 
     /// Whether the alarm is raised after these results, which are one second apart.
     async fn raises_alarm(results: &str) -> bool {
@@ -205,19 +218,6 @@ mod tests {
             for results in ["---", "-++-", "-+++-+++-", "----+++"] {
                 assert!(!raises_alarm(results).await, "{results}");
             }
-        });
-    }
-
-    #[test]
-    fn a_series_of_failures_outlasts_only_a_short_silence_of_the_leader() {
-        run(async {
-            let view = FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view();
-            view.contacts().record_leader_contact();
-            tokio::time::sleep(Duration::from_secs(5)).await;
-            assert_eq!(view.confirmed_leader(), None);
-            assert_eq!(recent_leader(&view), Some(2));
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            assert_eq!(recent_leader(&view), None);
         });
     }
 }

@@ -344,17 +344,24 @@ impl NodeHandle {
         let progress = tokio::time::timeout(timeout, request).await.ok().flatten();
         // A distant or busy leader may not respond in time, so fall back to its last report. That must not be older
         // than what an earlier probe has seen.
-        if let Some(progress) = &progress {
-            self.node.reports.record_progress(progress.clone());
+        if let Some(progress) = progress {
+            self.node.reports.record_progress(progress);
         }
-        let progress = progress.or_else(|| self.node.reports.progress());
         let status = self.status();
-        let progress = progress.filter(|_| status.leader.is_some());
-        let has_progress = progress.is_some();
+        let report = self
+            .node
+            .reports
+            .progress()
+            .filter(|_| status.leader.is_some());
         let transferee = self.node.view.contacts().recent_transferee();
+        let is_handing_over = transferee.is_some()
+            || report
+                .as_ref()
+                .is_some_and(|(at, progress)| self.node.is_leader_new(progress, *at));
+        let progress = report.map(|(_, progress)| progress);
+        let has_progress = progress.is_some();
         let failure_tolerance = match status.leader {
-            // The new leader has not heard from all members yet.
-            _ if transferee.is_some() => None,
+            _ if is_handing_over => None,
             Some(_) => progress
                 .as_deref()
                 .map(|progress| self.node.failure_tolerance(progress)),
@@ -366,12 +373,9 @@ impl NodeHandle {
             .map(|progress_entry| (progress_entry.id, progress_entry))
             .collect();
         let contacts = self.node.peers.contacts();
-        let is_reachable = |id| {
-            let contact = contacts.get(id);
-            id == status.id
-                || contact.is_some_and(|contact| {
-                    contact.last.last_response.is_some() && contact.consecutive_failures == 0
-                })
+        let since_last_response = |id| {
+            let own = (id == status.id).then_some(Duration::ZERO);
+            own.or_else(|| contacts.since_last_response(id))
         };
         let members: Vec<MemberHealth> = status
             .members
@@ -382,7 +386,7 @@ impl NodeHandle {
                     id: member.id,
                     name: member.name,
                     address: member.peer_address,
-                    is_reachable: is_reachable(member.id),
+                    since_last_response: since_last_response(member.id),
                     refusal: contacts.get(member.id).and_then(|contact| contact.refusal),
                     role: Role::from_flags(member.has_joined, member.is_voter),
                     lag: known.and_then(|known| known.lag),
@@ -395,7 +399,7 @@ impl NodeHandle {
         Health {
             id: status.id,
             leader: status.leader.or(transferee),
-            is_handing_over: transferee.is_some(),
+            is_handing_over,
             has_progress,
             failure_tolerance,
             voter_change: self.voter_change(),

@@ -13,14 +13,14 @@ use crate::consensus::store_monitor::compaction::Compaction;
 use crate::consensus::store_monitor::monitor_store;
 use crate::consensus::store_monitor::repair::Repair;
 use crate::consensus::store_monitor::scrub::Scrubber;
-use crate::election::campaign::LeaderMonitor;
+use crate::election::leader_monitor::LeaderMonitor;
 use crate::election::transfer::transfer_before_shutdown;
 use crate::environment::Environment;
 use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::maintenance::expiry::{
     ExpiryTask, RetentionTask, slew_to_wall_clock, sweep_periodically,
 };
-use crate::maintenance::low_disk::LowDiskMonitor;
+use crate::maintenance::low_disk::poll_leader_disk;
 use crate::membership::reconciler::{
     VoterReconciler, monitor_removal, warn_if_initial_cluster_differs,
 };
@@ -181,6 +181,7 @@ impl Node {
             barrier: self.barrier.clone(),
             batcher: self.batcher.clone(),
             wal: self.wal.clone(),
+            resource_limits: self.resource_limits.clone(),
             reports: self.reports.clone(),
         };
         tasks.spawn(self_check.run());
@@ -305,16 +306,12 @@ impl Node {
         let resource_limits = self.resource_limits.clone();
         let set_hanging = move |is_hanging| resource_limits.set_sync_hanging(is_hanging);
         tasks.spawn(monitor_store(log, self.fatal_sender.clone(), set_hanging));
-        let low_disk = LowDiskMonitor {
-            view: self.view.clone(),
-            peers: self.peers.clone(),
-            leadership_transfer: self.leadership_transfer.clone(),
-            resource_limits: self.resource_limits.clone(),
-            state: self.state.clone(),
-            membership: self.membership.clone(),
-            batcher: self.batcher.clone(),
-        };
-        tasks.spawn(low_disk.run());
+        tasks.spawn(poll_leader_disk(
+            self.view.clone(),
+            self.peers.clone(),
+            self.resource_limits.clone(),
+            self.batcher.clone(),
+        ));
         let (resource_limits, batcher) = (self.resource_limits.clone(), self.batcher.clone());
         tasks.spawn(async move { resource_limits.monitor(|| batcher.wake()).await });
     }
@@ -326,15 +323,14 @@ impl Node {
         let (contact, fatal_sender) = (&self.leader_contact, &self.fatal_sender);
         tasks.spawn(self.elections.clone().run(self.resource_limits.clone()));
         let leader_monitor = LeaderMonitor {
-            policy: self.elections.policy,
             view: view.clone(),
-            peers: peers.clone(),
-            step_down: self.step_down.clone(),
+            transfer: self.leadership_transfer.clone(),
             commit_probe: self.commit_probe(),
             barrier: self.barrier.clone(),
             reports: self.reports.clone(),
-            proposer: self.proposer.clone(),
-            leadership_transfer: self.leadership_transfer.clone(),
+            resource_limits: self.resource_limits.clone(),
+            state: self.state.clone(),
+            change_lock: self.membership.change_lock.clone(),
         };
         tasks.spawn(leader_monitor.run());
         let timeout = self.config.election_timeout.start;

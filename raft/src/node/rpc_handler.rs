@@ -151,7 +151,7 @@ impl RpcHandler {
     fn reject_invalid(&self, node: &Node, from: MemberId, invalid: InvalidMessage) -> RemoteError {
         let reason = invalid.to_string();
         if self.rejection_log_limiter.allows(&from.to_string()) {
-            let peer = node.peer_name(from);
+            let peer = node.view.name(from);
             tracing::error!(peer, reason, "rejected a message from a peer");
         }
         RemoteError::Rejected(reason)
@@ -502,12 +502,6 @@ impl Node {
         self.proposer.submit(batch, waited).await
     }
 
-    /// The peer's name for log lines; its id if it is not a member.
-    fn peer_name(&self, peer: MemberId) -> String {
-        let member = self.view.node(peer);
-        member.map_or_else(|| peer.to_string(), |member| member.name)
-    }
-
     /// Checks the vote of a leader or candidate.
     fn validate_vote(&self, from: MemberId, vote: &Vote) -> Result<(), InvalidMessage> {
         check_vote(vote, from, self.view.term())
@@ -536,7 +530,7 @@ impl Node {
             Some(committed) if invalid.proves_fork(committed) => {
                 let has_quorum = committed.leader_id == request.vote.leader_id;
                 let compared = &self.reports.comparisons;
-                compared.record_fork(from, &self.peer_name(from), has_quorum);
+                compared.record_fork(from, &self.view.name(from), has_quorum);
                 compared.fence_if_diverged(&self.state, &self.view);
                 Err(invalid)
             }
@@ -553,11 +547,11 @@ impl Node {
         let vote = request.vote;
         let (offset, bytes, last) = (request.offset, request.data.len(), request.done);
         if offset == 0 {
-            let peer = self.peer_name(from);
+            let peer = self.view.name(from);
             tracing::info!(peer, "receiving a snapshot");
         }
         if last {
-            let (peer, bytes) = (self.peer_name(from), offset.saturating_add(bytes as u64));
+            let (peer, bytes) = (self.view.name(from), offset.saturating_add(bytes as u64));
             tracing::info!(peer, bytes, "snapshot received, installing it");
         }
         let response = self.raft.install_snapshot(request).await?;

@@ -1,6 +1,5 @@
 //! Describes a member and its cluster: for operators, and as counters and timings for metrics.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftlookupd_storage::data_dir::DiskUsage;
@@ -8,13 +7,15 @@ use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::histogram::HistogramSnapshot;
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshot::SnapshotCounts;
+use tokio::time::Instant;
 
 use crate::consensus::store_monitor::scrub::ScrubCounts;
-use crate::health::{MAX_HEALTHY_LAG_ENTRIES, PEER_SILENCE_TIMEOUT};
+use crate::fitness::{Cluster, Replication, is_working};
+use crate::health::RaisedAlarm;
 use crate::membership_change::ReplicationProgress;
 use crate::monitor::reports::StateComparisons;
 use crate::node::Node;
-use crate::peer::links::largest_connected_group;
+use crate::peer::contacts::HANDOVER_PERIOD;
 use crate::write::proposer::ProposalCounts;
 
 /// A member's view of the cluster and of itself.
@@ -102,7 +103,7 @@ pub struct NodeMetrics {
     pub snapshots: SnapshotCounts,
     /// The size of the member's files; `None` if it cannot be measured.
     pub disk_usage: Option<DiskUsage>,
-    /// How many more voters may fail; `None` if this member does not lead.
+    /// How many more voters may fail; `None` if this member does not lead, or has only just been elected.
     pub failure_tolerance: Option<usize>,
     /// The results of comparing the local registry with those of other members.
     pub state_comparisons: StateComparisons,
@@ -128,29 +129,37 @@ pub struct PeerMetrics {
 }
 
 impl Node {
-    /// How many voters may fail, given the leader's report of their progress. A voter counts only while it keeps up with
-    /// the log and passes its self-check. Of two voters with a broken link between them, only one counts.
+    /// Whether a leader had only just been elected when it reported this progress, and was still waiting for
+    /// acknowledgements. Their absence then says nothing about the members.
+    pub(super) fn is_leader_new(
+        &self,
+        progress: &[ReplicationProgress],
+        reported_at: Instant,
+    ) -> bool {
+        let elected_at = self.log_store.read_state().vote_changed_at();
+        elected_at.is_some_and(|elected_at| reported_at < elected_at + HANDOVER_PERIOD)
+            && progress
+                .iter()
+                .any(|member| member.replication() == Replication::Stalled)
+    }
+
+    /// How many voters may fail, given the leader's report of their progress.
     pub(super) fn failure_tolerance(&self, progress: &[ReplicationProgress]) -> usize {
-        let (nodes, voters) = (self.view.nodes(), self.view.voters());
-        let alarms = self.reports.all_alarms();
-        let fails_self_check = |id| {
-            let name = nodes.get(&id).map(|node| &node.name);
-            let mut alarms = alarms.iter();
-            alarms.any(|alarm| alarm.is_from_self_check() && Some(&alarm.member) == name)
+        let mut failures = self.reports.all_alarms();
+        failures.retain(RaisedAlarm::is_from_self_check);
+        let working = progress.iter().filter(|member| {
+            let name = self.view.name(member.id);
+            is_working(
+                member.replication(),
+                failures.iter().all(|alarm| alarm.member != name),
+            )
+        });
+        let cluster = Cluster {
+            voter_sets: self.view.voter_sets(),
+            working: working.map(|member| member.id).collect(),
+            broken_links: self.view.broken_links(),
         };
-        let working: BTreeSet<MemberId> = progress
-            .iter()
-            .filter(|member| {
-                member
-                    .since_last_ack
-                    .is_some_and(|ago| ago <= PEER_SILENCE_TIMEOUT)
-            })
-            .filter(|member| member.lag.is_some_and(|lag| lag <= MAX_HEALTHY_LAG_ENTRIES))
-            .map(|member| member.id)
-            .filter(|id| voters.contains(id) && !fails_self_check(*id))
-            .collect();
-        let connected = largest_connected_group(&working, &self.view.broken_links());
-        self.view.failure_tolerance(&connected)
+        cluster.failure_tolerance().unwrap_or(0)
     }
 }
 
@@ -159,6 +168,7 @@ impl NodeMetrics {
         let progress = node.change_forwarder().local_progress();
         let failure_tolerance = progress
             .as_deref()
+            .filter(|progress| !node.is_leader_new(progress, Instant::now()))
             .map(|progress| node.failure_tolerance(progress));
         let lag = |id| {
             let mut progress = progress.iter().flatten();

@@ -14,7 +14,9 @@ use raftlookupd_storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use crate::health::{BrokenLink, PEER_SILENCE_TIMEOUT};
+use crate::fitness::PEER_SILENCE_TIMEOUT;
+use crate::fitness::contact::{ContactSnapshot, LastContact};
+use crate::fitness::quorum::{BrokenLink, is_quorum};
 use crate::peer::links::DialHistory;
 use crate::peer::message::LinkReport;
 
@@ -22,28 +24,10 @@ use crate::peer::message::LinkReport;
 const LINK_REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// A leadership transfer, and the new leader's first heartbeats, take less time than this.
-const HANDOVER_PERIOD: Duration = Duration::from_secs(1);
+pub(crate) const HANDOVER_PERIOD: Duration = Duration::from_secs(1);
 
 /// More round trips than an idle leader measures in a few seconds.
 const MAX_RECENT_ROUND_TRIPS: usize = 32;
-
-/// When a peer was last in contact with this member.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LastContact {
-    /// When this member, as the leader, sent the last message that the peer has acknowledged.
-    pub(crate) last_ack: Option<Instant>,
-    /// When the peer last responded to any request.
-    pub(crate) last_response: Option<Instant>,
-    /// When the peer last sent any request.
-    pub(crate) last_request: Option<Instant>,
-}
-
-/// The last contact with each peer, as of one moment.
-#[derive(Debug, Clone)]
-pub(crate) struct ContactSnapshot {
-    pub(crate) now: Instant,
-    pub(crate) peers: BTreeMap<MemberId, LastContact>,
-}
 
 /// All that is known about the contact with one peer.
 #[derive(Debug, Clone)]
@@ -244,6 +228,15 @@ impl Contacts {
         contact.map(|contact| contact.last).unwrap_or_default()
     }
 
+    /// The time since a peer last responded; `None` if new connections have begun to fail since then, which shows at once
+    /// that a process has ended.
+    pub(crate) fn since_last_response(&self, peer: MemberId) -> Option<Duration> {
+        let table = self.table();
+        let contact = table.peers.get(&peer)?;
+        let last = contact.last.last_response?;
+        (!contact.dials.began_failing_after(last)).then(|| last.elapsed())
+    }
+
     /// The last contact with each peer.
     pub(crate) fn snapshot(&self) -> ContactSnapshot {
         let table = self.table();
@@ -260,25 +253,19 @@ impl Contacts {
         me: MemberId,
         configs: &[BTreeSet<MemberId>],
     ) -> Option<Duration> {
-        // A joint configuration needs a majority of each voter set.
-        configs
-            .iter()
-            .map(|voters| self.quorum_age_of(me, voters))
-            .max_by_key(|age| age.unwrap_or(Duration::MAX))?
-    }
-
-    fn quorum_age_of(&self, me: MemberId, voters: &BTreeSet<MemberId>) -> Option<Duration> {
         let table = self.table();
-        let age = |voter: &MemberId| {
-            if *voter == me {
+        let age = |voter: MemberId| {
+            if voter == me {
                 Some(Duration::ZERO)
             } else {
-                Some(table.peers.get(voter)?.last.last_ack?.elapsed())
+                Some(table.peers.get(&voter)?.last.last_ack?.elapsed())
             }
         };
-        let mut ages: Vec<Duration> = voters.iter().filter_map(age).collect();
-        ages.sort_unstable();
-        ages.get(voters.len() / 2).copied()
+        let voters = configs.iter().flatten();
+        let ages: BTreeMap<_, _> = voters.filter_map(|id| Some((*id, age(*id)?))).collect();
+        let has_quorum =
+            |max: &Duration| is_quorum(configs, |id| ages.get(&id).is_some_and(|age| age <= max));
+        ages.values().copied().filter(has_quorum).min()
     }
 
     fn table(&self) -> MutexGuard<'_, ContactTable> {
@@ -308,7 +295,7 @@ mod tests {
     #[test]
     fn the_slowest_member_of_the_best_majority_counts() {
         let contact = Contacts::default();
-        let age = |voters: &[MemberId]| contact.quorum_age_of(1, &voters.iter().copied().collect());
+        let age = |voters: &[MemberId]| contact.quorum_age(1, &[voters.iter().copied().collect()]);
         assert_eq!(age(&[1]), Some(Duration::ZERO));
         assert_eq!(age(&[1, 2, 3]), None);
         let (hour, minute) = (Duration::from_secs(3600), Duration::from_secs(60));

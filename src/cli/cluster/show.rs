@@ -29,7 +29,7 @@ impl Member {
             id: self.id,
             name: self.name.clone(),
             address: self.peer_address.clone(),
-            is_reachable: false,
+            since_last_response: None,
             refusal: None,
             role: match &*self.role {
                 "announced" => Role::Announced,

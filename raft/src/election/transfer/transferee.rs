@@ -1,78 +1,110 @@
-//! Chooses the next leader, for every transfer whose target no operator has named.
-//!
-//! All other voters are probed concurrently. Voters that are shutting down, fenced, low on space, or have a hanging
-//! disk are left out. Of the remaining voters, the first to acknowledge a probe entry wins, which takes a round trip
-//! plus its usual fsync time. So the choice waits neither for dead members nor for slow ones, unless there is no better
-//! one.
+//! Asks the voters what [`fitness::successor`](crate::fitness::successor) needs to know in order to choose among them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
+use crate::fitness::Cluster;
+use crate::fitness::successor::{Candidate, CannotLead, PROBE_TIMEOUT};
 use crate::peer::client::PeerClient;
 use crate::peer::message::{DiskState, DiskStateRequest, ProbeEntryRequest};
 
-/// A voter that lacks no more entries than this catches up in one round trip.
-const MAX_LAG_ENTRIES: u64 = 16;
+/// One search for the next leader.
+#[derive(Clone)]
+pub(crate) struct TransfereeSearch {
+    pub(super) view: ClusterView,
+    pub(super) peers: PeerClient,
+    pub(crate) cluster: Cluster,
+    /// The number of entries that each member lacks, if the leader has reached it.
+    pub(super) lags: BTreeMap<MemberId, u64>,
+    /// Timeout for a request that needs no disk.
+    pub(crate) rpc_timeout: Duration,
+}
 
-/// Voters whose disks take longer than this are considered equally slow.
-const PROBE_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
+impl TransfereeSearch {
+    /// Checks that a member can lead.
+    pub(crate) async fn check(&self, id: MemberId) -> Result<(), CannotLead> {
+        let node = self.view.node(id).ok_or(CannotLead::NoVoter)?;
+        let disk = self
+            .peers
+            .call(id, &node, DiskStateRequest, self.rpc_timeout)
+            .await;
+        let accepts_writes = disk
+            .map(DiskState::accepts_writes)
+            .map_err(|error| error.to_string());
+        self.cluster
+            .check_successor(self.view.own_id(), id, accepts_writes)
+    }
 
-/// Returns the voter that should lead next; `None` if none can accept writes. `timeout` applies to requests that need
-/// no disk, and `lag` returns how many entries a member lacks.
-pub(super) async fn choose_transferee(
-    view: &ClusterView,
-    peers: &PeerClient,
-    timeout: Duration,
-    lag: impl Fn(MemberId) -> Option<u64>,
-) -> Option<MemberId> {
-    let change = view.joint_voters();
-    let mut probes = JoinSet::new();
-    for (id, node) in view.other_voters() {
-        if change
-            .as_ref()
-            .is_some_and(|change| !change.new.contains(&id))
-        {
-            continue;
+    /// Returns the best voter that can lead. The choice waits neither for dead voters nor for slow ones, unless there is
+    /// no better one.
+    pub(crate) async fn choose(&self) -> Option<MemberId> {
+        let (mut probes, mut unanswered) = (JoinSet::new(), BTreeMap::new());
+        for (id, node) in self.view.other_voters() {
+            unanswered.insert(id, self.count_unreached(id));
+            let search = self.clone();
+            let probe = async move {
+                search.check(id).await.ok()?;
+                // The response takes a round trip and the voter's usual sync time. An empty entry would skip the latter.
+                let (entry, sent_at) = (ProbeEntryRequest(vec![0]), Instant::now());
+                let response = search.peers.call(id, &node, entry, PROBE_TIMEOUT).await;
+                search.candidate(id, response.map_or(PROBE_TIMEOUT, |()| sent_at.elapsed()))
+            };
+            probes.spawn(async move { (id, probe.await) });
         }
-        let peers = peers.clone();
-        probes.spawn(async move {
-            // A member that is shutting down or fenced rejects this request.
-            let disk = peers.call(id, &node, DiskStateRequest, timeout).await;
-            if !disk.is_ok_and(DiskState::accepts_writes) {
-                return None;
+        let mut best: Option<Candidate> = None;
+        while let Some(Ok((id, candidate))) = probes.join_next().await {
+            unanswered.remove(&id);
+            best = best.into_iter().chain(candidate).min();
+            if best.is_some_and(|best| unanswered.values().all(|them| best.beats_all_slower(*them)))
+            {
+                break;
             }
-            let entry = peers.call(
-                id,
-                &node,
-                ProbeEntryRequest(Vec::new()),
-                PROBE_ENTRY_TIMEOUT,
-            );
-            Some((id, entry.await.is_err()))
-        });
-    }
-    let mut fallbacks = Vec::new();
-    while let Some(probed) = probes.join_next().await {
-        let Ok(Some((id, is_late))) = probed else {
-            continue;
-        };
-        let Some(lag) = lag(id) else { continue };
-        if !is_late && lag <= MAX_LAG_ENTRIES {
-            // A cancelled call would lose its connection.
-            probes.detach_all();
-            return Some(id);
         }
-        fallbacks.push((lag, id));
+        // A cancelled call would lose its connection.
+        probes.detach_all();
+        Some(best?.id)
     }
-    fallbacks.into_iter().min().map(|(_, id)| id)
+
+    /// Returns the best of these voters that can lead, given the time that each takes for an entry.
+    pub(crate) async fn choose_among(
+        &self,
+        delays: BTreeMap<MemberId, Duration>,
+    ) -> Option<MemberId> {
+        let mut ranked = Vec::from_iter(
+            delays
+                .into_iter()
+                .filter_map(|(id, delay)| self.candidate(id, delay)),
+        );
+        ranked.sort();
+        for Candidate { id, .. } in ranked {
+            if self.check(id).await.is_ok() {
+                return Some(id);
+            }
+        }
+        None
+    }
+
+    fn candidate(&self, id: MemberId, delay: Duration) -> Option<Candidate> {
+        Some(Candidate::new(
+            id,
+            self.count_unreached(id),
+            delay,
+            *self.lags.get(&id)?,
+        ))
+    }
+
+    fn count_unreached(&self, id: MemberId) -> usize {
+        self.cluster.count_unreached(self.view.own_id(), id)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::Instant;
-
     use super::*;
     use crate::peer::message::{RemoteError, Request, Response};
     use crate::tests::fixtures::{FakeMetrics, fake_peers, run};
@@ -101,7 +133,9 @@ mod tests {
                 has_space: voter != Full,
                 is_hanging: voter == DiskHangs,
             }),
-            (SyncMillis(millis), _) => {
+            (SyncMillis(millis), Request::ProbeEntry(ProbeEntryRequest(entry)))
+                if !entry.is_empty() =>
+            {
                 tokio::time::sleep(Duration::from_millis(millis)).await;
                 Response::ProbeEntry(())
             }
@@ -118,11 +152,22 @@ mod tests {
         let voter = move |id| if id == 2 { second } else { third };
         let peers = fake_peers(move |id, request| respond(voter(id), request));
         let lag = |id| match voter(id) {
-            LagEntries(entries) => Some(entries),
-            _ => Some(0),
+            LagEntries(entries) => (id, entries),
+            _ => (id, 0),
         };
         let (view, started_at) = (FakeMetrics::new(configs, Some(1)).view(), Instant::now());
-        let chosen = choose_transferee(&view, &peers, Duration::from_millis(250), lag).await;
+        let search = TransfereeSearch {
+            cluster: Cluster {
+                voter_sets: view.voter_sets(),
+                working: [1, 2, 3].into(),
+                broken_links: Vec::new(),
+            },
+            view,
+            peers,
+            lags: [2, 3].map(lag).into(),
+            rpc_timeout: Duration::from_millis(250),
+        };
+        let chosen = search.choose().await;
         (chosen, started_at.elapsed().as_millis())
     }
 

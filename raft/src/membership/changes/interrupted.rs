@@ -14,13 +14,11 @@ use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::values::MemberId;
 
 use super::MembershipCoordinator;
+use crate::fitness::MAX_QUORUM_AGE;
 use crate::peer::message::{RemoteError, RpcResult};
 
 /// Interval between checks for interrupted changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A leader without a quorum for this long cannot complete anything.
-const MAX_QUORUM_AGE: Duration = Duration::from_secs(1);
 
 impl MembershipCoordinator {
     /// Completes interrupted changes while this member leads. Runs for as long as the member does.
@@ -46,7 +44,8 @@ impl MembershipCoordinator {
         if let Some(change) = self.view.joint_voters() {
             if !change.new.contains(&self.view.own_id()) {
                 // A leader cannot remove itself, so the next leader completes the change (compare the thesis, 4.2.2).
-                let result = self.leadership_transfer.transfer(None).await;
+                let transfer = &self.leadership_transfer;
+                let result = transfer.transfer(transfer.search(), None).await;
                 let transfer_error = result
                     .map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()));
                 return transfer_error.and(Err(RemoteError::NotLeader));

@@ -9,8 +9,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::LeaderContact;
-use crate::cluster_state::view::{ClusterView, is_majority};
+use crate::cluster_state::view::ClusterView;
 use crate::error::{FatalError, FatalSender};
+use crate::fitness::quorum::is_quorum;
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::message::Hello;
 
@@ -69,8 +70,8 @@ async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &Pe
     // Only the other voters count. A leaving member does not get the last entry of its removal, and still sees itself
     // as a voter.
     let others = view.other_voters();
-    let voters = others.len();
-    let mut confirmations = 0;
+    let voters = others.iter().map(|(id, _)| *id).collect();
+    let mut confirmations = Vec::new();
     for (id, node) in others {
         // A peer that was restored from an older copy may only have forgotten this member.
         if peers.local_identity().conflicts().contains_key(&id) {
@@ -85,9 +86,9 @@ async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &Pe
                 && formed.leader.is_some()
                 && formed.members.iter().all(|(id, _)| *id != view.own_id())
         });
-        confirmations += usize::from(unknown);
+        confirmations.extend(unknown.then_some(id));
     }
-    is_majority(confirmations, voters)
+    is_quorum(&[voters], |id| confirmations.contains(&id))
 }
 
 #[cfg(test)]

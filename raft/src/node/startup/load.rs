@@ -279,7 +279,6 @@ impl OpenedMember {
             membership: Arc::new(membership),
             leadership_transfer,
             leader_contact: elections.leader_contact.clone(),
-            step_down: consensus.step_down,
             elections,
             reports,
             is_caught_up: watch::Sender::new(false),

@@ -1,0 +1,119 @@
+//! Measures how many entries each voter could commit as the leader, so that a slow leader can find a faster one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::durable_index::DurableIndex;
+use crate::peer::client::PeerClient;
+use crate::peer::message::{CommitProbeRequest, ProbeEntryRequest};
+
+/// A probe entry is larger than a packet, since a network may drop only large packets.
+const PROBE_ENTRY_BYTES: usize = 2048;
+
+/// Keeps a commit probe cheap.
+const MIN_PROBE_ENTRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long to wait for the results of the other members after the end of a probe.
+pub(super) const PROBE_RESULT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The longest probe that a leader may request.
+const MAX_PROBE_DURATION: Duration = Duration::from_secs(30);
+
+/// Measures how many entries this member could commit as the leader.
+#[derive(Clone)]
+pub(crate) struct CommitProbe {
+    pub(crate) view: ClusterView,
+    pub(crate) peers: PeerClient,
+    pub(crate) durable_index: DurableIndex,
+}
+
+impl CommitProbe {
+    /// Runs a probe at all voters at once. Returns this member's result, and those of the others.
+    pub(crate) async fn run_at_all_voters(
+        &self,
+        duration: Duration,
+    ) -> (u32, Vec<(MemberId, u32)>) {
+        let mut probes = JoinSet::new();
+        for (id, node) in self.view.other_voters() {
+            let peers = self.peers.clone();
+            probes.spawn(async move {
+                let request = CommitProbeRequest { duration };
+                let commits = peers.call(id, &node, request, duration + PROBE_RESULT_TIMEOUT);
+                (id, commits.await.unwrap_or(0))
+            });
+        }
+        (self.run(duration).await, probes.join_all().await)
+    }
+
+    /// Sends dummy entries to all voters for this long, each after a majority has acknowledged the previous one.
+    /// Returns how many entries each member of a majority has acknowledged.
+    pub(crate) async fn run(&self, duration: Duration) -> u32 {
+        let mut acks = BTreeMap::new();
+        let committed = self.send_entries(duration, &mut acks).await;
+        // If packets are lost, the followers take turns in acknowledging entries, and each of them is slow.
+        let has_quorum = |count: &u32| {
+            let followers = acks
+                .iter()
+                .filter(|(_, acks)| *acks >= count)
+                .map(|(id, _)| *id);
+            self.view
+                .is_quorum(&followers.chain([self.view.own_id()]).collect())
+        };
+        (1..=committed).rfind(has_quorum).unwrap_or(0)
+    }
+
+    /// Returns the number of entries that some majority has acknowledged, and counts the responses of each follower.
+    async fn send_entries(&self, duration: Duration, acks: &mut BTreeMap<MemberId, u32>) -> u32 {
+        let end = Instant::now() + duration.min(MAX_PROBE_DURATION);
+        let (mut calls, mut in_flight) = (JoinSet::new(), BTreeSet::new());
+        let mut count = 0;
+        loop {
+            let next =
+                Instant::now() + MIN_PROBE_ENTRY_INTERVAL.max(self.durable_index.sync_time());
+            let mut acknowledged = BTreeSet::from([self.view.own_id()]);
+            while !self.view.is_quorum(&acknowledged) {
+                // Like openraft, send a follower one message at a time.
+                for (id, node) in self.view.other_voters() {
+                    if !acknowledged.contains(&id) && in_flight.insert(id) {
+                        let peers = self.peers.clone();
+                        calls.spawn(async move {
+                            let entry = ProbeEntryRequest(vec![0; PROBE_ENTRY_BYTES]);
+                            // The timeout is longer than the probe, whose end must not count as a failure of the peer.
+                            let response = peers.call(id, &node, entry, MAX_PROBE_DURATION).await;
+                            (id, response.is_ok().then_some(count))
+                        });
+                    }
+                }
+                match tokio::time::timeout_at(end, calls.join_next()).await {
+                    Ok(Some(Ok((id, responded)))) => {
+                        in_flight.remove(&id);
+                        *acks.entry(id).or_default() += u32::from(responded.is_some());
+                        if responded == Some(count) {
+                            acknowledged.insert(id);
+                        } else if responded.is_none() {
+                            // The peer does not respond, so avoid a busy loop.
+                            tokio::time::sleep(MIN_PROBE_ENTRY_INTERVAL).await;
+                        }
+                    }
+                    Ok(Some(Err(_))) => {}
+                    Ok(None) | Err(_) => return count,
+                }
+            }
+            tokio::time::sleep_until(next).await;
+            if Instant::now() >= end {
+                return count;
+            }
+            count += 1;
+        }
+    }
+
+    /// Acknowledges a probe entry after the time that an fsync would take.
+    pub(crate) async fn acknowledge(&self) {
+        tokio::time::sleep(self.durable_index.sync_time()).await;
+    }
+}

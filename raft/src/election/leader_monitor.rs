@@ -1,0 +1,164 @@
+//! Gathers the facts for [`fitness::leader`](crate::fitness::leader) while this member leads, and takes its actions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::registry_state::RegistryState;
+use crate::election::commit_probe::{CommitProbe, PROBE_RESULT_TIMEOUT};
+use crate::election::transfer::{LeadershipTransfer, TransferError};
+use crate::fitness::leader::{
+    JITTER_PERIOD, LeaderAction, LeaderCheck, LeaderState, Reason, is_clearly_faster,
+};
+use crate::health::RaisedAlarm;
+use crate::monitor::reports::Reports;
+use crate::peer::rate_limit::LogRateLimiter;
+use crate::read::barrier::Barrier;
+use crate::write::resource_limits::ResourceLimits;
+
+/// Interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval between searches for a successor. A search pauses nothing, and a voter may get space at any moment.
+const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Pause after a failed transfer, which has held up deletes. A healthy majority must get a leader within ten seconds, so
+/// there must be time for another attempt.
+const HANDOVER_BACKOFF: Duration = Duration::from_secs(3);
+
+/// For this long, a leader that has stepped down because of slow writes or broken links campaigns last.
+const LOW_PRIORITY_PERIOD: Duration = Duration::from_secs(60);
+
+/// Watches this member while it leads.
+pub(crate) struct LeaderMonitor {
+    pub(crate) view: ClusterView,
+    pub(crate) transfer: Arc<LeadershipTransfer>,
+    pub(crate) commit_probe: CommitProbe,
+    pub(crate) barrier: Arc<Barrier>,
+    pub(crate) reports: Arc<Reports>,
+    pub(crate) resource_limits: Arc<ResourceLimits>,
+    pub(crate) state: Arc<RegistryState>,
+    /// Held during a membership change.
+    pub(crate) change_lock: Arc<Mutex<()>>,
+}
+
+impl LeaderMonitor {
+    /// Runs until the member stops.
+    pub(crate) async fn run(self) {
+        let (view, step_down) = (&self.view, &self.transfer.step_down);
+        let (mut check, mut next_handover_at) = (LeaderCheck::new(Instant::now()), Instant::now());
+        // While the cluster has no quorum, its leader may step down every few seconds.
+        let warnings = LogRateLimiter::default();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if !view.is_leader() || step_down.is_stepping_down() {
+                // The check starts over with each leadership, so that followers have time to get in contact.
+                check = LeaderCheck::new(Instant::now());
+                continue;
+            }
+            let action = check.next_action(&self.state(next_handover_at));
+            let (reason, successor) = match action {
+                LeaderAction::Stay => continue,
+                LeaderAction::HandOver(reason) => {
+                    let pause = self.hand_over(reason).await;
+                    next_handover_at = Instant::now() + pause;
+                    continue;
+                }
+                LeaderAction::Resign(reason) => (reason.to_string(), None),
+                LeaderAction::Probe(duration) => {
+                    let faster = self
+                        .find_faster_voter(duration)
+                        .await
+                        .filter(|_| view.is_leader());
+                    let Some(node) = faster.and_then(|id| view.node(id)) else {
+                        continue;
+                    };
+                    let name = node.name;
+                    (
+                        format!("writes or reads are slow, and {name} would be a faster leader"),
+                        faster,
+                    )
+                }
+            };
+            // A leader without a quorum is not known to be worse than the others.
+            if action != LeaderAction::Resign(Reason::NoQuorum) {
+                step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
+            }
+            let is_logged = warnings.allows(&format!("{} {reason}", view.term()));
+            if is_logged {
+                tracing::warn!(reason, "stepping down as leader");
+            }
+            if !self.transfer.step_down(successor).await && is_logged {
+                tracing::warn!("no other member has taken over: continuing as leader");
+            }
+            check = LeaderCheck::new(Instant::now());
+        }
+    }
+
+    fn state(&self, next_handover_at: Instant) -> LeaderState {
+        let view = &self.view;
+        let jitter = |id| {
+            let recent = view.contacts().recent_round_trips(id, JITTER_PERIOD);
+            Some((id, *recent.iter().max()? - *recent.iter().min()?))
+        };
+        let reason_to_hand_over = if self.resource_limits.disk_state().accepts_writes() {
+            self.state.is_diverged().then_some(Reason::Diverged)
+        } else {
+            Some(Reason::AcceptsNoWrites)
+        };
+        LeaderState {
+            own_id: view.own_id(),
+            leader_lease: self.transfer.leader_lease,
+            voters: view.voter_sets(),
+            contacts: view.contacts().snapshot(),
+            // A leader with a low priority has stepped down recently, and no other voter could win.
+            has_poor_links: !self.transfer.step_down.has_low_priority()
+                && view.are_others_better_connected(),
+            is_any_check_failing: self
+                .reports
+                .all_alarms()
+                .iter()
+                .any(RaisedAlarm::is_from_self_check),
+            reason_to_hand_over: reason_to_hand_over.filter(|_| Instant::now() >= next_handover_at),
+            slowest_write: self.transfer.proposer.slowest_write_time(),
+            has_slow_reads: self.barrier.is_slow(),
+            jitter: view.voters().into_iter().filter_map(jitter).collect(),
+        }
+    }
+
+    /// Transfers leadership to another voter. Returns the pause before the next attempt.
+    async fn hand_over(&self, reason: Reason) -> Duration {
+        // A membership change may be waiting for this leader's disk, so the other checks must not wait for its end.
+        let lock = tokio::time::timeout(HANDOVER_RETRY_INTERVAL, self.change_lock.lock());
+        let Ok(_changing) = lock.await else {
+            return HANDOVER_RETRY_INTERVAL;
+        };
+        match self.transfer.transfer(self.transfer.search(), None).await {
+            Ok(_) => tracing::info!("transferred leadership: {reason}"),
+            Err(error @ TransferError::NoTransferee) => tracing::debug!(%error, "{reason}"),
+            Err(error) => {
+                tracing::warn!(stayed = %error, "{reason}, and leadership could not be transferred");
+                return HANDOVER_BACKOFF;
+            }
+        }
+        HANDOVER_RETRY_INTERVAL
+    }
+
+    /// Finds the best voter that can lead, and could commit clearly more entries.
+    async fn find_faster_voter(&self, duration: Duration) -> Option<MemberId> {
+        let (own, mut others) = self.commit_probe.run_at_all_voters(duration).await;
+        tracing::debug!(own, ?others, "writes are slow: compared the members");
+        others.retain(|(_, commits)| is_clearly_faster(own, *commits));
+        let delays = others
+            .into_iter()
+            .map(|(id, commits)| (id, duration / commits));
+        let mut search = self.transfer.search();
+        // This leader's own links may be what is slow.
+        search.rpc_timeout = PROBE_RESULT_TIMEOUT;
+        search.choose_among(delays.collect()).await
+    }
+}

@@ -1,0 +1,66 @@
+//! Decides whether a peer is in contact with this member, in either direction. PURE.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
+
+use super::PEER_SILENCE_TIMEOUT;
+
+const MIN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A follower acknowledges a message within this time. It is long enough for a heartbeat interval and a round trip,
+/// whatever they are configured to be.
+pub(super) fn ack_timeout(leader_lease: Duration) -> Duration {
+    MIN_ACK_TIMEOUT.max(3 * leader_lease)
+}
+
+/// A peer that can call this member does so within this time.
+pub(crate) fn request_timeout(leader_lease: Duration) -> Duration {
+    PEER_SILENCE_TIMEOUT.max(ack_timeout(leader_lease))
+}
+
+/// When a peer was last in contact with this member.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LastContact {
+    /// When this member, as the leader, sent the last message that the peer has acknowledged.
+    pub(crate) last_ack: Option<Instant>,
+    /// When the peer last responded to any request.
+    pub(crate) last_response: Option<Instant>,
+    /// When the peer last sent any request.
+    pub(crate) last_request: Option<Instant>,
+}
+
+/// The last contact with each peer, as of one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct ContactSnapshot {
+    pub(crate) now: Instant,
+    pub(crate) peers: BTreeMap<MemberId, LastContact>,
+}
+
+impl ContactSnapshot {
+    /// Whether a peer sends requests to this member. If not, its writes would not reach this member as the leader.
+    pub(crate) fn has_called(&self, peer: MemberId, leader_lease: Duration) -> bool {
+        self.is_recent(
+            peer,
+            |last| last.last_request,
+            request_timeout(leader_lease),
+        )
+    }
+
+    /// Whether there was this kind of contact with a peer within the timeout.
+    pub(super) fn is_recent(
+        &self,
+        peer: MemberId,
+        kind: fn(&LastContact) -> Option<Instant>,
+        timeout: Duration,
+    ) -> bool {
+        let last = self.peers.get(&peer).and_then(kind);
+        last.is_some_and(|last| self.is_within(last, timeout))
+    }
+
+    pub(crate) fn is_within(&self, since: Instant, timeout: Duration) -> bool {
+        self.now.saturating_duration_since(since) < timeout
+    }
+}

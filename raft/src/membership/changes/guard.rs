@@ -1,0 +1,82 @@
+//! Measures which members work, before the leader changes the voters or transfers its leadership on request.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftlookupd_storage::event::Event;
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
+
+use super::MembershipCoordinator;
+use crate::election::transfer::TransfereeSearch;
+use crate::fitness::Cluster;
+use crate::peer::message::RpcResult;
+
+/// Interval between checks of the members' progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+impl MembershipCoordinator {
+    /// Commits an entry that changes nothing visible. Of the members that call this leader, those work that store the
+    /// entry in time. A response to a mere request would not show that: a member with a full or hanging disk responds too.
+    pub(super) async fn measure(&self) -> RpcResult<TransfereeSearch> {
+        // The commit also confirms that this member still leads.
+        self.proposer
+            .submit_leader_events(vec![Event::Sweep])
+            .await?;
+        // The time counts from the commit, so that a cluster whose disks are all slow can still change.
+        let deadline = Instant::now() + self.view.store_timeout();
+        let index = self.state.applied_log_id().map_or(0, |id| id.index);
+        loop {
+            let (mut search, lags) = (
+                self.leadership_transfer.search(),
+                self.leadership_transfer.lags_up_to(index),
+            );
+            let working = &mut search.cluster.working;
+            let callers = working.len();
+            working.retain(|id| lags.get(id) == Some(&0));
+            if working.len() == callers || Instant::now() >= deadline {
+                return Ok(search);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks that these members may become the voters. The error describes the harm, and what to do first.
+    pub(super) fn check_change(
+        &self,
+        cluster: &Cluster,
+        voters: &BTreeSet<MemberId>,
+    ) -> Result<(), String> {
+        let Err(refusal) = cluster.check_change(voters) else {
+            return Ok(());
+        };
+        let (mut counted, mut causes) = (voters.len(), String::new());
+        for (ids, cause) in [
+            (
+                &refusal.not_working,
+                "not storing log entries in time, or not calling the leader",
+            ),
+            (&refusal.not_connected, "not connected to all of the others"),
+        ] {
+            let names: Vec<String> = ids.iter().map(|id| self.view.name(*id)).collect();
+            if !names.is_empty() {
+                counted -= names.len();
+                causes += &format!("; {cause}: {}", names.join(", "));
+            }
+        }
+        let harm = if refusal.keeps_quorum {
+            "so one more failure would cost the quorum"
+        } else {
+            "which is no quorum"
+        };
+        let remedy = if causes.is_empty() {
+            "Add a member first"
+        } else {
+            "Repair or remove those members first"
+        };
+        let total = voters.len();
+        Err(format!(
+            "{counted} of {total} voters would work, {harm}{causes}. {remedy}"
+        ))
+    }
+}
