@@ -1,9 +1,10 @@
 //! Breaks and repairs hosts, their links and their data paths.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::context::{HostId, SECOND, Time, name, now};
+use super::copy::copy_dir;
 use super::disk::Space;
 use super::file_system::FileSystem;
 use super::network::{HOSTS, Link};
@@ -107,6 +108,8 @@ impl World {
     pub fn take_copy(&mut self, host: HostId) {
         tracing::info!("copy the data path of {}", name(host));
         copy_dir(&self.data_path(host), &self.copy_path(host));
+        // sled's own threads may still have been changing its files. The member rebuilds them.
+        fs::remove_dir_all(self.copy_path(host).join("sled")).unwrap();
     }
 
     /// Puts the copy of a data path back, and starts its member.
@@ -138,17 +141,4 @@ pub enum LinkFault {
     NoLargePackets,
     Delay(Time),
     LossPercent(u64),
-}
-
-/// Leaves out sled's files, which its own threads may still be changing. The member rebuilds them.
-fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
-        if from.is_file() {
-            fs::copy(from, to).unwrap();
-        } else if entry.file_name() != "sled" {
-            copy_dir(&from, &to);
-        }
-    }
 }

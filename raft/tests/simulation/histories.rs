@@ -81,16 +81,13 @@ const OPERATIONS: [Step; 12] = [
 
 /// Plays a random history, and checks all properties.
 pub fn play_random_history() -> World {
-    let read_lease = one_in(3);
-    let mut world = World::new(Settings {
-        voters: choose(&[3, 3, 5]),
-        read_lease,
-        snapshot_count: choose(&[20, 5_000]),
-        // A lease must outlast a round trip to be of use.
-        max_delay: if read_lease { 1 } else { choose(&[1, 3, 10]) },
-        max_sync_time: choose(&[0, 3, 15]),
-    });
-    world.require_recovery(HEALTH_DELAY);
+    if one_in(8) {
+        return play_operator_request();
+    }
+    let mut world = random_cluster(choose(&[3, 3, 5]));
+    if world.settings.read_lease {
+        (0..10).for_each(|_| world.interrupt_lease_holder());
+    }
     let changes_voters = one_in(4);
     if changes_voters {
         world.change_voters_during_outage();
@@ -105,6 +102,29 @@ pub fn play_random_history() -> World {
     world.require_recovery(HEALTH_DELAY);
     world.run_for(READ_PROBE_DELAY);
     world.require_true_health();
+    world
+}
+
+/// Plays a random request of an operator beside ill members.
+pub fn play_operator_request() -> World {
+    let mut world = random_cluster(choose(&[3, 4, 5, 5]));
+    world.require_harmless_request();
+    world.require_recovery(HEALTH_DELAY);
+    world
+}
+
+/// Starts a cluster with random settings, and waits until it is healthy.
+fn random_cluster(voters: usize) -> World {
+    let read_lease = one_in(3);
+    let mut world = World::new(Settings {
+        voters,
+        read_lease,
+        snapshot_count: choose(&[20, 5_000]),
+        // A lease must outlast a round trip to be of use.
+        max_delay: if read_lease { 1 } else { choose(&[1, 3, 10]) },
+        max_sync_time: choose(&[0, 3, 15]),
+    });
+    world.require_recovery(HEALTH_DELAY);
     world
 }
 
@@ -221,6 +241,22 @@ impl World {
             self.read(host, 4 * CLIENT_TIMEOUT);
             self.write(host, choose(&[CLIENT_TIMEOUT / 2, 4 * CLIENT_TIMEOUT]));
         }
+    }
+
+    /// Holds back the leader's messages to a follower that has a lease, while a write is in progress. A lease is so short
+    /// that the other faults hardly ever meet both.
+    fn interrupt_lease_holder(&mut self) {
+        let (Some((leader, _)), holder) = (self.leader(), self.any_voter()) else {
+            return;
+        };
+        self.read_burst = (holder, now() + 30);
+        self.run_for(between(1..=10));
+        self.write(leader, CLIENT_TIMEOUT);
+        self.run_for(between(0..=3));
+        self.break_link(leader, holder, LinkFault::Cut);
+        self.run_for(20);
+        self.repair(holder);
+        self.run_for(20);
     }
 
     /// Cuts the power of one voter, a majority or all of them. It may fail again while they start or elect a leader.

@@ -7,7 +7,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`histories`], [`scripts`] | random histories, and those that chance rarely finds |
-//! | [`properties`], [`clients`] | what must hold in every history |
+//! | [`properties`], [`clients`], [`requests`] | what must hold in every history |
 //! | [`world`], [`faults`], [`operator`] | the cluster, and what can be done to it |
 //! | [`process`], [`network`], [`disk`], [`file_system`], [`context`] | the virtual machinery |
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
@@ -18,6 +18,8 @@ compile_error!("RUSTFLAGS has replaced the flags of .cargo/config.toml: add --cf
 
 mod clients;
 mod context;
+#[path = "../../../storage/tests/support/copy.rs"]
+mod copy;
 mod disk;
 mod faults;
 mod file_system;
@@ -26,13 +28,14 @@ mod network;
 mod operator;
 mod process;
 mod properties;
+mod requests;
 mod scripts;
 mod world;
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use histories::play_random_history;
+use histories::{play_operator_request, play_random_history};
 
 /// The seeds that `SIM_FIRST` and `SIM_SEEDS` select, or else this many from 0.
 fn seeds(default_count: u64) -> Range<u64> {
@@ -72,16 +75,23 @@ fn all_properties_hold_in_random_histories() {
 }
 
 #[test]
+fn an_unforced_request_does_no_harm() {
+    check(seeds(6), play_operator_request);
+}
+
+#[test]
 fn a_seed_replays_exactly() {
     for seed in seeds(1) {
-        let [first, second] = [(); 2].map(|()| {
+        let fingerprint = || {
             context::reset(seed);
             play_random_history().network.fingerprint()
-        });
-        println!("seed {seed}: {first:016x}");
-        assert_eq!(
-            first, second,
-            "the members sent different bytes, or at different times, with seed {seed}"
-        );
+        };
+        if fingerprint() != fingerprint() {
+            for attempt in 1..=2 {
+                println!("trace {attempt} of seed {seed}:");
+                tracing::subscriber::with_default(context::tracer(), fingerprint);
+            }
+            panic!("the members sent different bytes, or at different times, with seed {seed}");
+        }
     }
 }

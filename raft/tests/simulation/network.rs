@@ -20,6 +20,9 @@ use super::file_system::FileSystem;
 
 pub const HOSTS: usize = 7;
 
+/// The name of the temporary directory of a simulation begins with this.
+pub const DIRECTORY_PREFIX: &str = "raftlookupd-simulation-";
+
 /// The address of a host is this port plus its index. No socket is ever opened.
 const FIRST_PORT: u16 = 4_200;
 
@@ -203,7 +206,11 @@ impl State {
     }
 
     fn send(&mut self, pipe: usize, bytes: &[u8]) {
-        (now(), pipe, bytes).hash(&mut self.hasher);
+        (now(), pipe, bytes.len()).hash(&mut self.hasher);
+        // An alarm about a disk names the data path, which differs between runs.
+        if !String::from_utf8_lossy(bytes).contains(DIRECTORY_PREFIX) {
+            bytes.hash(&mut self.hasher);
+        }
         let arrival = now() + self.delay(self.pipes[pipe].from, self.pipes[pipe].to);
         self.pipes[pipe]
             .in_flight

@@ -12,6 +12,8 @@ use super::world::World;
 
 const CHANGE_TIMEOUT: Time = 5 * SECOND;
 
+pub const REMOVED_ERROR: &str = "this member was removed from the cluster";
+
 type Response = Receiver<Result<AffectedMember, Error>>;
 
 /// A change of the voters whose outcome is not known yet.
@@ -52,7 +54,25 @@ impl World {
         self.pending_change.is_some()
     }
 
-    fn request_change(&self, at: HostId, change: MembershipChange) -> Option<Response> {
+    /// Requests a change as soon as the member has started, and waits for the response.
+    pub fn change(
+        &mut self,
+        at: HostId,
+        change: MembershipChange,
+    ) -> Result<AffectedMember, Error> {
+        self.run_until(|world| world.inspect(at, |_| ()).is_some());
+        self.wait_for(self.request_change(at, change)).unwrap()
+    }
+
+    /// Returns the reason why a change is rejected.
+    pub fn rejection(&mut self, at: HostId, change: MembershipChange) -> String {
+        match self.change(at, change) {
+            Err(Error::ChangeRejected(reason)) => reason,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub fn request_change(&self, at: HostId, change: MembershipChange) -> Option<Response> {
         self.request(at, |node| async move {
             tracing::info!("cluster {change}");
             let result = node

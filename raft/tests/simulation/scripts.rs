@@ -4,6 +4,7 @@ mod absence;
 mod addresses;
 mod copies;
 mod disks;
+mod fitness;
 mod forks;
 mod links;
 mod membership;
@@ -58,17 +59,6 @@ impl World {
     fn count_voters(&self, host: HostId) -> usize {
         let members = self.inspect(host, |node| node.status().members).unwrap();
         members.iter().filter(|member| member.is_voter).count()
-    }
-
-    fn run_until(&mut self, condition: impl Fn(&World) -> bool) {
-        let deadline = now() + RECOVERY_TIMEOUT;
-        while !condition(self) {
-            assert!(
-                now() < deadline,
-                "the script does not reach the state that it needs"
-            );
-            self.tick();
-        }
     }
 
     /// Crashes followers at a moment at which the leader has an entry that they lack.
@@ -623,7 +613,8 @@ fn an_interrupted_removal_leaves_no_joint_configuration() {
     play(|world, leader, [paused, leaving, _]| {
         world.is_idle = true;
         world.run_for(100);
-        let index = world.last_log_index(leader);
+        // The guard's measurement comes first.
+        let index = world.last_log_index(leader) + 1;
         world.remove(leader, leaving);
         world.run_until(|world| world.last_log_index(leader) > index);
         world.pause(paused);

@@ -12,9 +12,10 @@ use super::clients::Clients;
 use super::context::{self, HostId, SECOND, Time, between, choose, name, now, one_in};
 use super::disk::Space;
 use super::file_system::FileSystem;
-use super::network::{HOSTS, Network, address};
+use super::network::{DIRECTORY_PREFIX, HOSTS, Network, address};
 use super::operator::PendingChange;
 use super::process::Process;
+use super::properties::RECOVERY_TIMEOUT;
 
 /// The time that a member allows for a REGISTER.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -115,8 +116,8 @@ impl World {
     pub fn new(settings: Settings) -> World {
         tracing::info!("{settings:?}");
         // Syncs to a real disk would take most of the time.
-        let dir = tempfile::tempdir_in("/dev/shm")
-            .or_else(|_| tempfile::tempdir())
+        let dir = TempDir::with_prefix_in(DIRECTORY_PREFIX, "/dev/shm")
+            .or_else(|_| TempDir::with_prefix(DIRECTORY_PREFIX))
             .unwrap();
         let new_host = |host| {
             Host::new(
@@ -195,6 +196,17 @@ impl World {
 
     pub fn run_for(&mut self, time: Time) {
         (0..time).for_each(|_| self.tick());
+    }
+
+    pub fn run_until(&mut self, condition: impl Fn(&World) -> bool) {
+        let deadline = now() + RECOVERY_TIMEOUT;
+        while !condition(self) {
+            assert!(
+                now() < deadline,
+                "the history does not reach the state that it needs"
+            );
+            self.tick();
+        }
     }
 
     /// Runs one millisecond.
@@ -314,6 +326,15 @@ impl World {
         None
     }
 
+    /// Runs a request at a member, as soon as the member has started.
+    pub fn call<F>(&mut self, host: HostId, request: impl FnOnce(NodeHandle) -> F) -> F::Output
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        self.run_until(|world| world.inspect(host, |_| ()).is_some());
+        self.wait_for(self.request(host, request)).unwrap()
+    }
+
     /// Reads the state of a member; `None` if the member is down, paused or starting.
     pub fn inspect<T>(&self, host: HostId, query: impl FnOnce(&NodeHandle) -> T) -> Option<T> {
         let host = &self.hosts[host];
@@ -321,6 +342,10 @@ impl World {
             .as_ref()
             .filter(|_| !host.is_paused)?
             .inspect(query)
+    }
+
+    pub fn status_of(&self, host: HostId) -> Status {
+        self.inspect(host, NodeHandle::status).unwrap()
     }
 
     /// The member that leads a quorum, and its status.

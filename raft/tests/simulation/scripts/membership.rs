@@ -1,19 +1,13 @@
 //! Plays the membership changes that operators request, and checks the responses that they get.
 
-use std::time::Duration;
-
-use raftlookupd_raft::{AffectedMember, Error, MembershipChange};
+use raftlookupd_raft::{Error, MembershipChange};
 
 use super::play;
 use super::steps::{create_topic, play_idle};
 use crate::context::{HostId, SECOND, name};
 use crate::network::address;
+use crate::operator::REMOVED_ERROR;
 use crate::properties::HEALTH_DELAY;
-use crate::world::World;
-
-const TIMEOUT: Duration = Duration::from_secs(5);
-
-const REMOVED_ERROR: &str = "this member was removed from the cluster";
 
 /// Announces the member of one host at the address of the same or another host.
 fn add(member: HostId, at: HostId) -> MembershipChange {
@@ -24,22 +18,6 @@ fn add(member: HostId, at: HostId) -> MembershipChange {
 fn remove(host: HostId, force: bool) -> MembershipChange {
     let member = name(host);
     MembershipChange::Remove { member, force }
-}
-
-impl World {
-    fn change(&mut self, at: HostId, change: MembershipChange) -> Result<AffectedMember, Error> {
-        self.call(at, |node| async move {
-            node.change_membership(change, TIMEOUT).await
-        })
-    }
-
-    /// Returns the reason why a change is rejected.
-    fn rejection(&mut self, at: HostId, change: MembershipChange) -> String {
-        match self.change(at, change) {
-            Err(Error::ChangeRejected(reason)) => reason,
-            other => panic!("{other:?}"),
-        }
-    }
 }
 
 #[test]
@@ -72,9 +50,7 @@ fn a_member_joins_only_once_it_is_announced() {
 #[test]
 fn a_change_that_is_in_the_log_but_undecided_has_an_unknown_outcome() {
     play_idle(|world, leader, followers| {
-        let undecided = world.request(leader, |node| async move {
-            node.change_membership(add(3, 3), TIMEOUT).await
-        });
+        let undecided = world.request_change(leader, add(3, 3));
         world.run_until(|world| world.status_of(leader).members.len() == 4);
         followers.into_iter().for_each(|host| world.crash(host));
         let undecided = world.wait_for(undecided).unwrap();

@@ -1,6 +1,6 @@
 //! Provides the steps that the scripts of several topics share.
 
-use raftlookupd_raft::{BootstrapMode, MemberConfig, NodeHandle, Status};
+use raftlookupd_raft::{BootstrapMode, MemberConfig, NodeHandle};
 use raftlookupd_storage::event::Event;
 
 use super::play;
@@ -38,15 +38,6 @@ impl World {
         self.run_until(|world| world.hosts[host].process.is_none());
     }
 
-    /// Runs a request at a member, as soon as the member has started.
-    pub fn call<F>(&mut self, host: HostId, request: impl FnOnce(NodeHandle) -> F) -> F::Output
-    where
-        F: Future<Output: Send> + Send + 'static,
-    {
-        self.run_until(|world| world.inspect(host, |_| ()).is_some());
-        self.wait_for(self.request(host, request)).unwrap()
-    }
-
     /// Repeats a write until it is acknowledged.
     pub fn commit(&mut self, host: HostId, event: &Event) {
         let deadline = now() + RECOVERY_TIMEOUT;
@@ -71,10 +62,6 @@ impl World {
     pub fn has_topic(&self, host: HostId, topic: &str) -> bool {
         let has_topic = |node: &NodeHandle| node.read(|db| db.topics().any(|it| it == topic));
         self.inspect(host, has_topic) == Some(true)
-    }
-
-    pub fn status_of(&self, host: HostId) -> Status {
-        self.inspect(host, NodeHandle::status).unwrap()
     }
 
     /// Runs until all voters have the same registry.
