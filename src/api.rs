@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_raft::health::PEER_SILENCE_TIMEOUT;
+use raftlookupd_raft::health::is_running;
 #[cfg(test)]
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -558,7 +558,7 @@ pub struct ChangedMember {
 
 /// The response of `/cluster/status`: the state of the responding member.
 #[derive(Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(JsonSchema))]
+#[cfg_attr(test, derive(Default, JsonSchema))]
 pub struct ClusterStatus {
     /// The member's raftlookupd version.
     pub version: String,
@@ -654,7 +654,6 @@ pub struct StatusMember {
 impl StatusMember {
     /// Whether the member has replied to the responding member recently. A member does not reply to itself.
     pub fn has_replied_recently(&self) -> bool {
-        self.last_contact_ms
-            .is_some_and(|ago| Duration::from_millis(ago) <= PEER_SILENCE_TIMEOUT)
+        is_running(self.last_contact_ms.map(Duration::from_millis))
     }
 }

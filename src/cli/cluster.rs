@@ -16,7 +16,7 @@ use raftlookupd_raft::health::PEER_SILENCE_TIMEOUT;
 use serde_json::{Value, json};
 
 use crate::api::{Member, Members, RegisteredNsqd};
-use crate::cli::client::{ClientArgs, ClusterClient};
+use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
 use crate::cli::nsqds::{fetch_all_nsqds, nsqd_name};
 use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::config::parse_member_name;
@@ -387,14 +387,15 @@ async fn start_instructions(
     ))
 }
 
-/// Waits for a member to stop responding; `false` if it keeps responding. The leader's last contact with a member that
+/// Waits for a member to stop responding; `false` if it keeps responding. The last contact with a member that
 /// was just stopped is still recent for a moment.
 async fn stops_responding(client: &ClusterClient, id: u64) -> Result<bool, CliError> {
     let started = Instant::now();
     loop {
         let members = Members::parse(&client.get("/cluster/members").await?)?;
         let member = members.members.iter().find(|member| member.id == id);
-        if !member.is_some_and(Member::has_recent_contact) {
+        let status = parse_response(&client.get("/cluster/status").await?)?;
+        if !member.is_some_and(|member| member.is_running(&status)) {
             return Ok(true);
         }
         if started.elapsed() > PEER_SILENCE_TIMEOUT + POLL_INTERVAL {

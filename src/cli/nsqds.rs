@@ -341,12 +341,14 @@ async fn usable_members(
     require_all: bool,
 ) -> Result<AssignableMembers, CliError> {
     let started = Instant::now();
-    let response = loop {
+    let (response, status) = loop {
+        let status = parse_response(&client.get("/cluster/status").await?)?;
         let mut response: api::Members = parse_response(&client.get("/cluster/members").await?)?;
         response.members.retain(|member| member.role != "announced");
-        if are_all_reachable(&response.members).await || started.elapsed() > MEMBER_ADDRESS_TIMEOUT
+        if are_all_reachable(&response.members, &status).await
+            || started.elapsed() > MEMBER_ADDRESS_TIMEOUT
         {
-            break response;
+            break (response, status);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
@@ -355,7 +357,9 @@ async fn usable_members(
         let shares_address = |other: &api::Member| {
             other.name != member.name && other.tcp_address == member.tcp_address
         };
-        let reason = match (member.has_recent_contact(), &member.tcp_address) {
+        let reason = match (member.is_running(&status), &member.tcp_address) {
+            // Without a quorum, the list of members may be outdated.
+            _ if response.leader.is_none() => "does not belong to a quorum",
             (true, Some(_)) if response.members.iter().any(shares_address) => {
                 "does not announce a --broadcast-address of its own"
             }
@@ -363,8 +367,6 @@ async fn usable_members(
                 usable.insert(member.name.clone(), address.clone());
                 continue;
             }
-            // Only a leader reports who responds.
-            (false, _) if response.leader.is_none() => "does not belong to a quorum",
             (false, _) => "does not respond",
             (true, None) => "has not reported its address for nsqds",
         };
@@ -379,11 +381,11 @@ async fn usable_members(
 }
 
 /// Whether all members accept connections at their recorded addresses.
-async fn are_all_reachable(members: &[api::Member]) -> bool {
+async fn are_all_reachable(members: &[api::Member], status: &api::ClusterStatus) -> bool {
     for member in members {
         let address = member.tcp_address.as_deref().unwrap_or_default();
         let addresses = resolve_lookupd(address).await.unwrap_or_default();
-        if !member.has_recent_contact() || try_addresses(&addresses, check_connect).await.is_err() {
+        if !member.is_running(status) || try_addresses(&addresses, check_connect).await.is_err() {
             return false;
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_raft::health::{MemberHealth, PEER_SILENCE_TIMEOUT, Role, human_duration};
+use raftlookupd_raft::health::{MemberHealth, Role, human_duration, is_running};
 use serde_json::Value;
 
 use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
@@ -17,10 +17,14 @@ use crate::text::escape::escape;
 const DEFAULT_PEER_PORT: &str = "4162";
 
 impl Member {
-    /// Whether the leader has had contact with the member recently.
-    pub(in crate::cli) fn has_recent_contact(&self) -> bool {
-        self.heard_ms
-            .is_some_and(|ago| Duration::from_millis(ago) <= PEER_SILENCE_TIMEOUT)
+    /// Whether the member's process responds to the leader, or to the member with this status. The leader's report alone
+    /// would miss a member whose disk is full, because it counts only accepted log entries.
+    pub(in crate::cli) fn is_running(&self, status: &ClusterStatus) -> bool {
+        let has_replied =
+            |member: &StatusMember| member.id == self.id && member.has_replied_recently();
+        self.id == status.id
+            || is_running(self.heard_ms.map(Duration::from_millis))
+            || status.members.iter().any(has_replied)
     }
 
     /// The problem of the member, as seen by the leader.
@@ -140,16 +144,11 @@ impl Members {
 
     /// The state of a member, in one word. The problems of the cluster have the details.
     fn state_of(&self, member: &Member, view: &LocalView) -> &'static str {
-        let responds = member.id == view.own_id
-            || member.has_recent_contact()
-            || view
-                .contact(member)
-                .is_some_and(StatusMember::has_replied_recently);
         // Only the leader knows how far the members are.
         let has_progress = self.members.iter().any(|member| member.heard_ms.is_some());
         if member.role == "announced" {
             "not-joined"
-        } else if !responds {
+        } else if !member.is_running(view.status) {
             "unreachable"
         } else if view.alarms.iter().any(|alarm| alarm.member == member.name) {
             "alarm"
@@ -172,22 +171,23 @@ impl Members {
 
 /// What the responding member knows by itself, even without a leader.
 pub(super) struct LocalView<'a> {
-    own_id: u64,
-    contacts: &'a [StatusMember],
+    status: &'a ClusterStatus,
     alarms: &'a [MemberAlarm],
 }
 
 impl<'a> LocalView<'a> {
     pub(super) fn new(status: &'a ClusterStatus, health: &'a ClusterHealth) -> Self {
         LocalView {
-            own_id: status.id,
-            contacts: &status.members,
+            status,
             alarms: &health.alarms,
         }
     }
 
     fn contact(&self, member: &Member) -> Option<&StatusMember> {
-        self.contacts.iter().find(|known| known.id == member.id)
+        self.status
+            .members
+            .iter()
+            .find(|known| known.id == member.id)
     }
 }
 
@@ -233,8 +233,11 @@ pub(super) mod tests {
             last_contact_ms: Some(ago),
         });
         members.to_table(&LocalView {
-            own_id: 1,
-            contacts: &contacts.collect::<Vec<_>>(),
+            status: &ClusterStatus {
+                id: 1,
+                members: contacts.collect(),
+                ..ClusterStatus::default()
+            },
             alarms: &[MemberAlarm {
                 member: "full".into(),
                 kind: "no_space".into(),
