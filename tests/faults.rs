@@ -234,9 +234,5 @@ fn check_final_state(faulty: &FaultyCluster, final_registrations: &[FinalRegistr
         }
     }
     faulty.wait_expected_members();
-    let hashes = faulty.cluster.state_hashes();
-    assert!(
-        hashes.windows(2).all(|pair| pair[0] == pair[1]),
-        "{hashes:?}"
-    );
+    faulty.cluster.assert_same_registry();
 }

@@ -164,8 +164,7 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
         let status = member.status().unwrap();
         assert_eq!(status["members"].as_array().unwrap().len(), 3);
     }
-    let hashes = new.state_hashes();
-    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+    new.assert_same_registry();
     assert_cluster_works(&mut new);
 }
 
@@ -183,8 +182,7 @@ fn assert_cluster_works(cluster: &mut Cluster) {
     for member in &cluster.members {
         assert!(member.wait_for_topics().contains(&"afterwards".to_string()));
     }
-    let hashes = cluster.state_hashes();
-    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+    cluster.assert_same_registry();
 }
 
 #[test]

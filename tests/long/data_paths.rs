@@ -29,8 +29,7 @@ fn node_id(member: &Member) -> serde_json::Value {
 }
 
 fn assert_same_state(cluster: &Cluster) {
-    let hashes = cluster.state_hashes();
-    assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
+    cluster.assert_same_registry();
 }
 
 #[test]

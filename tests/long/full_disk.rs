@@ -192,8 +192,7 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
     wait_until("it is writable", || {
         create(&cluster.members[0]).status == 200
     });
-    let hashes = cluster.state_hashes();
-    assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
+    cluster.assert_same_registry();
 }
 
 #[test]
@@ -234,7 +233,7 @@ fn a_follower_whose_disk_is_full_causes_no_election() {
     }
     disk.free_space();
     assert_eq!(full.wait_for_topics().len(), topic);
-    cluster.state_hashes();
+    cluster.assert_same_registry();
     assert_eq!(term(), initial_term, "{}", full.log());
 }
 

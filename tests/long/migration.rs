@@ -217,7 +217,7 @@ fn importing_from_a_member_without_a_quorum_requires_the_stale_flag() {
     let new = start_single_member("new", dir.path());
     let mut old = Cluster::start(3, &[]);
     post(&old.members[0], "/channel/create?topic=t&channel=x");
-    old.state_hashes();
+    old.assert_same_registry();
     old.members[1].kill();
     old.members[2].kill();
     let (from, to) = (url(old.members[0].http_port), url(new.http_port));

@@ -58,11 +58,7 @@ fn register_within(limit: Duration, member: &Member, host: &str, topic: &str) ->
 
 #[track_caller]
 fn assert_same_state(faulty: &FaultyCluster) {
-    let hashes = faulty.cluster.state_hashes();
-    assert!(
-        hashes.windows(2).all(|pair| pair[0] == pair[1]),
-        "{hashes:?}"
-    );
+    faulty.cluster.assert_same_registry();
 }
 
 /// Deletes a topic at a member that is isolated during the request. Retries until the outcome is unknown to the client,

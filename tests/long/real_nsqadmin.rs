@@ -109,11 +109,7 @@ fn nsqadmins_changes_apply_at_every_member() {
             lists_remaining_names(member.http_port)
         });
     }
-    let hashes = cluster.state_hashes();
-    assert!(
-        hashes.windows(2).all(|pair| pair[0] == pair[1]),
-        "{hashes:?}"
-    );
+    cluster.assert_same_registry();
 }
 
 #[test]

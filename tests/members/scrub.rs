@@ -100,8 +100,7 @@ fn a_damaged_wal_file_is_removed_after_a_snapshot() {
     member.kill();
     member.start();
     assert_eq!(member.wait_for_topics().len(), 30);
-    let hashes = cluster.state_hashes();
-    assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
+    cluster.assert_same_registry();
 }
 
 #[test]

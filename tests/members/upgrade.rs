@@ -353,8 +353,7 @@ fn a_cluster_is_upgraded_and_rolled_back_member_by_member() {
                     .all(|one| one["version"] == env!("CARGO_PKG_VERSION"))
         });
     }
-    let hashes = cluster.state_hashes();
-    assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
+    cluster.assert_same_registry();
     let logs = cluster.members.iter().map(Member::log);
     let alarms: usize = logs
         .map(|log| log.matches("differs from this member's").count())

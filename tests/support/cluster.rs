@@ -102,21 +102,22 @@ impl Cluster {
         })
     }
 
-    /// Returns the state hash of every member, once all have applied the same index.
-    pub fn state_hashes(&self) -> Vec<String> {
-        wait_for("all members have applied the same index", || {
+    /// Waits until all members have applied the same index, and checks that their state hashes are equal.
+    pub fn assert_same_registry(&self) {
+        let statuses = wait_for("all members have applied the same index", || {
             let statuses: Vec<_> = self
                 .members
                 .iter()
                 .map(Member::status)
                 .collect::<Option<_>>()?;
-            let same = statuses
-                .windows(2)
-                .all(|pair| pair[0]["applied_index"] == pair[1]["applied_index"]);
-            same.then(|| {
-                let hashes = statuses.iter().map(|status| status["state_hash"].as_str());
-                hashes.map(|hash| hash.unwrap().to_string()).collect()
-            })
-        })
+            let index = &statuses[0]["applied_index"];
+            statuses
+                .iter()
+                .all(|status| status["applied_index"] == *index)
+                .then_some(statuses)
+        });
+        for status in &statuses {
+            assert_eq!(status["state_hash"], statuses[0]["state_hash"], "{status}");
+        }
     }
 }
