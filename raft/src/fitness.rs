@@ -15,6 +15,8 @@
 //!
 //! - Health remembers who works, because it must be cheap. An operator's request measures who works, because the memory
 //!   is seconds old, and a change cannot be taken back.
+//! - A leader that stops or is ill cannot measure. It chooses among the voters that call it, and probes their disks.
+//! - A leader with broken links cannot tell who runs, so it goes by the other voters' reports of their links.
 //! - Check-quorum asks only for contact. If it asked who works, a cluster of slow members would never keep a leader.
 //! - The order of campaigns prefers fit members, but bars none: the only log that can win may be on an ill member.
 //! - A member is away only if it is silent in both directions. A member with a full disk still has living nsqds.
@@ -39,8 +41,13 @@ use quorum::{BrokenLink, largest_connected_group, spare};
 pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A leader starts a job of its own, such as a backup, only if a quorum has acknowledged it within this time. Otherwise
-/// it may be the member that is cut off.
+/// it may be the member that is cut off. Other purposes tolerate an older quorum: three minimum election timeouts for
+/// the leader that operators see, two seconds before nsqds get their responses at once, [`PEER_SILENCE_TIMEOUT`] for
+/// expiries, and six seconds for a series of failed self-checks.
 pub const MAX_QUORUM_AGE: Duration = Duration::from_secs(1);
+
+/// A working member stores an entry within this time. Beyond that, a REGISTER times out once the quorum needs the member.
+pub(crate) const MIN_STORE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A member that lacks more entries than this is behind. A burst of registrations stays far below it, since one entry
 /// carries the events of many sessions.

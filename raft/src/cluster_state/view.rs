@@ -12,6 +12,7 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 
+use crate::fitness::MIN_STORE_TIMEOUT;
 use crate::fitness::quorum::{BrokenLink, connected_to, largest_connected_group, spare};
 use crate::peer::contacts::Contacts;
 use crate::peer::message::LinkReport;
@@ -97,10 +98,10 @@ impl ClusterView {
         self.rpc_timeout
     }
 
-    /// How long a working member may take to store an entry. Beyond that, a REGISTER times out once the quorum needs
-    /// the member.
+    /// How long a working member may take to store an entry. An operator with distant members or slow disks allows for
+    /// them in `--election-timeout`.
     pub(crate) fn store_timeout(&self) -> Duration {
-        2 * self.rpc_timeout
+        MIN_STORE_TIMEOUT.max(2 * self.rpc_timeout)
     }
 
     /// How long a leader may lack a quorum before it counts as lost.

@@ -164,7 +164,9 @@ impl<C: ElectionCore> ElectionDriver<C> {
             };
             departed = departed.filter(|departed| departed.leader == leader && is_silent(departed));
             let inputs = PriorityInputs {
-                is_transferee: departed.is_some_and(|departed| departed.is_transferee),
+                // Its first election fails if the old leader's disk is too slow to store the vote in time.
+                is_transferee: departed.is_some_and(|departed| departed.is_transferee)
+                    || self.is_recent_transferee(),
                 is_stepping_down: self.step_down.is_stepping_down(),
                 has_low_priority: self.step_down.has_low_priority(),
                 accepts_writes: resource_limits.disk_state().accepts_writes(),
@@ -221,10 +223,14 @@ impl<C: ElectionCore> ElectionDriver<C> {
     async fn election_state(&self) -> Option<ElectionState> {
         let mut state = self.core.election_state().await?;
         // A member with a slow disk waits longer before it campaigns. The transferee must not, or another voter would win.
-        if self.view.contacts().recent_transferee() == Some(state.own_id) {
+        if self.is_recent_transferee() {
             state.sync_time = Duration::ZERO;
         }
         Some(state)
+    }
+
+    fn is_recent_transferee(&self) -> bool {
+        self.view.contacts().recent_transferee() == Some(self.view.own_id())
     }
 
     /// Handles a leader's announcement that it steps down. Returns the departed leader if this member must still wait

@@ -137,7 +137,7 @@ impl LeaderMonitor {
         let Ok(_changing) = lock.await else {
             return HANDOVER_RETRY_INTERVAL;
         };
-        match self.transfer.transfer(self.transfer.search(), None).await {
+        match self.transfer.transfer(self.transfer.cluster(), None).await {
             Ok(_) => tracing::info!("transferred leadership: {reason}"),
             Err(error @ TransferError::NoTransferee) => tracing::debug!(%error, "{reason}"),
             Err(error) => {
@@ -156,7 +156,7 @@ impl LeaderMonitor {
         let delays = others
             .into_iter()
             .map(|(id, commits)| (id, duration / commits));
-        let mut search = self.transfer.search();
+        let mut search = self.transfer.search(self.transfer.cluster());
         // This leader's own links may be what is slow.
         search.rpc_timeout = PROBE_RESULT_TIMEOUT;
         search.choose_among(delays.collect()).await

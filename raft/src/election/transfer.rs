@@ -28,7 +28,7 @@ use crate::peer::client::{PeerClient, RPC_TIMEOUT};
 use crate::peer::message::StepDownRequest;
 use crate::types::{Raft, RaftMetrics};
 use crate::write::proposer::Proposer;
-pub(crate) use transferee::TransfereeSearch;
+use transferee::TransfereeSearch;
 
 /// How long to wait for the entry in flight. Until that entry is in the log, the transferee may seem to be up to date,
 /// but would not get this member's vote.
@@ -107,20 +107,25 @@ impl Drop for TransferGuard<'_> {
 }
 
 impl LeadershipTransfer {
-    /// Begins a search for the next leader. Without a measurement, the members that call this one count as working: a
-    /// leader that is stopping or ill cannot wait for a commit, and may be the cause of missing acknowledgements.
-    pub(crate) fn search(&self) -> TransfereeSearch {
+    /// The cluster without a measurement, in which the members that call this one count as working. A leader that is
+    /// stopping or ill cannot wait for a commit, and may be the cause of missing acknowledgements.
+    pub(crate) fn cluster(&self) -> Cluster {
         let (view, contacts) = (&self.view, self.view.contacts().snapshot());
         let is_calling =
             |id: &MemberId| *id == view.own_id() || contacts.has_called(*id, self.leader_lease);
+        Cluster {
+            voter_sets: view.voter_sets(),
+            working: view.nodes().into_keys().filter(is_calling).collect(),
+            broken_links: view.broken_links(),
+        }
+    }
+
+    /// Begins a search for the next leader.
+    pub(super) fn search(&self, cluster: Cluster) -> TransfereeSearch {
         TransfereeSearch {
-            view: view.clone(),
+            view: self.view.clone(),
             peers: self.peers.clone(),
-            cluster: Cluster {
-                voter_sets: view.voter_sets(),
-                working: view.nodes().into_keys().filter(is_calling).collect(),
-                broken_links: view.broken_links(),
-            },
+            cluster,
             lags: self.lags(),
             rpc_timeout: self.rpc_timeout(),
         }
@@ -129,9 +134,10 @@ impl LeadershipTransfer {
     /// Transfers leadership to the named member, or else to the best one. Returns when another member leads.
     pub(crate) async fn transfer(
         &self,
-        search: TransfereeSearch,
+        cluster: Cluster,
         named: Option<MemberId>,
     ) -> Result<MemberId, TransferError> {
+        let search = self.search(cluster);
         let Some(named) = named else {
             let best = search.choose().await.ok_or(TransferError::NoTransferee)?;
             return self.transfer_to(best).await;
@@ -161,7 +167,7 @@ impl LeadershipTransfer {
         }
         tracing::info!(heir = name, "transferring leadership");
         if self
-            .is_replaced(Some(transferee), self.leader_lease + ELECTION_TIMEOUT)
+            .step_down_and_wait(Some(transferee), self.leader_lease + ELECTION_TIMEOUT)
             .await
         {
             Ok(self.view.leader().unwrap_or(transferee))
@@ -180,7 +186,7 @@ impl LeadershipTransfer {
         {
             successor = None;
         }
-        self.is_replaced(successor, MIN_STEP_DOWN_TIMEOUT.max(4 * self.leader_lease))
+        self.step_down_and_wait(successor, MIN_STEP_DOWN_TIMEOUT.max(4 * self.leader_lease))
             .await
     }
 
@@ -198,7 +204,7 @@ impl LeadershipTransfer {
 
     /// Goes silent, so that the leases of the followers expire, and returns whether another member leads within the
     /// timeout. This member keeps its term and resumes otherwise, because it may be the only voter whose log can win.
-    async fn is_replaced(&self, transferee: Option<MemberId>, timeout: Duration) -> bool {
+    async fn step_down_and_wait(&self, transferee: Option<MemberId>, timeout: Duration) -> bool {
         self.announce_step_down(transferee).await;
         let replaced = self.view.wait_for_other_leader(Some(self.view.own_id()));
         tokio::time::timeout(timeout, replaced).await.is_ok()
@@ -259,7 +265,7 @@ impl LeadershipTransfer {
 /// Transfers leadership to a voter that is not shutting down, if there is one.
 pub(crate) async fn transfer_before_shutdown(transfer: &LeadershipTransfer) {
     loop {
-        let search = transfer.search();
+        let search = transfer.search(transfer.cluster());
         let Some(transferee) = search.choose().await else {
             tracing::info!("no other voter can take over the leadership");
             break;

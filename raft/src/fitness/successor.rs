@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
 
-use super::Cluster;
 use super::quorum::{connected_to, spare};
+use super::{Cluster, MIN_STORE_TIMEOUT};
 
 /// A voter that lacks no more entries than this catches up in one round trip.
 const MAX_LAG_ENTRIES: u64 = 16;
@@ -68,7 +68,7 @@ impl Cluster {
 /// A voter that can lead. The best one is the least, so the fields are in the order of their importance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Candidate {
-    /// The handover would wait for it, and may time out. Such a voter is still better than none.
+    /// The handover or the writes would wait for it, and may time out. Such a voter is still better than none.
     is_late: bool,
     /// Writes would fail at this many voters, which is worse than slow writes everywhere.
     unreached: usize,
@@ -81,7 +81,7 @@ pub(crate) struct Candidate {
 impl Candidate {
     pub(crate) fn new(id: MemberId, unreached: usize, delay: Duration, lag: u64) -> Candidate {
         Candidate {
-            is_late: delay >= PROBE_TIMEOUT || lag > MAX_LAG_ENTRIES,
+            is_late: delay > MIN_STORE_TIMEOUT || lag > MAX_LAG_ENTRIES,
             unreached,
             delay: delay.min(PROBE_TIMEOUT),
             lag,
@@ -89,7 +89,7 @@ impl Candidate {
         }
     }
 
-    /// Whether no slower voter can be better, if each of them leaves at least this many voters unreached.
+    /// Whether no slower voter can be better, if each slower voter has at least this many unreached voters.
     pub(crate) fn beats_all_slower(&self, min_unreached: usize) -> bool {
         !self.is_late && self.unreached <= min_unreached
     }
@@ -130,7 +130,7 @@ mod tests {
             Candidate::new(4, 0, ms(300), 0),
             Candidate::new(3, 1, ms(1), 0),
             Candidate::new(2, 0, ms(1), 17),
-            Candidate::new(1, 0, ms(1_000), 0),
+            Candidate::new(1, 0, ms(501), 0),
         ];
         assert!(ranked.is_sorted());
     }

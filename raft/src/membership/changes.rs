@@ -19,9 +19,10 @@ use tokio::time::error::Elapsed;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::election::transfer::LeadershipTransfer;
-use crate::fitness::Replication;
+use crate::fitness::{MAX_QUORUM_AGE, Replication};
 use crate::health::human_duration;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
+use crate::monitor::reports::Reports;
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient, RPC_TIMEOUT};
 use crate::peer::message::{
     Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult,
@@ -46,6 +47,7 @@ pub(crate) struct MembershipCoordinator {
     pub(crate) state: Arc<RegistryState>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
+    pub(crate) reports: Arc<Reports>,
     pub(crate) read_index_client: Arc<ReadIndexClient>,
     pub(crate) change_lock: Arc<Mutex<()>>,
     /// Whether this member listens for connections from other members.
@@ -186,6 +188,12 @@ impl MembershipCoordinator {
         if !self.progress()?.iter().any(keeps_up) {
             return Err(RemoteError::Rejected("it has not caught up yet".into()));
         }
+        // A learner keeps asking, so sooner or later one slow commit would give its slow disk enough time.
+        if !self.reports.passes_self_check(&self.view.name(id))
+            && self.reports.passes_self_check(&self.hello.name)
+        {
+            return Err(RemoteError::Rejected("it fails its self-check".into()));
+        }
         // The replacement cannot be undone, and the learner may have taken long to catch up. So the evidence with which
         // it was admitted is collected again.
         let mut leaving = self.view.nodes();
@@ -194,7 +202,7 @@ impl MembershipCoordinator {
             .await?;
         let mut voters = &self.view.voters() - replaced;
         voters.insert(id);
-        let cluster = self.measure().await?.cluster;
+        let cluster = self.measure().await?;
         if !cluster.working.contains(&id) {
             let timeout = human_duration(self.view.store_timeout());
             return Err(RemoteError::Rejected(format!(
@@ -401,18 +409,17 @@ impl MembershipCoordinator {
                 "{name} is the only voter: to shut the cluster down, stop it"
             )));
         }
-        let mut search = self.leadership_transfer.search();
+        let mut cluster = self.leadership_transfer.cluster();
         if is_voter && !force {
-            search = self.measure().await?;
-            self.check_change(&search.cluster, &voters)
-                .map_err(|harm| {
-                    RemoteError::Rejected(format!(
-                        "without {name}, {harm}, or repeat the command with --force"
-                    ))
-                })?;
+            cluster = self.measure().await?;
+            self.check_change(&cluster, &voters).map_err(|harm| {
+                RemoteError::Rejected(format!(
+                    "without {name}, {harm}, or repeat the command with --force"
+                ))
+            })?;
         }
         if id == self.view.own_id() {
-            let transfer_error = self.leadership_transfer.transfer(search, None).await.err();
+            let transfer_error = self.leadership_transfer.transfer(cluster, None).await.err();
             // The next leader will remove this member.
             return Err(
                 transfer_error.map_or(RemoteError::NotLeader, |transfer_error| {
@@ -451,10 +458,16 @@ impl MembershipCoordinator {
         {
             return Ok(AffectedMember { id, name });
         }
-        let search = self.measure().await?;
+        let cluster = match self.measure().await {
+            // The leader's own disk may be the reason why it should go.
+            Err(_) if self.view.leads_with_quorum(MAX_QUORUM_AGE) => {
+                self.leadership_transfer.cluster()
+            }
+            measured => measured?,
+        };
         let result = self
             .leadership_transfer
-            .transfer(search, to.map(|(id, _)| id));
+            .transfer(cluster, to.map(|(id, _)| id));
         let id = result
             .await
             .map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()))?;

@@ -197,6 +197,12 @@ impl Reports {
         all
     }
 
+    /// Whether the member of this name has not reported that its reads or writes fail.
+    pub(crate) fn passes_self_check(&self, name: &str) -> bool {
+        let mut alarms = self.all_alarms().into_iter();
+        !alarms.any(|alarm| alarm.member == name && alarm.is_from_self_check())
+    }
+
     /// Logs one line when this member's writes become slow, and one when they recover. Returns whether
     /// they are slow.
     fn log_slow_writes(&self, was_slow: bool) -> bool {

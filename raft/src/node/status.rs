@@ -11,7 +11,6 @@ use tokio::time::Instant;
 
 use crate::consensus::store_monitor::scrub::ScrubCounts;
 use crate::fitness::{Cluster, Replication, is_working};
-use crate::health::RaisedAlarm;
 use crate::membership_change::ReplicationProgress;
 use crate::monitor::reports::StateComparisons;
 use crate::node::Node;
@@ -145,14 +144,9 @@ impl Node {
 
     /// How many voters may fail, given the leader's report of their progress.
     pub(super) fn failure_tolerance(&self, progress: &[ReplicationProgress]) -> usize {
-        let mut failures = self.reports.all_alarms();
-        failures.retain(RaisedAlarm::is_from_self_check);
         let working = progress.iter().filter(|member| {
             let name = self.view.name(member.id);
-            is_working(
-                member.replication(),
-                failures.iter().all(|alarm| alarm.member != name),
-            )
+            is_working(member.replication(), self.reports.passes_self_check(&name))
         });
         let cluster = Cluster {
             voter_sets: self.view.voter_sets(),

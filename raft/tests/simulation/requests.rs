@@ -38,7 +38,14 @@ use Illness::*;
 
 const STORES_NOTHING: [Illness; 4] = [Dead, Paused, Full, SlowDisk(FOREVER)];
 
-const OTHER_ILLNESSES: [Illness; 5] = [AlmostFull, SlowDisk(80), SlowDisk(1_200), Mute, Cut];
+const OTHER_ILLNESSES: [Illness; 6] = [
+    AlmostFull,
+    SlowDisk(80),
+    SlowDisk(700),
+    SlowDisk(1_200),
+    Mute,
+    Cut,
+];
 
 struct Request<'a> {
     world: &'a mut World,

@@ -239,7 +239,10 @@ fn clock_warning(member: &str, wall_time: u64, cluster_time: u64) -> Option<Stri
 }
 
 fn members(health: Health) -> Vec<HealthMember> {
-    let (leader, surveyed) = (health.leader, health.has_progress);
+    let (leader, surveyed) = (
+        health.leader,
+        health.has_progress && !health.is_handing_over,
+    );
     let to_api = |member: MemberHealth| HealthMember {
         id: member.id,
         role: member.role.name().into(),

@@ -18,7 +18,7 @@ use crate::peer::message::{DiskState, DiskStateRequest, ProbeEntryRequest};
 pub(crate) struct TransfereeSearch {
     pub(super) view: ClusterView,
     pub(super) peers: PeerClient,
-    pub(crate) cluster: Cluster,
+    pub(super) cluster: Cluster,
     /// The number of entries that each member lacks, if the leader has reached it.
     pub(super) lags: BTreeMap<MemberId, u64>,
     /// Timeout for a request that needs no disk.

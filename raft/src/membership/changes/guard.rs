@@ -8,7 +8,6 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use super::MembershipCoordinator;
-use crate::election::transfer::TransfereeSearch;
 use crate::fitness::Cluster;
 use crate::peer::message::RpcResult;
 
@@ -18,24 +17,36 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 impl MembershipCoordinator {
     /// Commits an entry that changes nothing visible. Of the members that call this leader, those work that store the
     /// entry in time. A response to a mere request would not show that: a member with a full or hanging disk responds too.
-    pub(super) async fn measure(&self) -> RpcResult<TransfereeSearch> {
+    pub(super) async fn measure(&self) -> RpcResult<Cluster> {
+        let timeout = self.view.store_timeout();
+        // After an election, a voter has the vote and the leader's first entry to store. If that counted against it, this
+        // leader could refuse the removal for which its predecessor has just handed over.
+        if let Some(elected_at) = self.leadership_transfer.read_state.vote_changed_at() {
+            self.wait_until_stored(u64::MAX, elected_at + 2 * timeout)
+                .await;
+        }
         // The commit also confirms that this member still leads.
         self.proposer
             .submit_leader_events(vec![Event::Sweep])
             .await?;
-        // The time counts from the commit, so that a cluster whose disks are all slow can still change.
-        let deadline = Instant::now() + self.view.store_timeout();
         let index = self.state.applied_log_id().map_or(0, |id| id.index);
+        // The time counts from the commit, so that a cluster whose disks are all slow can still change.
+        Ok(self
+            .wait_until_stored(index, Instant::now() + timeout)
+            .await)
+    }
+
+    /// Returns the cluster in which only those members work that have the log up to this index by the deadline.
+    async fn wait_until_stored(&self, index: u64, deadline: Instant) -> Cluster {
         loop {
-            let (mut search, lags) = (
-                self.leadership_transfer.search(),
+            let (mut cluster, lags) = (
+                self.leadership_transfer.cluster(),
                 self.leadership_transfer.lags_up_to(index),
             );
-            let working = &mut search.cluster.working;
-            let callers = working.len();
-            working.retain(|id| lags.get(id) == Some(&0));
-            if working.len() == callers || Instant::now() >= deadline {
-                return Ok(search);
+            let callers = cluster.working.len();
+            cluster.working.retain(|id| lags.get(id) == Some(&0));
+            if cluster.working.len() == callers || Instant::now() >= deadline {
+                return cluster;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

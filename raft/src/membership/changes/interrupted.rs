@@ -45,7 +45,7 @@ impl MembershipCoordinator {
             if !change.new.contains(&self.view.own_id()) {
                 // A leader cannot remove itself, so the next leader completes the change (compare the thesis, 4.2.2).
                 let transfer = &self.leadership_transfer;
-                let result = transfer.transfer(transfer.search(), None).await;
+                let result = transfer.transfer(transfer.cluster(), None).await;
                 let transfer_error = result
                     .map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()));
                 return transfer_error.and(Err(RemoteError::NotLeader));

@@ -243,6 +243,7 @@ impl OpenedMember {
             state: consensus.state.clone(),
             proposer: writes.proposer.clone(),
             leadership_transfer: leadership_transfer.clone(),
+            reports: reports.clone(),
             read_index_client: reads.client,
             change_lock: Default::default(),
             is_listening: self.is_listening,

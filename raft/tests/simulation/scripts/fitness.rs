@@ -7,7 +7,9 @@ use super::steps::play_idle;
 use crate::context::{HostId, SECOND, name};
 use crate::disk::Space;
 use crate::faults::LinkFault;
+use crate::operator::REMOVED_ERROR;
 use crate::properties::HEALTH_DELAY;
+use crate::world::World;
 
 /// "A voter that acknowledges heartbeats counts."
 #[test]
@@ -56,11 +58,28 @@ fn a_slow_leader_stays_if_no_faster_voter_accepts_writes() {
 /// "Whoever campaigns first is as good as the voter that won the commit probe."
 #[test]
 fn a_slow_leader_is_replaced_by_one_of_the_fastest_voters() {
-    play(|world, leader, [first, ..]: [HostId; 4]| {
-        world.slow_disk(first, 40);
-        world.slow_disk(leader, 400);
+    fn script<const N: usize>(world: &mut World, leader: HostId, followers: [HostId; N]) {
+        world.slow_disk(followers[0], 40);
+        world.slow_disk(leader, 450);
         world.run_until(|world| world.leader().is_some_and(|(new, _)| new != leader));
-        assert_ne!(world.leader().unwrap().0, first);
+        assert_ne!(world.leader().unwrap().0, followers[0]);
+    }
+    play(script::<2>);
+    play(script::<4>);
+}
+
+/// "A new leader can measure at once."
+#[test]
+fn the_successor_of_a_leader_that_is_removed_does_not_refuse_the_removal() {
+    play(|world, leader, [at, .., slow]: [HostId; 4]| {
+        world.is_idle = true;
+        world.slow_disk(slow, 240);
+        world.run_for(6 * SECOND);
+        world.hosts[leader].expected_error = Some(REMOVED_ERROR);
+        let (member, force) = (name(leader), false);
+        world
+            .change(at, MembershipChange::Remove { member, force })
+            .unwrap();
     });
 }
 
