@@ -220,23 +220,24 @@ fn a_closed_log_does_not_stop_a_member() {
     }
 }
 
-/// The survivor is a follower, which keeps naming its dead leader.
+/// Two members are left. The follower still hears from its leader, which has no quorum.
 #[test]
-fn a_follower_logs_the_beginning_and_the_end_of_an_outage() {
-    let mut cluster = Cluster::start(3, &[]);
-    let follower = (cluster.leader() + 1) % 3;
-    cluster.members.rotate_left(follower);
-    let (survivor, others) = cluster.members.split_first_mut().unwrap();
-    let count = |text| survivor.log().matches(text).count();
+fn every_member_logs_the_beginning_and_the_end_of_an_outage() {
+    let mut cluster = Cluster::start(4, &[]);
+    let leader = cluster.leader();
+    cluster.members.rotate_left(leader);
+    let (survivors, others) = cluster.members.split_at_mut(2);
+    let counts = |text| [0, 1].map(|index| survivors[index].log().matches(text).count());
     // A slow start can count as an outage, too.
     let (lost, regained) = ("WARNING: quorum lost", "the outage is over duration=");
-    wait_until("there is no outage", || count(lost) == count(regained));
-    let before = count(lost);
+    wait_until("there is no outage", || counts(lost) == counts(regained));
+    let one_more = counts(lost).map(|count| count + 1);
+    let have_logged = |text| std::iter::zip(counts(text), one_more).all(|(now, min)| now >= min);
 
     others.iter_mut().for_each(Member::kill);
-    wait_until("the beginning is logged", || count(lost) > before);
+    wait_until("the beginning is logged", || have_logged(lost));
     others[0].start();
-    wait_until("the end is logged", || count(regained) > before);
+    wait_until("the end is logged", || have_logged(regained));
 }
 
 #[test]

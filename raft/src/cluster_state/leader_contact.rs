@@ -9,6 +9,8 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::cluster_state::view::ClusterView;
+
 /// The announcement of a leader that is about to step down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StepDown {
@@ -40,9 +42,11 @@ impl LeaderContact {
         *up_to_date_at = up_to_date_at.max(Some(at));
     }
 
-    /// The leader, if its last status said that it has lost its quorum.
-    pub(crate) fn isolated_leader(&self) -> Option<MemberId> {
-        *self.isolated_leader.lock()
+    /// The leader as shown in the status and the log: the confirmed one, unless it says that it has lost its quorum.
+    pub(crate) fn leader_with_quorum(&self, view: &ClusterView) -> Option<MemberId> {
+        let isolated = *self.isolated_leader.lock();
+        view.confirmed_leader()
+            .filter(|leader| isolated != Some(*leader))
     }
 
     /// Records whether a leader says that it has lost its quorum.

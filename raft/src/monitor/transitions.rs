@@ -1,12 +1,14 @@
 //! Logs one line for each transition, and stops the member when Raft has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::Fatal;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
+use crate::cluster_state::leader_contact::LeaderContact;
 use crate::cluster_state::view::ClusterView;
 use crate::error::{FatalError, FatalSender, root_cause};
 use crate::types::{PeerNode, Raft};
@@ -64,6 +66,7 @@ impl OutageTracker {
 /// Logs changes until Raft stops.
 pub(crate) async fn log_transitions(
     view: ClusterView,
+    leader_contact: Arc<LeaderContact>,
     raft: Raft,
     election_timeout: Duration,
     fatal_sender: FatalSender,
@@ -81,7 +84,7 @@ pub(crate) async fn log_transitions(
         };
         log_changes(&view, &nodes, &logged, &now);
         logged = now;
-        let has_quorum = view.confirmed_leader().is_some();
+        let has_quorum = leader_contact.leader_with_quorum(&view).is_some();
         match outage.observe(has_quorum, Instant::now()) {
             Some(QuorumChange::Lost) => tracing::warn!(
                 term = view.term(),

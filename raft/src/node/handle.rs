@@ -301,14 +301,12 @@ impl NodeHandle {
             });
         let (pending_events, committed_events) = self.node.batcher.event_counts();
         let applied = self.node.state.applied_point();
-        let contact = &self.node.leader_contact;
-        let leader = self.node.view.confirmed_leader();
         Status {
             cluster_id: format!("{:032x}", self.node.own_membership.cluster),
             id: self.node.own_membership.id,
             name: self.node.hello.name.clone(),
             initial_cluster: self.node.hello.initial_cluster.clone(),
-            leader: leader.filter(|leader| contact.isolated_leader() != Some(*leader)),
+            leader: self.node.leader_contact.leader_with_quorum(&self.node.view),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: applied.log_id.map_or(0, |id| id.index),

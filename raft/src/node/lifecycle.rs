@@ -336,6 +336,7 @@ impl Node {
         let timeout = self.config.election_timeout.start;
         tasks.spawn(log_transitions(
             view.clone(),
+            contact.clone(),
             raft.clone(),
             timeout,
             fatal_sender.clone(),
