@@ -100,7 +100,9 @@ fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
     let restarted = Instant::now();
     cluster.members[away].start();
     wait_until("it says so", || {
-        cluster.members[present].log().contains("member back")
+        cluster.members[present]
+            .log()
+            .contains("a member that was away responds again")
     });
     assert_listed_until_timeout(&cluster.members[present], "t7", restarted);
     // Its nsqd reconnects after the restart, like a real nsqd.

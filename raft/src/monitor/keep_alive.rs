@@ -226,7 +226,7 @@ impl KeepAliveTask {
                 );
             }
             if !is_away && logged.away.contains(id) {
-                tracing::info!(member, nsqds, "member back");
+                tracing::info!(member, nsqds, "a member that was away responds again");
             }
             away.extend(is_away.then_some(*id));
             hidden.extend(is_hidden.then_some(*id));
