@@ -153,12 +153,13 @@ impl LeaderMonitor {
         let (own, mut others) = self.commit_probe.run_at_all_voters(duration).await;
         tracing::debug!(own, ?others, "writes are slow: compared the members");
         others.retain(|(_, commits)| is_clearly_faster(own, *commits));
-        let delays = others
-            .into_iter()
-            .map(|(id, commits)| (id, duration / commits));
         let mut search = self.transfer.search(self.transfer.cluster());
         // This leader's own links may be what is slow.
         search.rpc_timeout = PROBE_RESULT_TIMEOUT;
-        search.choose_among(delays.collect()).await
+        // The commit probe cannot rank them: in a cluster of three, both followers wait for the slower of their disks.
+        search
+            .voters
+            .retain(|(id, _)| others.iter().any(|(faster, _)| faster == id));
+        search.choose().await
     }
 }

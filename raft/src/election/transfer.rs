@@ -126,6 +126,7 @@ impl LeadershipTransfer {
             view: self.view.clone(),
             peers: self.peers.clone(),
             cluster,
+            voters: self.view.other_voters(),
             lags: self.lags(),
             rpc_timeout: self.rpc_timeout(),
         }

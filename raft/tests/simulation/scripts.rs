@@ -330,31 +330,34 @@ fn a_leader_that_is_too_distant_to_confirm_reads_steps_down() {
 /// The old leader's barrier succeeds as soon as it follows the new leader, but that confirms no read index of its own.
 #[test]
 fn a_deposed_leader_confirms_no_read_of_its_last_follower() {
-    play(|world, leader, [last, majority @ ..]: [HostId; 4]| {
-        for inside in [leader, last] {
-            for outside in majority {
-                world.block(inside, outside);
-                world.block(outside, inside);
-            }
-        }
-        world.run_until(|world| world.leader().is_some_and(|(host, _)| host != leader));
-        let write = world.write(majority[0], CLIENT_TIMEOUT);
-        assert_eq!(world.wait_for(write), Some(true));
-        for round in 0..100 {
-            if round == 50 {
+    // The repair must fall into the wait of one request, which covers only a part of the time.
+    for repair_round in [5, 15, 25, 35] {
+        play(|world, leader, [last, majority @ ..]: [HostId; 4]| {
+            for inside in [leader, last] {
                 for outside in majority {
-                    world
-                        .network
-                        .change_link(leader, outside, |link| link.is_blocked = false);
-                    world
-                        .network
-                        .change_link(outside, leader, |link| link.is_blocked = false);
+                    world.block(inside, outside);
+                    world.block(outside, inside);
                 }
             }
-            world.read(last, CLIENT_TIMEOUT);
-            world.run_for(20);
-        }
-    });
+            world.run_until(|world| world.leader().is_some_and(|(host, _)| host != leader));
+            let write = world.write(majority[0], CLIENT_TIMEOUT);
+            assert_eq!(world.wait_for(write), Some(true));
+            for round in 0..60 {
+                if round == repair_round {
+                    for outside in majority {
+                        world
+                            .network
+                            .change_link(leader, outside, |link| link.is_blocked = false);
+                        world
+                            .network
+                            .change_link(outside, leader, |link| link.is_blocked = false);
+                    }
+                }
+                world.read(last, CLIENT_TIMEOUT);
+                world.run_for(20);
+            }
+        });
+    }
 }
 
 /// "A leader steps down if its commits or reads are slow." Both need only the follower whose packets happen to arrive.

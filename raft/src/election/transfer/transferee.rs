@@ -12,6 +12,7 @@ use crate::fitness::Cluster;
 use crate::fitness::successor::{Candidate, CannotLead, PROBE_TIMEOUT};
 use crate::peer::client::PeerClient;
 use crate::peer::message::{DiskState, DiskStateRequest, ProbeEntryRequest};
+use crate::types::PeerNode;
 
 /// One search for the next leader.
 #[derive(Clone)]
@@ -19,6 +20,8 @@ pub(crate) struct TransfereeSearch {
     pub(super) view: ClusterView,
     pub(super) peers: PeerClient,
     pub(super) cluster: Cluster,
+    /// The voters among which to choose.
+    pub(crate) voters: Vec<(MemberId, PeerNode)>,
     /// The number of entries that each member lacks, if the leader has reached it.
     pub(super) lags: BTreeMap<MemberId, u64>,
     /// Timeout for a request that needs no disk.
@@ -44,7 +47,7 @@ impl TransfereeSearch {
     /// no better one.
     pub(crate) async fn choose(&self) -> Option<MemberId> {
         let (mut probes, mut unanswered) = (JoinSet::new(), BTreeMap::new());
-        for (id, node) in self.view.other_voters() {
+        for (id, node) in self.voters.clone() {
             unanswered.insert(id, self.count_unreached(id));
             let search = self.clone();
             let probe = async move {
@@ -68,25 +71,6 @@ impl TransfereeSearch {
         // A cancelled call would lose its connection.
         probes.detach_all();
         Some(best?.id)
-    }
-
-    /// Returns the best of these voters that can lead, given the time that each takes for an entry.
-    pub(crate) async fn choose_among(
-        &self,
-        delays: BTreeMap<MemberId, Duration>,
-    ) -> Option<MemberId> {
-        let mut ranked = Vec::from_iter(
-            delays
-                .into_iter()
-                .filter_map(|(id, delay)| self.candidate(id, delay)),
-        );
-        ranked.sort();
-        for Candidate { id, .. } in ranked {
-            if self.check(id).await.is_ok() {
-                return Some(id);
-            }
-        }
-        None
     }
 
     fn candidate(&self, id: MemberId, delay: Duration) -> Option<Candidate> {
@@ -162,6 +146,7 @@ mod tests {
                 working: [1, 2, 3].into(),
                 broken_links: Vec::new(),
             },
+            voters: view.other_voters(),
             view,
             peers,
             lags: [2, 3].map(lag).into(),
