@@ -69,7 +69,10 @@ impl CommitProbe {
 
     /// Returns the number of entries that some majority has acknowledged, and counts the responses of each follower.
     async fn send_entries(&self, duration: Duration, acks: &mut BTreeMap<MemberId, u32>) -> u32 {
-        let end = Instant::now() + duration.min(MAX_PROBE_DURATION);
+        let duration = duration.min(MAX_PROBE_DURATION);
+        // The first entry does not count, because it may wait for new connections. Over long links, a member that has to
+        // dial would otherwise seem much slower than an equal one that does not.
+        let (mut end, mut is_warm) = (Instant::now() + 2 * duration, false);
         let (mut calls, mut in_flight) = (JoinSet::new(), BTreeSet::new());
         let mut count = 0;
         loop {
@@ -103,6 +106,11 @@ impl CommitProbe {
                     Ok(Some(Err(_))) => {}
                     Ok(None) | Err(_) => return count,
                 }
+            }
+            if !std::mem::replace(&mut is_warm, true) {
+                end = Instant::now() + duration;
+                acks.clear();
+                continue;
             }
             tokio::time::sleep_until(next).await;
             if Instant::now() >= end {
