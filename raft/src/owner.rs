@@ -66,8 +66,8 @@ pub trait SessionOwner: Send {
     /// Whether there is more to propose, even though the last call returned nothing.
     fn has_more(&self) -> bool;
 
-    /// Whether an event of the batch in flight is no longer wanted. The batcher then leaves it out of retries, and the
-    /// registry reports it as refused, unless an earlier attempt was committed.
+    /// Whether an event that the owner has added to the batch in flight is no longer wanted. The batcher then leaves it
+    /// out of retries, and the registry reports it as refused, unless an earlier attempt was committed.
     fn is_obsolete(&self, _event: &Event) -> bool {
         false
     }

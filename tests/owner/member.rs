@@ -178,7 +178,7 @@ impl Member {
         let events = self
             .in_flight
             .iter_mut()
-            .flat_map(|it| &mut it.batch.events);
+            .flat_map(|it| &mut it.batch.events[it.requests.len()..]);
         for event in events.filter(|event| self.owner.is_obsolete(event)) {
             *event = Event::Sweep;
         }

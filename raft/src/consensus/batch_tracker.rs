@@ -69,7 +69,7 @@ impl BatchTracker {
 }
 
 /// Whether these are transmissions of one batch. A retry has a new timestamp, and an event that only the leader may
-/// propose takes the place of each request that was withdrawn.
+/// propose takes the place of each event that was withdrawn.
 fn is_same_batch(a: &MemberBatch, b: &MemberBatch) -> bool {
     let is_same_event =
         |(a, b): (&Event, &Event)| a == b || a.is_leader_only() || b.is_leader_only();

@@ -105,6 +105,8 @@ struct InFlightBatch {
     batch: MemberBatch,
     /// Each waiter has the position of its event in the batch.
     waiters: Vec<(usize, Waiter)>,
+    /// The position at which the requests end, and the owner's events begin.
+    first_owner_position: usize,
 }
 
 impl InFlightBatch {
@@ -126,7 +128,7 @@ impl InFlightBatch {
     /// Withdraws the events that the owner no longer wants. A batch may be retried for as long as an outage lasts.
     fn withdraw_obsolete(&mut self, owner: &SharedOwner) {
         let owner = owner.lock();
-        for event in &mut self.batch.events {
+        for event in self.batch.events.iter_mut().skip(self.first_owner_position) {
             if owner.is_obsolete(event) {
                 *event = WITHDRAWN_EVENT;
             }
@@ -279,6 +281,7 @@ impl Batcher {
         let mut in_flight = InFlightBatch {
             batch,
             waiters: Vec::new(),
+            first_owner_position: 0,
         };
         match self.submit_until_decided(deps, &mut in_flight).await {
             Some(BatchResult::Applied { .. }) => true,
@@ -358,7 +361,11 @@ impl Batcher {
                     at,
                     events,
                 };
-                return Some(InFlightBatch { batch, waiters });
+                return Some(InFlightBatch {
+                    batch,
+                    waiters,
+                    first_owner_position: budget.first_position,
+                });
             }
             // The owner compares a limited number of names per call, so it may have found nothing yet.
             if has_more {

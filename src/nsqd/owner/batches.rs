@@ -205,10 +205,20 @@ impl Owner {
         created
     }
 
-    /// Whether an event of the batch in flight is a claim that no session wants any more. If it were sent again after an
-    /// outage, it would list an nsqd that has stopped, and could bring back a name that was deleted meanwhile.
+    /// Whether one of the owner's events in the batch in flight must be left out of a retry.
     pub fn is_obsolete(&self, event: &Event) -> bool {
-        matches!(event, Event::Claim { producer, topic, channel } if !self.is_wanted(producer, topic, channel.as_deref()))
+        match event {
+            // After an outage, it would list an nsqd that has stopped, and could bring back a name that was deleted
+            // meanwhile.
+            Event::Claim {
+                producer,
+                topic,
+                channel,
+            } => !self.is_wanted(producer, topic, channel.as_deref()),
+            // The orphan may have been deleted since. It is queued again, until this member has caught up.
+            Event::CreateTopic { .. } | Event::CreateChannel { .. } => true,
+            _ => false,
+        }
     }
 
     /// Whether an open session of the producer has registered the name.
@@ -492,14 +502,13 @@ impl Owner {
             return;
         };
         let sessions = producer.sessions.clone();
-        let mut is_wanted = false;
+        let is_wanted = self.is_wanted(id, topic, channel.as_deref());
         for session in sessions {
             let wants = self
                 .sessions
                 .get(&session)
                 .is_some_and(|session| session.claims.contains(topic, channel.as_deref()));
             if wants {
-                is_wanted = true;
                 self.update_session(session, |session| session.confirm(&name, last_register));
             }
         }

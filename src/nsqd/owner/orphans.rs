@@ -70,8 +70,8 @@ impl Orphans {
         self.names.contains(&name).then_some(name)
     }
 
-    /// Forgets a name that the registry lists. Otherwise queues the name again, because the leader drops a creation that
-    /// arrives late.
+    /// Forgets a name that the registry lists. Otherwise queues the name again, because a creation is withdrawn if it is
+    /// retried or arrives late.
     pub(super) fn settle(
         &mut self,
         now: MonotonicTime,

@@ -236,13 +236,21 @@ fn an_event_that_the_owner_no_longer_wants_is_not_proposed_again() {
     run(async {
         let mut fixture = Fixture::fenced().await;
         fixture.owner.lock().unwrap().topics = vec!["obsolete", "wanted"];
-        fixture.batcher.wake();
+        // A client's request for the same change is not the owner's to withdraw.
+        let _request = fixture.submit("obsolete");
         let (batch, outcome) = fixture.next().await;
-        assert_batch(&batch, 2, &["obsolete", "wanted"]);
+        assert_batch(&batch, 2, &["obsolete", "obsolete", "wanted"]);
         fixture.owner.lock().unwrap().obsolete = vec![create_topic("obsolete")];
         outcome.send(None).unwrap();
         let (batch, _outcome) = fixture.next().await;
-        assert_eq!(batch.events, [Event::Sweep, create_topic("wanted")]);
+        assert_eq!(
+            batch.events,
+            [
+                create_topic("obsolete"),
+                Event::Sweep,
+                create_topic("wanted")
+            ]
+        );
     });
 }
 
