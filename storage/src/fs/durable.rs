@@ -216,7 +216,7 @@ pub struct FileSystemSpace {
     pub free_bytes: u64,
     /// Total bytes.
     pub total_bytes: u64,
-    /// The number of files that can still be created; `None` if the file system sets no limit.
+    /// The number of files that can still be created; `None` if the file system reports no credible limit.
     pub free_inodes: Option<u64>,
 }
 
@@ -239,8 +239,24 @@ pub fn disk_space(dir: &Path) -> Result<FileSystemSpace> {
     Ok(FileSystemSpace {
         free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
         total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
-        free_inodes: (stat.f_files > 0).then_some(stat.f_favail),
+        free_inodes: Some(stat.f_favail)
+            .filter(|free| stat.f_files > 0 && (*free > 0 || refuses_new_files(dir))),
     })
+}
+
+/// Whether creating a file fails for lack of space. Some network file systems always report that no inodes are free.
+/// The file has no name, so the directory does not change.
+#[cfg(target_os = "linux")]
+fn refuses_new_files(dir: &Path) -> bool {
+    use rustix::fs::{Mode, OFlags, open};
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    open(dir, flags, Mode::empty()).is_err_and(|error| crate::error::is_out_of_space(&error.into()))
+}
+
+/// Other systems have no files without a name.
+#[cfg(not(target_os = "linux"))]
+fn refuses_new_files(_dir: &Path) -> bool {
+    false
 }
 
 /// The total size of all files below a directory. Files may be removed concurrently.

@@ -57,7 +57,7 @@ pub(super) fn next_level(before: SpaceLevel, free: u64, limit: u64) -> SpaceLeve
 }
 
 /// The level by the number of free inodes. An operator who has turned off the limit of bytes wants none for inodes
-/// either: some network file systems always report that none are free.
+/// either.
 pub(super) fn inode_level(before: SpaceLevel, free: u64, min_free_bytes: u64) -> SpaceLevel {
     let limit = if min_free_bytes == 0 {
         0
