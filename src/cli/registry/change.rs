@@ -80,9 +80,7 @@ pub(super) async fn run(
     let was_pinned = pins.as_ref().map(|pins| pins.has_pin(topic, channel));
     let changed = match verb {
         Verb::Create => exists(client, topic, channel).await.map(|exists| !exists),
-        // The deletion of an unknown channel fails.
-        Verb::Delete if channel.is_some() => Some(true),
-        Verb::Delete => exists(client, topic, None).await,
+        Verb::Delete => exists(client, topic, channel).await,
         Verb::Pin => was_pinned.map(|was_pinned| !was_pinned),
         Verb::Unpin => was_pinned,
     };
