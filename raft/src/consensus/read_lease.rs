@@ -93,10 +93,16 @@ impl ReadLeases {
 
     /// Records this member's own lease, which it requested at `requested_at`.
     pub(crate) fn set_own_lease(&mut self, index: u64, requested_at: Instant) {
-        self.own_lease = Some(Lease {
-            index,
-            since: requested_at,
-        });
+        // Rounds overlap, so an earlier one may end later.
+        if self
+            .own_lease
+            .is_none_or(|lease| lease.since <= requested_at)
+        {
+            self.own_lease = Some(Lease {
+                index,
+                since: requested_at,
+            });
+        }
     }
 
     /// Whether this member's own lease was requested at or after `time`, so that a quorum has held its votes since
@@ -448,6 +454,14 @@ mod tests {
             let is_detected = (0..SEEDS).any(|seed| World::new(seed, Some(flaw)).run().1 > 0);
             assert!(is_detected, "{flaw:?}");
         }
+    }
+
+    #[test]
+    fn an_older_lease_does_not_replace_a_newer_one() {
+        let (mut leases, start) = (ReadLeases::default(), Instant::now());
+        leases.set_own_lease(7, start + LEASE_DURATION / 2);
+        leases.set_own_lease(7, start);
+        assert!(leases.covers_read(7, start + LEASE_DURATION));
     }
 
     #[test]

@@ -26,6 +26,7 @@ use crate::peer::message::{ConnectionClass, RemoteError, Response, Rpc};
 use crate::peer::rate_limit::LogRateLimiter;
 use crate::peer::verifier::PeerVerifier;
 use crate::types::PeerNode;
+pub(crate) use pool::MAX_IDLE_CONNECTIONS;
 use pool::Pool;
 
 /// Timeout for a [call](PeerClient::call) to which the peer responds immediately. The connection is usually open, so

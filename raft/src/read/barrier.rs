@@ -26,6 +26,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::error::{Error, Result};
+use crate::peer::client::MAX_IDLE_CONNECTIONS;
 use crate::tasks::Tasks;
 
 pub(crate) use read_index::{LEADER_ROUND_TRIPS, ReadIndexClient, ReadIndexSource};
@@ -50,7 +51,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const SLOW_ROUND_PERIOD: Duration = Duration::from_secs(1);
 
 /// This many rounds may overlap. Each needs a connection of its own, and the pool keeps no more than these open.
-const MAX_ROUNDS: u32 = 4;
+const MAX_ROUNDS: u32 = MAX_IDLE_CONNECTIONS;
 
 /// Shorter rounds do not overlap. More messages would cost more than they save, and timers are no finer than a
 /// millisecond.
@@ -261,7 +262,7 @@ impl Barrier {
             if is_confirmed {
                 self.record_success(started);
             } else {
-                self.back_off().await;
+                self.back_off(started).await;
             }
             self.waiters
                 .lock()
@@ -283,9 +284,13 @@ impl Barrier {
     }
 
     /// Records a failed round, and pauses.
-    async fn back_off(&self) {
+    async fn back_off(&self, started: Instant) {
         let failing = {
             let mut status = self.status.lock();
+            // A round that began later has succeeded, so this failure is out of date.
+            if status.last_confirmed > Some(started) {
+                return;
+            }
             status.overlap_delay = None;
             // Not the round's start: this process may have been suspended since.
             status

@@ -24,7 +24,7 @@ use crate::types::PeerNode;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits the idle connections per peer and class.
-const MAX_IDLE_CONNECTIONS: usize = 4;
+pub(crate) const MAX_IDLE_CONNECTIONS: u32 = 4;
 
 /// If all idle connections have outstanding responses and there are fewer than this, a new connection is dialled, so
 /// that the next request need not wait behind those responses.
@@ -393,7 +393,7 @@ impl Pool {
             !idle.is_empty()
         });
         let idle = state.idle.entry((to, connection.class)).or_default();
-        if idle.len() == MAX_IDLE_CONNECTIONS {
+        if idle.len() == MAX_IDLE_CONNECTIONS as usize {
             idle.remove(0);
         }
         idle.push(connection);

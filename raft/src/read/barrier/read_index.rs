@@ -37,7 +37,8 @@ use crate::types::{LeaderId, PeerNode};
 /// the duration of a round.
 const HEDGE_DELAY: Duration = Duration::from_millis(5);
 
-/// The round trips that a leader may need to confirm a follower's read: the round in progress, and the next one.
+/// The most round trips that a leader needs to confirm a follower's read: its own round, and before that one in progress
+/// that it cannot overlap.
 pub(crate) const LEADER_ROUND_TRIPS: u32 = 2;
 
 type ConfirmationFuture<'a> = Pin<Box<dyn Future<Output = Option<MemberId>> + Send + 'a>>;

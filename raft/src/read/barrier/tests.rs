@@ -155,6 +155,10 @@ fn a_bounded_number_of_long_rounds_overlap_and_confirm_only_earlier_requests() {
         for caller in callers {
             caller.await.unwrap().unwrap();
         }
+        // The failure of a round that was overtaken does not count.
+        rounds.remove(0).send(None).unwrap();
+        settle().await;
+        assert_eq!(fixture.barrier.status.lock().failing_since, None);
     });
 }
 
