@@ -55,8 +55,13 @@ pub fn check_for_member() -> Result<usize> {
             REQUIRED_ADDRESS_SPACE_BYTES >> 20
         )));
     }
-    let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let workers = processors.min(MAX_MEMBER_WORKERS);
+    // The runtime ignores its own variable once it is given a number.
+    let workers = std::env::var("TOKIO_WORKER_THREADS")
+        .ok()
+        .and_then(|count| count.parse().ok())
+        .or_else(|| std::thread::available_parallelism().ok())
+        .map_or(1, NonZero::get)
+        .min(MAX_MEMBER_WORKERS);
     let wanted = MIN_MEMBER_THREADS.max(OTHER_MEMBER_THREADS + workers);
     let granted = count_threads("a member", MIN_MEMBER_THREADS, wanted)?;
     Ok(workers.min(granted - OTHER_MEMBER_THREADS))
