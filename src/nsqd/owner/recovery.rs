@@ -2,6 +2,10 @@
 //!
 //! The nsqd could not tell the members that were down. Their claims list it until the leader has recorded those members
 //! as away or restarted, which takes seconds. A consumer that polled in the meantime would create the topic again.
+//!
+//! The [`AbsentScan`](super::producer::AbsentScan) removes such claims for good, but it cannot cover those seconds: it
+//! needs a PING, a commit, and a member that is already recorded as away or restarted. It also runs only where the nsqd
+//! has a session, whereas this rule hides the topic at every member.
 
 use std::time::Duration;
 
