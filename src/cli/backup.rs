@@ -58,9 +58,7 @@ fn storage_error(error: StorageError) -> CliError {
 
 /// Creates the data path, and prints what to do next.
 pub(super) async fn run_restore(command: RestoreCommand) -> Result<(), CliError> {
-    if !command.data_path.exists() {
-        check_new_data_path(&command.data_path)?;
-    }
+    check_new_data_path(&command.data_path)?;
     let name = command
         .name
         .clone()

@@ -36,9 +36,7 @@ pub(super) fn check_spelling(config: &Config) -> Result<()> {
     let Some(path) = &config.data_path else {
         return Ok(());
     };
-    if !path.exists() {
-        return check_new_data_path(path);
-    }
+    check_new_data_path(path)?;
     if let Some(mistake) = find_typing_mistake(&path.to_string_lossy()) {
         tracing::warn!(
             "the data path {path:?} is probably not the intended one, because {mistake}: the data is in {}. Stop this \

@@ -28,10 +28,10 @@ pub(crate) fn find_typing_mistake(value: &str) -> Option<&'static str> {
 }
 
 /// Refuses to create a data path with such a mistake. The directory would end up in a place where nobody looks for it,
-/// and a start from another working directory would find no data.
+/// and a start from another working directory would find no data. A path that exists is accepted.
 pub(crate) fn check_new_data_path(path: &Path) -> Result<(), Error> {
     let value = path.display().to_string();
-    let Some(mistake) = find_typing_mistake(&value) else {
+    let Some(mistake) = find_typing_mistake(&value).filter(|_| !path.exists()) else {
         return Ok(());
     };
     Err(Error::InconsistentSetting {

@@ -17,9 +17,7 @@ impl ClusterPlan {
     /// Creates a plan for this machine, and checks that it is possible.
     pub(super) fn new(args: DevCommand) -> Result<ClusterPlan, CliError> {
         let system = |action| move |source| Error::System { action, source };
-        if !args.data_path.exists() {
-            check_new_data_path(&args.data_path)?;
-        }
+        check_new_data_path(&args.data_path)?;
         // Absolute, because users paste the commands into terminals with other working directories.
         let data_path =
             std::path::absolute(&args.data_path).map_err(system("make the data path absolute"))?;
