@@ -108,6 +108,27 @@ fn a_follower_that_needs_lost_entries_gets_a_snapshot() {
 }
 
 #[test]
+fn a_lagging_follower_gets_a_snapshot_although_the_last_damaged_entry_is_not_committed() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.members[2].kill();
+    create_topics(&cluster.members[0], 0..5);
+    // After a restart, the entries are no longer in memory.
+    for member in &mut cluster.members[..2] {
+        member.kill();
+        member.start();
+    }
+    create_topics(&cluster.members[0], 5..6);
+    let leader = cluster.leader();
+    cluster.members[1 - leader].kill();
+    let undecided = cluster.members[leader].post("/topic/create?topic=undecided");
+    assert!(undecided.is_none_or(|response| response.status >= 503));
+    empty_files(&cluster.members[leader].data_path.join("log"));
+    cluster.members[2].start();
+    assert!(cluster.members[2].wait_for_topics().contains(&"t5".into()));
+    cluster.members[leader].wait_for_log(REPAIRED);
+}
+
+#[test]
 fn a_data_path_that_cannot_be_repaired_makes_the_cluster_unhealthy() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];

@@ -65,10 +65,9 @@ impl Repair {
                 next_snapshot_at = Instant::now() + backoff;
                 backoff = MAX_SNAPSHOT_BACKOFF.min(2 * backoff);
             }
-            if let Some(up_to) = self
-                .purge_target()
-                .filter(|up_to| self.has_snapshot_of(*up_to))
-            {
+            // The last damaged entry may be committed only with a follower that needs the earlier ones. That follower
+            // gets a snapshot only once they are purged.
+            if let Some(up_to) = self.purge_target().min(self.newest_snapshot()) {
                 let _ = self.raft.trigger().purge_log(up_to).await;
             }
             if started_at.elapsed() >= ALARM_DELAY {
@@ -125,14 +124,13 @@ impl Repair {
     fn needs_snapshot(&self) -> bool {
         // What has been applied is saved at once, even if the purge must wait for later entries.
         let applied = self.raft.metrics().borrow().last_applied.map(|id| id.index);
-        let wanted = self.purge_target().min(applied);
         self.snapshots.needs_replacement()
-            || wanted.is_some_and(|index| !self.has_snapshot_of(index))
+            || self.purge_target().min(applied) > self.newest_snapshot()
     }
 
-    /// Whether a snapshot file includes this entry, and openraft knows that. It purges no further than it knows.
-    fn has_snapshot_of(&self, index: u64) -> bool {
+    /// The last entry that a snapshot file includes, as far as openraft knows. It purges no further than it knows.
+    fn newest_snapshot(&self) -> Option<u64> {
         let known = self.raft.metrics().borrow().snapshot.map(|id| id.index);
-        known >= Some(index) && self.snapshots.covers(index)
+        known.min(self.snapshots.newest())
     }
 }
