@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raftlookupd_storage::Error;
 use raftlookupd_storage::data_dir::Store;
+use raftlookupd_storage::encoding::encode;
 use raftlookupd_storage::own_files::IDENTITY_FILE;
 use raftlookupd_storage::record_file::RecordFile;
 
@@ -116,4 +117,54 @@ fn other_data_in_place_of_the_data_path_is_left_alone() {
     assert!(error.contains("replaced with other data"), "{error}");
     assert!(store.log().write_failure().is_some());
     assert_eq!(Store::open(&path).unwrap().log().last_index(), None);
+}
+
+#[test]
+fn another_identity_that_is_copied_over_the_own_one_closes_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, other) = (dir.path().join("data"), dir.path().join("other"));
+    let store = Store::open(&path).unwrap();
+    let identity_of =
+        |instance: u128, incarnation: u64| encode("an identity", &(instance, incarnation)).unwrap();
+    for incarnation in [1, 2] {
+        identity(&path)
+            .save(&identity_of(u128::MAX, incarnation))
+            .unwrap();
+        store.log().check_files().unwrap();
+    }
+    fs::create_dir(&other).unwrap();
+    identity(&other)
+        .save(&identity_of(u128::MAX / 2, 2))
+        .unwrap();
+    fs::copy(identity(&other).path(), identity(&path).path()).unwrap();
+    let error = store.log().check_files().unwrap_err().to_string();
+    assert!(error.contains("replaced with other data"), "{error}");
+    assert!(store.log().write_failure().is_some());
+}
+
+#[test]
+fn an_unreadable_record_hides_no_other_harm() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, store) = (dir.path(), open_with_two_segments(dir.path()));
+    fs::remove_file(path.join("format")).unwrap();
+    fs::create_dir(path.join("format")).unwrap();
+    for lost in [
+        path.join(IDENTITY_FILE),
+        path.join("mark"),
+        segment(path, 2),
+    ] {
+        fs::remove_file(&lost).unwrap();
+        let error = store.log().check_files().unwrap_err().to_string();
+        assert!(
+            error.contains("format") && lost.exists(),
+            "{lost:?}: {error}"
+        );
+    }
+    truncate(&segment(path, 1), 0);
+    store.log().check_files().unwrap_err();
+    assert_eq!(store.log().damage().unwrap().purge_up_to, Some(0));
+    store.log().check_directory().unwrap();
+    fs::remove_file(segment(path, 2)).unwrap();
+    append(&store.log(), vec![entry(2, 10)]);
+    assert_eq!(store.log().write_failure(), None);
 }

@@ -66,17 +66,15 @@ impl DataPathLock<'_> {
 
 /// Prepares copies of the records that a member needs to start again.
 pub(crate) fn record_copies(gate: &WriteGate) -> RecordCopies {
-    let identifying = [
-        FORMAT_FILE,
-        own_files::IDENTITY_FILE,
-        own_files::BOOT_HISTORY_FILE,
+    // An identity begins with its encoding's version and its random instance. The later fields change at run time.
+    const INSTANCE_BYTES: usize = 18;
+    let records = [
+        (FORMAT_FILE, usize::MAX),
+        (own_files::IDENTITY_FILE, INSTANCE_BYTES),
+        (own_files::BOOT_HISTORY_FILE, usize::MAX),
+        (own_files::KNOWN_PEERS_FILE, 0),
     ];
-    RecordCopies::new(
-        gate,
-        LOCK_FILE,
-        &identifying,
-        &[own_files::KNOWN_PEERS_FILE],
-    )
+    RecordCopies::new(gate, LOCK_FILE, &records)
 }
 
 /// Whether another process has locked the data path. Changes nothing.

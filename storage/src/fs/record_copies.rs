@@ -23,23 +23,48 @@ pub(crate) struct RecordCopies {
 
 struct RecordCopy {
     path: PathBuf,
-    /// Whether other contents, in a directory that this process has not locked, mean that it holds other data.
-    is_identifying: bool,
+    /// How many bytes at the start of the value never change while a member runs, and so tell its data from other data.
+    constant_bytes: usize,
     /// `None` until the file has been seen.
     contents: Option<Vec<u8>>,
 }
 
+impl RecordCopy {
+    /// Whether these intact contents belong to other data.
+    fn is_foreign(&self, found: &[u8]) -> bool {
+        let constant_part = |sealed| {
+            let value = unseal(&[], sealed).unwrap_or_default();
+            value.iter().take(self.constant_bytes)
+        };
+        let own = self.contents.as_deref();
+        own.is_some_and(|own| constant_part(own).ne(constant_part(found)))
+    }
+
+    /// Copies the record if it is intact, and restores it otherwise.
+    fn copy_or_restore(&mut self, on_restored: impl Fn(&Path)) -> Result<()> {
+        match (read_intact(&self.path), &self.contents) {
+            (Ok(Some(found)), _) if !self.is_foreign(&found) => self.contents = Some(found),
+            (Ok(None), Some(contents)) => {
+                let mut file = AtomicFile::create(&self.path)?;
+                file.write_all(contents)
+                    .map_err(Error::io("write", &self.path))?;
+                file.commit()?;
+                on_restored(&self.path);
+            }
+            (Err(error), _) if !error.is_shortage() => return Err(error),
+            // The file has never existed, cannot be checked for now, or will fail the next check of the directory.
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
 impl RecordCopies {
-    /// Takes the names of the lock file, of the records that tell this data path from others, and of other records.
-    pub(crate) fn new(
-        gate: &WriteGate,
-        lock: &str,
-        identifying: &[&str],
-        others: &[&str],
-    ) -> RecordCopies {
-        let copies = identifying.iter().chain(others).map(|name| RecordCopy {
+    /// Takes the name of the lock file, and the name of each record with the number of its constant bytes.
+    pub(crate) fn new(gate: &WriteGate, lock: &str, records: &[(&str, usize)]) -> RecordCopies {
+        let copies = records.iter().map(|&(name, constant_bytes)| RecordCopy {
             path: gate.data_path().join(name),
-            is_identifying: identifying.contains(name),
+            constant_bytes,
             contents: None,
         });
         RecordCopies {
@@ -49,44 +74,40 @@ impl RecordCopies {
         }
     }
 
-    /// Copies the intact records, and restores the others. Calls `on_restored` for each restored file. Closes the gate
-    /// if the data path now holds other data, or another process uses it.
-    pub(crate) fn check(&self, on_restored: impl Fn(&Path)) -> Result<()> {
-        let mut copies = self.copies.lock();
-        if !self.gate.is_locked_at(&self.lock_path)? {
-            self.check_not_replaced(&copies)?;
+    /// Checks that the directory still belongs to this member, and restores it and its lock if they are lost. Closes the
+    /// gate if it holds other data, or another process uses it. After an error, no file may be restored.
+    pub(crate) fn check_directory(&self, on_restored: impl Fn(&Path)) -> Result<()> {
+        let copies = self.copies.lock();
+        let is_locked = self.gate.is_locked_at(&self.lock_path)?;
+        // An operator who has put other data there, such as a restored backup, wants it to be used at the next start.
+        // The lock proves nothing, because `cp` writes into the files that exist.
+        for copy in copies.iter().filter(|copy| copy.constant_bytes > 0) {
+            match read_intact(&copy.path) {
+                Ok(Some(found)) if copy.is_foreign(&found) => self
+                    .gate
+                    .close("its contents were replaced with other data while this member ran"),
+                // Nothing shows whose directory this is.
+                Err(error) if !is_locked => return Err(error),
+                _ => {}
+            }
+        }
+        self.gate.check_open()?;
+        if !is_locked {
             create_private_dir(self.gate.data_path())?;
             self.gate.lock_again(&self.lock_path)?;
             on_restored(&self.lock_path);
         }
-        for RecordCopy { path, contents, .. } in &mut *copies {
-            match (read_intact(path), &contents) {
-                (Ok(Some(found)), _) => *contents = Some(found),
-                (Ok(None), Some(contents)) => {
-                    let mut file = AtomicFile::create(path)?;
-                    file.write_all(contents).map_err(Error::io("write", path))?;
-                    file.commit()?;
-                    on_restored(path);
-                }
-                (Err(error), _) if !error.is_shortage() => return Err(error),
-                // The file has never existed, or cannot be checked for now.
-                _ => {}
-            }
-        }
         Ok(())
     }
 
-    /// An operator who has put other data there, such as a restored backup, wants it to be used at the next start.
-    fn check_not_replaced(&self, copies: &[RecordCopy]) -> Result<()> {
-        for copy in copies.iter().filter(|copy| copy.is_identifying) {
-            if let (Some(found), Some(own)) = (read_intact(&copy.path)?, &copy.contents)
-                && found != *own
-            {
-                self.gate
-                    .close("its contents were replaced with other data while this member ran");
-            }
+    /// Copies the intact records, and restores the others. Calls `on_restored` for each restored file. Tries all records,
+    /// and returns the first error.
+    pub(crate) fn copy_or_restore(&self, on_restored: impl Fn(&Path)) -> Result<()> {
+        let mut result = Ok(());
+        for copy in &mut *self.copies.lock() {
+            result = result.and(copy.copy_or_restore(&on_restored));
         }
-        self.gate.check_open()
+        result
     }
 }
 

@@ -381,6 +381,14 @@ impl RaftLog {
         self.shared.check_files()
     }
 
+    /// Checks that the directory still belongs to this member, as [`check_files`](Self::check_files) does first.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it may hold other data, or writes are refused.
+    pub fn check_directory(&self) -> Result<()> {
+        self.shared.check_directory()
+    }
+
     /// The damage that is not repaired yet. As long as there is any, the log may be refused at the next start.
     pub fn damage(&self) -> Option<LogDamage> {
         self.shared.damage()

@@ -102,8 +102,10 @@ impl Repair {
         if self.log.take_damage_news() {
             self.report.record_log_damage();
         }
-        // The directory may now hold other data, whose files must not be moved.
-        checked?;
+        if checked.is_err() {
+            // The directory may now hold other data, whose files must not be moved.
+            self.log.check_directory()?;
+        }
         for index in self.snapshots.find_lost() {
             tracing::error!(
                 index,
@@ -113,7 +115,7 @@ impl Repair {
             self.snapshots.set_aside(index);
             self.report.record_snapshot_damage();
         }
-        Ok(())
+        checked
     }
 
     /// The index up to which the log must be purged to get rid of its damaged segments.

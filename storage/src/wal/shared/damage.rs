@@ -50,8 +50,18 @@ pub(super) struct DamageReport {
 impl SharedLog {
     /// Restores lost files, and looks for damage that can be found without reading whole segments.
     pub(in crate::wal) fn check_files(&self) -> Result<()> {
-        self.gate.check_open()?;
-        self.restore_small_files()?;
+        self.check_directory()?;
+        // A small file that cannot be read or restored must not keep the segments from being saved.
+        let small_files = self.restore_small_files();
+        self.check_segments().and(small_files)
+    }
+
+    pub(in crate::wal) fn check_directory(&self) -> Result<()> {
+        self.records
+            .check_directory(|path| self.report_restored(path))
+    }
+
+    fn check_segments(&self) -> Result<()> {
         let mut writer = self.writer.lock();
         let active = &mut writer.active;
         self.check_length(active.number, &active.file, active.file_len);
@@ -86,9 +96,11 @@ impl SharedLog {
         let mut restored = Ok(());
         for _ in 0..MAX_RESTORE_ATTEMPTS {
             std::thread::sleep(RESTORE_DELAY);
-            restored = self
-                .restore_small_files()
-                .and_then(|()| self.restore_segments(active));
+            restored = self.check_directory().and_then(|()| {
+                // The append does not need them, and the next check reports the error.
+                let _ = self.restore_small_files();
+                self.restore_segments(active)
+            });
             if restored.is_ok() {
                 break;
             }
@@ -97,10 +109,9 @@ impl SharedLog {
     }
 
     fn restore_small_files(&self) -> Result<()> {
-        // The records come first, because they show whether the directory still belongs to this member.
-        self.records.check(|path| self.report_restored(path))?;
-        self.hard_state
-            .restore_if_lost(|path| self.report_restored(path))
+        let on_restored = |path: &Path| self.report_restored(path);
+        let records = self.records.copy_or_restore(on_restored);
+        records.and(self.hard_state.restore_if_lost(on_restored))
     }
 
     /// The caller must have locked the writer.
