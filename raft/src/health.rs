@@ -100,7 +100,7 @@ pub struct SettingMismatch {
     pub peer_value: String,
 }
 
-/// The kind of [`Alarm::NoSpace`].
+/// The kind of [`Alarm::NoSpace`] and [`Alarm::NoInodes`].
 const NO_SPACE_KIND: &str = "no_space";
 
 /// The kind of [`Alarm::NoMemory`].
@@ -126,6 +126,13 @@ pub enum Alarm {
         free: u64,
         /// The free bytes that the member needs.
         needed: u64,
+    },
+    /// This member's disk has almost no free inodes: the member is read-only.
+    NoInodes {
+        /// The data path.
+        path: String,
+        /// The free inodes.
+        free: u64,
     },
     /// This member's memory is almost full: the member is read-only.
     NoMemory,
@@ -154,6 +161,8 @@ pub enum Alarm {
         /// Why.
         reason: String,
     },
+    /// The data path has this damage, which is not repaired yet. The member continues, but may not start again.
+    DataPathDamaged(String),
     /// This member was restored from an older copy, and has continued from there.
     RolledBack {
         /// The name of a peer that remembers what this member lacks.
@@ -197,7 +206,7 @@ impl Alarm {
     /// Its label value in metrics.
     pub fn kind(&self) -> &'static str {
         match self {
-            Alarm::NoSpace { .. } => NO_SPACE_KIND,
+            Alarm::NoSpace { .. } | Alarm::NoInodes { .. } => NO_SPACE_KIND,
             Alarm::NoMemory => NO_MEMORY_KIND,
             Alarm::LeaderNoSpace => "leader_no_space",
             Alarm::DiskHangs => "disk_hangs",
@@ -205,7 +214,7 @@ impl Alarm {
             Alarm::SettingsDiffer(_) => "settings_differ",
             Alarm::WritesSlow { .. } => "writes_slow",
             Alarm::BackupsFail(_) => "backups_fail",
-            Alarm::FileUnusable { .. } => "file_unusable",
+            Alarm::FileUnusable { .. } | Alarm::DataPathDamaged(_) => "file_unusable",
             Alarm::RolledBack { .. } => "rolled_back",
             Alarm::Forked(_) => "forked",
             Alarm::ReadsFail(_) => READS_FAIL_KIND,
@@ -222,6 +231,10 @@ impl Alarm {
                  refused there until there is space",
                 human_size(*free),
                 human_size(*needed)
+            ),
+            Alarm::NoInodes { path, free } => format!(
+                "the disk of {member} is almost full: {path} has {free} free inodes (see df -i). Registrations are \
+                 refused there until files are deleted"
             ),
             Alarm::NoMemory => format!(
                 "the memory of {member} is almost full: delete topics, or give the member more memory"
@@ -263,6 +276,9 @@ impl Alarm {
             }
             Alarm::FileUnusable { flag, reason } => format!(
                 "{member} cannot load the changed file for --{flag}, and keeps the previous one until it restarts: {reason}"
+            ),
+            Alarm::DataPathDamaged(damage) => format!(
+                "the data path of {member} is damaged, and may not survive a restart, so take a backup first: {damage}"
             ),
             Alarm::RolledBack { witness } => format!(
                 "{}: keep its data, because the cluster has no quorum without it. Start the members that are down. \

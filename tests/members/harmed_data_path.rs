@@ -139,9 +139,14 @@ fn a_data_path_that_cannot_be_repaired_makes_the_cluster_unhealthy() {
     });
     let health = || member.get("/cluster/health").unwrap();
     wait_until("there is an alarm", || {
-        health().body.contains("its data path is damaged")
+        health()
+            .body
+            .contains("is damaged, and may not survive a restart")
     });
     assert_eq!(health().status, 503);
+    wait_until("it is ready, because reads and writes still work", || {
+        member.get("/readyz?sync").unwrap().status == 200
+    });
     fs::remove_dir(&identity).unwrap();
     wait_until("it is healthy", || health().status == 200);
 }

@@ -178,13 +178,8 @@ impl ResourceLimits {
         let path = self.data_path.display().to_string();
         let needed = effective_min_free(self.configured_min_free, space);
         Some(match space.free_inodes {
-            // `df` shows free bytes, but no new file can use them.
-            Some(inodes) if inode_level(level, inodes, needed) > SpaceLevel::Enough => {
-                Alarm::NoSpace {
-                    path: format!("{path}, with only {inodes} free inodes (see df -i),"),
-                    free: 0,
-                    needed,
-                }
+            Some(free) if inode_level(level, free, needed) > SpaceLevel::Enough => {
+                Alarm::NoInodes { path, free }
             }
             _ => Alarm::NoSpace {
                 path,

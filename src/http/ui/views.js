@@ -171,7 +171,7 @@ const ALARM_NAMES = {
   settings_differ: "settings differ from other members",
   writes_slow: "slow writes",
   backups_fail: "scheduled backups fail",
-  file_unusable: "changed file cannot be loaded",
+  file_unusable: "a file is damaged or cannot be loaded",
   reads_fail: "reads fail",
   writes_fail: "write check fails",
   name_unresolved: "the name of a peer does not resolve",

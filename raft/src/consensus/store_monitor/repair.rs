@@ -43,11 +43,7 @@ impl Repair {
     /// Runs for as long as the member does.
     pub(crate) async fn run(self, set_alarm: impl Fn(Option<Alarm>)) {
         loop {
-            let raise = |problem: &str| {
-                set_alarm(Some(Alarm::WritesFail(format!(
-                    "its data path is damaged, and may not survive a restart, so take a backup first ({problem})"
-                ))));
-            };
+            let raise = |problem: &str| set_alarm(Some(Alarm::DataPathDamaged(problem.into())));
             self.repair(raise).await;
             set_alarm(None);
             tokio::time::sleep(CHECK_INTERVAL).await;
