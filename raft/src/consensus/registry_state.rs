@@ -317,11 +317,13 @@ mod tests {
     fn only_watchers_of_what_changed_are_woken() {
         let (watchers, mut db) = (Arc::new(Watchers::default()), RegistrationDb::new());
         assert!(watchers.is_idle());
+        // The first batch of an incarnation may change the order of every lookup.
+        apply(&mut db, &watchers, 1, create_topic("first"));
         let mut orders = watchers.watch(Some("orders"));
         let mut again = watchers.watch(Some("orders"));
         let mut mails = watchers.watch(Some("mails"));
         let mut list = watchers.watch(None);
-        apply(&mut db, &watchers, 1, create_topic("orders"));
+        apply(&mut db, &watchers, 2, create_topic("orders"));
         assert!(is_woken(&mut orders) && is_woken(&mut again) && is_woken(&mut list));
         assert!(!is_woken(&mut orders), "it is woken once");
         assert!(!is_woken(&mut mails));
@@ -329,7 +331,7 @@ mod tests {
             topic: "orders".into(),
             channel: "billing".into(),
         };
-        apply(&mut db, &watchers, 2, channel);
+        apply(&mut db, &watchers, 3, channel);
         assert!(is_woken(&mut orders) && !is_woken(&mut list));
         watchers.notify_all();
         for watch in [&mut orders, &mut again, &mut mails, &mut list] {
