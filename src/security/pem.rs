@@ -145,7 +145,7 @@ fn split_blocks(file: &[u8]) -> Vec<Block> {
         } else if let Some(label) = part.strip_prefix("END ") {
             match blocks.last_mut() {
                 Some(last) if is_open && last.label == label => {
-                    last.body = Some(previous.split_whitespace().collect())
+                    last.body = Some(previous.split_whitespace().collect());
                 }
                 _ => blocks.push(block(label)),
             }

@@ -69,7 +69,8 @@ fn lost_files_are_restored() {
 
 #[test]
 fn damaged_contents_call_for_a_purge_of_their_entries() {
-    let harms: [(fn(&Path), u64); 4] = [
+    type Harm = fn(&Path);
+    let harms: [(Harm, u64); 4] = [
         (|path| truncate(&segment(path, 1), 0), 0),
         (|path| truncate(&segment(path, 2), 1000), 1),
         (
@@ -80,7 +81,7 @@ fn damaged_contents_call_for_a_purge_of_their_entries() {
             |path| {
                 [1, 2]
                     .into_iter()
-                    .for_each(|number| truncate(&segment(path, number), 0))
+                    .for_each(|number| truncate(&segment(path, number), 0));
             },
             1,
         ),
