@@ -134,13 +134,17 @@ fn assert_explained(db: &RegistrationDb) {
             .0;
         claimants.sort_unstable();
         claimants.dedup();
-        let explained: Vec<ProducerId> = db
+        let mut explained: Vec<ProducerId> = db
             .explain_claimants(topic, &claimants, context)
             .into_iter()
             .filter(|one| one.listed)
             .map(|one| one.producer)
             .collect();
-        assert_eq!(explained, listed.unwrap_or_default(), "{topic} at {now}");
+        // Only a lookup puts the connected nsqds first.
+        let mut listed = listed.unwrap_or_default();
+        listed.sort();
+        explained.sort();
+        assert_eq!(explained, listed, "{topic} at {now}");
     }
 }
 
