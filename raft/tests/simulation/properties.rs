@@ -146,9 +146,14 @@ impl World {
     /// run since its process started.
     pub fn check_data_is_kept(&mut self, host: HostId, started_at: Time) {
         if !self.hosts[host].file_system.has_power() {
-            // What the files show now may not survive. The next process is checked again.
+            // What the files show now may not survive. If it does, the next process only completes what this one began.
+            self.hosts[host].unchecked_since.get_or_insert(started_at);
             return;
         }
+        let started_at = self.hosts[host]
+            .unchecked_since
+            .take()
+            .unwrap_or(started_at);
         let set_aside = self.data_path(host).join("set-aside-1");
         if !self.hosts[host].is_setting_aside && set_aside.with_extension("unfinished").exists() {
             self.hosts[host].is_setting_aside = true;

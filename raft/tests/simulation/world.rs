@@ -67,6 +67,8 @@ pub struct Host {
     pub is_restored: bool,
     /// Whether its member has begun to set its data aside, and has not finished.
     pub is_setting_aside: bool,
+    /// When the process started whose last changes could not be checked, because the power failed.
+    pub unchecked_since: Option<Time>,
     /// Changes the configuration of its member at each start.
     pub configure: Option<Configure>,
     /// A part of the error with which its member may exit for good.
@@ -89,6 +91,7 @@ impl Host {
             last_ran: 0,
             is_restored: false,
             is_setting_aside: false,
+            unchecked_since: None,
             configure: None,
             expected_error: None,
         }
