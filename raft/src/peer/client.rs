@@ -264,11 +264,16 @@ impl PeerClient {
         }
         let failure = error.filter(|error| !matches!(error, CallError::Remote(_)));
         let refusal = failure.and_then(|error| self.describe_refusal(error));
-        let has_responded_before = self.contacts.last(peer).last_response.is_some();
-        let (earlier_failures, is_joining) = self.contacts.update(peer, |contact| {
-            contact.refusal = refusal;
-            (record_call(contact, failure), is_joining(contact, failure))
-        });
+        let (has_responded_before, earlier_failures, is_joining) =
+            self.contacts.update(peer, |contact| {
+                let has_responded_before = contact.last.last_response.is_some();
+                contact.refusal = refusal;
+                (
+                    has_responded_before,
+                    record_call(contact, failure),
+                    is_joining(contact, failure),
+                )
+            });
         match failure {
             None if earlier_failures >= FAILURES_BEFORE_WARNING => {
                 if has_responded_before {
