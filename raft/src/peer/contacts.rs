@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::fitness::PEER_SILENCE_TIMEOUT;
 use crate::fitness::contact::{ContactSnapshot, LastContact};
-use crate::fitness::quorum::{BrokenLink, is_quorum};
+use crate::fitness::quorum::{BrokenLink, spare};
 use crate::peer::links::DialHistory;
 use crate::peer::message::LinkReport;
 
@@ -262,10 +262,14 @@ impl Contacts {
             }
         };
         let voters = configs.iter().flatten();
-        let ages: BTreeMap<_, _> = voters.filter_map(|id| Some((*id, age(*id)?))).collect();
-        let has_quorum =
-            |max: &Duration| is_quorum(configs, |id| ages.get(&id).is_some_and(|age| age <= max));
-        ages.values().copied().filter(has_quorum).min()
+        let mut ages = Vec::from_iter(voters.filter_map(|id| Some((age(*id)?, *id))));
+        ages.sort_unstable();
+        // The voter that completes the quorum has its oldest acknowledgement.
+        let mut acknowledged = BTreeSet::new();
+        ages.into_iter().find_map(|(age, id)| {
+            acknowledged.insert(id);
+            spare(configs, &acknowledged).map(|_| age)
+        })
     }
 
     fn table(&self) -> MutexGuard<'_, ContactTable> {
