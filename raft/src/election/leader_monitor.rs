@@ -110,19 +110,22 @@ impl LeaderMonitor {
         } else {
             Some(Reason::AcceptsNoWrites)
         };
+        // A leader with a low priority has stepped down recently, and no other voter could win.
+        let has_poor_links =
+            !self.transfer.step_down.has_low_priority() && view.are_others_better_connected();
         LeaderState {
             own_id: view.own_id(),
             leader_lease: self.transfer.leader_lease,
             voters: view.voter_sets(),
             contacts: view.contacts().snapshot(),
-            // A leader with a low priority has stepped down recently, and no other voter could win.
-            has_poor_links: !self.transfer.step_down.has_low_priority()
-                && view.are_others_better_connected(),
-            is_any_check_failing: self
-                .reports
-                .all_alarms()
-                .iter()
-                .any(RaisedAlarm::is_from_self_check),
+            has_poor_links,
+            // It matters only with poor links, and collecting the alarms formats all of them.
+            is_any_check_failing: has_poor_links
+                && self
+                    .reports
+                    .all_alarms()
+                    .iter()
+                    .any(RaisedAlarm::is_from_self_check),
             reason_to_hand_over: reason_to_hand_over.filter(|_| Instant::now() >= next_handover_at),
             slowest_write: self.transfer.proposer.slowest_write_time(),
             has_slow_reads: self.barrier.is_slow(),

@@ -49,7 +49,7 @@ pub(crate) struct LeaderState {
     pub(crate) contacts: ContactSnapshot,
     /// Whether new connections work within a quorum of the other voters, but not between it and a quorum.
     pub(crate) has_poor_links: bool,
-    /// Whether the self-check of any member fails.
+    /// With poor links, whether the self-check of any member fails.
     pub(crate) is_any_check_failing: bool,
     /// Why it should hand over; `None` if it need not, or has just tried.
     pub(crate) reason_to_hand_over: Option<Reason>,
@@ -209,13 +209,13 @@ mod tests {
     use super::*;
     use crate::fitness::contact::LastContact;
 
-    const LEASE: Duration = Duration::from_millis(400);
+    const LEADER_LEASE_DURATION: Duration = Duration::from_millis(400);
 
     /// Leader 1 of three, which nobody hears yet.
     fn healthy(now: Instant) -> LeaderState {
         LeaderState {
             own_id: 1,
-            leader_lease: LEASE,
+            leader_lease: LEADER_LEASE_DURATION,
             voters: vec![(1..=3).collect()],
             contacts: ContactSnapshot {
                 now,
@@ -306,7 +306,7 @@ mod tests {
         ] {
             let ages = |id, _| if id == 2 { second } else { third };
             assert_eq!(
-                steps_down_after(LEASE, ages),
+                steps_down_after(LEADER_LEASE_DURATION, ages),
                 expected,
                 "{second:?} {third:?}"
             );
@@ -320,7 +320,7 @@ mod tests {
             20_000..22_000 => [0, 0, NEVER],
             _ => [0, 0, 0],
         };
-        assert_eq!(steps_down_after(LEASE, returns), None);
+        assert_eq!(steps_down_after(LEADER_LEASE_DURATION, returns), None);
     }
 
     /// The pauses are too short for an election.
@@ -330,7 +330,7 @@ mod tests {
             let age = (now % 2_000).saturating_sub(1_400);
             [age, age, NEVER]
         };
-        assert_eq!(steps_down_after(LEASE, pauses), Some(3_000));
+        assert_eq!(steps_down_after(LEADER_LEASE_DURATION, pauses), Some(3_000));
     }
 
     #[test]
