@@ -85,8 +85,8 @@ fn a_cluster_survives_a_clean_up_on_all_machines() {
     }
 }
 
-#[test]
-fn a_follower_that_needs_lost_entries_gets_a_snapshot() {
+/// Starts a cluster whose third member is down, and lacks five topics that the others have only in their files.
+fn cluster_with_lagging_member() -> Cluster {
     let mut cluster = Cluster::start(3, &[]);
     cluster.members[2].kill();
     create_topics(&cluster.members[0], 0..5);
@@ -95,6 +95,12 @@ fn a_follower_that_needs_lost_entries_gets_a_snapshot() {
         member.kill();
         member.start();
     }
+    cluster
+}
+
+#[test]
+fn a_follower_that_needs_lost_entries_gets_a_snapshot() {
+    let mut cluster = cluster_with_lagging_member();
     for member in &cluster.members[..2] {
         member.wait_ready();
     }
@@ -109,14 +115,7 @@ fn a_follower_that_needs_lost_entries_gets_a_snapshot() {
 
 #[test]
 fn a_lagging_follower_gets_a_snapshot_although_the_last_damaged_entry_is_not_committed() {
-    let mut cluster = Cluster::start(3, &[]);
-    cluster.members[2].kill();
-    create_topics(&cluster.members[0], 0..5);
-    // After a restart, the entries are no longer in memory.
-    for member in &mut cluster.members[..2] {
-        member.kill();
-        member.start();
-    }
+    let mut cluster = cluster_with_lagging_member();
     create_topics(&cluster.members[0], 5..6);
     let leader = cluster.leader();
     cluster.members[1 - leader].kill();
