@@ -1,5 +1,5 @@
 //! Simulates TCP between the hosts. Bytes arrive in order or not at all, and what a broken link holds back arrives once
-//! the link is repaired.
+//! the link is repaired. If its sender has given up meanwhile, it may arrive after what was sent on a newer connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -28,6 +28,9 @@ const FIRST_PORT: u16 = 4_200;
 
 /// Linux's minimum retransmission timeout.
 const RETRANSMISSION_DELAY: Time = 200;
+
+/// Retransmissions back off while a link is broken, so the first one after the repair may take this long.
+const MAX_RETRANSMISSION_DELAY: Time = 2_000;
 
 /// A longer write does not fit through a link that drops large packets.
 const MAX_SMALL_PACKET_BYTES: usize = 1_200;
@@ -173,6 +176,11 @@ impl Network {
             };
             if !link.is_cut && !dialled.is_blocked {
                 pipe.deliver(now, link.drops_large_packets);
+            } else if let Some((arrival, _)) = pipe.in_flight.front_mut()
+                && pipe.is_writer_closed
+                && *arrival <= now
+            {
+                *arrival = now + between(1..=MAX_RETRANSMISSION_DELAY);
             }
             !pipe.in_flight.is_empty()
         });
