@@ -20,6 +20,7 @@ use raftlookupd_storage::event::Event;
 
 use super::context::{HostId, name, now};
 use creates::Creates;
+pub use creates::find_writes;
 use cycles::Cycles;
 
 /// The clients of cycles outwait most faults, so that their members keep sending the batch.
@@ -64,7 +65,7 @@ impl Clients {
     /// Creates a new topic. Returns whether the write was acknowledged.
     pub async fn write(self, node: NodeHandle, timeout: Duration) -> bool {
         let index = self.record(|history, moment| history.creates.begin(moment, now()));
-        let (topic, before) = (index.to_string(), node.status());
+        let (topic, before) = (creates::topic(index), node.status());
         let outcome = write(&node, Event::CreateTopic { topic }, timeout).await;
         self.record(|history, moment| match outcome {
             Outcome::Acknowledged => {
@@ -113,7 +114,7 @@ impl Clients {
             for topic in db.topics() {
                 match topic.strip_prefix(cycles::TOPIC_PREFIX) {
                     Some(index) => _ = cycled.insert(index.parse().unwrap()),
-                    None => created.push(topic.parse().unwrap()),
+                    None => created.extend(find_writes(topic.as_bytes())),
                 }
             }
         });
@@ -146,6 +147,11 @@ impl Clients {
     /// Whether a write has been acknowledged since the last call.
     pub fn take_new_ack(&self) -> bool {
         self.0.lock().new_ack.take().is_some()
+    }
+
+    /// The writes that clients have learned of since the last call.
+    pub fn take_newly_visible(&self) -> Vec<usize> {
+        std::mem::take(&mut self.0.lock().creates.newly_visible)
     }
 
     fn record<T>(&self, change: impl FnOnce(&mut History, Moment) -> T) -> T {

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use super::context::{HostId, SECOND, Time, name, now};
 use super::copy::copy_dir;
 use super::disk::Space;
-use super::file_system::FileSystem;
 use super::network::{HOSTS, Link};
 use super::world::World;
 
@@ -123,7 +122,7 @@ impl World {
     }
 
     fn start_on_new_disk(&mut self, host: HostId) {
-        self.hosts[host].file_system = FileSystem::new(self.data_path(host));
+        self.hosts[host].file_system.replace_disk();
         self.start(host);
     }
 

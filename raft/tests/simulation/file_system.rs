@@ -9,7 +9,7 @@
 //! rebuilds them.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Read;
@@ -20,6 +20,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raftlookupd_storage::fs::sync::observe_syncs;
 
+use super::clients::find_writes;
 use super::context::{between, choose, one_in};
 
 /// A file is read up to the first chunk that is all zeros: the rest is the preallocated space of the log.
@@ -34,9 +35,12 @@ thread_local! {
 #[derive(Clone)]
 pub struct FileSystem(Arc<Mutex<State>>);
 
+#[derive(Default)]
 struct State {
     root: PathBuf,
     synced: Image,
+    /// The clients' writes that have ever been durable here, also on an earlier disk.
+    durable_writes: BTreeSet<usize>,
     /// The number of syncs that still complete before the power fails.
     syncs_left: Option<u64>,
     /// Everything that was written when the power failed. The process runs until the end of its tick, without effect.
@@ -66,16 +70,23 @@ struct Contents {
 }
 
 impl FileSystem {
-    /// Takes over a directory. Whatever it contains counts as synced.
     pub fn new(root: PathBuf) -> FileSystem {
         observe_syncs(|file| CURRENT.with_borrow(|it| it.iter().for_each(|it| it.on_sync(file))));
-        fs::create_dir_all(&root).unwrap();
-        FileSystem(Arc::new(Mutex::new(State {
-            synced: Image::read(&root, None),
+        let mut state = State {
             root,
-            syncs_left: None,
-            at_power_failure: None,
-        })))
+            ..State::default()
+        };
+        state.reload();
+        FileSystem(Arc::new(Mutex::new(state)))
+    }
+
+    /// Takes over whatever the directory contains now, as the contents of a new disk.
+    pub fn replace_disk(&self) {
+        self.0.lock().reload();
+    }
+
+    pub fn has_ever_synced(&self, write: usize) -> bool {
+        self.0.lock().durable_writes.contains(&write)
     }
 
     /// Attributes the following syncs of this thread to a file system.
@@ -110,7 +121,7 @@ impl FileSystem {
                 _ => synced,
             }
         });
-        (state.synced, state.syncs_left) = (Image::read(&state.root, None), None);
+        state.reload();
     }
 
     /// Removes a directory of the data path, durably.
@@ -129,14 +140,34 @@ impl FileSystem {
         }
         if state.at_power_failure.is_none() {
             state.syncs_left = state.syncs_left.map(|left| left - 1);
-            let synced = Image::read(&state.root, Some(file.metadata().unwrap().ino()));
-            state.synced.files.extend(synced.files);
-            state.synced.directories.extend(synced.directories);
+            state.record_synced(Some(file.metadata().unwrap().ino()));
         }
     }
 }
 
 impl State {
+    /// Turns the power on, and counts everything that the directory contains as synced.
+    fn reload(&mut self) {
+        fs::create_dir_all(&self.root).unwrap();
+        (self.synced, self.syncs_left, self.at_power_failure) = Default::default();
+        self.record_synced(None);
+    }
+
+    /// Records a sync of one inode, or of all.
+    fn record_synced(&mut self, only: Option<Inode>) {
+        let image = Image::read(&self.root, only);
+        for (inode, contents) in image.files {
+            // The log is synced very often, so the chunks that it had before are not searched again.
+            let old = self.synced.files.remove(&inode).unwrap_or_default();
+            let chunks = old.bytes.chunks(256).zip(contents.bytes.chunks(256));
+            let unchanged = chunks.take_while(|(old, new)| old == new).count();
+            let changed = &contents.bytes[256 * unchanged.saturating_sub(1)..];
+            self.durable_writes.extend(find_writes(changed));
+            self.synced.files.insert(inode, contents);
+        }
+        self.synced.directories.extend(image.directories);
+    }
+
     fn cut_power(&mut self) {
         let read = || Image::read(&self.root, None);
         self.at_power_failure.get_or_insert_with(read);

@@ -1,6 +1,6 @@
 //! States what a cluster promises, apart from linearizability, which [`clients`](super::clients) checks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftlookupd_raft::health::Health;
@@ -140,6 +140,21 @@ impl World {
         self.wait_for(self.request(host, |node| async move {
             node.health(Duration::from_secs(1)).await
         }))
+    }
+
+    /// **Durability.** A majority has synced a write before a client learns of it. A power failure at the worst moment
+    /// would show the same, but chance rarely finds that moment.
+    pub fn check_durability(&mut self) {
+        let sizes = self.possible_voters().map(BTreeSet::len);
+        self.min_voters = sizes.fold(self.min_voters, usize::min);
+        for write in self.clients.take_newly_visible() {
+            let has_synced = |host: &HostId| self.hosts[*host].file_system.has_ever_synced(write);
+            let hosts: Vec<HostId> = (0..HOSTS).filter(has_synced).collect();
+            assert!(
+                2 * hosts.len() > self.min_voters,
+                "write {write} has taken effect, but only {hosts:?} have synced it"
+            );
+        }
     }
 
     /// **Data is kept.** A member sets its data aside only if it was restored from a copy, and a quorum without it has

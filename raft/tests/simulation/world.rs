@@ -107,6 +107,8 @@ pub struct World {
     /// The voters before the pending change.
     pub voters: BTreeSet<HostId>,
     pub pending_change: Option<PendingChange>,
+    /// The smallest number of voters that the cluster may have had so far.
+    pub min_voters: usize,
     pub settings: Settings,
     next_write_at: Time,
     /// A member that is read in every millisecond, and until when.
@@ -135,6 +137,7 @@ impl World {
             is_idle: false,
             voters: (0..settings.voters).collect(),
             pending_change: None,
+            min_voters: settings.voters,
             settings,
             next_write_at: 0,
             read_burst: (0, 0),
@@ -225,6 +228,7 @@ impl World {
             }
             self.tick_host(host);
         }
+        self.check_durability();
     }
 
     fn tick_host(&mut self, id: HostId) {

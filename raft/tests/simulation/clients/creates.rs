@@ -20,10 +20,25 @@ const MAX_REQUEST_AGE: Time = 6 * SECOND;
 /// A read lease outlives the leader that has granted it, by less than this.
 const MAX_LEASE_DURATION: Time = 10;
 
+/// The topic of a write, which is easy to find among the bytes of a file.
+pub fn topic(index: usize) -> String {
+    format!("write{index}.")
+}
+
+/// The writes whose topics occur in these bytes.
+pub fn find_writes(bytes: &[u8]) -> impl Iterator<Item = usize> {
+    bytes.split(|byte| *byte == b'w').filter_map(|rest| {
+        let rest = rest.strip_prefix(b"rite")?;
+        let end = rest.iter().position(|byte| *byte == b'.')?;
+        str::from_utf8(&rest[..end]).ok()?.parse().ok()
+    })
+}
+
 #[derive(Default)]
 pub struct Creates {
-    /// The index of a write is the name of its topic.
     writes: Vec<Write>,
+    /// The writes that were acknowledged or first read since this was last emptied.
+    pub newly_visible: Vec<usize>,
     /// The results of the reads, by their number of topics. Each says for each write whether it is included.
     reads: BTreeMap<usize, Vec<bool>>,
 }
@@ -55,6 +70,7 @@ impl Creates {
 
     pub fn acknowledge(&mut self, index: usize, now: Moment) {
         self.writes[index].visible_since.get_or_insert(now);
+        self.newly_visible.push(index);
     }
 
     pub fn refuse(&mut self, index: usize) {
@@ -88,7 +104,10 @@ impl Creates {
             if let Some(reason) = write.void_because {
                 panic!("write {index} was {reason}, and then read");
             }
-            write.visible_since.get_or_insert(read.end);
+            if write.visible_since.is_none() {
+                write.visible_since = Some(read.end);
+                self.newly_visible.push(index);
+            }
             earliest = earliest.max(write.began);
             latest_write_at = latest_write_at.max(write.began_at);
             included[index] = true;
