@@ -18,7 +18,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::peer::connection::{Connector, DialError, TcpMss, dial};
+use crate::peer::connection::{Connector, DialError, dial_as_guest};
 use crate::peer::contacts::{Contact, Contacts};
 use crate::peer::frames::encode_frame;
 use crate::peer::identity::handshake::{ConnectionRefusal, LocalIdentity};
@@ -96,10 +96,7 @@ impl From<DialError> for CallError {
 /// Calls peers. Clones share the connections.
 #[derive(Clone)]
 pub(crate) struct PeerClient {
-    local: Arc<LocalIdentity>,
-    connector: Arc<Connector>,
     pool: Pool,
-    contacts: Arc<Contacts>,
     refusal_log_limiter: Arc<LogRateLimiter>,
     /// Cancelled when this member is about to stop. Failed calls are then no longer logged, because the other members
     /// often stop too.
@@ -113,12 +110,8 @@ impl PeerClient {
         connector: Arc<Connector>,
         verifier: Arc<PeerVerifier>,
     ) -> Self {
-        let contacts = Arc::<Contacts>::default();
         PeerClient {
-            pool: Pool::new(local.clone(), connector.clone(), verifier, contacts.clone()),
-            local,
-            connector,
-            contacts,
+            pool: Pool::new(local, connector, verifier),
             refusal_log_limiter: Arc::default(),
             shutting_down: CancellationToken::new(),
         }
@@ -135,16 +128,13 @@ impl PeerClient {
     /// A client that stores nothing about the peers it reaches.
     #[cfg(test)]
     pub(crate) fn without_storage(local: Arc<LocalIdentity>, connector: Arc<Connector>) -> Self {
-        let verifier = Arc::new(PeerVerifier::without_storage(
-            local.clone(),
-            connector.clone(),
-        ));
-        PeerClient::new(local, connector, verifier)
+        let verifier = PeerVerifier::without_storage(local.clone(), connector.clone());
+        PeerClient::new(local, connector, Arc::new(verifier))
     }
 
     /// The identity of this process.
     pub(crate) fn local_identity(&self) -> &LocalIdentity {
-        &self.local
+        &self.pool.local
     }
 
     /// Calls a member of our cluster. The deadline is extended for a large request.
@@ -160,8 +150,7 @@ impl PeerClient {
         }
         let deadline = Instant::now() + deadline;
         let response = async {
-            let mut frame = encode_frame(&request.into_request(), Q::CLASS.max_frame_bytes())
-                .map_err(|error| CallError::NoResponse(error.to_string()))?;
+            let mut frame = encode_request(request, Q::CLASS)?;
             let transfer_time = Duration::from_secs(frame.len() as u64 / MIN_BYTES_PER_SECOND);
             let deadline = deadline + transfer_time;
             let result = self
@@ -187,37 +176,18 @@ impl PeerClient {
         request: Q,
         deadline: Duration,
     ) -> Result<Q::Response, CallError> {
-        let mut frame = encode_frame(
-            &request.into_request(),
-            ConnectionClass::Small.max_frame_bytes(),
-        )
-        .map_err(|error| CallError::NoResponse(error.to_string()))?;
-        let result = async {
-            let connector = &*self.connector;
-            let dial_result = dial(
-                connector,
-                &self.local,
-                None,
-                None,
-                address,
-                ConnectionClass::Small,
-                TcpMss::Default,
-            )
-            .await;
-            let (mut connection, outcome) = dial_result?;
-            if let Some(refusal) = outcome.refusal {
-                let peer = outcome.identity.name;
-                return Err(DialError::Rejected { peer, refusal });
-            }
+        let mut frame = encode_request(request, ConnectionClass::Small)?;
+        let exchange = async {
+            let dialled = dial_as_guest(&*self.pool.connector, &self.pool.local, None, address);
+            let (mut connection, outcome) = dialled.await?;
+            outcome.check_accepted()?;
             if connection.release < Q::MIN_RELEASE {
                 return Err(DialError::Unsupported);
             }
             Ok(connection.call(&mut frame).await?)
         };
-        let result: Result<Response, DialError> = tokio::time::timeout(deadline, result)
-            .await
-            .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
-        unwrap_response::<Q>(result?)
+        let response = tokio::time::timeout(deadline, exchange).await;
+        unwrap_response::<Q>(response.map_err(DialError::from)??)
     }
 
     /// Calls a member over a new connection, trying each address at which it may be until one responds.
@@ -229,19 +199,14 @@ impl PeerClient {
         deadline: Duration,
     ) -> Result<Q::Response, CallError> {
         let mut last_error = CallError::ConnectionRefused;
-        for address in self
-            .pool
-            .verifier()
-            .candidate_addresses(id, &node.name, Some(&node.address))
-        {
+        let verifier = &self.pool.verifier;
+        for address in verifier.candidate_addresses(id, &node.name, Some(&node.address)) {
             match self.call_address(&address, request.clone(), deadline).await {
                 Err(
                     error @ (CallError::ConnectionRefused
                     | CallError::NoResponse(_)
                     | CallError::ProtocolMismatch(_)),
-                ) => {
-                    last_error = error;
-                }
+                ) => last_error = error,
                 responded => return responded,
             }
         }
@@ -250,7 +215,7 @@ impl PeerClient {
 
     /// The last contact with each peer.
     pub(crate) fn contacts(&self) -> &Arc<Contacts> {
-        &self.contacts
+        &self.pool.contacts
     }
 
     /// Records the outcome of a call. Logs one line when a peer stops responding, and one when it responds again. A
@@ -265,7 +230,7 @@ impl PeerClient {
         let failure = error.filter(|error| !matches!(error, CallError::Remote(_)));
         let refusal = failure.and_then(|error| self.describe_refusal(error));
         let (has_responded_before, earlier_failures, is_joining) =
-            self.contacts.update(peer, |contact| {
+            self.pool.contacts.update(peer, |contact| {
                 let has_responded_before = contact.last.last_response.is_some();
                 contact.refusal = refusal;
                 (
@@ -309,7 +274,7 @@ impl PeerClient {
                 .refusal_log_limiter
                 .allows(&format!("{name} {address} {refusal}"))
         {
-            let own_name = self.local.identity().name;
+            let own_name = self.pool.local.identity().name;
             tracing::error!(
                 member = own_name,
                 wanted = name,
@@ -325,7 +290,7 @@ impl PeerClient {
     fn describe_refusal(&self, error: &CallError) -> Option<String> {
         match error {
             CallError::Rejected { peer, refusal } => {
-                Some(refusal.describe(&self.local.identity().name, peer))
+                Some(refusal.describe(&self.pool.local.identity().name, peer))
             }
             CallError::ProtocolMismatch(reason) => Some(reason.clone()),
             _ => None,
@@ -357,6 +322,11 @@ fn record_call(contact: &mut Contact, failure: Option<&CallError>) -> u64 {
 fn is_joining(contact: &Contact, failure: Option<&CallError>) -> bool {
     contact.last.last_response.is_none()
         && matches!(failure, Some(CallError::Rejected { refusal, .. }) if refusal.is_transient())
+}
+
+fn encode_request(request: impl Rpc, class: ConnectionClass) -> Result<Vec<u8>, CallError> {
+    encode_frame(&request.into_request(), class.max_frame_bytes())
+        .map_err(|error| CallError::NoResponse(error.to_string()))
 }
 
 fn unwrap_response<Q: Rpc>(response: Response) -> Result<Q::Response, CallError> {

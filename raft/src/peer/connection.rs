@@ -21,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio::time::error::Elapsed;
 
 use crate::peer::auth::{self, ClusterSecret};
 use crate::peer::frames::{FramedStream, set_request_id};
@@ -170,18 +171,12 @@ pub(crate) fn tcp_connector(
                 .map_err(|_| timed_out("the name was not resolved", CONNECT_TIMEOUT))??;
             let connect = |address| {
                 let connecting = tokio::time::timeout(CONNECT_TIMEOUT, dialer(address, mss));
-                async {
-                    connecting
-                        .await
-                        .map_err(|_| timed_out("no connection", CONNECT_TIMEOUT))?
-                }
+                let no_connection = |_| timed_out("no connection", CONNECT_TIMEOUT);
+                async move { connecting.await.map_err(no_connection)? }
             };
             let stream = connect_to_any(&addresses, connect).await?;
-            tokio::time::timeout(
-                SECURITY_HANDSHAKE_TIMEOUT,
-                security.connect(stream, &address),
-            )
-            .await?
+            let secured = security.connect(stream, &address);
+            tokio::time::timeout(SECURITY_HANDSHAKE_TIMEOUT, secured).await?
         })
     })
 }
@@ -213,6 +208,12 @@ pub(crate) enum DialError {
 impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
         DialError::Failed(error.kind(), error.to_string())
+    }
+}
+
+impl From<Elapsed> for DialError {
+    fn from(elapsed: Elapsed) -> Self {
+        io::Error::from(elapsed).into()
     }
 }
 
@@ -298,6 +299,14 @@ pub(crate) struct HandshakeOutcome {
 }
 
 impl HandshakeOutcome {
+    pub(super) fn check_accepted(&self) -> Result<(), DialError> {
+        let Some(refusal) = self.refusal.clone() else {
+            return Ok(());
+        };
+        let peer = self.identity.name.clone();
+        Err(DialError::Rejected { peer, refusal })
+    }
+
     /// Whether the peer has found that it does not cover the record that this process has sent.
     pub(crate) fn is_peer_rolled_back(&self) -> bool {
         let refusal = self.refusal.as_ref();
@@ -315,31 +324,20 @@ pub(crate) async fn dial(
     class: ConnectionClass,
     mss: TcpMss,
 ) -> Result<(Connection, HandshakeOutcome), DialError> {
-    let handshake_request = HandshakeRequest {
+    let request = HandshakeRequest {
         from: me.identity(),
         to,
         class,
         peer_record: record,
     };
-    let result = perform_handshake(
-        connector,
-        address,
-        mss,
-        &handshake_request,
-        PROTOCOL_VERSION,
-    )
-    .await;
-    let (mut stream, version, mut handshake_response) = result?;
+    let handshake = |version| perform_handshake(connector, address, mss, &request, version);
+    let (mut stream, version, mut response) = handshake(PROTOCOL_VERSION).await?;
     if version < PROTOCOL_VERSION
-        && matches!(
-            handshake_response.refusal,
-            Some(ConnectionRefusal::UnsupportedVersion { .. })
-        )
+        && let Some(ConnectionRefusal::UnsupportedVersion { .. }) = response.refusal
     {
-        (stream, _, handshake_response) =
-            perform_handshake(connector, address, mss, &handshake_request, version).await?;
+        (stream, _, response) = handshake(version).await?;
     }
-    let outcome = evaluate_response(me, handshake_response, address);
+    let outcome = evaluate_response(me, response, address);
     // A rolled-back process may still request the identity of a peer.
     if outcome.is_caller_rolled_back && to.is_some() {
         return Err(DialError::Rejected {
@@ -370,18 +368,15 @@ async fn perform_handshake(
     handshake_request: &HandshakeRequest,
     version: u8,
 ) -> Result<(Box<dyn Stream>, u8, HandshakeResponse), DialError> {
-    let elapsed = |elapsed| DialError::from(io::Error::from(elapsed));
     let connecting = connector(address.to_string(), mss);
-    let connected =
-        tokio::time::timeout(CONNECT_TIMEOUT + SECURITY_HANDSHAKE_TIMEOUT, connecting).await;
-    let mut stream = connected.map_err(elapsed)??;
+    let timeout = CONNECT_TIMEOUT + SECURITY_HANDSHAKE_TIMEOUT;
+    let mut stream = tokio::time::timeout(timeout, connecting).await??;
     let exchange = async {
         handshake::send(&mut stream, version, handshake_request).await?;
         handshake::receive(&mut stream).await
     };
-    let exchange = tokio::time::timeout(HANDSHAKE_RESPONSE_TIMEOUT, exchange).await;
-    let (version, handshake_response) = exchange.map_err(elapsed)??;
-    Ok((stream, version, handshake_response))
+    let (version, response) = tokio::time::timeout(HANDSHAKE_RESPONSE_TIMEOUT, exchange).await??;
+    Ok((stream, version, response))
 }
 
 /// Checks this process against the peer's record of it, and fences the process if it is rolled back or a duplicate. A
@@ -429,14 +424,13 @@ fn evaluate_response(
     outcome
 }
 
-/// Requests the identity of the process at an address.
-pub(crate) async fn identify(
+/// Dials whichever process is at an address.
+pub(crate) async fn dial_as_guest(
     connector: &Connector,
     me: &LocalIdentity,
     record: Option<PeerRecord>,
     address: &str,
-    class: ConnectionClass,
-) -> Result<HandshakeOutcome, DialError> {
-    let (_, outcome) = dial(connector, me, record, None, address, class, TcpMss::Default).await?;
-    Ok(outcome)
+) -> Result<(Connection, HandshakeOutcome), DialError> {
+    let class = ConnectionClass::Small;
+    dial(connector, me, record, None, address, class, TcpMss::Default).await
 }

@@ -34,13 +34,12 @@ use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use crate::peer::connection::{Connector, DialError, HandshakeOutcome, identify};
+use crate::peer::connection::{Connector, DialError, HandshakeOutcome, dial_as_guest};
 use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
 use crate::peer::identity::handshake::{
     ClusterNodeId, ConnectionRefusal, LocalIdentity, PeerIdentity,
 };
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
-use crate::peer::message::ConnectionClass;
 use crate::types::PeerNode;
 
 /// Allows for five round trips across half the world, which an authenticated and encrypted connection needs. The client
@@ -438,15 +437,8 @@ impl PeerVerifier {
         address: &str,
         record: Option<PeerRecord>,
     ) -> Result<HandshakeOutcome, DialError> {
-        let peer = identify(
-            &*self.connector,
-            &self.local,
-            record,
-            address,
-            ConnectionClass::Small,
-        );
-        tokio::time::timeout(DIAL_BACK_TIMEOUT, peer)
-            .await
-            .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))
+        let dialled = dial_as_guest(&*self.connector, &self.local, record, address);
+        let (_, outcome) = tokio::time::timeout(DIAL_BACK_TIMEOUT, dialled).await??;
+        Ok(outcome)
     }
 }

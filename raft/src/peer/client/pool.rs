@@ -10,7 +10,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::peer::connection::{Connection, Connector, DialError, HandshakeOutcome, TcpMss, dial};
+use crate::peer::connection::{Connection, Connector, DialError, TcpMss, dial};
 use crate::peer::contacts::Contacts;
 use crate::peer::identity::handshake::{LocalIdentity, Recipient};
 use crate::peer::links::DialHistory;
@@ -46,10 +46,10 @@ struct PoolState {
 /// Connections to the members of a cluster. Clones share them.
 #[derive(Clone)]
 pub(super) struct Pool {
-    local: Arc<LocalIdentity>,
-    connector: Arc<Connector>,
-    verifier: Arc<PeerVerifier>,
-    contacts: Arc<Contacts>,
+    pub(super) local: Arc<LocalIdentity>,
+    pub(super) connector: Arc<Connector>,
+    pub(super) verifier: Arc<PeerVerifier>,
+    pub(super) contacts: Arc<Contacts>,
     state: Arc<Mutex<PoolState>>,
 }
 
@@ -140,16 +140,15 @@ impl Drop for DialGuard {
 impl Pool {
     /// Creates an empty pool whose connections present this identity.
     pub(super) fn new(
-        me: Arc<LocalIdentity>,
+        local: Arc<LocalIdentity>,
         connector: Arc<Connector>,
         verifier: Arc<PeerVerifier>,
-        contacts: Arc<Contacts>,
     ) -> Self {
         Pool {
-            local: me,
+            local,
             connector,
             verifier,
-            contacts,
+            contacts: Arc::default(),
             state: Arc::default(),
         }
     }
@@ -160,10 +159,6 @@ impl Pool {
             state: Arc::default(),
             ..self.clone()
         }
-    }
-
-    pub(super) fn verifier(&self) -> &PeerVerifier {
-        &self.verifier
     }
 
     /// Sends a request to a member, and waits until the deadline, or a little longer if the member has to be dialled
@@ -188,15 +183,13 @@ impl Pool {
                 Ok(Err(_)) => {}
                 Err(elapsed) => {
                     pooled.discard();
-                    return Err(io::Error::from(elapsed).into());
+                    return Err(elapsed.into());
                 }
             }
         }
         loop {
             let started_at = Instant::now();
-            let result = self.wait_for_dial(id, node, class);
-            let result = tokio::time::timeout_at(deadline, result).await;
-            result.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))?;
+            tokio::time::timeout_at(deadline, self.wait_for_dial(id, node, class)).await??;
             // A response takes less time than dialling, so allow as much time as dialling took.
             let deadline = deadline.max(Instant::now() + started_at.elapsed());
             // Another caller may have taken the connection.
@@ -208,7 +201,7 @@ impl Pool {
                     // to dial as well, and a distant peer could not be reached again.
                     pooled.return_to_pool();
                 }
-                return Ok(response.map_err(io::Error::from)??);
+                return Ok(response??);
             }
         }
     }
@@ -245,11 +238,8 @@ impl Pool {
         let key = (id, class);
         tokio::spawn(async move {
             let guard = DialGuard { pool, key };
-            let result = guard
-                .pool
-                .dial_member(id, &node, class)
-                .await
-                .map(|connection| guard.pool.check_in(id, connection));
+            let dialled = guard.pool.dial_member(id, &node, class).await;
+            let result = dialled.map(|connection| guard.pool.check_in(id, connection));
             guard.pool.record_dial(id, &result);
             drop(guard);
             done.send_replace(Some(result));
@@ -266,10 +256,8 @@ impl Pool {
         class: ConnectionClass,
     ) -> Result<Connection, DialError> {
         let mut last_error = None;
-        for address in self
-            .verifier
-            .candidate_addresses(id, &node.name, Some(&node.address))
-        {
+        let recorded = Some(node.address.as_str());
+        for address in self.verifier.candidate_addresses(id, &node.name, recorded) {
             match self.dial_at(id, node, &address, class).await {
                 Ok(connection) => return Ok(connection),
                 // The error at the recorded address is the more helpful one.
@@ -299,28 +287,12 @@ impl Pool {
         } else {
             TcpMss::Default
         };
-        let result = dial(
-            &*self.connector,
-            &self.local,
-            record,
-            Some(to),
-            address,
-            class,
-            mss,
-        )
-        .await;
-        let (
-            connection,
-            HandshakeOutcome {
-                identity, refusal, ..
-            },
-        ) = result?;
-        if let Some(refusal) = refusal {
-            let peer = identity.name;
-            return Err(DialError::Rejected { peer, refusal });
-        }
+        let (connector, local) = (&*self.connector, &self.local);
+        let (connection, peer) =
+            dial(connector, local, record, Some(to), address, class, mss).await?;
+        peer.check_accepted()?;
         self.verifier
-            .record_verified(id, &identity, address)
+            .record_verified(id, &peer.identity, address)
             .await?;
         self.state.lock().timed_out.remove(&(id, class));
         Ok(connection)
