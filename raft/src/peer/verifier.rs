@@ -26,7 +26,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use raftlookupd_storage::encoding::encode;
 use raftlookupd_storage::feature_level::{CURRENT_LEVEL, FeatureLevel};
 use raftlookupd_storage::own_files;
@@ -39,7 +39,7 @@ use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
 use crate::peer::identity::handshake::{
     ClusterNodeId, ConnectionRefusal, LocalIdentity, PeerIdentity,
 };
-use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
+use crate::peer::identity::known_peers::{KnownPeer, KnownPeers, StoredPeers};
 use crate::types::PeerNode;
 
 /// Allows for five round trips across half the world, which an authenticated and encrypted connection needs. The client
@@ -156,16 +156,17 @@ impl PeerVerifier {
 
     /// The record that a member's data path must cover.
     pub(crate) fn peer_record(&self, id: MemberId) -> Option<PeerRecord> {
-        let recorded = self
-            .incarnation_lookup
-            .get()
-            .map_or(0, |recorded| recorded(id));
-        self.state.lock().known_peers.peer_record(id, recorded)
+        let incarnation = self.incarnation_lookup.get().map_or(0, |lookup| lookup(id));
+        self.known_peers().peer_record(id, incarnation)
+    }
+
+    fn known_peers(&self) -> MappedMutexGuard<'_, KnownPeers> {
+        MutexGuard::map(self.state.lock(), |state| &mut state.known_peers)
     }
 
     /// Whether the process with this boot id is the verified process of the member.
     pub(crate) fn is_verified(&self, id: MemberId, boot_id: u64) -> bool {
-        self.state.lock().known_peers.is_verified(id, boot_id)
+        self.known_peers().is_verified(id, boot_id)
     }
 
     /// The software of the members that were reached since this process started.
@@ -184,9 +185,7 @@ impl PeerVerifier {
 
     /// The addresses at which members were reached, each with the latest member that was there.
     pub(crate) fn known_addresses(&self) -> BTreeMap<String, MemberId> {
-        let state = self.state.lock();
-        state
-            .known_peers
+        self.known_peers()
             .iter()
             .map(|(id, known)| (known.address.clone(), id))
             .collect()
@@ -211,12 +210,10 @@ impl PeerVerifier {
         if self.is_verified(id, identity.boot_id) {
             return Ok(());
         }
-        let is_new = self.state.lock().known_peers.record_process(
-            id,
-            identity.boot_id,
-            &identity.name,
-            address,
-        );
+        let (boot_id, name) = (identity.boot_id, &identity.name);
+        let is_new = self
+            .known_peers()
+            .record_process(id, boot_id, name, address);
         if is_new {
             self.state.lock().is_dirty = true;
             let verifier = self.clone();
@@ -225,10 +222,7 @@ impl PeerVerifier {
                 .map_err(io::Error::other)?
                 .map_err(io::Error::other)?;
         }
-        self.state
-            .lock()
-            .known_peers
-            .mark_verified(id, identity.boot_id);
+        self.known_peers().mark_verified(id, boot_id);
         Ok(())
     }
 
@@ -324,17 +318,11 @@ impl PeerVerifier {
         if !is_member(&peer) {
             return Err(format!("{} responds at {address}", peer.identity.name));
         }
-        if self
-            .initial_addresses
-            .get(&node.name)
-            .is_none_or(|listed| listed != address)
+        if !self.is_listed_at(node, address)
             && self.move_pending_for(node_id.id, peer.identity.boot_id) < MOVE_ACCEPTANCE_DELAY
         {
-            let at_old_address = &node.address;
-            return Err(format!(
-                "{} may still come back at {at_old_address}",
-                node.name
-            ));
+            let (name, old_address) = (&node.name, &node.address);
+            return Err(format!("{name} may still come back at {old_address}"));
         }
         self.record_verified(node_id.id, &peer.identity, address)
             .await
@@ -361,12 +349,7 @@ impl PeerVerifier {
         name: &str,
         recorded: Option<&str>,
     ) -> Vec<String> {
-        let known = self
-            .state
-            .lock()
-            .known_peers
-            .get(id)
-            .map(|known| known.address.clone());
+        let known = self.known_peers().get(id).map(|peer| peer.address.clone());
         let recorded = recorded.map(String::from);
         let listed = self.initial_addresses.get(name).cloned();
         let mut addresses: Vec<String> = Vec::new();
@@ -380,19 +363,15 @@ impl PeerVerifier {
 
     /// Whether a member may be reached at this address.
     pub(crate) fn may_be_at(&self, id: MemberId, node: &PeerNode, address: &str) -> bool {
-        let is_listed = || {
-            self.initial_addresses
-                .get(&node.name)
-                .is_some_and(|listed_address| listed_address == address)
-        };
-        let is_last_known = || {
-            self.state
-                .lock()
-                .known_peers
-                .get(id)
-                .is_some_and(|known| known.address == address)
-        };
-        node.address == address || is_listed() || is_last_known()
+        let is_there = |known: &KnownPeer| known.address == address;
+        node.address == address
+            || self.is_listed_at(node, address)
+            || self.known_peers().get(id).is_some_and(is_there)
+    }
+
+    /// Whether this is the member's address in `--initial-cluster`.
+    fn is_listed_at(&self, node: &PeerNode, address: &str) -> bool {
+        self.initial_addresses.get(&node.name).map(String::as_str) == Some(address)
     }
 
     async fn dial_back(
