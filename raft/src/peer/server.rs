@@ -119,40 +119,29 @@ impl<S: RpcService> Server<S> {
 
     /// Serves the peer port until the member stops. Open connections are closed then, so that no
     /// peer keeps talking to a stopped member.
-    pub(crate) async fn serve(
-        self: Arc<Self>,
-        ListenerConfig {
-            listener,
-            max_connections,
-            max_guests,
-            allowed_networks,
-            security,
-        }: ListenerConfig,
-        stop: CancellationToken,
-    ) {
-        let limiter = ConnectionLimiter::new(max_guests);
+    pub(crate) async fn serve(self: Arc<Self>, config: ListenerConfig, stop: CancellationToken) {
+        let limiter = ConnectionLimiter::new(config.max_guests);
         let mut connections = JoinSet::new();
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
                 Some(_) = connections.join_next() => continue,
-                accepted = listener.accept(), if connections.len() < max_connections => accepted,
+                accepted = config.listener.accept(), if connections.len() < config.max_connections => accepted,
             };
             match accepted {
                 Ok((stream, remote)) => {
                     // A dual-stack listener reports IPv4 addresses as ::ffff:10.0.0.1.
                     let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
-                    if allowed_networks
-                        .as_ref()
-                        .is_some_and(|allowed_networks| !allowed_networks.contains(remote.ip()))
+                    if let Some(allowed) = &config.allowed_networks
+                        && !allowed.contains(remote.ip())
                     {
                         self.denied.not_allowed.fetch_add(1, Ordering::Relaxed);
                         let client = remote.ip().to_string();
                         self.log_refusal(&client, remote, "the address is not in --peer-allow");
                         continue;
                     }
-                    let (server, security) = (self.clone(), security.clone());
+                    let (server, security) = (self.clone(), config.security.clone());
                     let slot = limiter.acquire(remote.ip());
                     connections.spawn(async move {
                         let served = server.serve_socket(stream, &security, slot, remote);
@@ -235,76 +224,63 @@ impl<S: RpcService> Server<S> {
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin + Send),
         remote: SocketAddr,
     ) -> io::Result<Option<(HandshakeRequest, RemoteCaller)>> {
-        let (version, handshake_request) =
-            match handshake::receive::<HandshakeRequest>(stream).await {
-                Ok(received) => received,
-                Err(HandshakeError::Io(error)) => return Err(error),
-                Err(error) => {
-                    let refusal = match error {
-                        HandshakeError::UnsupportedVersion(found) => {
-                            Some(ConnectionRefusal::UnsupportedVersion { found })
-                        }
-                        HandshakeError::SecretOnOneSide => Some(ConnectionRefusal::SecretOnOneSide),
-                        _ => None,
-                    };
-                    if refusal.is_some() {
-                        self.send_handshake_response(stream, PROTOCOL_VERSION, None, refusal)
-                            .await?;
+        let (version, request) = match handshake::receive::<HandshakeRequest>(stream).await {
+            Ok(received) => received,
+            Err(HandshakeError::Io(error)) => return Err(error),
+            Err(error) => {
+                let refusal = match error {
+                    HandshakeError::UnsupportedVersion(found) => {
+                        Some(ConnectionRefusal::UnsupportedVersion { found })
                     }
-                    // Without the port, which differs for each connection.
-                    self.log_refusal(&remote.ip().to_string(), remote, &error.to_string());
-                    return Ok(None);
+                    HandshakeError::SecretOnOneSide => Some(ConnectionRefusal::SecretOnOneSide),
+                    _ => None,
+                };
+                if refusal.is_some() {
+                    let response = self.handshake_response(None, refusal);
+                    handshake::send(stream, PROTOCOL_VERSION, &response).await?;
                 }
-            };
-        let admitted = self.service.admit(&handshake_request).await;
-        let record = self.service.peer_record(&handshake_request);
-        match admitted {
-            Ok(sender) => {
-                self.send_handshake_response(stream, version, record, None)
-                    .await?;
-                Ok(Some((handshake_request, sender)))
+                // Without the port, which differs for each connection.
+                self.log_refusal(&remote.ip().to_string(), remote, &error.to_string());
+                return Ok(None);
             }
-            Err(refusal) => {
-                // The peer is looking for this member as it was before it lost its disk. If the peer wanted a different
-                // member, it logs the refusal itself.
-                let replaced = matches!(
-                    (&refusal, handshake_request.to),
-                    (ConnectionRefusal::WrongMember { id }, Some(to)) if *id > to.id
-                );
-                if !replaced && !refusal.is_transient() {
-                    let client = &handshake_request.from.name;
-                    let reason = refusal.describe(client, &self.service.identity().name);
-                    self.log_refusal(client, remote, &reason);
-                }
-                self.send_handshake_response(stream, version, record, Some(refusal))
-                    .await?;
-                Ok(None)
+        };
+        let admitted = self.service.admit(&request).await;
+        let record = self.service.peer_record(&request);
+        if let Err(refusal) = &admitted {
+            // The peer is looking for this member as it was before it lost its disk. If the peer wanted a different
+            // member, it logs the refusal itself.
+            let replaced = matches!(
+                (refusal, request.to),
+                (ConnectionRefusal::WrongMember { id }, Some(to)) if *id > to.id
+            );
+            if !replaced && !refusal.is_transient() {
+                let client = &request.from.name;
+                let reason = refusal.describe(client, &self.service.identity().name);
+                self.log_refusal(client, remote, &reason);
             }
         }
+        let response = self.handshake_response(record, admitted.clone().err());
+        handshake::send(stream, version, &response).await?;
+        Ok(admitted.ok().map(|sender| (request, sender)))
     }
 
-    async fn send_handshake_response(
+    fn handshake_response(
         &self,
-        stream: &mut (impl AsyncWrite + Unpin),
-        version: u8,
-        record: Option<PeerRecord>,
-        rejection: Option<ConnectionRefusal>,
-    ) -> io::Result<()> {
-        let handshake_response = HandshakeResponse {
+        peer_record: Option<PeerRecord>,
+        refusal: Option<ConnectionRefusal>,
+    ) -> HandshakeResponse {
+        HandshakeResponse {
             from: self.service.identity(),
-            refusal: rejection.map(ConnectionRefusal::truncated),
-            peer_record: record,
-        };
-        handshake::send(stream, version, &handshake_response).await
+            refusal: refusal.map(ConnectionRefusal::truncated),
+            peer_record,
+        }
     }
 
     /// Counts an evicted connection, and returns the error that ends it.
     fn eviction_error(&self) -> io::Error {
         self.denied.displaced.fetch_add(1, Ordering::Relaxed);
-        io::Error::new(
-            io::ErrorKind::ConnectionAborted,
-            "evicted by a newer connection",
-        )
+        let reason = "evicted by a newer connection";
+        io::Error::new(io::ErrorKind::ConnectionAborted, reason)
     }
 
     fn log_refusal(&self, peer: &str, remote: SocketAddr, reason: &str) {
@@ -324,7 +300,8 @@ impl<S: RpcService> Server<S> {
             let (request_id, request) =
                 tokio::time::timeout(CONNECTION_TIMEOUT, frames.receive()).await??;
             if !self.service.is_still_verified(sender) {
-                return Err(process_replaced_error());
+                let reason = "another process acts for the member now";
+                return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
             }
             let response = tokio::select! {
                 biased;
@@ -344,13 +321,6 @@ fn is_refusal(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData
-    )
-}
-
-fn process_replaced_error() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::ConnectionAborted,
-        "another process acts for the member now",
     )
 }
 

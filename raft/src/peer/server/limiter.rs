@@ -86,11 +86,7 @@ impl ConnectionLimiter {
             client,
             evicted: Arc::new(Notify::new()),
         };
-        let evicted = table.push(
-            SlotGroup::Guests,
-            self.capacity(SlotGroup::Guests),
-            entry.clone(),
-        );
+        let evicted = table.push(SlotGroup::Guests, self.max_guests, entry.clone());
         drop(table);
         if let Some(client) = evicted
             && self.log_limiter.allows(&client.to_string())
@@ -120,15 +116,10 @@ impl ConnectionLimiter {
 
 impl SlotTable {
     /// Occupies a slot. Returns the address of the connection that was evicted, if any.
-    fn push(
-        &mut self,
-        group: SlotGroup,
-        max_connections: usize,
-        entry: SlotEntry,
-    ) -> Option<IpAddr> {
+    fn push(&mut self, group: SlotGroup, capacity: usize, entry: SlotEntry) -> Option<IpAddr> {
         let entries = self.groups.entry(group).or_default();
         entries.push_back(entry);
-        if entries.len() <= max_connections {
+        if entries.len() <= capacity {
             return None;
         }
         let position = match group {
