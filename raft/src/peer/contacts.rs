@@ -127,23 +127,17 @@ impl Contacts {
     pub(crate) fn record_round_trip(&self, peer: MemberId, elapsed: Duration) {
         self.update(peer, |contact| {
             contact.round_trips.observe_micros(elapsed);
-            contact
-                .recent_round_trips
-                .truncate(MAX_RECENT_ROUND_TRIPS - 1);
-            contact
-                .recent_round_trips
-                .push_front((elapsed, Instant::now()));
+            let recent = &mut contact.recent_round_trips;
+            recent.truncate(MAX_RECENT_ROUND_TRIPS - 1);
+            recent.push_front((elapsed, Instant::now()));
         });
     }
 
     /// The round trips to a peer that have ended within this time.
     pub(crate) fn recent_round_trips(&self, peer: MemberId, within: Duration) -> Vec<Duration> {
         let table = self.table();
-        let all = table
-            .peers
-            .get(&peer)
-            .into_iter()
-            .flat_map(|contact| &contact.recent_round_trips);
+        let contact = table.peers.get(&peer).into_iter();
+        let all = contact.flat_map(|contact| &contact.recent_round_trips);
         let recent = all.take_while(|(_, ended_at)| ended_at.elapsed() < within);
         recent.map(|(elapsed, _)| *elapsed).collect()
     }

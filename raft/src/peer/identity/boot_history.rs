@@ -136,16 +136,16 @@ impl BootHistory {
     /// Whether the data path has everything that a peer has recorded of it. What one boot has acknowledged must be on
     /// disk when the next boot begins. `acknowledged` is the watermark that this process has reached.
     pub(crate) fn covers(&self, record: &PeerRecord, acknowledged: AckWatermark) -> bool {
-        // Search from the end: relearning appends a boot id a second time.
-        let position = self
-            .boots
-            .iter()
-            .rposition(|boot| boot.id == record.boot_id);
-        let Some(position) = position else {
+        let Some(position) = self.position_of(record.boot_id) else {
             return false;
         };
         let next_boot = self.boots.get(position + 1);
         next_boot.map_or(acknowledged, |next| next.on_disk) >= record.watermark
+    }
+
+    /// Searches from the end, because relearning appends a boot id a second time.
+    fn position_of(&self, boot_id: u64) -> Option<usize> {
+        self.boots.iter().rposition(|boot| boot.id == boot_id)
     }
 
     /// Whether this data path, which does not cover a peer's record, may have continued since it was restored.
@@ -171,15 +171,9 @@ impl BootHistory {
     /// The earliest boot that is known not to cover a peer's record. `None` if the history does not show it, for
     /// example because the wall clock was set back.
     fn first_boot_after_restore(&self, record: &PeerRecord) -> Option<&BootRecord> {
-        if let Some(position) = self
-            .boots
-            .iter()
-            .rposition(|boot| boot.id == record.boot_id)
-        {
-            return self
-                .boots
-                .get(position + 1)
-                .filter(|next| next.on_disk < record.watermark);
+        if let Some(position) = self.position_of(record.boot_id) {
+            let next_boot = self.boots.get(position + 1);
+            return next_boot.filter(|next| next.on_disk < record.watermark);
         }
         let later = record.boot_id..=self.current_boot_id()?;
         self.boots

@@ -241,11 +241,8 @@ impl ConnectionRefusal {
 
 /// Truncates a text to at most this many bytes, at a character boundary.
 fn truncate_text(text: &mut String, max_bytes: usize) {
-    let end = (0..=max_bytes)
-        .rev()
-        .find(|end| text.is_char_boundary(*end));
-    if text.len() > max_bytes {
-        text.truncate(end.unwrap_or(0));
+    if let Some(end) = (0..=max_bytes).rfind(|end| text.is_char_boundary(*end)) {
+        text.truncate(end);
     }
 }
 

@@ -11,6 +11,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
 use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
+use crate::types::LeaderId;
 
 /// Another member, as known to this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,24 +38,20 @@ impl StoredPeers {
         let what = "the known peers";
         decode(what, bytes).or_else(|error| {
             let legacy: LegacyPeers = decode(what, bytes).map_err(|_| error)?;
-            let peer =
-                legacy
-                    .into_iter()
-                    .map(|(id, (name, address, boot_id, term, next_index))| {
-                        let watermark = AckWatermark {
-                            term,
-                            candidate: 0,
-                            next_index,
-                        };
-                        let peer = KnownPeer {
-                            name,
-                            address,
-                            boot_id,
-                            watermark,
-                        };
-                        (id, peer)
-                    });
-            Ok(StoredPeers(peer.collect()))
+            let mut peers = BTreeMap::new();
+            for (id, (name, address, boot_id, term, next_index)) in legacy {
+                let watermark = AckWatermark::new(LeaderId::new(term, 0), next_index);
+                peers.insert(
+                    id,
+                    KnownPeer {
+                        name,
+                        address,
+                        boot_id,
+                        watermark,
+                    },
+                );
+            }
+            Ok(StoredPeers(peers))
         })
     }
 }

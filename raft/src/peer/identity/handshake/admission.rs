@@ -211,10 +211,8 @@ impl LocalIdentity {
         handshake_request: &HandshakeRequest,
         known: impl FnOnce(MemberId) -> Option<u128>,
     ) -> std::result::Result<RemoteCaller, ConnectionRefusal> {
-        let (ours, theirs) = (
-            self.cluster_node_id(),
-            handshake_request.from.cluster_node_id,
-        );
+        let ours = self.cluster_node_id();
+        let theirs = handshake_request.from.cluster_node_id;
         let theirs =
             theirs.filter(|node_id| ours.is_some_and(|ours| ours.cluster == node_id.cluster));
         if theirs.is_some()

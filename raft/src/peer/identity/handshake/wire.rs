@@ -66,11 +66,7 @@ pub(crate) async fn send_bytes(
     body: &[u8],
 ) -> io::Result<()> {
     let length = u16::try_from(body.len()).map_err(io::Error::other)?;
-    let mut bytes = Vec::with_capacity(PRELUDE_BYTES + body.len());
-    bytes.extend_from_slice(&MAGIC);
-    bytes.push(version);
-    bytes.extend_from_slice(&length.to_be_bytes());
-    bytes.extend_from_slice(body);
+    let bytes = [&MAGIC[..], &[version], &length.to_be_bytes(), body].concat();
     stream.write_all(&bytes).await?;
     stream.flush().await
 }
