@@ -7,8 +7,9 @@
 //! proposed. A retry leaves out the requests whose clients have stopped waiting (see `requests`), and the events that
 //! the owner no longer wants.
 
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -30,9 +31,7 @@ use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
 use crate::write::latency::{WriteLatency, registration_timeout};
 use crate::write::proposer::Proposer;
-use crate::write::requests::{
-    BatchRequests, RequestQueue, SubmittedEvent, WITHDRAWN_EVENT, Waiter, withdraw,
-};
+use crate::write::requests::{RequestQueue, SubmittedEvent, WITHDRAWN_EVENT, Waiter, withdraw};
 use crate::write::resource_limits::{ResourceLimits, SpaceLevel};
 
 /// The size of one batch. The entry that carries it must reach the followers within a heartbeat
@@ -97,7 +96,7 @@ pub(crate) struct Batcher {
     /// The number of events committed.
     committed_events: AtomicU64,
     /// The number of events in the batch in flight.
-    in_flight_events: AtomicU64,
+    in_flight_events: AtomicUsize,
 }
 
 /// A batch in flight, and the callers that wait for its requests.
@@ -146,7 +145,7 @@ impl Batcher {
             force_batch: AtomicBool::new(false),
             has_fenced: watch::Sender::new(false),
             committed_events: AtomicU64::new(0),
-            in_flight_events: AtomicU64::new(0),
+            in_flight_events: AtomicUsize::new(0),
         });
         tasks.spawn_finite(batcher.clone().run(deps));
         batcher
@@ -191,8 +190,7 @@ impl Batcher {
 
     /// The number of events waiting to be committed, and of events committed since the start.
     pub(crate) fn event_counts(&self) -> (usize, u64) {
-        let in_flight_events = self.in_flight_events.load(Ordering::Relaxed);
-        let waiting = self.requests.len() + usize::try_from(in_flight_events).unwrap_or(usize::MAX);
+        let waiting = self.requests.len() + self.in_flight_events.load(Ordering::Relaxed);
         (waiting, self.committed_events.load(Ordering::Relaxed))
     }
 
@@ -202,95 +200,60 @@ impl Batcher {
             // A snapshot skips entries, so the owner no longer knows the outcome of its batch in flight. A new
             // incarnation abandons that batch, and fences it so that it cannot be applied late.
             let incarnation = *incarnations.borrow_and_update();
-            let ended = tokio::select! {
+            tokio::select! {
                 biased;
-                ended = self.run_incarnation(&deps, incarnation) => ended,
-                changed = incarnations.changed() => changed.is_err(),
-            };
-            if ended {
-                return;
+                _ = self.run_incarnation(&deps, incarnation) => return,
+                changed = incarnations.changed() => if changed.is_err() {
+                    return;
+                },
             }
         }
     }
 
-    /// Proposes batches under this incarnation. Returns `true` if no further batches may be
-    /// proposed. Dropped when a new incarnation begins, whose first batch fences the one in flight.
-    async fn run_incarnation(&self, deps: &BatcherDeps<impl BatchSink>, incarnation: u64) -> bool {
+    /// Proposes batches under this incarnation, until no further batches may be proposed. Dropped when a new incarnation
+    /// begins, whose first batch fences the one in flight.
+    async fn run_incarnation(
+        &self,
+        deps: &BatcherDeps<impl BatchSink>,
+        incarnation: u64,
+    ) -> Option<Infallible> {
         // The first batch carries the time, so the time must be known.
-        if !self.wait_for_barrier(deps).await
-            || !self.fence_old_incarnations(deps, incarnation).await
-        {
-            return true;
-        }
-        // Earlier incarnations can change nothing from here on, but their effects must be visible
-        // here.
-        if !self.wait_for_barrier(deps).await {
-            return true;
-        }
+        self.wait_for_barrier(deps).await?;
+        let mut fence = InFlightBatch {
+            batch: MemberBatch {
+                member: deps.member,
+                incarnation,
+                sequence: FENCE_SEQUENCE,
+                at: deps.clock.now(),
+                events: Vec::new(),
+            },
+            waiters: Vec::new(),
+            first_owner_position: 0,
+        };
+        self.submit_until_applied(deps, &mut fence).await?;
+        // Earlier incarnations can change nothing from here on, but their effects must be visible here.
+        self.wait_for_barrier(deps).await?;
         self.has_fenced.send_replace(true);
         let mut sequence = FENCE_SEQUENCE;
         loop {
             // The number rises only after the outcome of the previous batch is known. So batches are applied in order,
             // and the registry needs to remember only the last number to recognize a retry.
             sequence += 1;
-            let Some(mut in_flight) = self.next_batch(deps, incarnation, sequence).await else {
-                return true;
-            };
-            let Some(result) = self.submit_until_decided(deps, &mut in_flight).await else {
-                return true;
-            };
-            match result {
-                BatchResult::Applied { refused } => {
-                    self.complete_batch(deps, in_flight, &refused);
-                }
-                // The registry has a later batch of this member, or its removal. This process cannot have sent that
-                // batch, so it must not propose anything else.
-                BatchResult::Superseded => {
-                    self.handle_superseded(deps).await;
-                    return true;
-                }
-            }
+            let mut in_flight = self.next_batch(deps, incarnation, sequence).await?;
+            let refused = self.submit_until_applied(deps, &mut in_flight).await?;
+            self.complete_batch(deps, in_flight, &refused);
         }
     }
 
-    /// Waits until this member knows the cluster's time and state. Returns `false` if closed.
-    async fn wait_for_barrier(&self, deps: &BatcherDeps<impl BatchSink>) -> bool {
+    /// Waits until this member knows the cluster's time and state; `None` if closed.
+    async fn wait_for_barrier(&self, deps: &BatcherDeps<impl BatchSink>) -> Option<()> {
         while deps.barrier.wait(BARRIER_TIMEOUT).await.is_err() {
             if self.requests.is_closed() {
-                return false;
+                return None;
             }
             deps.view.wait_for_leader_change(RETRY_DELAY).await;
         }
-        true
-    }
-
-    /// Proposes the first batch of an incarnation, without events. Returns `false` if no further
-    /// batches may be proposed.
-    async fn fence_old_incarnations(
-        &self,
-        deps: &BatcherDeps<impl BatchSink>,
-        incarnation: u64,
-    ) -> bool {
-        let batch = MemberBatch {
-            member: deps.member,
-            incarnation,
-            sequence: FENCE_SEQUENCE,
-            at: deps.clock.now(),
-            events: Vec::new(),
-        };
-        let mut in_flight = InFlightBatch {
-            batch,
-            waiters: Vec::new(),
-            first_owner_position: 0,
-        };
-        match self.submit_until_decided(deps, &mut in_flight).await {
-            Some(BatchResult::Applied { .. }) => true,
-            Some(BatchResult::Superseded) => {
-                self.handle_superseded(deps).await;
-                false
-            }
-            None => false,
-        }
+        Some(())
     }
 
     /// Stops the member, because another process acts for it or it was removed.
@@ -335,10 +298,7 @@ impl Batcher {
             // acknowledged yet. A REGISTER that waits while its topic is deleted comes after the
             // delete.
             let with_clients = deps.state.read(RegistrationDb::keeps_history);
-            let BatchRequests {
-                mut events,
-                waiters,
-            } = self.requests.take_batch(with_clients);
+            let (mut events, waiters) = self.requests.take_batch(with_clients);
             let budget = BatchBudget {
                 first_position: events.len(),
                 removals_only: deps.resource_limits.is_read_only(),
@@ -352,8 +312,7 @@ impl Batcher {
                 owner.has_more()
             };
             if !events.is_empty() || force_batch {
-                self.in_flight_events
-                    .store(events.len() as u64, Ordering::Relaxed);
+                self.in_flight_events.store(events.len(), Ordering::Relaxed);
                 let batch = MemberBatch {
                     member: deps.member,
                     incarnation,
@@ -376,13 +335,13 @@ impl Batcher {
         }
     }
 
-    /// Retries the batch until a leader reports its outcome; `None` if closed. A new leader is
-    /// tried as soon as it is known, since the old one may hang.
-    async fn submit_until_decided(
+    /// Retries the batch until a leader reports its outcome, and returns the refused events; `None` if the batcher is
+    /// closed or superseded. A new leader is tried as soon as it is known, since the old one may hang.
+    async fn submit_until_applied(
         &self,
         deps: &BatcherDeps<impl BatchSink>,
         in_flight: &mut InFlightBatch,
-    ) -> Option<BatchResult> {
+    ) -> Option<Vec<(u32, Refusal)>> {
         let batch = in_flight.batch.clone();
         deps.state.batches().record_sent(batch);
         let mut is_retry = false;
@@ -398,8 +357,15 @@ impl Batcher {
                 result = deps.sink.submit(&in_flight.batch) => result,
                 () = deps.view.wait_for_other_leader(leader) => continue,
             };
-            if let Some(result) = result {
-                return Some(result);
+            match result {
+                Some(BatchResult::Applied { refused }) => return Some(refused),
+                // The registry has a later batch of this member, or its removal. This process cannot have sent that
+                // batch, so it must not propose anything else.
+                Some(BatchResult::Superseded) => {
+                    self.handle_superseded(deps).await;
+                    return None;
+                }
+                None => {}
             }
             // No error proves that the batch is not in a log, so it can be neither dropped nor reported as refused.
             if self.requests.is_closed() {

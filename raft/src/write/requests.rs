@@ -37,15 +37,6 @@ const REQUEST_OVERHEAD_BYTES: usize = 64;
 /// Reports the outcome of a request.
 pub(crate) type Waiter = oneshot::Sender<std::result::Result<(), Refusal>>;
 
-/// The requests of a batch.
-#[derive(Debug, Default)]
-pub(crate) struct BatchRequests {
-    /// The requested events, each preceded by the event that names its client.
-    pub(crate) events: Vec<Event>,
-    /// For each request with a waiter, its position in `events`.
-    pub(crate) waiters: Vec<(usize, Waiter)>,
-}
-
 /// A future for the outcome of a request, which is `Ok` once the request is committed. Dropping the future withdraws
 /// the request.
 #[derive(Debug)]
@@ -159,26 +150,20 @@ impl RequestQueue {
         Ok(id)
     }
 
-    /// Takes the requests for the next batch. Their clients are named only if `with_clients`.
-    pub(crate) fn take_batch(&self, with_clients: bool) -> BatchRequests {
-        let mut queue = self.queue();
+    /// Takes the requests for the next batch. Returns their events, and each waiter with the position of its event. If
+    /// `with_clients`, each event is preceded by the event that names its client.
+    pub(crate) fn take_batch(&self, with_clients: bool) -> (Vec<Event>, Vec<(usize, Waiter)>) {
+        let queue = &mut *self.queue();
         let count = queue.waiting.len().min(MAX_REQUESTS_PER_BATCH);
-        let waiting: Vec<QueuedRequest> = queue.waiting.drain(..count).collect();
-        queue.bytes -= waiting.iter().map(|waiting| waiting.bytes).sum::<usize>();
-        let mut taken = BatchRequests::default();
-        for request in waiting {
-            let requested_by = request
-                .client
-                .filter(|_| with_clients)
-                .map(|client| Event::RequestedBy { client });
-            taken.events.extend(requested_by);
-            let position = taken.events.len();
-            taken
-                .waiters
-                .extend(request.waiter.map(|waiter| (position, waiter)));
-            taken.events.push(request.event);
+        let (mut events, mut waiters) = (Vec::new(), Vec::new());
+        for request in queue.waiting.drain(..count) {
+            queue.bytes -= request.bytes;
+            let client = request.client.filter(|_| with_clients);
+            events.extend(client.map(|client| Event::RequestedBy { client }));
+            waiters.extend(request.waiter.map(|waiter| (events.len(), waiter)));
+            events.push(request.event);
         }
-        taken
+        (events, waiters)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -313,12 +298,9 @@ mod tests {
         assert!(first.withdraw());
         // Its client has closed the connection.
         drop(third);
-        let taken = requests.take_batch(true);
-        assert_eq!(
-            taken.events,
-            [create_topic("second"), create_topic("recorded")]
-        );
-        assert_eq!(taken.waiters.len(), 1);
+        let (events, waiters) = requests.take_batch(true);
+        assert_eq!(events, ["second", "recorded"].map(create_topic));
+        assert_eq!(waiters.len(), 1);
         assert!(!second.withdraw(), "it may be committed");
         assert_eq!(requests.queue().bytes, 0);
     }
@@ -364,9 +346,9 @@ mod tests {
             let requests = RequestQueue::default();
             let _first = requests.push(create_topic("a"), None).unwrap();
             let _second = requests.push(create_topic("b"), Some(client())).unwrap();
-            let taken = requests.take_batch(with_clients);
-            assert_eq!(taken.events, expected);
-            let found = taken.waiters.iter().map(|(position, _)| *position);
+            let (events, waiters) = requests.take_batch(with_clients);
+            assert_eq!(events, expected);
+            let found = waiters.iter().map(|(position, _)| *position);
             assert_eq!(found.collect::<Vec<_>>(), positions);
         }
     }
