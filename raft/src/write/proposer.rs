@@ -35,7 +35,8 @@ const EVENT_COUNT_BUCKETS: &[u64] = &[1, 4, 16, 64, 256, 1_024, 4_096, 16_384];
 /// How long the latency of the slowest write is remembered.
 const SLOWEST_WRITE_TTL: Duration = Duration::from_secs(1);
 
-type Waiter<T> = oneshot::Sender<RpcResult<T>>;
+/// Reports the result of a committed entry. Dropping it reports [`RemoteError::NotLeader`].
+type Waiter<T> = oneshot::Sender<T>;
 
 /// The operations of Raft that the proposer uses.
 pub(crate) trait EntryWriter: Send + Sync + 'static {
@@ -65,10 +66,7 @@ impl NextEntry {
     fn add(&mut self, batch: MemberBatch, waiter: Waiter<BatchResult>, waited: Duration) {
         let now = Instant::now();
         let since = now.checked_sub(waited).unwrap_or(now);
-        self.oldest_write_at = Some(
-            self.oldest_write_at
-                .map_or(since, |oldest| oldest.min(since)),
-        );
+        self.oldest_write_at = Some(self.oldest_write_at.unwrap_or(since).min(since));
         // A retried batch replaces the copy for which its member has stopped waiting.
         self.batches.insert(batch.member, (batch, waiter));
     }
@@ -123,7 +121,7 @@ impl Proposer {
         let (waiter, response) = oneshot::channel();
         self.next_entry.lock().add(batch, waiter, waited);
         self.wakeup.notify_one();
-        response.await.unwrap_or(Err(RemoteError::NotLeader))
+        response.await.or(Err(RemoteError::NotLeader))
     }
 
     /// Proposes the leader's own events, and waits until they are committed. After [`RemoteError::NotLeader`], the
@@ -135,20 +133,18 @@ impl Proposer {
             && events.iter().any(needs_timestamp)
         {
             // Only the periodic `ClockTick` events know whether the elapsed time may count towards the retention.
-            events.insert(
-                0,
-                Event::ClockTick {
-                    at: self.clock.now(),
-                    max_elapsed_ms: 0,
-                    retention_ms,
-                },
-            );
+            let tick = Event::ClockTick {
+                at: self.clock.now(),
+                max_elapsed_ms: 0,
+                retention_ms,
+            };
+            events.insert(0, tick);
         }
         self.check_supported(&events)?;
         let (waiter, response) = oneshot::channel();
         self.next_entry.lock().leader_events.push((events, waiter));
         self.wakeup.notify_one();
-        response.await.unwrap_or(Err(RemoteError::NotLeader))
+        response.await.or(Err(RemoteError::NotLeader))
     }
 
     /// From now on, puts a `ClockTick` event before those of the leader's events that appear in the history. The
@@ -202,12 +198,19 @@ impl Proposer {
 
     /// How long the slowest write of about the last second took, or has waited so far.
     pub(crate) fn slowest_write_time(&self) -> Duration {
-        self.stats.slowest_write_time()
+        self.stats.slowest.lock().get(Instant::now())
     }
 
     /// Returns the outcomes of all proposals so far.
     pub(crate) fn counts(&self) -> ProposalCounts {
-        self.stats.counts()
+        let stats = &self.stats;
+        ProposalCounts {
+            committed: stats.committed.load(Ordering::Relaxed),
+            refused: stats.refused.load(Ordering::Relaxed),
+            unknown: stats.unknown.load(Ordering::Relaxed),
+            durations: stats.durations.snapshot(),
+            events_per_entry: stats.events_per_entry.snapshot(),
+        }
     }
 
     async fn run(self: Arc<Self>, log: impl EntryWriter) {
@@ -257,12 +260,7 @@ impl Proposer {
         let rejected = std::mem::take(&mut *self.next_entry.lock());
         let count = rejected.batches.len() + rejected.leader_events.len();
         self.stats.record_rejected(count);
-        for (_, waiter) in rejected.batches.into_values() {
-            let _ = waiter.send(Err(RemoteError::NotLeader));
-        }
-        for (_, waiter) in rejected.leader_events {
-            let _ = waiter.send(Err(RemoteError::NotLeader));
-        }
+        drop(rejected);
         wakeup.await;
     }
 }
@@ -277,25 +275,23 @@ async fn propose(log: &impl EntryWriter, next: NextEntry, stats: &ProposalStats)
     };
     let started_at = Instant::now();
     stats.record_proposed(&entry, next.oldest_write_at.unwrap_or(started_at));
-    let written = tokio::time::timeout(COMMIT_TIMEOUT, log.write(entry))
-        .await
-        .ok()
-        .flatten();
-    let committed = written.is_some();
-    stats.record_outcome(committed, started_at.elapsed());
-    // Without a result, the entry may still be committed, even by the next leader. `NotLeader` makes the members retry,
-    // and the registry applies each batch only once.
-    let mut results = written.unwrap_or_default().into_iter();
-    for waiter in waiters {
-        let response = results.next().flatten().ok_or(RemoteError::NotLeader);
+    let written = tokio::time::timeout(COMMIT_TIMEOUT, log.write(entry)).await;
+    stats.record_outcome(matches!(written, Ok(Some(_))), started_at.elapsed());
+    // Without a result, the entry may still be committed, even by the next leader. Dropping a waiter makes its member
+    // retry, and the registry applies each batch only once.
+    let Ok(Some(results)) = written else {
+        return false;
+    };
+    for (waiter, result) in waiters.into_iter().zip(results) {
         // The member may have stopped waiting; it will retry the batch.
-        let _ = waiter.send(response);
+        if let Some(result) = result {
+            let _ = waiter.send(result);
+        }
     }
     for waiter in leader_waiters {
-        let response = committed.then_some(()).ok_or(RemoteError::NotLeader);
-        let _ = waiter.send(response);
+        let _ = waiter.send(());
     }
-    committed
+    true
 }
 
 /// Writes entries through openraft.
@@ -454,22 +450,6 @@ impl ProposalStats {
             self.slowest.lock().record_uncommitted(Instant::now());
         }
         self.refused.fetch_add(batches as u64, Ordering::Relaxed);
-    }
-
-    /// Returns the counts so far.
-    fn counts(&self) -> ProposalCounts {
-        ProposalCounts {
-            committed: self.committed.load(Ordering::Relaxed),
-            refused: self.refused.load(Ordering::Relaxed),
-            unknown: self.unknown.load(Ordering::Relaxed),
-            durations: self.durations.snapshot(),
-            events_per_entry: self.events_per_entry.snapshot(),
-        }
-    }
-
-    /// How long the slowest write of about the last second took, or has waited so far.
-    fn slowest_write_time(&self) -> Duration {
-        self.slowest.lock().get(Instant::now())
     }
 }
 
