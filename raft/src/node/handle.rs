@@ -140,7 +140,7 @@ impl NodeHandle {
         timeout: Duration,
     ) -> Result<()> {
         let started = Instant::now();
-        if !self.node.resource_limits.admits([&event]) {
+        if !self.node.resource_limits.admits(&event) {
             return Err(Error::DiskFull);
         }
         // Fails early if there is no quorum.

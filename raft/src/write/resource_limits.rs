@@ -150,11 +150,11 @@ impl ResourceLimits {
         self.level() > SpaceLevel::Enough || self.is_leader_low_on_space()
     }
 
-    /// Whether these events may be proposed.
-    pub(crate) fn admits<'a>(&self, events: impl IntoIterator<Item = &'a Event>) -> bool {
+    /// Whether this event may be proposed.
+    pub(crate) fn admits(&self, event: &Event) -> bool {
         match self.level() {
             SpaceLevel::Enough if !self.is_read_only() => true,
-            SpaceLevel::Enough | SpaceLevel::Low => events.into_iter().all(is_removal),
+            SpaceLevel::Enough | SpaceLevel::Low => is_removal(event),
             SpaceLevel::Exhausted => false,
         }
     }
@@ -279,24 +279,21 @@ mod tests {
             (SpaceLevel::Exhausted, (false, false)),
         ] {
             limits.level.store(level as u8, Ordering::Release);
-            assert_eq!(
-                (limits.admits([&create]), limits.admits([&delete])),
-                expected
-            );
+            assert_eq!((limits.admits(&create), limits.admits(&delete)), expected);
         }
         limits
             .level
             .store(SpaceLevel::Enough as u8, Ordering::Release);
         limits.is_memory_full.store(true, Ordering::Release);
-        assert!(!limits.admits([&create]) && limits.admits([&delete]));
+        assert!(!limits.admits(&create) && limits.admits(&delete));
         limits.is_memory_full.store(false, Ordering::Release);
         assert!(!limits.set_leader_low_on_space(true));
         assert!(limits.is_read_only());
-        assert!(!limits.admits([&create]) && limits.admits([&delete]));
+        assert!(!limits.admits(&create) && limits.admits(&delete));
         assert!(limits.set_leader_low_on_space(false));
-        assert!(!limits.is_read_only() && limits.admits([&create]));
+        assert!(!limits.is_read_only() && limits.admits(&create));
         assert!(limits.disk_state().accepts_writes());
         limits.set_sync_hanging(true);
-        assert!(!limits.disk_state().accepts_writes() && limits.admits([&create]));
+        assert!(!limits.disk_state().accepts_writes() && limits.admits(&create));
     }
 }
