@@ -76,6 +76,7 @@ pub(crate) struct Barrier {
     status: Mutex<RoundStatus>,
 }
 
+#[derive(Default)]
 struct RoundStatus {
     /// The start of the last successful round. Local reads are at least as new as that.
     last_confirmed: Option<Instant>,
@@ -143,12 +144,7 @@ impl Barrier {
             leased_reads: AtomicU64::new(0),
             waiters: Mutex::default(),
             round_needed: Notify::new(),
-            status: Mutex::new(RoundStatus {
-                last_confirmed: None,
-                failing_since: None,
-                last_slow_round: None,
-                overlap_delay: None,
-            }),
+            status: Mutex::default(),
         });
         tasks.spawn_on(barrier.clone().run(client), runtime);
         barrier

@@ -70,8 +70,9 @@ impl<R: FetchReadIndex> CatchUp<R> {
             if is_voter && self.state.is_diverged() {
                 return false;
             }
-            let has_leader_contact = self.last_leader_contact().max(Some(confirmed))
-                > Instant::now().checked_sub(self.leader_timeout);
+            let last_contact = self.view.contacts().last_leader_contact();
+            let has_leader_contact =
+                last_contact.max(Some(confirmed)) > Instant::now().checked_sub(self.leader_timeout);
             // A founding member is a voter before it has applied anything.
             let has_data = is_voter && self.state.applied_log_id().is_some();
             if has_data && !has_leader_contact {
@@ -107,11 +108,6 @@ impl<R: FetchReadIndex> CatchUp<R> {
     async fn is_applied_soon(&self, index: u64) -> bool {
         let applied = self.state.wait_applied(index);
         tokio::time::timeout(LEADER_CHECK_INTERVAL, applied).await == Ok(true)
-    }
-
-    /// When a leader last sent something.
-    fn last_leader_contact(&self) -> Option<Instant> {
-        self.view.contacts().last_leader_contact()
     }
 }
 

@@ -25,10 +25,8 @@ use super::FetchReadIndex;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::read_state::ReadState;
 use crate::consensus::registry_state::RegistryState;
-use crate::peer::client::PeerClient;
-use crate::peer::message::{
-    ConfirmLeaderRequest, HoldVoteRequest, LeaseRequest, LeaseResponse, ReadIndexRequest,
-};
+use crate::peer::client::{CallError, PeerClient};
+use crate::peer::message::{ConfirmLeaderRequest, HoldVoteRequest, LeaseRequest, ReadIndexRequest};
 use crate::read::clock::ClusterClock;
 use crate::types::{LeaderId, PeerNode};
 
@@ -83,10 +81,8 @@ impl FetchReadIndex for ReadIndexClient {
             return None;
         }
         if is_lease_granted {
-            self.source
-                .read_state
-                .leases()
-                .set_own_lease(index, requested_at);
+            let read_state = &self.source.read_state;
+            read_state.leases().set_own_lease(index, requested_at);
         }
         Some(index)
     }
@@ -139,38 +135,22 @@ impl ReadIndexClient {
     ) -> Option<(u64, bool)> {
         let (id, node) = (leader.node_id, self.source.view.node(leader.node_id)?);
         let (requested_at, rpc_timeout) = (Instant::now(), self.source.view.rpc_timeout());
-        let timeout = self.response_timeout();
-        let response = if wants_lease {
-            self.peers
-                .call(id, &node, LeaseRequest { leader }, timeout)
-                .await
+        let (peers, timeout) = (&self.peers, self.response_timeout());
+        let log_error =
+            |error: &CallError| tracing::debug!(leader = node.name, %error, "no read index");
+        let (read_index, is_lease_granted) = if wants_lease {
+            let call = peers.call(id, &node, LeaseRequest { leader }, timeout);
+            let lease = call.await.inspect_err(log_error).ok()??;
+            (lease.read_index, lease.is_lease_granted)
         } else {
-            let response = self
-                .peers
-                .call(id, &node, ReadIndexRequest { leader }, timeout);
-            let unleased = |read_index| LeaseResponse {
-                read_index,
-                is_lease_granted: false,
-            };
-            response.await.map(|read_index| read_index.map(unleased))
+            let call = peers.call(id, &node, ReadIndexRequest { leader }, timeout);
+            (call.await.inspect_err(log_error).ok()??, false)
         };
-        match response {
-            Ok(Some(LeaseResponse {
-                read_index,
-                is_lease_granted,
-            })) => {
-                // The response may have sat in the socket buffer while this process was suspended.
-                if requested_at.elapsed() < rpc_timeout {
-                    self.clock.adopt(read_index.time);
-                }
-                Some((read_index.index, is_lease_granted))
-            }
-            Ok(None) => None,
-            Err(error) => {
-                tracing::debug!(leader = node.name, %error, "no read index");
-                None
-            }
+        // The response may have sat in the socket buffer while this process was suspended.
+        if requested_at.elapsed() < rpc_timeout {
+            self.clock.adopt(read_index.time);
         }
+        Some((read_index.index, is_lease_granted))
     }
 
     /// Returns the read index once a quorum has confirmed this leader. With `wants_lease`, the quorum also holds its
@@ -233,22 +213,19 @@ impl ReadIndexClient {
         wants_lease: bool,
     ) -> Vec<ConfirmationFuture<'a>> {
         let (peers, timeout) = (&self.peers, self.response_timeout());
-        let request_confirmations =
-            |(id, node): &'a (MemberId, PeerNode)| -> ConfirmationFuture<'a> {
-                Box::pin(async move {
-                    let follows = if wants_lease {
-                        peers
-                            .call(*id, node, HoldVoteRequest { leader }, timeout)
-                            .await
-                    } else {
-                        peers
-                            .call(*id, node, ConfirmLeaderRequest { leader }, timeout)
-                            .await
-                    };
-                    matches!(follows, Ok(true)).then_some(*id)
-                })
-            };
-        others.iter().map(request_confirmations).collect()
+        let ask = |(id, node): &'a (MemberId, PeerNode)| -> ConfirmationFuture<'a> {
+            Box::pin(async move {
+                let follows = if wants_lease {
+                    let request = HoldVoteRequest { leader };
+                    peers.call(*id, node, request, timeout).await
+                } else {
+                    let request = ConfirmLeaderRequest { leader };
+                    peers.call(*id, node, request, timeout).await
+                };
+                matches!(follows, Ok(true)).then_some(*id)
+            })
+        };
+        others.iter().map(ask).collect()
     }
 }
 
@@ -294,8 +271,7 @@ impl ReadIndexSource {
 
     /// Whether this member has not voted for a newer leader.
     pub(crate) fn has_voted_for(&self, leader: LeaderId) -> bool {
-        let vote = self.read_state.vote();
-        vote.is_some_and(|vote| vote.leader_id == leader)
+        self.voted_for() == Some(leader)
     }
 
     /// The index that must be applied before a read that starts now, provided that a majority still follows this
