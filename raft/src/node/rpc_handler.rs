@@ -86,18 +86,8 @@ impl RpcHandler {
 
     /// The refusal for a process that claims to be this member.
     fn duplicate_node_refusal(&self, id: MemberId) -> ConnectionRefusal {
-        let own = |(name, _): &&(String, String)| *name == self.hello.name;
-        let listed = || {
-            self.hello
-                .initial_cluster
-                .iter()
-                .find(own)
-                .map(|(_, own)| own.clone())
-        };
-        let address = self
-            .peer_node(id)
-            .map(|member| member.address)
-            .or_else(listed);
+        let recorded = self.peer_node(id).map(|member| member.address);
+        let address = recorded.or_else(|| self.hello.listed_addresses().next());
         ConnectionRefusal::DuplicateNode {
             id,
             address: address.unwrap_or_else(|| "the address you dialled".into()),
@@ -115,12 +105,10 @@ impl RpcHandler {
                 leader: node.view.confirmed_leader(),
             })
         });
+        let node_id = self.local_identity.cluster_node_id();
         HelloResponse {
             identity: self.hello.clone(),
-            cluster_id: self
-                .local_identity
-                .cluster_node_id()
-                .map(|node_id| node_id.cluster),
+            cluster_id: node_id.map(|node_id| node_id.cluster),
             is_loaded: self.node.get().is_some(),
             cluster,
         }
@@ -131,11 +119,8 @@ impl RpcHandler {
             return self.initial_log.clone();
         };
         let nodes = node.view.nodes();
-        let voters = node
-            .view
-            .voters()
-            .into_iter()
-            .filter_map(|id| Some((id, nodes.get(&id)?.address.clone())));
+        let with_address = |id| Some((id, nodes.get(&id)?.address.clone()));
+        let voters = node.view.voters().into_iter().filter_map(with_address);
         LogInfo {
             term: node.view.term(),
             last_log_id: node.log_store.last_readable_log_id(),
@@ -173,8 +158,7 @@ impl RpcHandler {
                 node.check_space()?;
                 // Unlike entries, a snapshot replaces the registry without proof that it continues the same history.
                 if node.fork_monitor.may_have_only_copy() {
-                    let reason = "its registry may have changes that the snapshot lacks";
-                    return Err(RemoteError::Rejected(reason.into()));
+                    return rejected("its registry may have changes that the snapshot lacks");
                 }
                 if !node.has_stale_term(&request.vote) {
                     let applied = node.state.applied_log_id();
@@ -218,8 +202,7 @@ impl RpcHandler {
                     && !node.state.is_diverged() =>
             {
                 // The leader may not know that a majority differs from it. Both must not serve linearizable reads.
-                let reason = "its registry differs from the leader's";
-                return Err(RemoteError::Rejected(reason.into()));
+                return rejected("its registry differs from the leader's");
             }
             Request::HoldVote(HoldVoteRequest { leader }) => {
                 Response::HoldVote(node.read_index_source.read_state.hold_vote(leader))
@@ -232,12 +215,11 @@ impl RpcHandler {
                 if node.peers.shutting_down.is_cancelled() =>
             {
                 // Another member must take over.
-                return Err(RemoteError::Rejected("it is stopping".into()));
+                return rejected("it is stopping");
             }
             Request::DiskState(_) | Request::StepDown(_) if node.state.is_diverged() => {
                 // It must not take over, even if an operator has named it.
-                let reason = "its registry has diverged from the cluster's";
-                return Err(RemoteError::Rejected(reason.into()));
+                return rejected("its registry has diverged from the cluster's");
             }
             Request::StepDown(StepDownRequest { transferee }) => {
                 let leader = from;
@@ -253,8 +235,7 @@ impl RpcHandler {
             }
             Request::TimedChange(TimedChangeRequest { change, sent_at }) => {
                 if is_expired(sent_at, node.clock.now()) {
-                    let reason = "the change arrived too late: retry it";
-                    return Err(RemoteError::Rejected(reason.into()));
+                    return rejected("the change arrived too late: retry it");
                 }
                 Response::TimedChange(node.membership.apply_operator_change(change).await?)
             }
@@ -274,9 +255,7 @@ impl RpcHandler {
             }
             Request::Promote(promote) => Response::Promote(node.membership.promote(promote).await?),
             Request::RetiredSubmit(_) | Request::RetiredAlarms(_) => {
-                return Err(RemoteError::Rejected(
-                    "this request is no longer supported".into(),
-                ));
+                return rejected("this request is no longer supported");
             }
             Request::Hello(_)
             | Request::Join(_)
@@ -305,7 +284,7 @@ impl RpcHandler {
             }
             return Ok(response);
         };
-        Err(RemoteError::Rejected(reason.into()))
+        rejected(reason)
     }
 
     async fn handle_append(
@@ -317,11 +296,8 @@ impl RpcHandler {
         let reject = |invalid| self.reject_invalid(node, from, invalid);
         node.validate_vote(from, &request.vote).map_err(reject)?;
         node.validate_entries(from, &request).map_err(reject)?;
-        let space_error = if request.entries.is_empty() {
-            None
-        } else {
-            node.check_space().err()
-        };
+        let has_entries = !request.entries.is_empty();
+        let space_error = node.check_space().err().filter(|_| has_entries);
         if space_error.is_some() {
             // The remaining request is a heartbeat. Without heartbeats, this member would campaign, and its higher term
             // would depose the leader as soon as there is space again.
@@ -380,13 +356,10 @@ impl RpcHandler {
             // Connections from a member at a new address are refused until the address is recorded.
             Request::Promote(promote) => {
                 self.verify_move(&promote).await?;
-                let node = self.node()?;
-                node.membership.promote(promote).await?;
+                self.node()?.membership.promote(promote).await?;
                 Ok(Response::Promote(()))
             }
-            _ => Err(RemoteError::Rejected(
-                "only members may send this request".into(),
-            )),
+            _ => rejected("only members may send this request"),
         }
     }
 }
@@ -401,9 +374,8 @@ impl RpcService for RpcHandler {
         handshake_request: &HandshakeRequest,
     ) -> Result<RemoteCaller, ConnectionRefusal> {
         let from = &handshake_request.from;
-        if let Some(node_id) = from
-            .cluster_node_id
-            .filter(|_| self.local_identity.is_duplicate(from))
+        if let Some(node_id) = from.cluster_node_id
+            && self.local_identity.is_duplicate(from)
         {
             return Err(self.duplicate_node_refusal(node_id.id));
         }
@@ -417,10 +389,8 @@ impl RpcService for RpcHandler {
     }
 
     fn peer_record(&self, handshake_request: &HandshakeRequest) -> Option<PeerRecord> {
-        let (ours, theirs) = (
-            self.local_identity.cluster_node_id()?,
-            handshake_request.from.cluster_node_id?,
-        );
+        let ours = self.local_identity.cluster_node_id()?;
+        let theirs = handshake_request.from.cluster_node_id?;
         let same = ours.cluster == theirs.cluster;
         same.then(|| self.verifier.peer_record(theirs.id)).flatten()
     }
@@ -485,9 +455,7 @@ impl Node {
         waited: Duration,
     ) -> RpcResult<BatchResult> {
         if batch.member != from {
-            return Err(RemoteError::Rejected(
-                "the batch belongs to another member".into(),
-            ));
+            return rejected("the batch belongs to another member");
         }
         // A member that knows that the leader is low on space sends no events that need space. A batch that it built
         // earlier must not block its later batches.
@@ -622,6 +590,10 @@ impl Node {
             quorum_age: quorum_age.unwrap_or(Duration::MAX),
         })
     }
+}
+
+fn rejected<T>(reason: &str) -> RpcResult<T> {
+    Err(RemoteError::Rejected(reason.into()))
 }
 
 /// Appends entries, and waits until they are durable. Fails with [`RemoteError::Rejected`] if they could not be

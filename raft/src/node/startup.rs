@@ -124,11 +124,7 @@ impl OpenedMember {
             environment.dialer.clone(),
             config.security.clone(),
         );
-        let own = hello
-            .initial_cluster
-            .iter()
-            .filter(|(name, _)| *name == hello.name)
-            .map(|(_, address)| address.clone());
+        let own = hello.listed_addresses();
         local_identity.set_addresses(own.chain([config.peer_broadcast_address.clone()]).collect());
         let listed = hello.initial_cluster.iter().cloned().collect();
         let verifier = PeerVerifier::load(

@@ -348,6 +348,15 @@ pub(crate) struct Hello {
     pub(crate) initial_cluster: Vec<(String, String)>,
 }
 
+impl Hello {
+    /// The sender's own addresses in its `--initial-cluster`.
+    pub(crate) fn listed_addresses(&self) -> impl Iterator<Item = String> {
+        let members = self.initial_cluster.iter();
+        let own = members.filter(|(name, _)| *name == self.name);
+        own.map(|(_, address)| address.clone())
+    }
+}
+
 /// The response to [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HelloResponse {
