@@ -210,11 +210,8 @@ pub(crate) async fn stop_when_fenced(
     fatal_sender: FatalSender,
 ) {
     let mut receiver = local_identity.fence_reason();
-    let fence_reason = receiver.wait_for(Option::is_some).await;
-    if let Some(fence_reason) = fence_reason
-        .ok()
-        .and_then(|fence_reason| fence_reason.clone())
-    {
+    let fenced = receiver.wait_for(Option::is_some).await;
+    if let Some(fence_reason) = fenced.ok().and_then(|reason| reason.clone()) {
         let reason = describe_fence_reason(&fence_reason);
         fatal_sender.send_replace(Some(match fence_reason {
             FenceReason::RolledBack { .. } => FatalError::DataPathOutdated(reason),
@@ -235,18 +232,14 @@ pub(crate) async fn report_address_periodically(
         let contacts = peers.contacts();
         let mut reports = JoinSet::new();
         for (id, node) in view.nodes() {
-            if contacts
-                .get(id)
-                .is_some_and(|contact| contact.rejects_our_address)
+            if let Some(contact) = contacts.get(id)
+                && contact.rejects_our_address
             {
                 let (peers, own) = (peers.clone(), own.clone());
                 // The response does not matter: the peer accepts this process once it has verified the address.
                 reports.spawn(async move {
-                    drop(
-                        peers
-                            .call_any_address(id, &node, own, ADDRESS_REPORT_TIMEOUT)
-                            .await,
-                    );
+                    let report = peers.call_any_address(id, &node, own, ADDRESS_REPORT_TIMEOUT);
+                    drop(report.await);
                 });
             }
         }
@@ -302,11 +295,10 @@ async fn collect_evidence(opened: &OpenedMember) -> Option<BTreeMap<MemberId, Pe
     let mut evidence = collect_evidence_at(opened, &addresses).await;
     // This member's own list of voters is as old as its copy, so use the list of the peer with the newest log.
     let voters = |evidence: &BTreeMap<MemberId, PeerEvidence>| {
-        let loaded = evidence
-            .values()
-            .filter(|peer_evidence| !peer_evidence.log.voters.is_empty());
-        let newest = loaded.max_by_key(|peer_evidence| peer_evidence.log.last_log_id);
-        newest.map(|newest| newest.log.voters.clone())
+        let logs = evidence.values().map(|other| &other.log);
+        let loaded = logs.filter(|log| !log.voters.is_empty());
+        let newest = loaded.max_by_key(|log| log.last_log_id);
+        newest.map(|newest| newest.voters.clone())
     };
     // Some voters may be known only to the other members.
     let more: BTreeSet<String> = voters(&evidence)?

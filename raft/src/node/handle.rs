@@ -1,6 +1,6 @@
 //! Provides the interface that the rest of the program uses: write, barrier, read and status.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,7 +100,9 @@ impl NodeHandle {
     /// data stops waiting if there is no leader, if it makes no progress, or if its registry has diverged. A new member
     /// may wait indefinitely.
     pub async fn wait_until_caught_up(&self) {
-        self.node.wait_until_caught_up().await;
+        let mut is_caught_up = self.node.is_caught_up.subscribe();
+        // Cannot fail: the node has the sender.
+        let _ = is_caught_up.wait_for(|is_caught_up| *is_caught_up).await;
     }
 
     /// This member's Raft node id.
@@ -279,26 +281,20 @@ impl NodeHandle {
         let metrics = self.node.raft.metrics().borrow().clone();
         let (voters, contacts) = (self.node.view.stable_voters(), self.node.peers.contacts());
         let software = self.node.feature_levels.software_versions();
-        let members = self
-            .node
-            .view
-            .nodes()
-            .into_iter()
-            .map(|(id, node)| MemberStatus {
+        let members = self.node.view.nodes().into_iter().map(|(id, node)| {
+            let software = software.get(&id);
+            MemberStatus {
                 id,
                 has_joined: !node.is_announced(),
                 name: node.name,
                 peer_address: node.address,
                 tcp_address: self.node.reports.tcp_address(id),
                 is_voter: voters.contains(&id),
-                version: software
-                    .get(&id)
-                    .map(|software_info| software_info.version.clone()),
-                feature_level: software
-                    .get(&id)
-                    .map_or(UNKNOWN_LEVEL, |software_info| software_info.level),
+                version: software.map(|software| software.version.clone()),
+                feature_level: software.map_or(UNKNOWN_LEVEL, |software| software.level),
                 last_contact: contacts.last(id).last_response.map(|at| at.elapsed()),
-            });
+            }
+        });
         let (pending_events, committed_events) = self.node.batcher.event_counts();
         let applied = self.node.state.applied_point();
         Status {
@@ -346,11 +342,7 @@ impl NodeHandle {
             self.node.reports.record_progress(progress);
         }
         let status = self.status();
-        let report = self
-            .node
-            .reports
-            .progress()
-            .filter(|_| status.leader.is_some());
+        let report = status.leader.and(self.node.reports.progress());
         let transferee = self.node.view.contacts().recent_transferee();
         let is_handing_over = transferee.is_some()
             || report
@@ -365,35 +357,27 @@ impl NodeHandle {
                 .map(|progress| self.node.failure_tolerance(progress)),
             None => Some(0),
         };
-        let progress: BTreeMap<MemberId, ReplicationProgress> = progress
-            .into_iter()
-            .flatten()
-            .map(|progress_entry| (progress_entry.id, progress_entry))
-            .collect();
+        let progress = progress.unwrap_or_default();
         let contacts = self.node.peers.contacts();
         let since_last_response = |id| {
             let own = (id == status.id).then_some(Duration::ZERO);
             own.or_else(|| contacts.since_last_response(id))
         };
-        let members: Vec<MemberHealth> = status
-            .members
-            .into_iter()
-            .map(|member| {
-                let known = progress.get(&member.id);
-                MemberHealth {
-                    id: member.id,
-                    name: member.name,
-                    address: member.peer_address,
-                    since_last_response: since_last_response(member.id),
-                    refusal: contacts.get(member.id).and_then(|contact| contact.refusal),
-                    role: Role::from_flags(member.has_joined, member.is_voter),
-                    lag: known.and_then(|known| known.lag),
-                    since_last_ack: known.and_then(|known| known.since_last_ack),
-                    version: member.version,
-                    feature_level: member.feature_level,
-                }
-            })
-            .collect();
+        let members = status.members.into_iter().map(|member| {
+            let known = progress.iter().find(|known| known.id == member.id);
+            MemberHealth {
+                id: member.id,
+                name: member.name,
+                address: member.peer_address,
+                since_last_response: since_last_response(member.id),
+                refusal: contacts.get(member.id).and_then(|contact| contact.refusal),
+                role: Role::from_flags(member.has_joined, member.is_voter),
+                lag: known.and_then(|known| known.lag),
+                since_last_ack: known.and_then(|known| known.since_last_ack),
+                version: member.version,
+                feature_level: member.feature_level,
+            }
+        });
         Health {
             id: status.id,
             leader: status.leader.or(transferee),
@@ -401,7 +385,7 @@ impl NodeHandle {
             has_progress,
             failure_tolerance,
             voter_change: self.voter_change(),
-            members,
+            members: members.collect(),
             broken_links: self.node.view.broken_links(),
             alarms: self.node.reports.all_alarms(),
             write_times: self.write_times(),

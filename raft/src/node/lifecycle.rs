@@ -31,9 +31,8 @@ use crate::monitor::self_check::SelfCheck;
 use crate::monitor::transitions::log_transitions;
 use crate::monitor::verification::StateVerification;
 use crate::node::Node;
-use crate::node::fencing;
 use crate::node::fencing::{
-    persist_known_peers_periodically, report_address_periodically, stop_when_fenced,
+    open_and_join, persist_known_peers_periodically, report_address_periodically, stop_when_fenced,
 };
 use crate::owner::SharedOwner;
 use crate::peer::message::PromoteRequest;
@@ -61,7 +60,7 @@ impl Node {
         owner: SharedOwner,
         reader_runtime: Handle,
     ) -> Result<(Arc<Node>, Store)> {
-        let (opened, own) = fencing::open_and_join(environment, config).await?;
+        let (opened, own) = open_and_join(environment, config).await?;
         let (is_listening, has_silent_peers) = (opened.is_listening, opened.has_silent_peers);
         let (node, store, mut tasks) = opened.load(own, owner, &reader_runtime).await?;
         if !is_listening {
@@ -83,16 +82,6 @@ impl Node {
             node.stop.clone(),
         ));
         Ok((node, store))
-    }
-
-    /// Waits until this member has the data of its cluster.
-    pub(crate) async fn wait_until_caught_up(&self) {
-        // Cannot fail: `self` has the sender.
-        let _ = self
-            .is_caught_up
-            .subscribe()
-            .wait_for(|is_caught_up| *is_caught_up)
-            .await;
     }
 
     /// Stops the member and closes the store. A leader transfers its leadership first.
@@ -232,27 +221,29 @@ impl Node {
     fn spawn_background_tasks(&self, tasks: &mut Tasks) {
         self.spawn_cluster_tasks(tasks);
         self.spawn_storage_tasks(tasks);
-        let reconciler = self.voter_reconciler();
-        let reports = report_address_periodically(
-            self.view.clone(),
-            self.peers.clone(),
-            reconciler.request.clone(),
-        );
-        let fatal_sender = &self.fatal_sender;
         let (view, state, proposer) = (&self.view, &self.state, &self.proposer);
+        let (peers, clock) = (&self.peers, &self.clock);
+        let own = PromoteRequest {
+            id: self.own_membership.id,
+            address: self.config.peer_broadcast_address.clone(),
+        };
+        let reconciler = VoterReconciler {
+            hello: self.hello.clone(),
+            request: own.clone(),
+            view: view.clone(),
+            membership: self.membership.clone(),
+            peers: peers.clone(),
+        };
         tasks.spawn(reconciler.run());
         tasks.spawn(self.membership.clone().monitor_interrupted_changes());
-        tasks.spawn(reports);
-        tasks.spawn(sweep_periodically(
-            view.clone(),
-            state.clone(),
-            proposer.clone(),
-        ));
-        let clock = self.clock.clone();
+        let address_reports = report_address_periodically(view.clone(), peers.clone(), own);
+        tasks.spawn(address_reports);
+        let sweeps = sweep_periodically(view.clone(), state.clone(), proposer.clone());
+        tasks.spawn(sweeps);
         let expiry = ExpiryTask {
             view: view.clone(),
             state: state.clone(),
-            clock,
+            clock: clock.clone(),
             leader_contact: self.leader_contact.clone(),
             reports: self.reports.clone(),
             proposer: proposer.clone(),
@@ -269,13 +260,9 @@ impl Node {
         };
         tasks.spawn(retention.run());
         let wall_clock = self.config.wall_clock;
-        tasks.spawn(slew_to_wall_clock(
-            view.clone(),
-            self.clock.clone(),
-            wall_clock,
-        ));
+        tasks.spawn(slew_to_wall_clock(view.clone(), clock.clone(), wall_clock));
         let (me, verifier) = (self.local_identity.clone(), self.verifier.clone());
-        tasks.spawn(stop_when_fenced(me, fatal_sender.clone()));
+        tasks.spawn(stop_when_fenced(me, self.fatal_sender.clone()));
         tasks.spawn(persist_known_peers_periodically(verifier, state.clone()));
         tasks.spawn(self.uncommitted_disconnects.clone().persist_periodically());
         tasks.spawn(self.report_collector().run());
@@ -317,7 +304,6 @@ impl Node {
     }
 
     fn spawn_cluster_tasks(&self, tasks: &mut Tasks) {
-        let keep_alive = self.keep_alive_task();
         let (raft, view, own) = (&self.raft, &self.view, &self.own_membership);
         let (hello, peers) = (&self.hello, &self.peers);
         let (contact, fatal_sender) = (&self.leader_contact, &self.fatal_sender);
@@ -347,6 +333,17 @@ impl Node {
             view.clone(),
             peers.clone(),
         ));
+        let batcher = self.batcher.clone();
+        let keep_alive = KeepAliveTask {
+            view: view.clone(),
+            peers: peers.clone(),
+            state: self.state.clone(),
+            proposer: self.proposer.clone(),
+            force_next_batch: Box::new(move || batcher.force_next_batch()),
+            leader_contact: contact.clone(),
+            clock: self.clock.clone(),
+            member_timeout: self.config.member_timeout,
+        };
         tasks.spawn(keep_alive.run());
         tasks.spawn(monitor_removal(
             hello.clone(),
@@ -374,33 +371,6 @@ impl Node {
             feature_levels: self.feature_levels.clone(),
             peers: self.peers.clone(),
             reports: self.reports.clone(),
-        }
-    }
-
-    fn keep_alive_task(&self) -> KeepAliveTask {
-        let batcher = self.batcher.clone();
-        KeepAliveTask {
-            view: self.view.clone(),
-            peers: self.peers.clone(),
-            state: self.state.clone(),
-            proposer: self.proposer.clone(),
-            force_next_batch: Box::new(move || batcher.force_next_batch()),
-            leader_contact: self.leader_contact.clone(),
-            clock: self.clock.clone(),
-            member_timeout: self.config.member_timeout,
-        }
-    }
-
-    fn voter_reconciler(&self) -> VoterReconciler {
-        VoterReconciler {
-            hello: self.hello.clone(),
-            request: PromoteRequest {
-                id: self.own_membership.id,
-                address: self.config.peer_broadcast_address.clone(),
-            },
-            view: self.view.clone(),
-            membership: self.membership.clone(),
-            peers: self.peers.clone(),
         }
     }
 }
