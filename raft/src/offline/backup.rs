@@ -102,12 +102,10 @@ async fn wait_for_snapshot(raft: &Raft, min_log_id: LogId, started_at: Instant) 
 
 fn check_timeout(started_at: Instant) -> Result<()> {
     if started_at.elapsed() > SNAPSHOT_TIMEOUT {
-        Err(Error::StorageFailed(
-            "no snapshot could be taken for a backup".into(),
-        ))
-    } else {
-        Ok(())
+        let reason = "no snapshot could be taken for a backup";
+        return Err(Error::StorageFailed(reason.into()));
     }
+    Ok(())
 }
 
 /// Opens the newest snapshot; `None` if it does not include the entry.
@@ -116,10 +114,7 @@ fn open_newest(
     min_log_id: LogId,
     source: BackupSource,
 ) -> Result<Option<ReadyBackup>> {
-    let Some(newest) = snapshots
-        .newest()
-        .filter(|newest| *newest >= min_log_id.index)
-    else {
+    let Some(newest) = snapshots.newest().filter(|at| *at >= min_log_id.index) else {
         return Ok(None);
     };
     let (snapshot, snapshot_header) = snapshots.open_verified(newest)?;

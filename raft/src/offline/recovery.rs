@@ -65,13 +65,6 @@ struct StoredMember {
     last_change: Option<UnixMillis>,
 }
 
-/// A data path that this process has opened exclusively.
-struct OfflineStore {
-    store: Store,
-    file: IdentityFile,
-    stored_member: StoredMember,
-}
-
 /// Reads the contents of a data path.
 ///
 /// # Errors
@@ -82,9 +75,9 @@ pub fn inspect(data_path: &Path) -> Result<DataPathInfo> {
         return Ok(member.stored_member.info(data_path));
     }
     // The version that wrote the data may still be needed.
-    let offline = OfflineStore::open(data_path, StateMachine::load_read_only)?;
-    offline.store.close()?;
-    Ok(offline.stored_member.info(data_path))
+    let (store, _, member) = open_member(data_path, StateMachine::load_read_only)?;
+    store.close()?;
+    Ok(member.info(data_path))
 }
 
 /// Makes the member the only one of a new cluster. If interrupted, the call can be repeated.
@@ -97,11 +90,7 @@ pub async fn force_new_cluster(data_path: &Path) -> Result<DataPathInfo> {
         member.convert()?;
         return inspect(data_path);
     }
-    let OfflineStore {
-        store,
-        file,
-        mut stored_member,
-    } = OfflineStore::open(data_path, StateMachine::load)?;
+    let (store, file, mut stored_member) = open_member(data_path, StateMachine::load)?;
     check_space(data_path, REQUIRED_FREE_BYTES)?;
     let id = stored_member.reset_to_single_member(data_path)?;
     // The old cluster's id is replaced first: from here on, this member cannot vote there.
@@ -175,10 +164,8 @@ impl StoredMember {
     /// Makes the member the only one of a cluster of its own. Returns its node id.
     fn reset_to_single_member(&mut self, data_path: &Path) -> Result<MemberId> {
         let Some(own) = &mut self.identity.membership else {
-            return Err(unrecoverable_error(
-                data_path,
-                "its member never belonged to a cluster",
-            ));
+            let why = "its member never belonged to a cluster";
+            return Err(unrecoverable_error(data_path, why));
         };
         let known = self.membership.membership().get_node(&own.id);
         let node = known.cloned().unwrap_or_else(|| PeerNode {
@@ -195,41 +182,34 @@ impl StoredMember {
     }
 }
 
-impl OfflineStore {
-    fn open(
-        data_path: &Path,
-        load: fn(&Store, &LogStore) -> raftlookupd_storage::Result<StateMachine>,
-    ) -> Result<OfflineStore> {
-        let exists = |name: &str| data_path.join(name).exists();
-        if !exists(identity::FILE_NAME) || !exists(FORMAT_FILE) {
-            return Err(unrecoverable_error(
-                data_path,
-                "it does not contain a complete member",
-            ));
-        }
-        let store = data_path::open(data_path)?;
-        let (file, identity) = IdentityFile::read(data_path)?;
-        let log = LogStore::new(store.log());
-        let state_machine = load(&store, &log)?;
-        let mut stored_member = StoredMember {
-            identity,
-            membership: state_machine.membership(),
-            last_log_id: state_machine.state().applied_log_id(),
-            vote_term: store.log().vote()?.map_or(0, |vote| vote.term),
-            replacement_id: None,
-            totals: Totals::default(),
-            last_change: None,
-        };
-        replay(&store, &state_machine, &mut stored_member)?;
-        state_machine
-            .state()
-            .read(|db| stored_member.record_registry(db));
-        Ok(OfflineStore {
-            store,
-            file,
-            stored_member,
-        })
+/// Opens a data path exclusively, and reads its member.
+fn open_member(
+    data_path: &Path,
+    load: fn(&Store, &LogStore) -> raftlookupd_storage::Result<StateMachine>,
+) -> Result<(Store, IdentityFile, StoredMember)> {
+    let exists = |name: &str| data_path.join(name).exists();
+    if !exists(identity::FILE_NAME) || !exists(FORMAT_FILE) {
+        let why = "it does not contain a complete member";
+        return Err(unrecoverable_error(data_path, why));
     }
+    let store = data_path::open(data_path)?;
+    let (file, identity) = IdentityFile::read(data_path)?;
+    let log = LogStore::new(store.log());
+    let state_machine = load(&store, &log)?;
+    let mut stored_member = StoredMember {
+        identity,
+        membership: state_machine.membership(),
+        last_log_id: state_machine.state().applied_log_id(),
+        vote_term: store.log().vote()?.map_or(0, |vote| vote.term),
+        replacement_id: None,
+        totals: Totals::default(),
+        last_change: None,
+    };
+    replay(&store, &state_machine, &mut stored_member)?;
+    state_machine
+        .state()
+        .read(|db| stored_member.record_registry(db));
+    Ok((store, file, stored_member))
 }
 
 /// Applies the rest of the log to the registry in memory, since the tables lag behind it.

@@ -64,12 +64,10 @@ impl LegacyMember {
             return Ok(None);
         };
         let mut stored = conversion.read()?;
-        let applied_state = stored
-            .applied_state
-            .as_deref()
-            .map(AppliedState::decode)
-            .transpose()?
-            .unwrap_or_default();
+        let applied_state = match &stored.applied_state {
+            Some(bytes) => AppliedState::decode(bytes)?,
+            None => AppliedState::default(),
+        };
         let applied = applied_state.last_applied.map(|id| id.index);
         if applied < stored.purged {
             // sled silently drops what it cannot read.
@@ -119,19 +117,12 @@ impl LegacyMember {
         let Some(own) = &self.stored_member.identity.membership else {
             return true;
         };
-        let mut members = self
-            .stored_member
-            .membership
-            .nodes()
-            .map(|(id, _)| *id)
-            .peekable();
-        match (members.peek(), &own.initial_members) {
-            (Some(_), _) => members.all(|id| id == own.id),
+        let membership = &self.stored_member.membership;
+        if membership.nodes().next().is_none() {
             // It was stopped before it wrote its first log entry.
-            (None, initial_members) => initial_members
-                .as_ref()
-                .is_some_and(|first| first.len() == 1),
+            return matches!(&own.initial_members, Some(first) if first.len() == 1);
         }
+        membership.nodes().all(|(id, _)| *id == own.id)
     }
 
     /// Converts the data path. The member becomes the only one of its cluster.
