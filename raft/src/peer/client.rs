@@ -62,9 +62,7 @@ pub(crate) enum CallError {
     /// The peer rejected the handshake. The call had no effect.
     #[error("{peer} does not accept the connection: {refusal}")]
     Rejected {
-        /// The name of the peer that responded.
         peer: String,
-        /// The reason.
         refusal: ConnectionRefusal,
     },
     /// The peer was announced, but has not joined yet. Nothing was sent.
@@ -132,7 +130,6 @@ impl PeerClient {
         PeerClient::new(local, connector, Arc::new(verifier))
     }
 
-    /// The identity of this process.
     pub(crate) fn local_identity(&self) -> &LocalIdentity {
         &self.pool.local
     }

@@ -192,9 +192,7 @@ pub(crate) enum DialError {
     /// The peer rejected the handshake.
     #[error("{} does not accept the connection: {refusal}", .peer)]
     Rejected {
-        /// The name of the peer that responded.
         peer: String,
-        /// The reason.
         refusal: ConnectionRefusal,
     },
     /// The connection attempt failed.
@@ -288,7 +286,6 @@ impl Connection {
 
 /// What a handshake reveals about the process at an address.
 pub(crate) struct HandshakeOutcome {
-    /// The identity that the process presented.
     pub(crate) identity: PeerIdentity,
     /// The reason why it rejects this process, if it does.
     pub(crate) refusal: Option<ConnectionRefusal>,

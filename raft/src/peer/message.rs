@@ -53,13 +53,11 @@ const RELEASE_0_4: Release = Release { major: 0, minor: 4 };
 
 /// A request, with the type of its response.
 pub(crate) trait Rpc: Send {
-    /// The type of the response.
     type Response: Send;
     /// The kind of connection it is sent on.
     const CLASS: ConnectionClass;
     /// The first release that knows the request. It is not sent to older members.
     const MIN_RELEASE: Release = Release { major: 0, minor: 0 };
-    /// Wraps the request for sending.
     fn into_request(self) -> Request;
     /// Unwraps the response; `None` if it belongs to another kind of request.
     fn from_response(response: Response) -> Option<Self::Response>;
@@ -183,12 +181,7 @@ pub(crate) enum RemoteError {
     #[error(
         "a member called {name} is running at {address}: stop it, or start this one with another --name"
     )]
-    NameTaken {
-        /// The name.
-        name: String,
-        /// The address of the running member.
-        address: String,
-    },
+    NameTaken { name: String, address: String },
     /// The request cannot be fulfilled, for this reason.
     #[error("{0}")]
     Rejected(String),
@@ -216,7 +209,6 @@ pub(crate) struct RetiredSubmit;
 /// Asks a voter whether it would vote for the sender (Pre-Vote; thesis, 9.6). It changes nothing at the voter.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PreVoteRequest {
-    /// The sender's last log entry.
     pub(crate) last_log_id: Option<LogId>,
 }
 
@@ -236,7 +228,6 @@ pub(crate) struct EarlyVoteRequest(pub(crate) VoteRequest<MemberId>);
 /// Asks the receiver to measure how many entries it could commit as the leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct CommitProbeRequest {
-    /// The duration of the probe.
     pub(crate) duration: Duration,
 }
 
@@ -247,7 +238,6 @@ pub(crate) struct ProbeEntryRequest(pub(crate) Vec<u8>);
 /// A member's batch for the leader to propose, with the time that its oldest write has waited.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SubmitBatchRequest {
-    /// The batch.
     pub(crate) batch: MemberBatch,
     /// For how long its oldest write has waited at the sender.
     pub(crate) waited: Duration,
@@ -288,7 +278,6 @@ pub(crate) struct LeaseRequest {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct LeaseResponse {
     pub(crate) read_index: ReadIndexResponse,
-    /// Whether the lease is granted.
     pub(crate) is_lease_granted: bool,
 }
 
@@ -304,7 +293,6 @@ pub(crate) struct HoldVoteRequest {
 /// may send it, because the leader may refuse the member's connections.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ConfirmQuorumRequest {
-    /// The member's cluster.
     pub(crate) cluster: u128,
     /// The member that must not count.
     pub(crate) without: MemberId,
@@ -340,7 +328,6 @@ pub(crate) struct StepDownRequest {
 /// Asks for the receiver's name and cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
-    /// The sender's name.
     pub(crate) name: String,
     /// See [`PeerNode::instance`].
     pub(crate) instance: u128,
@@ -384,14 +371,12 @@ pub(crate) struct ClusterInfo {
 /// A member with an empty data path asks to be admitted as a learner.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct JoinRequest {
-    /// The new member.
     pub(crate) node: PeerNode,
 }
 
 /// The response to [`JoinRequest`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct JoinResponse {
-    /// The cluster.
     pub(crate) cluster: u128,
     /// The new member's id, which was never used before.
     pub(crate) id: MemberId,
@@ -401,7 +386,6 @@ pub(crate) struct JoinResponse {
 /// with [`RemoteError::Rejected`] while the member lags behind.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PromoteRequest {
-    /// The member.
     pub(crate) id: MemberId,
     /// `host:port` of its peer interface.
     pub(crate) address: String,
@@ -458,9 +442,7 @@ pub(crate) struct LogInfoRequest;
 /// The response to [`LogInfoRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogInfo {
-    /// The receiver's term.
     pub(crate) term: u64,
-    /// Its last log entry.
     pub(crate) last_log_id: Option<LogId>,
     /// The voters with their addresses; none until it has loaded.
     pub(crate) voters: Vec<(MemberId, String)>,
@@ -478,7 +460,6 @@ pub(crate) struct StateHashResponse {
 /// The response to [`DiskStateRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DiskState {
-    /// Whether there is space for writes.
     pub(crate) has_space: bool,
     /// Whether a sync has been running for seconds.
     pub(crate) is_hanging: bool,

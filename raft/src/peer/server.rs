@@ -54,7 +54,6 @@ pub(crate) trait RpcService: Send + Sync + 'static {
     /// Whether the caller is still the verified process of its member. If not, its connection is closed.
     fn is_still_verified(&self, sender: RemoteCaller) -> bool;
 
-    /// Handles a request.
     fn handle(&self, from: RemoteCaller, request: Request)
     -> impl Future<Output = Response> + Send;
 }
@@ -98,7 +97,6 @@ pub(crate) struct ListenerConfig {
 }
 
 impl<S: RpcService> Server<S> {
-    /// Creates a server for this service.
     pub(crate) fn new(service: S) -> Arc<Self> {
         Arc::new(Server {
             service,
@@ -107,12 +105,10 @@ impl<S: RpcService> Server<S> {
         })
     }
 
-    /// The service that handles the requests.
     pub(crate) fn service(&self) -> &S {
         &self.service
     }
 
-    /// The denied connections.
     pub(crate) fn denied(&self) -> &Arc<DeniedConnections> {
         &self.denied
     }

@@ -69,14 +69,11 @@ pub(crate) struct PeerVerifier {
 /// The software of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SoftwareVersion {
-    /// The version of the program.
     pub(crate) version: String,
-    /// Its feature level.
     pub(crate) level: FeatureLevel,
 }
 
 impl SoftwareVersion {
-    /// The software of this process.
     pub(crate) fn own() -> Self {
         SoftwareVersion {
             version: env!("CARGO_PKG_VERSION").into(),

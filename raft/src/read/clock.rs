@@ -56,7 +56,6 @@ impl ClockReading {
 }
 
 impl ClusterClock {
-    /// Starts at this time.
     pub(crate) fn starting_at(time: UnixMillis) -> Self {
         ClusterClock(Mutex::new(ClockReading::new(time)))
     }

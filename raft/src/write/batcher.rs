@@ -93,9 +93,7 @@ pub(crate) struct Batcher {
     force_batch: AtomicBool,
     /// Set once the earlier incarnations are fenced, and this member has applied that.
     has_fenced: watch::Sender<bool>,
-    /// The number of events committed.
     committed_events: AtomicU64,
-    /// The number of events in the batch in flight.
     in_flight_events: AtomicUsize,
 }
 

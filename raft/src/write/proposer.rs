@@ -356,7 +356,6 @@ impl SlowestWrite {
         self.is_in_flight = true;
     }
 
-    /// Records that the entry is committed.
     fn record_committed(&mut self, now: Instant) {
         self.is_in_flight = false;
         let elapsed = self
@@ -398,7 +397,6 @@ impl SlowestWrite {
     }
 }
 
-/// Counts outcomes.
 #[derive(Debug)]
 struct ProposalStats {
     committed: AtomicU64,
@@ -444,7 +442,6 @@ impl ProposalStats {
         }
     }
 
-    /// Counts rejected batches.
     fn record_rejected(&self, batches: usize) {
         if batches > 0 {
             self.slowest.lock().record_uncommitted(Instant::now());

@@ -49,7 +49,6 @@ pub(crate) struct ResourceLimits {
     is_memory_full: AtomicBool,
     /// Whether the leader, if it is another member, has little space.
     is_leader_low_on_space: AtomicBool,
-    /// Whether a disk sync hangs.
     is_sync_hanging: AtomicBool,
 }
 
@@ -115,7 +114,6 @@ impl ResourceLimits {
         }
     }
 
-    /// Records whether a disk sync hangs.
     pub(crate) fn set_sync_hanging(&self, is_hanging: bool) {
         self.is_sync_hanging.store(is_hanging, Ordering::Release);
     }

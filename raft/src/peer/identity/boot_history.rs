@@ -84,7 +84,6 @@ pub(crate) struct BootHistory {
 /// A peer's record of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerRecord {
-    /// The member's id.
     pub(crate) id: MemberId,
     /// The boot id of the process that the peer last talked to.
     pub(crate) boot_id: u64,

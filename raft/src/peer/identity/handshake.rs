@@ -56,18 +56,14 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Identifies a member by its cluster and its node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterNodeId {
-    /// The cluster's id.
     pub(crate) cluster: u128,
-    /// The member's Raft node id in it.
     pub(crate) id: MemberId,
 }
 
 /// The identity of one end of a connection. The name comes early, so that a packet capture shows the sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerIdentity {
-    /// Its feature level.
     pub(crate) feature_level: FeatureLevel,
-    /// The member's name.
     pub(crate) name: String,
     /// Random; chosen once for each data path.
     pub(crate) instance: u128,
@@ -76,7 +72,6 @@ pub(crate) struct PeerIdentity {
     /// The member's cluster and node id, if it has joined one. Sent as soon as the identity file is read, before the
     /// member has loaded.
     pub(crate) cluster_node_id: Option<ClusterNodeId>,
-    /// The version of its software.
     pub(crate) software_version: String,
 }
 
@@ -104,7 +99,6 @@ pub(crate) struct Recipient {
 /// The first message of the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HandshakeRequest {
-    /// The client.
     pub(crate) from: PeerIdentity,
     /// The intended recipient; `None` to ask for the identity of any process.
     pub(crate) to: Option<Recipient>,
@@ -117,7 +111,6 @@ pub(crate) struct HandshakeRequest {
 /// The server's response to a [`HandshakeRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HandshakeResponse {
-    /// The server.
     pub(crate) from: PeerIdentity,
     /// The reason why the connection is refused; `None` if it is accepted.
     pub(crate) refusal: Option<ConnectionRefusal>,
@@ -130,10 +123,7 @@ pub(crate) struct HandshakeResponse {
 pub(crate) enum ConnectionRefusal {
     /// The other side speaks another version of the protocol.
     #[error("it does not speak version {found} of the peer protocol. {UPGRADE_ADVICE}")]
-    UnsupportedVersion {
-        /// The version that was refused.
-        found: u8,
-    },
+    UnsupportedVersion { found: u8 },
     /// The server belongs to no cluster yet.
     #[error(
         "it has an empty data path, and belongs to no cluster yet. If it had data, check that its disk is mounted"
@@ -147,19 +137,13 @@ pub(crate) enum ConnectionRefusal {
     ForeignCluster,
     /// The address leads to a different member than the intended one.
     #[error("the address leads to member {id}")]
-    WrongMember {
-        /// The member at that address.
-        id: MemberId,
-    },
+    WrongMember { id: MemberId },
     /// The server has the right node id, but another data path.
     #[error("the process at this address has the member's id, but a different data path")]
     WrongInstance,
     /// The client has the node id of a member, but another data path.
     #[error("the cluster has recorded a different data path for member {id}")]
-    UnknownInstance {
-        /// The client's node id.
-        id: MemberId,
-    },
+    UnknownInstance { id: MemberId },
     /// The client's data path was rolled back: it does not cover the server's record of it.
     #[error("the member that connects was restored from an older copy")]
     SenderRolledBack,
@@ -171,23 +155,15 @@ pub(crate) enum ConnectionRefusal {
         "another process of member {id} responds at {address}: one of the two runs on a copy of the other's \
          data path, and must be stopped"
     )]
-    DuplicateNode {
-        /// The node id of both processes.
-        id: MemberId,
-        /// The address at which the other process responds.
-        address: String,
-    },
+    DuplicateNode { id: MemberId, address: String },
     /// The server could not reach the member at its address, so it cannot verify that the client is that member.
     #[error(
         "member {id} is recorded at {address}, but cannot be reached there: {reason}. If the member has moved, \
          its new address is recorded once the leader has reached it"
     )]
     DialBackFailed {
-        /// The client's node id.
         id: MemberId,
-        /// The address that the server tried.
         address: String,
-        /// The reason why it was not reached.
         reason: String,
     },
     /// One of the two members has a cluster secret, the other has none.

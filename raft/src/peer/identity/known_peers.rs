@@ -16,7 +16,6 @@ use crate::types::LeaderId;
 /// Another member, as known to this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KnownPeer {
-    /// Its name.
     pub(crate) name: String,
     /// The address at which it was reached.
     pub(crate) address: String,
@@ -64,7 +63,6 @@ pub(crate) struct KnownPeers {
 }
 
 impl KnownPeers {
-    /// Restores the stored members.
     pub(crate) fn from_stored(stored: StoredPeers) -> Self {
         KnownPeers {
             stored,
@@ -72,7 +70,6 @@ impl KnownPeers {
         }
     }
 
-    /// The members to be stored.
     pub(crate) fn to_stored(&self) -> StoredPeers {
         self.stored.clone()
     }

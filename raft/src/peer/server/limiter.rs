@@ -68,7 +68,6 @@ pub(crate) struct Slot {
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter with this many slots for guests.
     pub(crate) fn new(max_guests: usize) -> Arc<Self> {
         Arc::new(ConnectionLimiter {
             max_guests,
@@ -153,7 +152,6 @@ fn oldest_of_busiest_address(entries: &VecDeque<SlotEntry>) -> usize {
 }
 
 impl Slot {
-    /// Moves the connection to another group.
     pub(crate) fn move_to(&mut self, group: SlotGroup) {
         let mut table = self.limiter.table.lock();
         table.remove(self.group, self.entry.id);

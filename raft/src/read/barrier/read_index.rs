@@ -103,7 +103,6 @@ impl ReadIndexClient {
         }
     }
 
-    /// Enables or disables read leases.
     pub(crate) fn with_leases(self, use_leases: bool) -> Self {
         ReadIndexClient { use_leases, ..self }
     }

@@ -18,15 +18,10 @@ use crate::types::LogId;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FenceReason {
     /// Its data path was rolled back: it does not cover a peer's record of it, and has not continued since.
-    RolledBack {
-        /// The name of that peer.
-        reported_by: String,
-    },
+    RolledBack { reported_by: String },
     /// Another process responds at the member's address.
     DuplicateNode {
-        /// The name of the peer that reports it.
         reported_by: String,
-        /// The address.
         address: String,
     },
 }
@@ -36,9 +31,7 @@ pub(crate) enum FenceReason {
 pub(crate) enum RemoteCaller {
     /// A member of our cluster.
     Member {
-        /// Its Raft node id.
         id: MemberId,
-        /// The boot id of its process.
         boot_id: u64,
         /// Whether the client is in the local membership. If not, it has just joined or was removed.
         is_known: bool,
