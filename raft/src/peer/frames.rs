@@ -171,8 +171,10 @@ pub(crate) fn set_request_id(frame: &mut [u8], request_id: u32) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::io::{DuplexStream, duplex};
+
+    use super::*;
+    use crate::tests::fixtures::is_pending;
 
     const MAX_FRAME_BYTES: usize = 1000;
 
@@ -185,11 +187,6 @@ mod tests {
         let mut frame = encode_frame(&text, MAX_FRAME_BYTES).unwrap();
         set_request_id(&mut frame, request_id);
         frame
-    }
-
-    fn is_pending<T>(future: impl Future<Output = T>) -> bool {
-        let mut context = Context::from_waker(Waker::noop());
-        std::pin::pin!(future).poll(&mut context).is_pending()
     }
 
     #[tokio::test]

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::task::{Context, Waker};
 use std::thread;
 use std::time::Duration;
 
@@ -26,7 +28,7 @@ use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{
     ClusterNodeId, ConnectionRefusal, HandshakeRequest, LocalIdentity, PeerIdentity, RemoteCaller,
 };
-use crate::peer::message::{Request, Response};
+use crate::peer::message::{ConnectionClass, Request, Response};
 use crate::peer::server::{ConnectionLimiter, RpcService, Server};
 use crate::peer::verifier::PeerVerifier;
 use crate::types::{LeaderId, LogId, PeerNode, ServerMetrics, StoredMembership};
@@ -78,6 +80,12 @@ pub(crate) async fn settle() {
     for _ in 0..50 {
         tokio::task::yield_now().await;
     }
+}
+
+/// Polls a future once, and drops it.
+pub(crate) fn is_pending(future: impl Future) -> bool {
+    let mut context = Context::from_waker(Waker::noop());
+    pin!(future).poll(&mut context).is_pending()
 }
 
 /// openraft's metrics, as read by the view of member 1.
@@ -149,6 +157,16 @@ pub(crate) fn local_identity(id: MemberId) -> LocalIdentity {
     let me = LocalIdentity::new(&node(id).name, instance(id)).unwrap();
     me.set_cluster_node_id(ClusterNodeId { cluster: 7, id });
     me
+}
+
+/// A handshake request that names no recipient.
+pub(crate) fn guest_request(from: &LocalIdentity) -> HandshakeRequest {
+    HandshakeRequest {
+        from: from.identity(),
+        to: None,
+        class: ConnectionClass::Small,
+        peer_record: None,
+    }
 }
 
 /// A client of member 1, whose calls to the other members are handled by this function.

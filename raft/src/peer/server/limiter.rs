@@ -174,16 +174,14 @@ impl Drop for Slot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::pin::pin;
-    use std::task::{Context, Waker};
+    use crate::tests::fixtures::is_pending;
 
     fn ip(last: u8) -> IpAddr {
         IpAddr::from([10, 0, 0, last])
     }
 
     fn is_evicted(slot: &Slot) -> bool {
-        let mut context = Context::from_waker(Waker::noop());
-        pin!(slot.wait_for_eviction()).poll(&mut context).is_ready()
+        !is_pending(slot.wait_for_eviction())
     }
 
     #[test]

@@ -1,46 +1,36 @@
 //! Tests clients and servers over in-memory connections, in virtual time.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicUsize;
 
-use raftlookupd_storage::event::{BatchResult, MemberBatch};
-use raftlookupd_storage::registry::values::MemberId;
+use parking_lot::Mutex;
+use raftlookupd_storage::event::BatchResult;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::peer::client::{CallError, PeerClient};
-use crate::peer::connection::{Stream, TcpMss};
-use crate::peer::identity::handshake::{
-    ClusterNodeId, LocalIdentity, MAX_HANDSHAKE_BYTES, PROTOCOL_VERSION,
-};
+use crate::peer::connection::{ConnectFuture, TcpMss};
+use crate::peer::identity::handshake::{ClusterNodeId, LocalIdentity, MAX_HANDSHAKE_BYTES};
 use crate::peer::message::{
-    ConfirmLeaderRequest, ConnectionClass, Hello, HelloResponse, KeepAliveRequest, PromoteRequest,
-    ReadIndexRequest, RemoteError, Rpc, StepDownRequest, SubmitBatchRequest,
+    ConfirmLeaderRequest, Hello, HelloResponse, KeepAliveRequest, PromoteRequest, ReadIndexRequest,
+    RemoteError, Rpc, StepDownRequest, SubmitBatchRequest,
 };
-use crate::types::{LeaderId, PeerNode};
+use crate::tests::fixtures::{
+    create_topic, first_batch, guest_request, is_pending, local_identity, node,
+};
+use crate::types::LeaderId;
 
 const CLUSTER: u128 = 7;
 const REMOTE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 1);
 const CALL_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_GUESTS: usize = 3;
 
-fn member(name: &str, id: MemberId) -> Arc<LocalIdentity> {
-    let me = LocalIdentity::new(name, instance(id)).unwrap();
-    me.set_cluster_node_id(ClusterNodeId {
-        cluster: CLUSTER,
-        id,
-    });
-    Arc::new(me)
-}
-
-fn instance(id: MemberId) -> u128 {
-    u128::from(id) * 10
-}
-
 /// Responds immediately, except to ReadIndex, which waits until the test releases it.
 struct FakeService {
-    local: Arc<LocalIdentity>,
+    local: LocalIdentity,
     released: Semaphore,
     handled_count: AtomicUsize,
     /// Time that each response takes.
@@ -52,12 +42,8 @@ impl RpcService for FakeService {
         self.local.identity()
     }
 
-    async fn admit(
-        &self,
-        handshake_request: &HandshakeRequest,
-    ) -> Result<RemoteCaller, ConnectionRefusal> {
-        self.local
-            .admit(handshake_request, |id| (id <= 3).then_some(instance(id)))
+    async fn admit(&self, request: &HandshakeRequest) -> Result<RemoteCaller, ConnectionRefusal> {
+        self.local.admit(request, |id| Some(node(id).instance))
     }
 
     fn peer_record(&self, _: &HandshakeRequest) -> Option<PeerRecord> {
@@ -70,7 +56,7 @@ impl RpcService for FakeService {
 
     async fn handle(&self, from: RemoteCaller, request: Request) -> Response {
         if let Some(latency) = self.latency.get() {
-            tokio::time::sleep(*latency).await;
+            sleep(*latency).await;
         }
         if let Request::ReadIndex(_) = request {
             self.released.acquire().await.unwrap().forget();
@@ -98,17 +84,26 @@ impl RpcService for FakeService {
     }
 }
 
-/// Member b, and the number of connections made to it.
+/// The peer port of member 2.
+#[derive(Clone)]
 struct Fixture {
     server: Arc<Server<FakeService>>,
     limiter: Arc<ConnectionLimiter>,
-    dial_count: Arc<AtomicUsize>,
+    /// The MSS of each connection that a client has dialled.
+    dials: Arc<Mutex<Vec<TcpMss>>>,
+}
+
+/// The port, and a client of member 1.
+fn setup() -> (Fixture, PeerClient) {
+    let fixture = Fixture::new();
+    let client = fixture.client(local_identity(1), Duration::ZERO);
+    (fixture, client)
 }
 
 impl Fixture {
     fn new() -> Fixture {
         let service = FakeService {
-            local: member("b", 2),
+            local: local_identity(2),
             released: Semaphore::new(0),
             handled_count: AtomicUsize::new(0),
             latency: OnceLock::new(),
@@ -116,52 +111,51 @@ impl Fixture {
         Fixture {
             server: Server::new(service),
             limiter: ConnectionLimiter::new(MAX_GUESTS),
-            dial_count: Arc::default(),
+            dials: Arc::default(),
         }
     }
 
-    /// A connection to b, and the task that returns how it ends.
-    fn connect(&self) -> (DuplexStream, tokio::task::JoinHandle<io::Result<()>>) {
-        connect(&self.server, &self.limiter)
+    /// A connection, and the task that returns how it ends.
+    fn connect(&self) -> (DuplexStream, JoinHandle<io::Result<()>>) {
+        let (ours, theirs) = duplex(64 * 1024);
+        let (server, slot) = (self.server.clone(), self.limiter.acquire(REMOTE.ip()));
+        let served = async move { server.serve_connection(theirs, slot, REMOTE).await };
+        (ours, tokio::spawn(served))
     }
 
-    fn client(&self, me: Arc<LocalIdentity>) -> PeerClient {
-        let (server, limiter) = (self.server.clone(), self.limiter.clone());
-        let dial_count = self.dial_count.clone();
-        let connector = move |_, _| {
-            dial_count.fetch_add(1, Ordering::Relaxed);
-            let (stream, _) = connect(&server, &limiter);
-            let connected = std::future::ready(Ok(Box::new(stream) as Box<dyn Stream>));
-            Box::pin(connected) as crate::peer::connection::ConnectFuture
+    /// Like [`connect`](Self::connect), and sends the handshake request of a guest.
+    async fn greet(&self, class: ConnectionClass) -> (DuplexStream, JoinHandle<io::Result<()>>) {
+        let (mut stream, ended) = self.connect();
+        let mut request = guest_request(&local_identity(1));
+        request.class = class;
+        let sent = handshake::send(&mut stream, PROTOCOL_VERSION, &request);
+        sent.await.unwrap();
+        (stream, ended)
+    }
+
+    /// A client that takes this long to connect.
+    fn client(&self, me: LocalIdentity, delay: Duration) -> PeerClient {
+        let fixture = self.clone();
+        let connector = move |_, mss| -> ConnectFuture {
+            fixture.dials.lock().push(mss);
+            let fixture = fixture.clone();
+            Box::pin(async move {
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
+                Ok(Box::new(fixture.connect().0) as Box<dyn Stream>)
+            })
         };
-        PeerClient::without_storage(me, Arc::new(connector))
+        PeerClient::without_storage(Arc::new(me), Arc::new(connector))
     }
 
     fn dial_count(&self) -> usize {
-        self.dial_count.load(Ordering::Relaxed)
-    }
-}
-
-fn connect(
-    server: &Arc<Server<FakeService>>,
-    limiter: &Arc<ConnectionLimiter>,
-) -> (DuplexStream, tokio::task::JoinHandle<io::Result<()>>) {
-    let (ours, theirs) = duplex(64 * 1024);
-    let (server, slot) = (server.clone(), limiter.acquire(REMOTE.ip()));
-    let ended = tokio::spawn(async move { server.serve_connection(theirs, slot, REMOTE).await });
-    (ours, ended)
-}
-
-fn node(name: &str, id: MemberId) -> PeerNode {
-    PeerNode {
-        name: name.into(),
-        address: format!("{name}:4162"),
-        instance: instance(id),
+        self.dials.lock().len()
     }
 }
 
 async fn call<Q: Rpc>(client: &PeerClient, request: Q) -> Result<Q::Response, CallError> {
-    client.call(2, &node("b", 2), request, CALL_TIMEOUT).await
+    client.call(2, &node(2), request, CALL_TIMEOUT).await
 }
 
 const LEADER: LeaderId = LeaderId {
@@ -170,28 +164,18 @@ const LEADER: LeaderId = LeaderId {
 };
 
 const CONFIRM_LEADER: ConfirmLeaderRequest = ConfirmLeaderRequest { leader: LEADER };
+const READ_INDEX: ReadIndexRequest = ReadIndexRequest { leader: LEADER };
 
 fn batch(bytes: usize) -> SubmitBatchRequest {
-    let event = raftlookupd_storage::event::Event::CreateTopic {
-        topic: "t".repeat(bytes),
-    };
-    let batch = MemberBatch {
-        member: 1,
-        incarnation: 1,
-        sequence: 1,
-        at: 1,
-        events: vec![event],
-    };
     SubmitBatchRequest {
-        batch,
+        batch: first_batch(1, vec![create_topic(&"t".repeat(bytes))]),
         waited: Duration::ZERO,
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_connection_of_each_class_serves_call_after_call() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
+    let (fixture, client) = setup();
     for _ in 0..10 {
         assert!(call(&client, CONFIRM_LEADER).await.unwrap());
         let result = call(&client, batch(100_000)).await.unwrap();
@@ -199,13 +183,9 @@ async fn one_connection_of_each_class_serves_call_after_call() {
     }
     assert_eq!(fixture.dial_count(), 2);
     assert!(client.contacts().last(2).last_response.is_some());
-    let remote_error = call(&client, StepDownRequest { transferee: None })
-        .await
-        .unwrap_err();
-    assert!(matches!(
-        remote_error,
-        CallError::Remote(RemoteError::NotLeader)
-    ));
+    let error = call(&client, StepDownRequest { transferee: None }).await;
+    let error = error.unwrap_err();
+    assert!(matches!(error, CallError::Remote(RemoteError::NotLeader)));
     let wrong = call(&client, KeepAliveRequest).await.unwrap_err();
     assert!(matches!(wrong, CallError::NoResponse(_)), "{wrong}");
 }
@@ -213,39 +193,27 @@ async fn one_connection_of_each_class_serves_call_after_call() {
 #[tokio::test(start_paused = true)]
 async fn a_refused_connection_names_both_sides() {
     let fixture = Fixture::new();
-    let guest = LocalIdentity::new("a", instance(1)).unwrap();
+    let guest = LocalIdentity::new("a", 10).unwrap();
     guest.set_cluster_node_id(ClusterNodeId { cluster: 8, id: 1 });
-    let client = fixture.client(Arc::new(guest));
+    let client = fixture.client(guest, Duration::ZERO);
     let error = call(&client, CONFIRM_LEADER).await.unwrap_err();
     let refusal = ConnectionRefusal::ForeignCluster.to_string();
-    assert_eq!(
-        error.to_string(),
-        format!("b does not accept the connection: {refusal}")
-    );
+    let expected = format!("m2 does not accept the connection: {refusal}");
+    assert_eq!(error.to_string(), expected);
     let contact = client.contacts().get(2).unwrap();
-    assert_eq!(
-        (contact.consecutive_failures, &contact.refusal),
-        (1, &Some(refusal))
-    );
+    assert_eq!(contact.consecutive_failures, 1);
+    assert_eq!(contact.refusal, Some(refusal));
     // Any process may ask for an identity, but nothing else.
     let hello = Hello {
         name: "a".into(),
         instance: 10,
         initial_cluster: Vec::new(),
     };
-    let response = client
-        .call_address("b:4162", hello.clone(), CALL_TIMEOUT)
-        .await
-        .unwrap();
-    assert_eq!(response.cluster_id, Some(CLUSTER));
-    let remote_error = client
-        .call_address("b:4162", CONFIRM_LEADER, CALL_TIMEOUT)
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(remote_error, CallError::Remote(_)),
-        "{remote_error}"
-    );
+    let response = client.call_address("2", hello, CALL_TIMEOUT).await;
+    assert_eq!(response.unwrap().cluster_id, Some(CLUSTER));
+    let response = client.call_address("2", CONFIRM_LEADER, CALL_TIMEOUT).await;
+    let error = response.unwrap_err();
+    assert!(matches!(error, CallError::Remote(_)), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,13 +221,10 @@ async fn an_unsupported_version_gets_a_response_in_our_version() {
     let fixture = Fixture::new();
     let (mut stream, ended) = fixture.connect();
     stream.write_all(b"RLKP\xff\x00\x00").await.unwrap();
-    let (_, handshake_response): (_, HandshakeResponse) =
-        handshake::receive(&mut stream).await.unwrap();
-    assert_eq!(handshake_response.from.name, "b");
-    assert_eq!(
-        handshake_response.refusal,
-        Some(ConnectionRefusal::UnsupportedVersion { found: 255 })
-    );
+    let (_, response): (_, HandshakeResponse) = handshake::receive(&mut stream).await.unwrap();
+    assert_eq!(response.from.name, "m2");
+    let refusal = ConnectionRefusal::UnsupportedVersion { found: 255 };
+    assert_eq!(response.refusal, Some(refusal));
     assert_ne!(PROTOCOL_VERSION, 255);
     ended.await.unwrap().unwrap();
 }
@@ -267,7 +232,7 @@ async fn an_unsupported_version_gets_a_response_in_our_version() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_sends_no_handshake_is_disconnected() {
     let fixture = Fixture::new();
-    let started_at = tokio::time::Instant::now();
+    let started_at = Instant::now();
     let (_silent, ended) = fixture.connect();
     let error = ended.await.unwrap().unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::TimedOut);
@@ -284,16 +249,7 @@ async fn a_client_that_sends_no_handshake_is_disconnected() {
 #[tokio::test(start_paused = true)]
 async fn a_guest_cannot_send_long_messages() {
     let fixture = Fixture::new();
-    let (mut stream, ended) = fixture.connect();
-    let handshake_request = HandshakeRequest {
-        from: member("a", 1).identity(),
-        to: None,
-        class: ConnectionClass::Bulk,
-        peer_record: None,
-    };
-    handshake::send(&mut stream, PROTOCOL_VERSION, &handshake_request)
-        .await
-        .unwrap();
+    let (mut stream, ended) = fixture.greet(ConnectionClass::Bulk).await;
     let frame = encode_frame(&batch(100_000).into_request(), usize::MAX).unwrap();
     // Fails if the connection is closed before everything is sent.
     let _ = stream.write_all(&frame).await;
@@ -303,11 +259,10 @@ async fn a_guest_cannot_send_long_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn unknown_clients_do_not_lock_out_a_member() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
+    let (fixture, client) = setup();
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
     let idle: Vec<_> = (0..100).map(|_| fixture.connect()).collect();
-    tokio::time::sleep(Duration::from_millis(1)).await;
+    sleep(Duration::from_millis(1)).await;
     let open = idle.iter().filter(|(_, ended)| !ended.is_finished());
     assert_eq!(open.count(), MAX_GUESTS);
     // On its existing connection, and on a new one.
@@ -319,10 +274,9 @@ async fn unknown_clients_do_not_lock_out_a_member() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_ends_at_its_deadline_and_its_connection_with_it() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
-    let started_at = tokio::time::Instant::now();
-    let result = call(&client, ReadIndexRequest { leader: LEADER }).await;
+    let (fixture, client) = setup();
+    let started_at = Instant::now();
+    let result = call(&client, READ_INDEX).await;
     assert!(matches!(result, Err(CallError::NoResponse(_))));
     assert_eq!(started_at.elapsed().as_millis(), CALL_TIMEOUT.as_millis());
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
@@ -331,19 +285,14 @@ async fn a_call_ends_at_its_deadline_and_its_connection_with_it() {
 
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_short_request_keeps_its_connection() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
-    {
-        let request_future = std::pin::pin!(call(&client, ReadIndexRequest { leader: LEADER }));
-        tokio::time::timeout(CALL_TIMEOUT / 2, request_future)
-            .await
-            .unwrap_err();
-    }
+    let (fixture, client) = setup();
+    let abandoned = timeout(CALL_TIMEOUT / 2, call(&client, READ_INDEX));
+    abandoned.await.unwrap_err();
     // While the response is outstanding, another connection is used, and then the first one again.
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
     assert_eq!(fixture.dial_count(), 2);
     fixture.server.service().released.add_permits(1);
-    tokio::time::sleep(Duration::from_millis(1)).await;
+    sleep(Duration::from_millis(1)).await;
     let both = tokio::join!(call(&client, CONFIRM_LEADER), call(&client, CONFIRM_LEADER));
     assert!(both.0.unwrap() && both.1.unwrap());
     assert_eq!(fixture.dial_count(), 2);
@@ -351,14 +300,10 @@ async fn an_abandoned_short_request_keeps_its_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_share_few_connections_while_the_peer_is_responsive() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
+    let (fixture, client) = setup();
     for _ in 0..50 {
-        let request_future = call(&client, ReadIndexRequest { leader: LEADER });
-        let timeout = Duration::from_millis(1);
-        tokio::time::timeout(timeout, request_future)
-            .await
-            .unwrap_err();
+        let abandoned = timeout(Duration::from_millis(1), call(&client, READ_INDEX));
+        abandoned.await.unwrap_err();
     }
     assert_eq!(fixture.dial_count(), 2);
     fixture.server.service().released.add_permits(50);
@@ -366,53 +311,32 @@ async fn requests_share_few_connections_while_the_peer_is_responsive() {
     assert_eq!(fixture.dial_count(), 2);
     // A connection whose response is outstanding for too long is not used.
     for _ in 0..4 {
-        call(&client, ReadIndexRequest { leader: LEADER })
-            .await
-            .unwrap_err();
+        call(&client, READ_INDEX).await.unwrap_err();
     }
     assert_eq!(fixture.dial_count(), 4);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_long_request_closes_its_connection() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
+    let (fixture, client) = setup();
     assert!(call(&client, batch(1)).await.is_ok());
-    {
-        // More than the connection buffers, so only a part is sent.
-        let mut half = std::pin::pin!(call(&client, batch(100_000)));
-        assert!(is_pending(half.as_mut()));
-    }
+    // More than the connection buffers, so only a part is sent.
+    assert!(is_pending(call(&client, batch(100_000))));
     assert!(call(&client, batch(1)).await.is_ok());
     assert_eq!(fixture.dial_count(), 2);
 }
 
-fn is_pending<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> bool {
-    let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-    future.poll(&mut context).is_pending()
-}
-
 #[tokio::test(start_paused = true)]
 async fn an_idle_connection_is_kept_until_the_server_closes_it() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
+    let (fixture, client) = setup();
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
-    tokio::time::sleep(Duration::from_secs(30)).await;
+    sleep(Duration::from_secs(30)).await;
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
     assert_eq!(fixture.dial_count(), 1);
 
     // The server does not wait indefinitely.
-    let (mut stream, ended) = fixture.connect();
-    let handshake_request = HandshakeRequest {
-        from: member("a", 1).identity(),
-        to: None,
-        class: ConnectionClass::Small,
-        peer_record: None,
-    };
-    handshake::send(&mut stream, PROTOCOL_VERSION, &handshake_request)
-        .await
-        .unwrap();
-    let started_at = tokio::time::Instant::now();
+    let (_stream, ended) = fixture.greet(ConnectionClass::Small).await;
+    let started_at = Instant::now();
     let error = ended.await.unwrap().unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     assert_eq!(started_at.elapsed().as_secs(), CONNECTION_TIMEOUT.as_secs());
@@ -420,11 +344,10 @@ async fn an_idle_connection_is_kept_until_the_server_closes_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_breaks_is_replaced_within_the_call() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
+    let (fixture, client) = setup();
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
     // Newer connections of the same member evict the first.
-    let others: Vec<PeerClient> = (0..8).map(|_| fixture.client(member("a", 1))).collect();
+    let others = [(); 8].map(|()| fixture.client(local_identity(1), Duration::ZERO));
     for other in &others {
         assert!(call(other, CONFIRM_LEADER).await.unwrap());
     }
@@ -435,19 +358,7 @@ async fn a_connection_that_breaks_is_replaced_within_the_call() {
 #[tokio::test(start_paused = true)]
 async fn dialling_outlives_the_call_that_began_it() {
     let fixture = Fixture::new();
-    let slow = fixture.client(member("a", 1));
-    let dial_count = fixture.dial_count.clone();
-    let (server, limiter) = (fixture.server.clone(), fixture.limiter.clone());
-    let connector = move |_, _| {
-        dial_count.fetch_add(1, Ordering::Relaxed);
-        let (server, limiter) = (server.clone(), limiter.clone());
-        Box::pin(async move {
-            tokio::time::sleep(CALL_TIMEOUT * 5 / 2).await;
-            Ok(Box::new(connect(&server, &limiter).0) as Box<dyn Stream>)
-        }) as crate::peer::connection::ConnectFuture
-    };
-    drop(slow);
-    let client = PeerClient::without_storage(member("a", 1), Arc::new(connector));
+    let client = fixture.client(local_identity(1), CALL_TIMEOUT * 5 / 2);
     for _ in 0..2 {
         call(&client, CONFIRM_LEADER).await.unwrap_err();
     }
@@ -458,27 +369,13 @@ async fn dialling_outlives_the_call_that_began_it() {
 /// The network between the members may drop large packets.
 #[tokio::test(start_paused = true)]
 async fn the_connection_after_a_timeout_uses_a_reduced_mss() {
-    let fixture = Fixture::new();
-    let (server, limiter) = (fixture.server.clone(), fixture.limiter.clone());
-    let mss = Arc::<Mutex<Vec<TcpMss>>>::default();
-    let dial_count = mss.clone();
-    let connector = move |_, mss| {
-        dial_count.lock().unwrap().push(mss);
-        let stream = Box::new(connect(&server, &limiter).0) as Box<dyn Stream>;
-        Box::pin(std::future::ready(Ok(stream))) as crate::peer::connection::ConnectFuture
-    };
-    fixture
-        .server
-        .service()
-        .latency
-        .set(CALL_TIMEOUT * 5)
-        .unwrap();
-    let client = PeerClient::without_storage(member("a", 1), Arc::new(connector));
+    let (fixture, client) = setup();
+    let service = fixture.server.service();
+    service.latency.set(CALL_TIMEOUT * 5).unwrap();
     for _ in 0..2 {
         call(&client, batch(1)).await.unwrap_err();
     }
-    let expected = [TcpMss::Default, TcpMss::Reduced];
-    assert_eq!(*mss.lock().unwrap(), expected);
+    assert_eq!(*fixture.dials.lock(), [TcpMss::Default, TcpMss::Reduced]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -492,32 +389,24 @@ async fn a_distant_peer_is_reached() {
 /// Connecting and the response each fit into the timeout, but not both together.
 async fn assert_reached(distant: Duration, latency: Duration, at_once: bool) {
     let fixture = Fixture::new();
-    let (server, limiter) = (fixture.server.clone(), fixture.limiter.clone());
-    let connector = move |_, _| {
-        let (server, limiter) = (server.clone(), limiter.clone());
-        Box::pin(async move {
-            tokio::time::sleep(distant).await;
-            Ok(Box::new(connect(&server, &limiter).0) as Box<dyn Stream>)
-        }) as crate::peer::connection::ConnectFuture
-    };
     fixture.server.service().latency.set(latency).unwrap();
-    let client = PeerClient::without_storage(member("a", 1), Arc::new(connector));
+    let client = fixture.client(local_identity(1), distant);
     for reached in [at_once, true, true] {
         assert_eq!(call(&client, CONFIRM_LEADER).await.is_ok(), reached);
-        tokio::time::sleep(latency).await;
+        sleep(latency).await;
     }
     for reached in [at_once, true, true] {
         assert_eq!(call(&client, batch(1)).await.is_ok(), reached);
-        tokio::time::sleep(latency).await;
+        sleep(latency).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_connection_differs_from_a_silent_peer() {
-    let me = member("a", 1);
+    let me = Arc::new(local_identity(1));
     let connector = |_, _| {
         let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
-        Box::pin(std::future::ready(Err(refused))) as crate::peer::connection::ConnectFuture
+        Box::pin(std::future::ready(Err(refused))) as ConnectFuture
     };
     let client = PeerClient::without_storage(me.clone(), Arc::new(connector));
     for _ in 0..3 {
@@ -525,8 +414,7 @@ async fn a_refused_connection_differs_from_a_silent_peer() {
         assert!(matches!(error, CallError::ConnectionRefused), "{error}");
     }
     assert_eq!(client.contacts().get(2).unwrap().consecutive_failures, 3);
-    let connector =
-        |_, _| Box::pin(std::future::pending()) as crate::peer::connection::ConnectFuture;
+    let connector = |_, _| Box::pin(std::future::pending()) as ConnectFuture;
     let client = PeerClient::without_storage(me, Arc::new(connector));
     let error = call(&client, CONFIRM_LEADER).await.unwrap_err();
     assert!(matches!(error, CallError::NoResponse(_)), "{error}");
@@ -534,29 +422,16 @@ async fn a_refused_connection_differs_from_a_silent_peer() {
 
 #[tokio::test(start_paused = true)]
 async fn a_message_that_is_too_long_is_not_sent() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
+    let (fixture, client) = setup();
     let promote = PromoteRequest {
         id: 1,
         address: "a".repeat(ConnectionClass::Small.max_frame_bytes()),
     };
     let error = call(&client, promote).await.unwrap_err();
-    assert!(
-        matches!(error, CallError::NoResponse(_)),
-        "it must not be sent: {error}"
-    );
+    assert!(matches!(error, CallError::NoResponse(_)), "{error}");
     assert_eq!(fixture.dial_count(), 0);
 
-    let (mut stream, ended) = fixture.connect();
-    let handshake_request = HandshakeRequest {
-        from: member("a", 1).identity(),
-        to: None,
-        class: ConnectionClass::Small,
-        peer_record: None,
-    };
-    handshake::send(&mut stream, PROTOCOL_VERSION, &handshake_request)
-        .await
-        .unwrap();
+    let (mut stream, ended) = fixture.greet(ConnectionClass::Small).await;
     let _: (u8, HandshakeResponse) = handshake::receive(&mut stream).await.unwrap();
     stream.write_all(&u32::MAX.to_be_bytes()).await.unwrap();
     stream.write_all(&[0; 4]).await.unwrap();
@@ -567,21 +442,12 @@ async fn a_message_that_is_too_long_is_not_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_ends_when_its_caller_hangs_up() {
-    let fixture = Fixture::new();
-    let client = fixture.client(member("a", 1));
+    let (fixture, client) = setup();
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
-    call(&client, ReadIndexRequest { leader: LEADER })
-        .await
-        .unwrap_err();
-    tokio::time::sleep(Duration::from_millis(1)).await;
+    call(&client, READ_INDEX).await.unwrap_err();
+    sleep(Duration::from_millis(1)).await;
     fixture.server.service().released.add_permits(1);
-    tokio::time::sleep(Duration::from_millis(1)).await;
-    assert_eq!(
-        fixture
-            .server
-            .service()
-            .handled_count
-            .load(Ordering::Relaxed),
-        1
-    );
+    sleep(Duration::from_millis(1)).await;
+    let handled_count = &fixture.server.service().handled_count;
+    assert_eq!(handled_count.load(Ordering::Relaxed), 1);
 }
