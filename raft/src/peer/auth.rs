@@ -528,29 +528,25 @@ mod record_tests {
     use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 
     use super::*;
-    use crate::peer::auth::{ClusterSecret, Side};
 
-    fn authenticators() -> (RecordAuthenticator, RecordAuthenticator) {
+    type End = AuthenticatedStream<DuplexStream>;
+
+    fn end(stream: DuplexStream, side: Side) -> End {
         let secret = ClusterSecret::parse(&"s".repeat(64)).unwrap();
-        let session = || secret.client_session(&[1; TOKEN_BYTES], &[2; TOKEN_BYTES]);
-        (
-            session().into_authenticator(Side::Client),
-            session().into_authenticator(Side::Server),
-        )
+        let session = secret.client_session(&[1; TOKEN_BYTES], &[2; TOKEN_BYTES]);
+        AuthenticatedStream::new(stream, session.into_authenticator(side))
     }
 
-    fn pair(
-        buffer: usize,
-    ) -> (
-        AuthenticatedStream<DuplexStream>,
-        AuthenticatedStream<DuplexStream>,
-    ) {
+    fn pair(buffer: usize) -> (End, End) {
         let (client, server) = duplex(buffer);
-        let (ours, theirs) = authenticators();
-        (
-            AuthenticatedStream::new(client, ours),
-            AuthenticatedStream::new(server, theirs),
-        )
+        (end(client, Side::Client), end(server, Side::Server))
+    }
+
+    /// A server that receives these bytes, and then the end of the connection.
+    async fn server_receiving(bytes: &[u8]) -> End {
+        let (mut wire, server) = duplex(1000);
+        wire.write_all(bytes).await.unwrap();
+        end(server, Side::Server)
     }
 
     #[tokio::test]
@@ -597,8 +593,7 @@ mod record_tests {
     #[tokio::test]
     async fn a_changed_or_cut_record_ends_the_connection() {
         let (client, mut wire) = duplex(1000);
-        let (ours, _) = authenticators();
-        let mut client = AuthenticatedStream::new(client, ours);
+        let mut client = end(client, Side::Client);
         client.write_all(b"vote").await.unwrap();
         client.flush().await.unwrap();
         let mut sent = vec![0; RECORD_HEADER_BYTES + 4 + TOKEN_BYTES];
@@ -608,21 +603,13 @@ mod record_tests {
             if let Some(byte) = bytes.get_mut(changed) {
                 *byte ^= 1;
             }
-            let (mut wire, server) = duplex(1000);
-            wire.write_all(&bytes).await.unwrap();
-            drop(wire);
             let mut received = Vec::new();
-            let mut server = AuthenticatedStream::new(server, authenticators().1);
+            let mut server = server_receiving(&bytes).await;
             let ended = server.read_to_end(&mut received).await;
             assert_eq!(ended.is_ok(), changed == sent.len(), "byte {changed}");
             assert_eq!(received.is_empty(), ended.is_err());
         }
-        let (mut wire, server) = duplex(1000);
-        wire.write_all(&sent[..10]).await.unwrap();
-        drop(wire);
-        let cut = AuthenticatedStream::new(server, authenticators().1)
-            .read_u8()
-            .await;
+        let cut = server_receiving(&sent[..10]).await.read_u8().await;
         assert_eq!(cut.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 }

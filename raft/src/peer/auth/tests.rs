@@ -11,6 +11,14 @@ use super::*;
 const OLD_SECRET: &str = "an old secret with forty characters, yes";
 const NEW_SECRET: &str = "a new secret that has forty-one characters";
 
+/// The secret file at each step of a rotation.
+const ROTATION: [&[&str]; 4] = [
+    &[OLD_SECRET],
+    &[OLD_SECRET, NEW_SECRET],
+    &[NEW_SECRET, OLD_SECRET],
+    &[NEW_SECRET],
+];
+
 fn secret(lines: &[&str]) -> ClusterSecret {
     ClusterSecret::parse(&lines.join("\n")).unwrap()
 }
@@ -50,15 +58,9 @@ enum Message {
 
 impl Endpoint {
     fn new(end: Side, random: &mut StdRng) -> Endpoint {
-        let secrets = [
-            &[OLD_SECRET][..],
-            &[OLD_SECRET, NEW_SECRET],
-            &[NEW_SECRET, OLD_SECRET],
-            &[NEW_SECRET],
-        ];
         Endpoint {
             side: end,
-            secret: secret(secrets.choose(random).unwrap()),
+            secret: secret(ROTATION.choose(random).unwrap()),
             nonce: random.random(),
             nonces: None,
             state: State::Started,
@@ -214,13 +216,7 @@ fn reaches(client: &[&str], server: &[&str]) -> bool {
 
 #[test]
 fn a_secret_changes_in_steps_without_an_outage() {
-    let steps = [
-        &[OLD_SECRET][..],
-        &[OLD_SECRET, NEW_SECRET],
-        &[NEW_SECRET, OLD_SECRET],
-        &[NEW_SECRET],
-    ];
-    for pair in steps.windows(2) {
+    for pair in ROTATION.windows(2) {
         for (one, other) in [(pair[0], pair[1]), (pair[1], pair[0])] {
             assert!(reaches(one, other), "{one:?} to {other:?}");
         }
@@ -234,55 +230,37 @@ fn secret_files_are_parsed() {
         OLD_SECRET,
         "\r\n an old secret with forty characters, yes \r\n\r\n",
     ] {
-        let read = ClusterSecret::parse(text).unwrap();
-        assert!(read.alternate.is_none());
-        let (ours, theirs) = ([1; TOKEN_BYTES], [2; TOKEN_BYTES]);
-        let proof = read.client_session(&ours, &theirs).proof(Side::Client);
-        assert!(
-            secret(&[OLD_SECRET])
-                .server_session(&ours, &theirs, &proof)
-                .is_some()
-        );
-    }
-    for (text, reason) in [
-        ("", "it is empty"),
-        ("\n \n", "it is empty"),
-        ("password", "secret 1 has fewer than 32 characters"),
-        (&format!("{OLD_SECRET}\nhunter2"), "secret 2 has fewer"),
-        (&[OLD_SECRET; 3].join("\n"), "it has 3 lines"),
-    ] {
-        let sent_messages = ClusterSecret::parse(text).unwrap_err();
-        assert!(sent_messages.starts_with(reason), "{sent_messages}");
-        assert!(
-            !sent_messages.contains("hunter2") && !sent_messages.contains("password"),
-            "{sent_messages}"
-        );
+        assert!(secret(&[text]).alternate.is_none());
+        assert!(reaches(&[text], &[OLD_SECRET]));
     }
     assert_eq!(format!("{:?}", secret(&[OLD_SECRET])), "ClusterSecret");
+    // Base64 may begin like this.
+    ClusterSecret::parse(&format!("//{OLD_SECRET}")).unwrap();
 }
 
 #[test]
-fn a_file_with_a_comment_is_refused() {
+fn an_invalid_secret_file_is_refused_without_quoting_it() {
     let comment = "This file is managed by a tool, do not edit it";
-    for (text, line) in [
-        (format!("# {comment}\n{OLD_SECRET}"), 1),
-        (format!("{OLD_SECRET}\n\n  #{comment}"), 3),
-        (format!("# short\n{OLD_SECRET}"), 1),
-        (format!("; {comment}\n{OLD_SECRET}"), 1),
-        (format!("// {comment}"), 1),
+    let comment_at = |line| format!("line {line} looks like a comment");
+    let too_short = |number| format!("secret {number} has fewer than 32 characters");
+    for (text, reason) in [
+        (String::new(), "it is empty".into()),
+        ("\n \n".into(), "it is empty".into()),
+        ("password".into(), too_short(1)),
+        (format!("{OLD_SECRET}\nhunter2"), too_short(2)),
+        ([OLD_SECRET; 3].join("\n"), "it has 3 lines".into()),
+        (format!("# {comment}\n{OLD_SECRET}"), comment_at(1)),
+        (format!("{OLD_SECRET}\n\n  #{comment}"), comment_at(3)),
+        (format!("# short\n{OLD_SECRET}"), comment_at(1)),
+        (format!("; {comment}\n{OLD_SECRET}"), comment_at(1)),
+        (format!("// {comment}"), comment_at(1)),
     ] {
         let error = ClusterSecret::parse(&text).unwrap_err();
-        assert!(
-            error.starts_with(&format!("line {line} looks like a comment")),
-            "{error}"
-        );
-        assert!(
-            !error.contains(comment) && !error.contains(OLD_SECRET),
-            "{error}"
-        );
+        assert!(error.starts_with(&reason), "{error}");
+        for content in ["hunter2", "password", comment, OLD_SECRET] {
+            assert!(!error.contains(content), "{error}");
+        }
     }
-    // Base64 may begin like this.
-    ClusterSecret::parse(&format!("//{OLD_SECRET}")).unwrap();
 }
 
 mod proof {
@@ -291,29 +269,16 @@ mod proof {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
     use super::super::*;
-    use crate::peer::identity::handshake::{HandshakeRequest, LocalIdentity, PROTOCOL_VERSION};
-    use crate::peer::message::ConnectionClass;
+    use crate::peer::identity::handshake::{self, HandshakeRequest, PROTOCOL_VERSION};
+    use crate::tests::fixtures::{guest_request, local_identity};
 
     fn secret(letter: &str) -> ClusterSecret {
         ClusterSecret::parse(&letter.repeat(64)).unwrap()
     }
 
-    fn handshake_request() -> HandshakeRequest {
-        HandshakeRequest {
-            from: LocalIdentity::new("a", 10).unwrap().identity(),
-            to: None,
-            class: ConnectionClass::Small,
-            peer_record: None,
-        }
-    }
+    type Outcome = Result<AuthenticatedStream<DuplexStream>, AuthError>;
 
-    async fn authenticate_both(
-        ours: &str,
-        theirs: &str,
-    ) -> (
-        Result<AuthenticatedStream<DuplexStream>, AuthError>,
-        Result<AuthenticatedStream<DuplexStream>, AuthError>,
-    ) {
+    async fn authenticate_both(ours: &str, theirs: &str) -> (Outcome, Outcome) {
         let (client, server) = duplex(1000);
         let (ours, theirs) = (secret(ours), secret(theirs));
         tokio::join!(
@@ -345,14 +310,13 @@ mod proof {
     async fn a_member_with_a_secret_does_not_talk_to_one_without() {
         let (client, mut server) = duplex(1000);
         let without = async {
-            let error =
-                crate::peer::identity::handshake::receive::<HandshakeRequest>(&mut server).await;
-            let handshake_response = HandshakeResponse {
-                from: handshake_request().from,
+            let error = handshake::receive::<HandshakeRequest>(&mut server).await;
+            let response = HandshakeResponse {
+                from: local_identity(1).identity(),
                 refusal: None,
                 peer_record: None,
             };
-            send(&mut server, PROTOCOL_VERSION, &handshake_response)
+            send(&mut server, PROTOCOL_VERSION, &response)
                 .await
                 .unwrap();
             error.unwrap_err().to_string()
@@ -367,31 +331,17 @@ mod proof {
     #[tokio::test]
     async fn a_client_without_a_secret_learns_only_that_it_needs_one() {
         let (mut client, server) = duplex(10_000);
-        let secret = secret("a");
-        let client_side = async {
-            send(&mut client, PROTOCOL_VERSION, &handshake_request())
-                .await
-                .unwrap();
-            let (_, handshake_response): (u8, HandshakeResponse) =
-                crate::peer::identity::handshake::receive(&mut client)
-                    .await
-                    .unwrap();
-            handshake_response
-        };
-        let (handshake_response, refused) =
-            tokio::join!(client_side, authenticate_as_server(server, &secret));
+        let request = guest_request(&local_identity(1));
+        send(&mut client, PROTOCOL_VERSION, &request).await.unwrap();
+        let refused = authenticate_as_server(server, &secret("a")).await;
         assert!(matches!(refused, Err(AuthError::NoSecret(_))));
-        assert_eq!(
-            handshake_response.refusal,
-            Some(ConnectionRefusal::SecretOnOneSide)
-        );
-        let from = handshake_response.from;
+        let (_, response): (u8, HandshakeResponse) = handshake::receive(&mut client).await.unwrap();
+        assert_eq!(response.refusal, Some(ConnectionRefusal::SecretOnOneSide));
+        let from = response.from;
         assert_eq!(from.name, ANONYMOUS_NAME);
         assert_eq!((from.instance, from.boot_id, from.feature_level), (0, 0, 0));
-        assert_eq!(
-            (from.cluster_node_id, from.software_version.as_str()),
-            (None, "")
-        );
+        assert_eq!(from.cluster_node_id, None);
+        assert_eq!(from.software_version, "");
     }
 
     #[tokio::test]
@@ -399,20 +349,13 @@ mod proof {
         // A recorded proof, and garbage.
         for sent in [&[AUTH_MARKER; TOKEN_BYTES][..], &[], &[0; 3]] {
             let (mut client, server) = duplex(10_000);
-            let secret = secret("a");
-            let client_side = async {
-                send_bytes(&mut client, AUTH_MARKER, &[7; TOKEN_BYTES])
-                    .await
-                    .unwrap();
-                send_bytes(&mut client, AUTH_MARKER, sent).await.unwrap();
-                client.shutdown().await.unwrap();
-                let mut received = Vec::new();
-                client.read_to_end(&mut received).await.unwrap();
-                received
-            };
-            let accepting = async { authenticate_as_server(server, &secret).await.is_ok() };
-            let (received, accepted) = tokio::join!(client_side, accepting);
-            assert!(!accepted);
+            for body in [&[7; TOKEN_BYTES][..], sent] {
+                send_bytes(&mut client, AUTH_MARKER, body).await.unwrap();
+            }
+            client.shutdown().await.unwrap();
+            assert!(authenticate_as_server(server, &secret("a")).await.is_err());
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).await.unwrap();
             // A random nonce, and perhaps an empty refusal.
             let prelude = 7;
             assert!(

@@ -5,15 +5,8 @@ use raftlookupd_storage::encoding::encode;
 use super::*;
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::identity::handshake::wire::PRELUDE_BYTES;
-
-fn handshake_request(from: &LocalIdentity, to: Option<Recipient>) -> HandshakeRequest {
-    HandshakeRequest {
-        from: from.identity(),
-        to,
-        class: ConnectionClass::Small,
-        peer_record: None,
-    }
-}
+use crate::tests::fixtures::guest_request;
+use crate::types::LeaderId;
 
 fn member(name: &str, instance: u128, cluster: u128, id: MemberId) -> LocalIdentity {
     let me = LocalIdentity::new(name, instance).unwrap();
@@ -34,51 +27,41 @@ fn a_duplicate_at_another_members_address_cannot_fence_this_process() {
 
 #[test]
 fn connections_are_admitted_or_refused() {
-    let b = member("b", 20, 7, 2);
-    let me = Some(Recipient {
-        id: 2,
-        instance: 20,
-    });
-    let a = member("a", 10, 7, 1);
-    let known = |id| (id == 1).then_some(10);
-    let admit = |from: &LocalIdentity, to| b.admit(&handshake_request(from, to), known);
-    let sender = |of: &LocalIdentity, id, known| {
-        let boot_id = of.identity().boot_id;
-        Ok(RemoteCaller::Member {
+    use ConnectionRefusal::*;
+    let (a, b) = (member("a", 10, 7, 1), member("b", 20, 7, 2));
+    let admit = |server: &LocalIdentity, client: &LocalIdentity, to: Option<(MemberId, u128)>| {
+        let mut request = guest_request(client);
+        request.to = to.map(|(id, instance)| Recipient { id, instance });
+        server.admit(&request, |id| (id == 1).then_some(10))
+    };
+    for (client, id, is_known) in [(&a, 1, true), (&member("d", 40, 7, 4), 4, false)] {
+        let boot_id = client.identity().boot_id;
+        let expected = RemoteCaller::Member {
             id,
             boot_id,
-            is_known: known,
-        })
-    };
-    assert_eq!(admit(&a, me), sender(&a, 1, true));
-    let d = member("d", 40, 7, 4);
-    assert_eq!(admit(&d, me), sender(&d, 4, false));
-    assert_eq!(admit(&a, None), Ok(RemoteCaller::Guest));
-
-    let other_id = Some(Recipient {
-        id: 3,
-        instance: 20,
-    });
-    assert_eq!(
-        admit(&a, other_id),
-        Err(ConnectionRefusal::WrongMember { id: 2 })
-    );
-    let other_path = Some(Recipient {
-        id: 2,
-        instance: 21,
-    });
-    assert_eq!(admit(&a, other_path), Err(ConnectionRefusal::WrongInstance));
-    let foreign = Err(ConnectionRefusal::ForeignCluster);
-    assert_eq!(admit(&member("a", 10, 8, 1), me), foreign);
-    assert_eq!(admit(&LocalIdentity::new("a", 10).unwrap(), me), foreign);
-    let copied = Err(ConnectionRefusal::UnknownInstance { id: 1 });
-    assert_eq!(admit(&member("a", 11, 7, 1), me), copied);
-    // Its instance may be recorded any moment, and every process may ask for an identity.
-    let fresh = LocalIdentity::new("b", 20).unwrap();
-    let refused = fresh.admit(&handshake_request(&a, me), known);
-    assert_eq!(refused, Err(ConnectionRefusal::NoCluster));
-    let as_guest = fresh.admit(&handshake_request(&a, None), known);
-    assert_eq!(as_guest, Ok(RemoteCaller::Guest));
+            is_known,
+        };
+        assert_eq!(admit(&b, client, Some((2, 20))), Ok(expected));
+    }
+    let without_cluster = |name, instance| LocalIdentity::new(name, instance).unwrap();
+    for (server, client, to, refusal) in [
+        (&b, &a, (3, 20), WrongMember { id: 2 }),
+        (&b, &a, (2, 21), WrongInstance),
+        (&b, &member("a", 10, 8, 1), (2, 20), ForeignCluster),
+        (&b, &without_cluster("a", 10), (2, 20), ForeignCluster),
+        (
+            &b,
+            &member("a", 11, 7, 1),
+            (2, 20),
+            UnknownInstance { id: 1 },
+        ),
+        // Its instance may be recorded any moment.
+        (&without_cluster("b", 20), &a, (2, 20), NoCluster),
+    ] {
+        assert_eq!(admit(server, client, Some(to)), Err(refusal));
+        // Every process may ask for an identity.
+        assert_eq!(admit(server, client, None), Ok(RemoteCaller::Guest));
+    }
 }
 
 #[test]
@@ -108,11 +91,7 @@ fn a_later_leader_does_not_make_up_for_what_a_process_has_forgotten() {
     let record = |term, next_index| PeerRecord {
         id: 2,
         boot_id: me.identity().boot_id,
-        watermark: AckWatermark {
-            term,
-            candidate: 1,
-            next_index,
-        },
+        watermark: AckWatermark::new(LeaderId::new(term, 1), next_index),
         incarnation: 0,
     };
     me.raise_watermark(record(3, 10).watermark);
@@ -133,30 +112,20 @@ fn a_rolled_back_process_is_refused() {
     };
     let boot_id = b.identity().boot_id;
     b.raise_incarnation(3);
-    for (known, admitted) in [
-        (known(2, boot_id, 3), Ok(RemoteCaller::Guest)),
-        (
-            known(2, boot_id, 4),
-            Err(ConnectionRefusal::ReceiverRolledBack),
-        ),
-        (
-            known(2, boot_id ^ 1, 3),
-            Err(ConnectionRefusal::ReceiverRolledBack),
-        ),
+    let foreign = member("a", 10, 8, 1);
+    let refused = Err(ConnectionRefusal::ReceiverRolledBack);
+    for (client, record, expected) in [
+        (&a, known(2, boot_id, 3), Ok(RemoteCaller::Guest)),
+        (&a, known(2, boot_id, 4), refused.clone()),
+        (&a, known(2, boot_id ^ 1, 3), refused),
         // It refers to another member.
-        (known(3, boot_id ^ 1, 3), Ok(RemoteCaller::Guest)),
+        (&a, known(3, boot_id ^ 1, 3), Ok(RemoteCaller::Guest)),
+        (&foreign, known(2, boot_id ^ 1, 3), Ok(RemoteCaller::Guest)),
     ] {
-        let handshake_request = HandshakeRequest {
-            peer_record: Some(known),
-            ..handshake_request(&a, None)
-        };
-        assert_eq!(b.admit(&handshake_request, |_| None), admitted, "{known:?}");
+        let mut request = guest_request(client);
+        request.peer_record = Some(record);
+        assert_eq!(b.admit(&request, |_| None), expected, "{record:?}");
     }
-    let foreign = HandshakeRequest {
-        peer_record: Some(known(2, boot_id ^ 1, 3)),
-        ..handshake_request(&member("a", 10, 8, 1), None)
-    };
-    assert_eq!(b.admit(&foreign, |_| None), Ok(RemoteCaller::Guest));
 }
 
 #[test]
@@ -171,16 +140,13 @@ fn the_longest_name_fits_into_a_handshake() {
     let known = PeerRecord {
         id: u64::MAX,
         boot_id: u64::MAX,
-        watermark: AckWatermark {
-            term: u64::MAX,
-            candidate: u64::MAX,
-            next_index: u64::MAX,
-        },
+        watermark: AckWatermark::new(LeaderId::new(u64::MAX, u64::MAX), u64::MAX),
         incarnation: u64::MAX,
     };
     let encoded = HandshakeRequest {
         peer_record: Some(known),
-        ..handshake_request(&me, Some(to))
+        to: Some(to),
+        ..guest_request(&me)
     };
     let encoded = encode("a handshake", &encoded).unwrap();
     assert!(PRELUDE_BYTES + encoded.len() < MAX_HANDSHAKE_BYTES);
@@ -200,9 +166,7 @@ fn the_longest_name_fits_into_a_handshake() {
 }
 
 /// The message received from these bytes, and the number of bytes read.
-async fn receive_from(
-    bytes: &[u8],
-) -> (std::result::Result<HandshakeRequest, HandshakeError>, usize) {
+async fn receive_from(bytes: &[u8]) -> (Result<HandshakeRequest, HandshakeError>, usize) {
     let mut stream = bytes;
     let received = receive(&mut stream).await;
     let received = received.map(|(_, received)| received);
@@ -213,7 +177,7 @@ async fn receive_from(
 async fn a_peer_from_before_the_previous_release_is_told_how_to_upgrade() {
     for version in 5..MIN_PROTOCOL_VERSION {
         let mut sent = Vec::new();
-        let message = handshake_request(&member("a", 10, 7, 1), None);
+        let message = guest_request(&member("a", 10, 7, 1));
         send(&mut sent, version, &message).await.unwrap();
         let error = receive_from(&sent).await.0.unwrap_err().to_string();
         assert!(
@@ -235,7 +199,7 @@ async fn the_previous_release_is_understood_when_it_asks_for_a_secret() {
 #[tokio::test]
 async fn received_messages_are_bounded() {
     let mut sent = Vec::new();
-    let message = handshake_request(&member("a", 10, 7, 1), None);
+    let message = guest_request(&member("a", 10, 7, 1));
     send(&mut sent, PROTOCOL_VERSION, &message).await.unwrap();
     let length = sent.len();
     sent.extend([0; 10_000]);
