@@ -168,14 +168,11 @@ mod tests {
         (resolver, query_count)
     }
 
-    async fn resolve_within(
-        resolver: &Arc<Resolver>,
-        milliseconds: u64,
-    ) -> Option<io::Result<Vec<SocketAddr>>> {
-        let timeout = Duration::from_millis(milliseconds);
-        tokio::time::timeout(timeout, resolver.resolve("b:4162"))
-            .await
-            .ok()
+    /// The addresses of a name; `None` if they take longer.
+    async fn resolve_within(resolver: &Arc<Resolver>, millis: u64) -> Option<Vec<SocketAddr>> {
+        let timeout = Duration::from_millis(millis);
+        let resolved = tokio::time::timeout(timeout, resolver.resolve("b:4162")).await;
+        resolved.ok().map(Result::unwrap)
     }
 
     #[tokio::test(start_paused = true)]
@@ -194,32 +191,10 @@ mod tests {
         for _ in 0..3 {
             assert!(resolve_within(&resolver, 500).await.is_none(), "too early");
         }
-        assert_eq!(
-            query_count.load(Ordering::Relaxed),
-            1,
-            "one query at a time"
-        );
-        let response = resolve_within(&resolver, 600)
-            .await
-            .expect("the query in progress");
-        assert_eq!(response.unwrap(), [address(1)]);
-        let response = resolve_within(&resolver, 200)
-            .await
-            .expect("the cached addresses");
-        assert_eq!(response.unwrap(), [address(1)], "while the next is late");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn changed_addresses_are_adopted_and_errors_ignored() {
-        let (resolver, _) = scripted_resolver(vec![
-            (1, Ok(1)),
-            (1, Ok(2)),
-            (1, Err(io::Error::other("no such name"))),
-        ]);
-        for expected in [1, 2, 2] {
-            let response = resolver.resolve("b:4162").await;
-            assert_eq!(response.unwrap(), [address(expected)]);
-        }
+        assert_eq!(query_count.load(Ordering::Relaxed), 1, "one at a time");
+        assert_eq!(resolve_within(&resolver, 600).await.unwrap(), [address(1)]);
+        // The cached addresses are used while the next query is late.
+        assert_eq!(resolve_within(&resolver, 200).await.unwrap(), [address(1)]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -241,16 +216,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cached_name_that_no_longer_resolves_is_reported() {
-        let answers = Mutex::new([true, false, false, true].into_iter());
-        let resolver = Resolver::with_query_fn(move |_| {
-            let addresses = vec![SocketAddr::from(([127, 0, 0, 1], 1))];
-            let found = answers.lock().next().unwrap().then_some(addresses);
-            Box::pin(async { found.ok_or_else(|| io::Error::other("no such name")) })
-        });
-        for expected in [None, None, Some("no such name"), None] {
-            assert_eq!(resolver.resolve("b:1").await.unwrap().len(), 1);
-            assert_eq!(resolver.error("b:1").as_deref(), expected);
+    async fn a_name_keeps_its_last_addresses_and_repeated_failures_are_reported() {
+        let failure = || (1, Err(io::Error::other("no such name")));
+        let (resolver, _) = scripted_resolver(vec![
+            (1, Ok(1)),
+            (1, Ok(2)),
+            failure(),
+            failure(),
+            (1, Ok(3)),
+        ]);
+        for (last, error) in [
+            (1, None),
+            (2, None),
+            (2, None),
+            (2, Some("no such name")),
+            (3, None),
+        ] {
+            assert_eq!(resolver.resolve("b:1").await.unwrap(), [address(last)]);
+            assert_eq!(resolver.error("b:1").as_deref(), error);
         }
     }
 }

@@ -211,11 +211,7 @@ mod tests {
     use super::*;
 
     fn watermark_at(term: u64, candidate: MemberId, next_index: u64) -> AckWatermark {
-        AckWatermark {
-            term,
-            candidate,
-            next_index,
-        }
+        AckWatermark::new(LeaderId::new(term, candidate), next_index)
     }
 
     fn peer_record(boot: u64, watermark: AckWatermark) -> PeerRecord {
@@ -326,18 +322,10 @@ mod tests {
             peer_record(11, watermark_at(6, 1, 90)),
             peer_record(17, watermark_at(7, 2, 95)),
         ];
-        assert!(
-            !forgotten
-                .iter()
-                .any(|peer_record| covers(&boot_history, peer_record))
-        );
+        assert_eq!(forgotten.map(|it| covers(&boot_history, &it)), [false; 2]);
         boot_history.relearn([11, 17], watermark_at(8, 1, 0), id(7, 94));
         boot_history.record_boot(18, watermark_at(8, 1, 5));
-        assert!(
-            forgotten
-                .iter()
-                .all(|peer_record| covers(&boot_history, peer_record))
-        );
+        assert_eq!(forgotten.map(|it| covers(&boot_history, &it)), [true; 2]);
         assert!(!boot_history.may_vote_for(id(1, 4)) && !boot_history.may_vote_for(id(7, 93)));
         assert!(boot_history.may_vote_for(id(7, 94)) && boot_history.may_vote_for(id(8, 3)));
         // Relearning again from an older log changes nothing.
@@ -352,13 +340,7 @@ mod tests {
             boot_history.record_boot(id, AckWatermark::default());
         }
         assert_eq!(boot_history.boots.len(), MAX_BOOT_RECORDS);
-        assert!(!covers(
-            &boot_history,
-            &peer_record(0, AckWatermark::default())
-        ));
-        assert!(covers(
-            &boot_history,
-            &peer_record(1, AckWatermark::default())
-        ));
+        let is_known = |boot| covers(&boot_history, &peer_record(boot, AckWatermark::default()));
+        assert!(!is_known(0) && is_known(1));
     }
 }

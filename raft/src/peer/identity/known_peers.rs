@@ -155,11 +155,7 @@ mod tests {
     use super::*;
 
     fn watermark_at(term: u64, next_index: u64) -> AckWatermark {
-        AckWatermark {
-            term,
-            candidate: 1,
-            next_index,
-        }
+        AckWatermark::new(LeaderId::new(term, 1), next_index)
     }
 
     #[test]

@@ -70,11 +70,7 @@ impl Disk {
 
 /// A watermark in a term. In this model, a term has only one leader.
 fn watermark_at(term: u64, next_index: u64) -> AckWatermark {
-    AckWatermark {
-        term,
-        candidate: 0,
-        next_index,
-    }
+    AckWatermark::new(LeaderId::new(term, 0), next_index)
 }
 
 struct Process {
@@ -202,11 +198,8 @@ impl World {
     }
 
     fn boot_id(&self, process: usize) -> u64 {
-        self.processes[process]
-            .disk
-            .boot_history
-            .current_boot_id()
-            .unwrap()
+        let disk = &self.processes[process].disk;
+        disk.boot_history.current_boot_id().unwrap()
     }
 
     fn is_verified(&self, to: usize, from: usize) -> bool {
@@ -371,13 +364,17 @@ impl World {
         }
     }
 
-    fn alive(&self, node: usize) -> Vec<usize> {
-        self.processes
-            .iter()
-            .enumerate()
-            .filter(|(_, process)| process.alive && process.node == node)
-            .map(|(index, _)| index)
-            .collect()
+    /// The running processes, ordered by node.
+    fn alive(&self) -> Vec<usize> {
+        let mut alive = Vec::from_iter(0..self.processes.len());
+        alive.retain(|index| self.processes[*index].alive);
+        alive.sort_by_key(|index| self.processes[*index].node);
+        alive
+    }
+
+    fn copies_of(&self, node: usize) -> Vec<Disk> {
+        let copies = self.copies.iter().filter(|(of, _)| *of == node);
+        copies.map(|(_, disk)| disk.clone()).collect()
     }
 
     /// The process at a node's recorded address, as opposed to a clone.
@@ -387,7 +384,7 @@ impl World {
     }
 
     fn step(&mut self) {
-        let all: Vec<usize> = (0..NODES).flat_map(|node| self.alive(node)).collect();
+        let all = self.alive();
         let index = all[self.random.below(all.len())];
         let node = self.processes[index].node;
         let serves = |node| {
@@ -407,7 +404,7 @@ impl World {
             14 if self.processes.len() < 12 => self.start_clone(index),
             15 if is_healthy => self.cut_off = Some(node),
             16 => self.cut_off = None,
-            17 | 18 => self.take_copy(index),
+            17 | 18 => self.copies.push((node, self.disk_image(index))),
             19 if is_healthy => self.restore_several(),
             _ => {}
         }
@@ -424,12 +421,7 @@ impl World {
         let restored: Vec<usize> = (0..NODES).filter(|_| self.random.below(4) > 0).collect();
         let mut disks = Vec::new();
         for node in 0..NODES {
-            let copies: Vec<Disk> = self
-                .copies
-                .iter()
-                .filter(|(of, _)| *of == node)
-                .map(|(_, disk)| disk.clone())
-                .collect();
+            let copies = self.copies_of(node);
             let now = self.member(node).map(|member| self.disk_image(member));
             let restored = restored.contains(&node) && !copies.is_empty();
             disks.push(match (restored, now) {
@@ -438,8 +430,9 @@ impl World {
                 _ => copies[self.random.below(copies.len())].clone(),
             });
         }
-        let all: Vec<usize> = (0..NODES).flat_map(|node| self.alive(node)).collect();
-        all.into_iter().for_each(|process| self.stop(process));
+        self.alive()
+            .into_iter()
+            .for_each(|process| self.stop(process));
         // Whatever a majority still has must not be lost.
         let has = |disk: &&Disk, value| disk.log.iter().any(|(_, logged)| *logged == value);
         self.acknowledged.retain(|value| {
@@ -489,20 +482,16 @@ impl World {
             disks.clone().map(|disk| disk.term).max().unwrap(),
             disks.map(Disk::last_log_id).max().unwrap(),
         );
-        let record: Vec<u64> = others
-            .iter()
-            .filter_map(|other| {
-                let record = self.processes[*other].peers.peer_record(node as u64, 0);
-                record.map(|record| record.boot_id)
-            })
-            .collect();
+        let record_at = |other: &usize| self.processes[*other].peers.peer_record(node as u64, 0);
+        let records = others.iter().filter_map(record_at);
+        let boots = Vec::from_iter(records.map(|record| record.boot_id));
         let mut disk = self.disk_image(process);
         if self.flaw != Flaw::AnyTerm {
             disk.term = disk.term.max(term) + 1;
         }
         let vote = watermark_at(disk.term, 0);
         disk.boot_history
-            .relearn(record, vote, newest.max(disk.last_log_id()));
+            .relearn(boots, vote, newest.max(disk.last_log_id()));
         self.stop(process);
         self.start(node, node, disk);
     }
@@ -511,12 +500,7 @@ impl World {
         let Some(member) = self.member(node) else {
             return;
         };
-        let copies: Vec<Disk> = self
-            .copies
-            .iter()
-            .filter(|(of, _)| *of == node)
-            .map(|(_, disk)| disk.clone())
-            .collect();
+        let copies = self.copies_of(node);
         if restored && copies.is_empty() {
             return;
         }
@@ -547,11 +531,6 @@ impl World {
             ..process.disk.clone()
         }
     }
-
-    fn take_copy(&mut self, index: usize) {
-        let node = self.processes[index].node;
-        self.copies.push((node, self.disk_image(index)));
-    }
 }
 
 /// The number of acknowledged writes. Panics if a rule is violated.
@@ -568,10 +547,7 @@ fn count_failing_seeds(flaw: Flaw, limit: usize) -> usize {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
     let failed = (1..=1000)
-        .filter(|seed| {
-            let seed = *seed;
-            std::panic::catch_unwind(move || run(seed, flaw)).is_err()
-        })
+        .filter(|&seed| std::panic::catch_unwind(move || run(seed, flaw)).is_err())
         .take(limit)
         .count();
     std::panic::set_hook(hook);
