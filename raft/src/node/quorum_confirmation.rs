@@ -219,12 +219,9 @@ impl QuorumConfirmer {
 mod tests {
     //! Tests member 1, which remembers a quorum, and has applied ten entries, in virtual time.
 
-    use std::sync::Arc;
-
     use super::*;
-    use crate::consensus::read_state::ReadState;
     use crate::peer::message::{Request, Response, StateHashResponse};
-    use crate::tests::fixtures::{FakeMetrics, applied_point, empty_registry, fake_peers, run};
+    use crate::tests::fixtures::{FakeMetrics, applied_point, fake_peers, read_index_source, run};
     use crate::types::Vote;
 
     #[derive(Debug, Clone, Copy, PartialEq)]
@@ -238,11 +235,6 @@ mod tests {
 
     /// The leader of members 2, 3 and so on.
     fn leader_of(others: &'static [Voter]) -> QuorumConfirmer {
-        let (state, progress) = empty_registry();
-        for point in [9, 10].map(applied_point) {
-            state.record_hash(point);
-            progress.send_replace(point);
-        }
         let peers = fake_peers(move |id, request| async move {
             let voter = others[id as usize - 2];
             match request {
@@ -263,13 +255,11 @@ mod tests {
         for voter in voters {
             view.contacts().record_ack(voter, acknowledged_at);
         }
-        let read_state = Arc::new(ReadState::default());
-        read_state.set_vote(Some(Vote::new_committed(1, 1)));
-        let source = ReadIndexSource {
-            view,
-            read_state,
-            state,
-        };
+        let (source, progress) = read_index_source(view, Some(Vote::new_committed(1, 1)));
+        for point in [9, 10].map(applied_point) {
+            source.state.record_hash(point);
+            progress.send_replace(point);
+        }
         QuorumConfirmer::new(source, peers)
     }
 

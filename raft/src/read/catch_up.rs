@@ -154,10 +154,8 @@ mod tests {
 
         fn new(voters: &[u64]) -> Fixture {
             let (state, progress) = empty_registry();
-            let (leader, view) = (
-                FakeLeader::default(),
-                FakeMetrics::new(&[voters], None).view(),
-            );
+            let leader = FakeLeader::default();
+            let view = FakeMetrics::new(&[voters], None).view();
             let catch_up = CatchUp {
                 read_index_client: leader.clone(),
                 view: view.clone(),
@@ -211,27 +209,18 @@ mod tests {
             let founder = Fixture::new(&[1, 2, 3]);
             assert!(!founder.is_ready_after(10 * NO_PROGRESS_TIMEOUT).await);
             let fixture = Fixture::voter_with_data();
-            assert!(
-                !fixture
-                    .is_ready_after(LEADER_TIMEOUT - RETRY_INTERVAL)
-                    .await
-            );
+            let almost_timeout = LEADER_TIMEOUT - RETRY_INTERVAL;
+            assert!(!fixture.is_ready_after(almost_timeout).await);
             assert!(fixture.is_ready_after(3 * RETRY_INTERVAL).await);
             assert!(!fixture.running.await.unwrap());
             // The leader is lost halfway.
             let fixture = Fixture::voter_with_data();
             fixture.set_read_index(Some(10));
-            assert!(
-                !fixture
-                    .is_ready_after(LEADER_TIMEOUT + LEADER_CHECK_INTERVAL)
-                    .await
-            );
+            let after_timeout = LEADER_TIMEOUT + LEADER_CHECK_INTERVAL;
+            assert!(!fixture.is_ready_after(after_timeout).await);
             fixture.set_read_index(None);
-            assert!(
-                fixture
-                    .is_ready_after(LEADER_TIMEOUT + 2 * LEADER_CHECK_INTERVAL)
-                    .await
-            );
+            let after_next_check = LEADER_TIMEOUT + 2 * LEADER_CHECK_INTERVAL;
+            assert!(fixture.is_ready_after(after_next_check).await);
         });
     }
 
@@ -288,11 +277,8 @@ mod tests {
                     tokio::time::sleep(LEADER_TIMEOUT / 10).await;
                 }
             });
-            assert!(
-                !fixture
-                    .is_ready_after(NO_PROGRESS_TIMEOUT - LEADER_TIMEOUT)
-                    .await
-            );
+            let before_timeout = NO_PROGRESS_TIMEOUT - LEADER_TIMEOUT;
+            assert!(!fixture.is_ready_after(before_timeout).await);
             assert!(fixture.is_ready_after(2 * LEADER_TIMEOUT).await);
             heartbeats.abort();
         });

@@ -106,10 +106,10 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
+    use raftlookupd_storage::event::{Event, Proposal};
 
     use super::*;
-    use crate::tests::fixtures::create_topic;
+    use crate::tests::fixtures::{create_topic, first_batch, proposal_of};
 
     const HOUR: u64 = 3_600_000;
 
@@ -159,18 +159,9 @@ mod tests {
         })
         .unwrap();
         assert_eq!(start_time(recorded - 1, &db), recorded);
-        let batch = MemberBatch {
-            member: 1,
-            incarnation: 1,
-            sequence: 1,
-            at: changed,
-            events: vec![create_topic("orders")],
-        };
-        db.apply(&Proposal {
-            batches: vec![batch],
-            leader_events: Vec::new(),
-        })
-        .unwrap();
+        let mut batch = first_batch(1, vec![create_topic("orders")]);
+        batch.at = changed;
+        db.apply(&proposal_of(batch)).unwrap();
         for (wall_clock, expected) in [
             (changed + 1, changed + 1),
             (recorded, changed),

@@ -31,7 +31,8 @@ use crate::peer::identity::handshake::{
 use crate::peer::message::{ConnectionClass, Request, Response};
 use crate::peer::server::{ConnectionLimiter, RpcService, Server};
 use crate::peer::verifier::PeerVerifier;
-use crate::types::{LeaderId, LogId, PeerNode, ServerMetrics, StoredMembership};
+use crate::read::barrier::ReadIndexSource;
+use crate::types::{LeaderId, LogId, PeerNode, ServerMetrics, StoredMembership, Vote};
 use crate::write::resource_limits::ResourceLimits;
 
 /// No test takes this long, unless it is in an endless loop.
@@ -122,6 +123,21 @@ pub(crate) fn empty_registry() -> (Arc<RegistryState>, watch::Sender<AppliedPoin
     let (applied, applied_receiver) = watch::channel(AppliedPoint::default());
     let state = RegistryState::new(RegistrationDb::new(), applied_receiver);
     (Arc::new(state), applied)
+}
+
+/// The source of member 1 with this view and vote and an empty registry, and the sender that reports what it has applied.
+pub(crate) fn read_index_source(
+    view: ClusterView,
+    vote: Option<Vote>,
+) -> (ReadIndexSource, watch::Sender<AppliedPoint>) {
+    let (state, applied) = empty_registry();
+    let source = ReadIndexSource {
+        view,
+        read_state: Arc::default(),
+        state,
+    };
+    source.read_state.set_vote(vote);
+    (source, applied)
 }
 
 /// The applied point of this entry, written by the first leader.

@@ -5,7 +5,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::consensus::registry_state::AppliedPoint;
-use crate::tests::fixtures::{FakeMetrics, applied_point, empty_registry, run, settle};
+use crate::tests::fixtures::{FakeMetrics, applied_point, read_index_source, run, settle};
 
 /// Ends a round, with this read index or without one.
 type Outcome = oneshot::Sender<Option<u64>>;
@@ -23,7 +23,7 @@ impl FetchReadIndex for FakeReadIndexClient {
 /// A barrier, and the rounds that it makes.
 struct Fixture {
     barrier: Arc<Barrier>,
-    read_index_client: mpsc::UnboundedReceiver<Outcome>,
+    rounds: mpsc::UnboundedReceiver<Outcome>,
     metrics: FakeMetrics,
     applied: watch::Sender<AppliedPoint>,
     _tasks: Tasks,
@@ -43,21 +43,11 @@ impl Fixture {
     fn unverified() -> Fixture {
         let (sender, rounds) = mpsc::unbounded_channel();
         let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
-        let (state, applied) = empty_registry();
-        let mut tasks = Tasks::default();
-        let source = ReadIndexSource {
-            view: metrics.view(),
-            read_state: Arc::default(),
-            state,
-        };
+        let (source, applied) = read_index_source(metrics.view(), None);
+        let (client, mut tasks) = (FakeReadIndexClient(sender), Tasks::default());
         Fixture {
-            barrier: Barrier::start(
-                FakeReadIndexClient(sender),
-                source,
-                &mut tasks,
-                &Handle::current(),
-            ),
-            read_index_client: rounds,
+            barrier: Barrier::start(client, source, &mut tasks, &Handle::current()),
+            rounds,
             metrics,
             applied,
             _tasks: tasks,
@@ -72,12 +62,18 @@ impl Fixture {
     }
 
     async fn round(&mut self) -> Outcome {
-        self.read_index_client.recv().await.unwrap()
+        self.rounds.recv().await.unwrap()
+    }
+
+    /// Ends the next round with this read index, and expects the caller to succeed.
+    async fn confirm(&mut self, caller: Caller, index: u64) {
+        self.round().await.send(Some(index)).unwrap();
+        caller.await.unwrap().unwrap();
     }
 
     /// Whether no further round is in progress.
     fn is_idle(&mut self) -> bool {
-        self.read_index_client.try_recv().is_err()
+        self.rounds.try_recv().is_err()
     }
 
     /// Makes all rounds fail for this long. Returns their number.
@@ -94,17 +90,13 @@ impl Fixture {
     }
 }
 
-fn is_ok(caller: &Result<()>) -> bool {
-    caller.is_ok()
-}
-
 #[test]
 fn a_request_never_joins_a_round_in_progress() {
     run(async {
         let mut fixture = Fixture::new();
         let first = fixture.start_read(READ_TIMEOUT).await;
         let round = fixture.round().await;
-        let should_hedge = [
+        let later = [
             fixture.start_read(READ_TIMEOUT).await,
             fixture.start_read(READ_TIMEOUT).await,
         ];
@@ -113,9 +105,9 @@ fn a_request_never_joins_a_round_in_progress() {
         first.await.unwrap().unwrap();
         let round = fixture.round().await;
         settle().await;
-        assert!(should_hedge.iter().all(|caller| !caller.is_finished()));
+        assert!(later.iter().all(|caller| !caller.is_finished()));
         round.send(Some(0)).unwrap();
-        for caller in should_hedge {
+        for caller in later {
             caller.await.unwrap().unwrap();
         }
         settle().await;
@@ -138,7 +130,7 @@ fn a_bounded_number_of_long_rounds_overlap_and_confirm_only_earlier_requests() {
         let (mut callers, mut rounds) = (Vec::new(), Vec::new());
         for _ in 0..=MAX_ROUNDS {
             callers.push(fixture.start_read(READ_TIMEOUT).await);
-            rounds.extend(fixture.read_index_client.try_recv());
+            rounds.extend(fixture.rounds.try_recv());
             tokio::time::sleep(round_trip / 2).await;
         }
         assert_eq!(rounds.len(), MAX_ROUNDS as usize);
@@ -176,8 +168,7 @@ fn a_lease_replaces_rounds_until_it_ends() {
             read_state.leases().set_last_index(last);
             tokio::time::advance(after).await;
             let caller = fixture.start_read(READ_TIMEOUT).await;
-            fixture.round().await.send(Some(7)).unwrap();
-            caller.await.unwrap().unwrap();
+            fixture.confirm(caller, 7).await;
         }
         assert_eq!(fixture.barrier.leased_reads(), 2);
     });
@@ -201,8 +192,7 @@ fn a_read_waits_until_the_registry_is_verified() {
         tokio::time::sleep(READ_TIMEOUT / 2).await;
         assert!(fixture.is_idle() && !caller.is_finished());
         fixture.barrier.record_verified();
-        fixture.round().await.send(Some(0)).unwrap();
-        caller.await.unwrap().unwrap();
+        fixture.confirm(caller, 0).await;
     });
 }
 
@@ -254,8 +244,7 @@ fn the_first_failed_round_is_repeated_soon() {
         let caller = fixture.start_read(READ_TIMEOUT).await;
         fixture.round().await.send(None).unwrap();
         let failed = Instant::now();
-        fixture.round().await.send(Some(0)).unwrap();
-        assert!(is_ok(&caller.await.unwrap()));
+        fixture.confirm(caller, 0).await;
         assert_eq!(failed.elapsed(), MIN_RETRY_BACKOFF);
     });
 }
@@ -269,8 +258,7 @@ fn a_new_leader_is_tried_at_once() {
         settle().await;
         let failed = Instant::now();
         fixture.metrics.set_leader(Some(3));
-        fixture.round().await.send(Some(0)).unwrap();
-        assert!(is_ok(&caller.await.unwrap()));
+        fixture.confirm(caller, 0).await;
         assert_eq!(failed.elapsed(), Duration::ZERO);
     });
 }
@@ -306,8 +294,7 @@ fn after_a_start_without_a_leader_requests_are_refused_until_a_probe_succeeds() 
         fixture.round().await.send(Some(0)).unwrap();
         settle().await;
         let caller = fixture.start_read(READ_TIMEOUT).await;
-        fixture.round().await.send(Some(0)).unwrap();
-        assert!(is_ok(&caller.await.unwrap()));
+        fixture.confirm(caller, 0).await;
     });
 }
 
@@ -325,8 +312,7 @@ fn probing_continues_until_a_round_succeeds() {
         assert!(fixture.is_idle(), "probing must stop");
         let caller = fixture.start_read(READ_TIMEOUT).await;
         assert!(!caller.is_finished(), "it must wait, not fail at once");
-        fixture.round().await.send(Some(0)).unwrap();
-        caller.await.unwrap().unwrap();
+        fixture.confirm(caller, 0).await;
     });
 }
 
@@ -336,8 +322,8 @@ fn abandoned_calls_cause_no_round() {
         let mut fixture = Fixture::new();
         let first = fixture.start_read(READ_TIMEOUT).await;
         let round = fixture.round().await;
-        let should_hedge = fixture.start_read(Duration::from_millis(1)).await;
-        assert!(should_hedge.await.unwrap().is_err());
+        let later = fixture.start_read(Duration::from_millis(1)).await;
+        assert!(later.await.unwrap().is_err());
         round.send(Some(0)).unwrap();
         first.await.unwrap().unwrap();
         settle().await;

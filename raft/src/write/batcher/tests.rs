@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use super::*;
 use crate::error::Error;
 use crate::owner::SessionOwner;
-use crate::read::barrier::{FetchReadIndex, ReadIndexSource};
+use crate::read::barrier::FetchReadIndex;
 use crate::tests::fixtures::{
-    FakeMetrics, create_topic, empty_registry, resource_limits, run, settle,
+    FakeMetrics, create_topic, read_index_source, resource_limits, run, settle,
 };
 use crate::write::resource_limits::SpaceLevel;
 
@@ -96,18 +96,13 @@ impl Fixture {
     fn new(space_level: SpaceLevel) -> Fixture {
         let (sender, submitted) = mpsc::unbounded_channel();
         let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
-        let (state, _) = empty_registry();
+        let (source, _) = read_index_source(metrics.view(), None);
+        let state = source.state.clone();
         let owner = Arc::new(Mutex::new(FakeOwner::default()));
         let incarnation = watch::Sender::new(1);
         let fatal_sender = watch::Sender::new(None);
         let mut tasks = Tasks::default();
-        let (view, runtime) = (metrics.view(), Handle::current());
-        let source = ReadIndexSource {
-            view,
-            read_state: Arc::default(),
-            state: state.clone(),
-        };
-        let barrier = Barrier::start(AlwaysConfirmed, source, &mut tasks, &runtime);
+        let barrier = Barrier::start(AlwaysConfirmed, source, &mut tasks, &Handle::current());
         barrier.record_verified();
         let deps = BatcherDeps {
             member: 1,

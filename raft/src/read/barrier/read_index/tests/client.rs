@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::peer::message::{ReadIndexResponse, Request, Response};
 use crate::read::barrier::read_index::*;
-use crate::tests::fixtures::{FakeMetrics, applied_point, empty_registry, fake_peers, run};
+use crate::tests::fixtures::{FakeMetrics, applied_point, fake_peers, read_index_source, run};
 use crate::types::Vote;
 
 const LEADER: LeaderId = LeaderId {
@@ -15,6 +15,10 @@ const LEADER: LeaderId = LeaderId {
 /// For each follower, the delay and the value of its response; `None` if it hangs.
 type Script = BTreeMap<MemberId, Option<(Duration, bool)>>;
 
+fn client(source: ReadIndexSource, peers: PeerClient) -> ReadIndexClient {
+    ReadIndexClient::new(source, Arc::new(ClusterClock::starting_at(0)), peers)
+}
+
 /// The rounds of member 1, which leads these voters.
 struct Fixture {
     client: ReadIndexClient,
@@ -24,11 +28,9 @@ struct Fixture {
 
 impl Fixture {
     fn new(voters: &[MemberId]) -> Fixture {
-        let (script, first_targets) = (
-            Arc::<Mutex<Script>>::default(),
-            Arc::<Mutex<Vec<_>>>::default(),
-        );
-        let (responses, recorded) = (script.clone(), first_targets.clone());
+        let script = Arc::<Mutex<Script>>::default();
+        let requested = Arc::<Mutex<Vec<_>>>::default();
+        let (responses, recorded) = (script.clone(), requested.clone());
         let peers = fake_peers(move |id, request| {
             assert!(matches!(
                 request,
@@ -44,20 +46,13 @@ impl Fixture {
                 Response::ConfirmLeader(follows)
             }
         });
-        let (state, progress) = empty_registry();
+        let view = FakeMetrics::new(&[voters], Some(1)).view();
+        let (source, progress) = read_index_source(view, Some(Vote::new_committed(1, 1)));
         progress.send_replace(applied_point(5));
-        let read_state = ReadState::default();
-        read_state.set_vote(Some(Vote::new_committed(1, 1)));
-        let source = ReadIndexSource {
-            view: FakeMetrics::new(&[voters], Some(1)).view(),
-            read_state: Arc::new(read_state),
-            state,
-        };
-        let clock = Arc::new(ClusterClock::starting_at(0));
         Fixture {
-            client: ReadIndexClient::new(source, clock, peers),
+            client: client(source, peers),
             script,
-            requested: first_targets,
+            requested,
         }
     }
 
@@ -76,12 +71,23 @@ impl Fixture {
 }
 
 #[test]
-fn one_follower_of_two_is_enough() {
+fn the_second_follower_is_asked_only_if_the_first_refuses_or_is_late() {
     run(async {
-        let fixture = Fixture::new(&[1, 2, 3]);
-        fixture.set_response(2, 1, true);
-        let (index, first_targets, _) = fixture.run_round().await;
-        assert_eq!((index, first_targets), (Some(5), vec![2]));
+        let at_once = 0..HEDGE_DELAY.as_millis();
+        for (responses, expected, duration) in [
+            (vec![(2, 1, true)], vec![2], at_once.clone()),
+            (vec![(2, 0, false), (3, 0, true)], vec![2, 3], at_once),
+            // A late response of the first follower counts.
+            (vec![(2, 50, true)], vec![2, 3], 50..60),
+        ] {
+            let fixture = Fixture::new(&[1, 2, 3]);
+            for &(id, after_ms, follows) in &responses {
+                fixture.set_response(id, after_ms, follows);
+            }
+            let (index, asked, took) = fixture.run_round().await;
+            assert_eq!((index, asked), (Some(5), expected), "{responses:?}");
+            assert!(duration.contains(&took), "{responses:?}: {took} ms");
+        }
     });
 }
 
@@ -90,37 +96,14 @@ fn the_request_is_hedged_when_the_first_follower_is_slow() {
     run(async {
         let fixture = Fixture::new(&[1, 2, 3]);
         fixture.set_response(3, 1, true);
-        let (index, first_targets, took) = fixture.run_round().await;
-        assert_eq!((index, first_targets), (Some(5), vec![2, 3]));
+        let (index, asked, took) = fixture.run_round().await;
+        assert_eq!((index, asked), (Some(5), vec![2, 3]));
         let hedge_timer = HEDGE_DELAY.as_millis();
         assert!((hedge_timer..hedge_timer + 5).contains(&took), "{took} ms");
         // The next round begins with the member that responded.
-        let (index, first_targets, took) = fixture.run_round().await;
-        assert_eq!((index, first_targets), (Some(5), vec![3]));
+        let (index, asked, took) = fixture.run_round().await;
+        assert_eq!((index, asked), (Some(5), vec![3]));
         assert!(took < hedge_timer, "{took} ms");
-    });
-}
-
-#[test]
-fn the_request_is_hedged_after_a_refusal() {
-    run(async {
-        let fixture = Fixture::new(&[1, 2, 3]);
-        fixture.set_response(2, 0, false);
-        fixture.set_response(3, 0, true);
-        let (index, first_targets, took) = fixture.run_round().await;
-        assert_eq!((index, first_targets), (Some(5), vec![2, 3]));
-        assert!(took < HEDGE_DELAY.as_millis(), "{took} ms");
-    });
-}
-
-#[test]
-fn a_late_response_of_the_first_follower_counts() {
-    run(async {
-        let fixture = Fixture::new(&[1, 2, 3]);
-        fixture.set_response(2, 50, true);
-        let (index, first_targets, took) = fixture.run_round().await;
-        assert_eq!((index, first_targets), (Some(5), vec![2, 3]));
-        assert!((50..60).contains(&took), "{took} ms");
     });
 }
 
@@ -131,10 +114,10 @@ fn without_a_majority_there_is_no_index() {
         fixture.set_response(2, 0, true);
         fixture.set_response(3, 0, false);
         fixture.set_response(4, 0, false);
-        let (index, mut first_targets, took) = fixture.run_round().await;
+        let (index, mut asked, took) = fixture.run_round().await;
         // Requests that are sent together arrive in any order.
-        first_targets.sort_unstable();
-        assert_eq!((index, first_targets), (None, vec![2, 3, 4, 5]));
+        asked.sort_unstable();
+        assert_eq!((index, asked), (None, vec![2, 3, 4, 5]));
         let deadline = fixture.client.response_timeout().as_millis();
         assert!((deadline..deadline + 5).contains(&took), "{took} ms");
         fixture.set_response(5, 0, false);
@@ -171,9 +154,9 @@ fn a_minimal_quorum_of_the_last_responders_is_asked_first() {
         let (me, last_responders) = (BTreeSet::from([1]), BTreeSet::from_iter(last_responders));
         let is_majority = |members: &BTreeSet<MemberId>| members.len() as u64 > voters / 2;
         let first = order_by_responsiveness(&mut others, &last_responders, &me, is_majority);
-        let first_targets: Vec<MemberId> = others[..first].iter().map(|(id, ())| *id).collect();
+        let asked: Vec<MemberId> = others[..first].iter().map(|(id, ())| *id).collect();
         assert_eq!(
-            first_targets, expected,
+            asked, expected,
             "of {voters} voters, after {last_responders:?}"
         );
     }
@@ -194,15 +177,9 @@ fn a_member_with_entries_of_another_history_gets_no_index() {
     run(async {
         let point = ReadIndexResponse { index: 7, time: 1 };
         let peers = fake_peers(move |_, _| std::future::ready(Response::ReadIndex(Some(point))));
-        let (state, progress) = empty_registry();
-        let read_state = ReadState::default();
-        read_state.set_vote(Some(Vote::new_committed(2, 2)));
-        let source = ReadIndexSource {
-            view: FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view(),
-            read_state: Arc::new(read_state),
-            state,
-        };
-        let round = ReadIndexClient::new(source, Arc::new(ClusterClock::starting_at(0)), peers);
+        let view = FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view();
+        let (source, progress) = read_index_source(view, Some(Vote::new_committed(2, 2)));
+        let round = client(source, peers);
         // All of these are entries of the first leader.
         for (index, expected) in [(6, Some(7)), (7, None), (9, None)] {
             progress.send_replace(applied_point(index));
@@ -215,34 +192,20 @@ fn a_member_with_entries_of_another_history_gets_no_index() {
 #[test]
 fn a_member_that_has_started_asks_the_leader_it_voted_for() {
     run(async {
-        let candidate = LeaderId {
-            term: 1,
-            node_id: 2,
-        };
-        let peers = fake_peers(move |id, request| {
-            let first_targets = matches!(request, Request::ReadIndex(ReadIndexRequest { leader }) if leader == candidate);
-            assert!(first_targets && id == 2, "{id} was asked {request:?}");
-            std::future::ready(Response::ReadIndex(Some(ReadIndexResponse {
-                index: 7,
-                time: 1,
-            })))
+        let peers = fake_peers(|id, request| {
+            let Request::ReadIndex(ReadIndexRequest { leader }) = request else {
+                panic!("{id} was asked {request:?}");
+            };
+            assert_eq!((id, leader), (2, LeaderId::new(1, 2)));
+            let response = ReadIndexResponse { index: 7, time: 1 };
+            std::future::ready(Response::ReadIndex(Some(response)))
         });
         let round = |vote| {
-            let (state, _) = empty_registry();
-            let read_state = ReadState::default();
-            read_state.set_vote(vote);
-            let source = ReadIndexSource {
-                view: FakeMetrics::new(&[&[1, 2, 3]], None).view(),
-                read_state: Arc::new(read_state),
-                state,
-            };
-            let clock = Arc::new(ClusterClock::starting_at(0));
-            ReadIndexClient::new(source, clock, peers.clone())
+            let view = FakeMetrics::new(&[&[1, 2, 3]], None).view();
+            client(read_index_source(view, vote).0, peers.clone())
         };
-        assert_eq!(
-            round(Some(Vote::new(1, 2))).fetch_read_index().await,
-            Some(7)
-        );
+        let index = round(Some(Vote::new(1, 2))).fetch_read_index().await;
+        assert_eq!(index, Some(7));
         // A member never confirms its own leadership from a stored vote, since the leadership ended with its last
         // process.
         assert_eq!(round(Some(Vote::new(1, 1))).fetch_read_index().await, None);

@@ -1,7 +1,7 @@
 //! Tests the read index of member 1, given its vote, log and view.
 
 use crate::read::barrier::read_index::*;
-use crate::tests::fixtures::{FakeMetrics, applied_point, empty_registry};
+use crate::tests::fixtures::{FakeMetrics, applied_point, read_index_source};
 use crate::types::Vote;
 
 const FIRST: LeaderId = LeaderId {
@@ -9,112 +9,48 @@ const FIRST: LeaderId = LeaderId {
     node_id: 1,
 };
 
-/// The state that member 1 bases a read index on.
-struct SourceInputs {
-    vote: Option<Vote>,
-    /// The last applied entry, which belongs to the first leader.
-    applied: u64,
-    committed: u64,
+/// The source of a member that has applied the first leader's entries up to this index.
+fn source(vote: Option<Vote>, applied: u64, committed: u64) -> ReadIndexSource {
+    let view = FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view();
+    let (source, progress) = read_index_source(view, vote);
+    if applied > 0 {
+        progress.send_replace(applied_point(applied));
+    }
+    source.read_state.raise_commit_index(committed);
+    source
 }
 
-impl SourceInputs {
-    fn source(&self) -> ReadIndexSource {
-        let (state, progress) = empty_registry();
-        if self.applied > 0 {
-            progress.send_replace(applied_point(self.applied));
-        }
-        let read_state = ReadState::default();
-        read_state.set_vote(self.vote);
-        read_state.raise_commit_index(self.committed);
-        ReadIndexSource {
-            view: FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view(),
-            read_state: Arc::new(read_state),
-            state,
-        }
-    }
-}
-
-fn leading() -> SourceInputs {
-    SourceInputs {
-        vote: Some(Vote::new_committed(1, 1)),
-        applied: 5,
-        committed: 5,
-    }
+fn leading(term: u64) -> Option<Vote> {
+    Some(Vote::new_committed(term, 1))
 }
 
 #[test]
 fn a_leader_provides_its_committed_index() {
-    assert_eq!(leading().source().read_index(FIRST), Some(5));
-    let ahead = SourceInputs {
-        committed: 9,
-        ..leading()
-    };
+    assert_eq!(source(leading(1), 5, 5).read_index(FIRST), Some(5));
     // A session may already have got its response because of an entry that is still being applied.
-    assert_eq!(ahead.source().read_index(FIRST), Some(9));
-    let unknown = SourceInputs {
-        committed: 0,
-        ..leading()
-    };
-    assert_eq!(unknown.source().read_index(FIRST), Some(5));
+    assert_eq!(source(leading(1), 5, 9).read_index(FIRST), Some(9));
+    assert_eq!(source(leading(1), 5, 0).read_index(FIRST), Some(5));
 }
 
 #[test]
 fn no_other_member_provides_an_index() {
-    let second = LeaderId {
-        term: 2,
-        node_id: 1,
-    };
-    for (what, read_state, leader) in [
-        (
-            "a vote that is being replaced",
-            SourceInputs {
-                vote: None,
-                ..leading()
-            },
-            FIRST,
-        ),
-        (
-            "a candidate",
-            SourceInputs {
-                vote: Some(Vote::new(1, 1)),
-                ..leading()
-            },
-            FIRST,
-        ),
-        (
-            "a vote for another member",
-            SourceInputs {
-                vote: Some(Vote::new(2, 3)),
-                ..leading()
-            },
-            FIRST,
-        ),
-        (
-            "a leader that has applied no entry of its own",
-            SourceInputs {
-                vote: Some(Vote::new_committed(2, 1)),
-                ..leading()
-            },
-            second,
-        ),
-        (
-            "nothing is applied",
-            SourceInputs {
-                applied: 0,
-                ..leading()
-            },
-            FIRST,
-        ),
-        ("it led in an earlier term", leading(), second),
+    let second = LeaderId::new(2, 1);
+    for (what, vote, applied, leader) in [
+        ("a vote that is being replaced", None, 5, FIRST),
+        ("a candidate", Some(Vote::new(1, 1)), 5, FIRST),
+        ("a vote for another member", Some(Vote::new(2, 3)), 5, FIRST),
+        ("no entry of its own is applied", leading(2), 5, second),
+        ("nothing is applied", leading(1), 0, FIRST),
+        ("it led in an earlier term", leading(1), 5, second),
     ] {
-        assert_eq!(read_state.source().read_index(leader), None, "{what}");
+        assert_eq!(source(vote, applied, 5).read_index(leader), None, "{what}");
     }
 }
 
 #[test]
 fn a_member_follows_the_leader_it_last_voted_for() {
     let follows = |vote| {
-        let source = SourceInputs { vote, ..leading() }.source();
+        let source = source(vote, 5, 5);
         let voted_for = source.voted_for().map(|leader| leader.node_id);
         (
             source.has_voted_for(FIRST),
@@ -122,8 +58,7 @@ fn a_member_follows_the_leader_it_last_voted_for() {
             source.committed_leader(),
         )
     };
-    let established = Some(Vote::new_committed(1, 1));
-    assert_eq!(follows(established), (true, Some(1), Some(FIRST)));
+    assert_eq!(follows(leading(1)), (true, Some(1), Some(FIRST)));
     assert_eq!(follows(Some(Vote::new(1, 1))), (true, Some(1), None));
     assert_eq!(follows(Some(Vote::new(2, 3))), (false, Some(3), None));
     assert_eq!(follows(None), (false, None, None));
@@ -131,7 +66,7 @@ fn a_member_follows_the_leader_it_last_voted_for() {
 
 #[test]
 fn no_set_of_members_is_a_quorum_while_a_newer_membership_is_unknown() {
-    let source = leading().source();
+    let source = source(leading(1), 5, 5);
     let both = BTreeSet::from([1, 2]);
     assert!(source.is_quorum(&both) && !source.is_quorum(&BTreeSet::from([2])));
     source.read_state.record_membership_entry(7);
