@@ -168,35 +168,21 @@ mod tests {
     #[test]
     fn writes_count_as_slow_only_after_a_sustained_period() {
         let never = u64::MAX;
-        for (batches, at, expected, what) in [
-            (&[][..], 9_000, false, "nothing was written"),
-            (&[(0, 10), (5_000, 5_400)], 5_400, false, "fast"),
-            (&[(0, 900)], 1_000, false, "an election"),
-            (&[(0, never)], 1_900, false, "waits, but not for long"),
-            (&[(0, never)], 2_100, true, "waits"),
-            (
-                &[(0, 600), (600, 1_200), (1_200, 2_100)],
-                2_200,
-                true,
-                "all are slow",
-            ),
-            (
-                &[(0, 600), (600, 620), (700, 2_100)],
-                2_200,
-                true,
-                "one is fast by chance",
-            ),
-            (&[(0, 600), (9_000, 9_900)], 9_900, false, "two elections"),
-            (
-                &[(0, 3_000), (3_000, 3_010)],
-                7_900,
-                true,
-                "not calm for long enough",
-            ),
-            (&[(0, 3_000), (3_000, 3_010)], 8_100, false, "calm again"),
-        ] {
-            assert_eq!(slow_at(batches, at), expected, "{what}");
-        }
+        // An election, and two of them.
+        assert!(!slow_at(&[(0, 900)], 1_000));
+        assert!(!slow_at(&[(0, 600), (9_000, 9_900)], 9_900));
+        // No writes, and fast ones.
+        assert!(!slow_at(&[], 9_000));
+        assert!(!slow_at(&[(0, 10), (5_000, 5_400)], 5_400));
+        // A batch waits.
+        assert!(!slow_at(&[(0, never)], 1_900));
+        assert!(slow_at(&[(0, never)], 2_100));
+        // All are slow, or one is fast by chance.
+        assert!(slow_at(&[(0, 600), (600, 1_200), (1_200, 2_100)], 2_200));
+        assert!(slow_at(&[(0, 600), (600, 620), (700, 2_100)], 2_200));
+        // Writes recover after a calm period.
+        assert!(slow_at(&[(0, 3_000), (3_000, 3_010)], 7_900));
+        assert!(!slow_at(&[(0, 3_000), (3_000, 3_010)], 8_100));
     }
 
     #[test]

@@ -452,8 +452,6 @@ impl ProposalStats {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use raftlookupd_storage::event::Refusal;
     use tokio::sync::mpsc;
 
@@ -520,28 +518,29 @@ mod tests {
             self.leads.store(leads, Ordering::Release);
         }
 
-        /// Submits a member's batch. The response appears in the returned slot.
-        async fn submit(&mut self, member: MemberId, sequence: u64) -> ResponseSlot<BatchResult> {
-            let (slot, proposer) = (ResponseSlot::default(), self.proposer.clone());
+        /// Starts a call. The response appears in the returned slot.
+        async fn start<T: Send + Sync + 'static>(
+            &mut self,
+            call: impl Future<Output = RpcResult<T>> + Send + 'static,
+        ) -> ResponseSlot<T> {
+            let slot = ResponseSlot::default();
             let response = slot.clone();
-            self.tasks.spawn(async move {
-                response.set(
-                    proposer
-                        .submit(batch(member, sequence), Duration::ZERO)
-                        .await,
-                );
-            });
+            self.tasks
+                .spawn(async move { drop(response.set(call.await)) });
             settle().await;
             slot
         }
 
+        async fn submit(&mut self, member: MemberId, sequence: u64) -> ResponseSlot<BatchResult> {
+            let (proposer, batch) = (self.proposer.clone(), batch(member, sequence));
+            let call = async move { proposer.submit(batch, Duration::ZERO).await };
+            self.start(call).await
+        }
+
         async fn submit_leader_events(&mut self, topic: &str) -> ResponseSlot<()> {
-            let (slot, proposer) = (ResponseSlot::default(), self.proposer.clone());
-            let (response, events) = (slot.clone(), vec![create_topic(topic)]);
-            self.tasks
-                .spawn(async move { response.set(proposer.submit_leader_events(events).await) });
-            settle().await;
-            slot
+            let (proposer, events) = (self.proposer.clone(), vec![create_topic(topic)]);
+            let call = async move { proposer.submit_leader_events(events).await };
+            self.start(call).await
         }
 
         /// The next proposed entry.
@@ -555,29 +554,7 @@ mod tests {
     }
 
     /// The response to a caller, once there is one.
-    struct ResponseSlot<T>(Arc<Mutex<Option<RpcResult<T>>>>);
-
-    impl<T> Default for ResponseSlot<T> {
-        fn default() -> Self {
-            ResponseSlot(Arc::default())
-        }
-    }
-
-    impl<T> Clone for ResponseSlot<T> {
-        fn clone(&self) -> Self {
-            ResponseSlot(self.0.clone())
-        }
-    }
-
-    impl<T: Clone> ResponseSlot<T> {
-        fn set(&self, response: RpcResult<T>) {
-            *self.0.lock() = Some(response);
-        }
-
-        fn get(&self) -> Option<RpcResult<T>> {
-            self.0.lock().clone()
-        }
-    }
+    type ResponseSlot<T> = Arc<OnceLock<RpcResult<T>>>;
 
     fn batch(member: MemberId, sequence: u64) -> MemberBatch {
         MemberBatch {
@@ -598,11 +575,8 @@ mod tests {
 
     /// The members and sequence numbers of an entry's batches.
     fn batches(entry: &Proposal) -> Vec<(MemberId, u64)> {
-        entry
-            .batches
-            .iter()
-            .map(|batch| (batch.member, batch.sequence))
-            .collect()
+        let number = |batch: &MemberBatch| (batch.member, batch.sequence);
+        entry.batches.iter().map(number).collect()
     }
 
     #[test]
@@ -614,11 +588,8 @@ mod tests {
             };
             let mut older = crate::tests::fixtures::local_identity(2).identity();
             older.feature_level -= 1;
-            feature_levels
-                .verifier
-                .record_verified(2, &older, "")
-                .await
-                .unwrap();
+            let verifier = &feature_levels.verifier;
+            verifier.record_verified(2, &older, "").await.unwrap();
             let mut fixture = Fixture::at(feature_levels);
             let declared = Event::Declare {
                 set: "s".into(),
@@ -653,18 +624,15 @@ mod tests {
             assert!(fixture.is_idle(), "one entry at a time");
             outcome.send(Some(vec![applied(&[])])).unwrap();
             let (entry, outcome) = fixture.entry().await;
-            assert_eq!(first.get(), Some(Ok(applied(&[]))));
+            assert_eq!(first.get(), Some(&Ok(applied(&[]))));
             assert_eq!(batches(&entry), [(2, 4), (3, 1)]);
             assert_eq!(entry.leader_events, [create_topic("a"), create_topic("b")]);
             let results = vec![applied(&[2]), BatchResult::Superseded];
             outcome.send(Some(results)).unwrap();
             settle().await;
-            assert_eq!(others[0].get(), Some(Ok(BatchResult::Superseded)));
-            assert_eq!(others[1].get(), Some(Ok(applied(&[2]))));
-            assert_eq!(
-                own.map(|leader_events| leader_events.get()),
-                [Some(Ok(())), Some(Ok(()))]
-            );
+            assert_eq!(others[0].get(), Some(&Ok(BatchResult::Superseded)));
+            assert_eq!(others[1].get(), Some(&Ok(applied(&[2]))));
+            assert!(own.iter().all(|slot| slot.get() == Some(&Ok(()))));
         });
     }
 
@@ -672,20 +640,18 @@ mod tests {
     fn no_caller_gets_a_response_before_the_entry_is_committed() {
         run(async {
             let mut fixture = Fixture::new();
-            let (batch, own) = (
-                fixture.submit(1, 1).await,
-                fixture.submit_leader_events("a").await,
-            );
+            let batch = fixture.submit(1, 1).await;
+            let own = fixture.submit_leader_events("a").await;
             let (_, first) = fixture.entry().await;
             tokio::time::sleep(COMMIT_TIMEOUT - Duration::from_millis(1)).await;
             assert_eq!((batch.get(), own.get()), (None, None));
             first.send(Some(vec![applied(&[])])).unwrap();
             let (_, second) = fixture.entry().await;
             settle().await;
-            assert_eq!((batch.get(), own.get()), (Some(Ok(applied(&[]))), None));
+            assert_eq!((batch.get(), own.get()), (Some(&Ok(applied(&[]))), None));
             second.send(Some(Vec::new())).unwrap();
             settle().await;
-            assert_eq!(own.get(), Some(Ok(())));
+            assert_eq!(own.get(), Some(&Ok(())));
         });
     }
 
@@ -697,13 +663,13 @@ mod tests {
             let (_, outcome) = fixture.entry().await;
             let given_up = fixture.submit(2, 5).await;
             let repeated = fixture.submit(2, 5).await;
-            assert_eq!(given_up.get(), Some(Err(RemoteError::NotLeader)));
+            assert_eq!(given_up.get(), Some(&Err(RemoteError::NotLeader)));
             outcome.send(Some(vec![applied(&[])])).unwrap();
             let (entry, outcome) = fixture.entry().await;
             assert_eq!(batches(&entry), [(2, 5)]);
             outcome.send(Some(vec![applied(&[])])).unwrap();
             settle().await;
-            assert_eq!(repeated.get(), Some(Ok(applied(&[]))));
+            assert_eq!(repeated.get(), Some(&Ok(applied(&[]))));
         });
     }
 
@@ -719,12 +685,12 @@ mod tests {
             outcome.send(None).unwrap();
             settle().await;
             for slot in proposed.iter().chain(&waiting) {
-                assert_eq!(slot.get(), Some(Err(RemoteError::NotLeader)));
+                assert_eq!(slot.get(), Some(&Err(RemoteError::NotLeader)));
             }
-            assert_eq!(own.get(), Some(Err(RemoteError::NotLeader)));
+            assert_eq!(own.get(), Some(&Err(RemoteError::NotLeader)));
             // A proposal would stay in the log, and each retry would add another one.
             let repeated = fixture.submit(1, 1).await;
-            assert_eq!(repeated.get(), Some(Err(RemoteError::NotLeader)));
+            assert_eq!(repeated.get(), Some(&Err(RemoteError::NotLeader)));
             assert!(fixture.is_idle());
             fixture.set_leader(true);
             fixture.submit(1, 1).await;
@@ -748,17 +714,13 @@ mod tests {
     fn an_entry_without_an_outcome_is_abandoned() {
         run(async {
             let mut fixture = Fixture::new();
-            let (batch, own) = (
-                fixture.submit(1, 1).await,
-                fixture.submit_leader_events("a").await,
-            );
+            let batch = fixture.submit(1, 1).await;
+            let own = fixture.submit_leader_events("a").await;
             drop(fixture.entry().await);
             drop(fixture.entry().await);
             fixture.set_leader(false);
             tokio::time::sleep(COMMIT_TIMEOUT * 2).await;
-            let unknown =
-                BTreeSet::from([batch.get().unwrap().is_err(), own.get().unwrap().is_err()]);
-            assert_eq!(unknown, BTreeSet::from([true]));
+            assert!(batch.get().unwrap().is_err() && own.get().unwrap().is_err());
             fixture.submit(2, 1).await;
             assert!(fixture.is_idle(), "it may no longer lead");
         });
@@ -771,7 +733,7 @@ mod tests {
             fixture.proposer.pause_and_drain().await;
             let remote_error = [fixture.submit(1, 1).await, fixture.submit(2, 1).await];
             for slot in remote_error {
-                assert_eq!(slot.get(), Some(Err(RemoteError::NotLeader)));
+                assert_eq!(slot.get(), Some(&Err(RemoteError::NotLeader)));
             }
             assert!(fixture.is_idle());
             fixture.proposer.resume();
@@ -794,7 +756,7 @@ mod tests {
             outcome.send(Some(vec![applied(&[])])).unwrap();
             is_paused.await.unwrap();
             settle().await;
-            assert_eq!(waiting.get(), Some(Err(RemoteError::NotLeader)));
+            assert_eq!(waiting.get(), Some(&Err(RemoteError::NotLeader)));
             assert!(fixture.is_idle());
         });
     }

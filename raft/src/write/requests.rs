@@ -280,11 +280,11 @@ fn has_waiting_client(event: &Event) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use raftlookupd_storage::event::{BatchResult, Proposal};
+    use raftlookupd_storage::event::BatchResult;
     use raftlookupd_storage::registry::db::RegistrationDb;
 
     use super::*;
-    use crate::tests::fixtures::create_topic;
+    use crate::tests::fixtures::{create_topic, first_batch, proposal_of};
 
     #[test]
     fn a_request_withdrawn_in_time_leaves_nothing_behind() {
@@ -324,24 +324,33 @@ mod tests {
         ));
     }
 
-    #[test]
-    fn clients_are_named_before_their_requests() {
-        let client = || Requester {
+    fn client() -> Requester {
+        Requester {
             address: "10.0.0.1:5000".into(),
             token: None,
+        }
+    }
+
+    fn requested_by() -> Event {
+        Event::RequestedBy { client: client() }
+    }
+
+    /// The refusals of a batch with these events in an empty registry, and the topics afterwards.
+    fn apply(events: Vec<Event>) -> (Vec<(u32, Refusal)>, Vec<String>) {
+        let (mut db, proposal) = (RegistrationDb::new(), proposal_of(first_batch(1, events)));
+        let results = db.apply(&proposal).unwrap().results;
+        let [BatchResult::Applied { refused }] = &results[..] else {
+            panic!("{results:?}");
         };
-        let named = Event::RequestedBy { client: client() };
+        (refused.clone(), db.topics().map(String::from).collect())
+    }
+
+    #[test]
+    fn clients_are_named_before_their_requests() {
+        let [a, b] = ["a", "b"].map(create_topic);
         for (with_clients, expected, positions) in [
-            (
-                true,
-                vec![create_topic("a"), named.clone(), create_topic("b")],
-                vec![0, 2],
-            ),
-            (
-                false,
-                vec![create_topic("a"), create_topic("b")],
-                vec![0, 1],
-            ),
+            (true, vec![a.clone(), requested_by(), b.clone()], [0, 2]),
+            (false, vec![a, b], [0, 1]),
         ] {
             let requests = RequestQueue::default();
             let _first = requests.push(create_topic("a"), None).unwrap();
@@ -353,65 +362,13 @@ mod tests {
         }
     }
 
-    fn requested_by() -> Event {
-        let client = Requester {
-            address: "10.0.0.1:5000".into(),
-            token: None,
-        };
-        Event::RequestedBy { client }
-    }
-
-    fn batch(events: Vec<Event>) -> MemberBatch {
-        MemberBatch {
-            member: 1,
-            incarnation: 1,
-            sequence: 1,
-            at: 1_000,
-            events,
-        }
-    }
-
     #[test]
     fn a_request_is_withdrawn_with_its_client() {
-        let all = || {
-            vec![
-                create_topic("a"),
-                requested_by(),
-                create_topic("b"),
-                create_topic("c"),
-            ]
-        };
-        for (position, expected) in [
-            (
-                0,
-                vec![
-                    WITHDRAWN_EVENT,
-                    requested_by(),
-                    create_topic("b"),
-                    create_topic("c"),
-                ],
-            ),
-            (
-                2,
-                vec![
-                    create_topic("a"),
-                    WITHDRAWN_EVENT,
-                    WITHDRAWN_EVENT,
-                    create_topic("c"),
-                ],
-            ),
-            (
-                3,
-                vec![
-                    create_topic("a"),
-                    requested_by(),
-                    create_topic("b"),
-                    WITHDRAWN_EVENT,
-                ],
-            ),
-            (4, all()),
-        ] {
-            let mut events = all();
+        let [a, b, c] = ["a", "b", "c"].map(create_topic);
+        let all = [a, requested_by(), b, c];
+        for (position, withdrawn) in [(0, 0..1), (2, 1..3), (3, 3..4), (4, 0..0)] {
+            let (mut events, mut expected) = (all.clone(), all.clone());
+            expected[withdrawn].fill(WITHDRAWN_EVENT);
             assert_eq!(withdraw(&mut events, position), position < 4);
             assert_eq!(events, expected, "{position}");
         }
@@ -419,25 +376,11 @@ mod tests {
 
     #[test]
     fn a_withdrawn_request_has_no_effect() {
-        let mut withdrawn = batch(vec![requested_by(), create_topic("a"), create_topic("b")]);
-        withdraw(&mut withdrawn.events, 1);
-        let only = batch(vec![create_topic("b")]);
-        let apply = |batch: MemberBatch| {
-            let mut db = RegistrationDb::new();
-            let proposal = Proposal {
-                batches: vec![batch],
-                leader_events: Vec::new(),
-            };
-            let applied = db.apply(&proposal).unwrap();
-            let topics: Vec<String> = db.topics().map(String::from).collect();
-            (applied.results, topics)
-        };
+        let mut events = vec![requested_by(), create_topic("a"), create_topic("b")];
+        withdraw(&mut events, 1);
         let refused = vec![(0, WITHDRAWN_REFUSAL), (1, WITHDRAWN_REFUSAL)];
-        assert_eq!(
-            apply(withdrawn),
-            (vec![BatchResult::Applied { refused }], vec!["b".into()])
-        );
-        assert_eq!(apply(only).1, ["b"]);
+        assert_eq!(apply(events), (refused, vec!["b".into()]));
+        assert_eq!(apply(vec![create_topic("b")]).1, ["b"]);
     }
 
     /// One request of each kind.
@@ -478,20 +421,10 @@ mod tests {
     fn no_request_is_refused_like_a_withdrawn_one() {
         let alone = all_requests().into_iter().map(|request| vec![request]);
         for events in alone.chain([all_requests()]) {
-            let proposal = Proposal {
-                batches: vec![batch(events)],
-                leader_events: Vec::new(),
-            };
-            let results = RegistrationDb::new().apply(&proposal).unwrap().results;
-            let [BatchResult::Applied { refused }] = &results[..] else {
-                panic!("{results:?}");
-            };
-            assert!(
-                refused
-                    .iter()
-                    .all(|(_, refusal)| *refusal != WITHDRAWN_REFUSAL),
-                "{proposal:?}"
-            );
+            let (refused, _) = apply(events.clone());
+            for (position, refusal) in refused {
+                assert_ne!(refusal, WITHDRAWN_REFUSAL, "{position} of {events:?}");
+            }
         }
     }
 
@@ -503,21 +436,12 @@ mod tests {
         let kept = || vec![Event::Sweep, requested_by(), change()];
         let requests = all_requests();
         let count = requests.len();
-        let old = batch([kept(), requests].concat());
-        let mut in_time = old.clone();
-        assert_eq!(
-            withdraw_expired(&mut in_time, 1_000 + MAX_REQUEST_AGE_MS),
-            0
-        );
-        assert_eq!(in_time, old);
-        let mut expired = old;
-        assert_eq!(
-            withdraw_expired(&mut expired, 1_001 + MAX_REQUEST_AGE_MS),
-            count
-        );
-        assert_eq!(
-            expired.events,
-            [kept(), vec![WITHDRAWN_EVENT; count]].concat()
-        );
+        let mut batch = first_batch(1, [kept(), requests].concat());
+        let (original, deadline) = (batch.clone(), batch.at + MAX_REQUEST_AGE_MS);
+        assert_eq!(withdraw_expired(&mut batch, deadline), 0);
+        assert_eq!(batch, original);
+        assert_eq!(withdraw_expired(&mut batch, deadline + 1), count);
+        let expected = [kept(), vec![WITHDRAWN_EVENT; count]].concat();
+        assert_eq!(batch.events, expected);
     }
 }

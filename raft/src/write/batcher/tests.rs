@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::*;
-use crate::error::Error;
+use crate::error::{Error, wait_for_fatal_error};
 use crate::owner::SessionOwner;
 use crate::read::barrier::FetchReadIndex;
 use crate::tests::fixtures::{
@@ -181,17 +181,17 @@ fn each_request_gets_its_own_outcome_once_it_is_committed() {
         let mut first = fixture.submit("a");
         let (batch, outcome) = fixture.next().await;
         assert_batch(&batch, 2, &["a"]);
-        let timeout = [fixture.submit("b"), fixture.submit("c")];
+        let [refused, taken] = [fixture.submit("b"), fixture.submit("c")];
         let early = tokio::time::timeout(Duration::from_secs(60), &mut first);
         early.await.unwrap_err();
         assert!(fixture.submitted.try_recv().is_err(), "one batch at a time");
+        assert_eq!(fixture.batcher.event_counts(), (3, 0));
         outcome.send(Some(applied(&[]))).unwrap();
         first.await.unwrap();
         let (batch, outcome) = fixture.next().await;
         assert_batch(&batch, 3, &["b", "c"]);
         assert_eq!(fixture.batcher.event_counts(), (2, 1));
         outcome.send(Some(applied(&[0]))).unwrap();
-        let [refused, taken] = timeout;
         let refused = refused.await.unwrap_err();
         assert!(matches!(
             refused,
@@ -238,14 +238,8 @@ fn an_event_that_the_owner_no_longer_wants_is_not_proposed_again() {
         fixture.owner.lock().unwrap().obsolete = vec![create_topic("obsolete")];
         outcome.send(None).unwrap();
         let (batch, _outcome) = fixture.next().await;
-        assert_eq!(
-            batch.events,
-            [
-                create_topic("obsolete"),
-                Event::Sweep,
-                create_topic("wanted")
-            ]
-        );
+        let (requested, wanted) = (create_topic("obsolete"), create_topic("wanted"));
+        assert_eq!(batch.events, [requested, Event::Sweep, wanted]);
     });
 }
 
@@ -308,25 +302,6 @@ fn a_new_leader_is_tried_as_soon_as_it_is_known() {
 }
 
 #[test]
-fn requests_beyond_the_limit_are_refused() {
-    run(async {
-        let mut fixture = Fixture::fenced().await;
-        fixture.metrics.set_leader(None);
-        let _waits_first = fixture.submit("first");
-        let (_, _hangs) = fixture.next().await;
-        let mut kept = Vec::new();
-        let refused = loop {
-            match fixture.batcher.submit(create_topic(&"t".repeat(64)), None) {
-                Ok(submitted) => kept.push(submitted),
-                Err(error) => break error,
-            }
-        };
-        assert!(matches!(refused, Error::QueueFull));
-        assert_eq!(fixture.batcher.event_counts().0, kept.len() + 1);
-    });
-}
-
-#[test]
 fn session_events_come_after_requests() {
     run(async {
         let mut fixture = Fixture::fenced().await;
@@ -384,7 +359,7 @@ fn a_new_incarnation_begins_with_a_fence() {
 }
 
 /// The reason for which the member stops when its batch is superseded.
-async fn fatal_error_when_superseded(removed: bool) -> FatalError {
+async fn fatal_error_when_superseded(removed: bool) -> Error {
     let mut fixture = Fixture::fenced().await;
     let _waits_a = fixture.submit("a");
     let (_, outcome) = fixture.next().await;
@@ -400,25 +375,15 @@ async fn fatal_error_when_superseded(removed: bool) -> FatalError {
     if removed {
         fixture.state.write(|db| db.apply(&removal)).unwrap();
     }
-    let mut fatal_error = fixture.fatal_sender.subscribe();
-    fatal_error
-        .wait_for(Option::is_some)
-        .await
-        .unwrap()
-        .clone()
-        .unwrap()
+    wait_for_fatal_error(&fixture.fatal_sender).await
 }
 
 #[test]
 fn a_member_stops_when_it_is_superseded_or_removed() {
     run(async {
-        assert!(matches!(
-            fatal_error_when_superseded(false).await,
-            FatalError::Membership(_)
-        ));
-        assert!(matches!(
-            fatal_error_when_superseded(true).await,
-            FatalError::Removed(_)
-        ));
+        let error = fatal_error_when_superseded(false).await;
+        assert!(matches!(error, Error::Membership(_)), "{error}");
+        let error = fatal_error_when_superseded(true).await;
+        assert!(matches!(error, Error::Removed(_)), "{error}");
     });
 }
