@@ -285,18 +285,12 @@ mod tests {
 
     use super::*;
     use crate::cluster_state::identity::OwnMembership;
+    use crate::tests::fixtures::node;
 
     /// Writes the data path of a member that belongs to a cluster of three, with this event in its log.
     async fn write(data_path: &Path, id: MemberId, event: Event) {
         let store = Store::open(data_path).unwrap();
-        let members = [1, 2, 3].map(|id| {
-            let node = PeerNode {
-                name: format!("m{id}"),
-                address: format!("h{id}:4162"),
-                instance: id.into(),
-            };
-            (id, node)
-        });
+        let members = [1, 2, 3].map(|id| (id, node(id)));
         let membership = Membership::new(vec![[1, 2, 3].into()], BTreeMap::from(members));
         let proposal = Proposal {
             leader_events: vec![event],
@@ -319,8 +313,8 @@ mod tests {
         synced.await.unwrap().unwrap();
         store.close().unwrap();
         let identity = Identity {
-            instance: id.into(),
-            name: format!("m{id}"),
+            instance: node(id).instance,
+            name: node(id).name,
             incarnation: 1,
             membership: Some(OwnMembership {
                 cluster: 7,

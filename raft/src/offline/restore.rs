@@ -244,6 +244,7 @@ mod tests {
     const NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
 
     /// The backed-up cluster. Some of its members were replaced or removed earlier.
+    #[derive(Clone)]
     struct OldCluster {
         origin: BackupOrigin,
         membership: StoredMembership,
@@ -378,13 +379,7 @@ mod tests {
                 .members
                 .insert(plan.name.clone(), "elsewhere:1".into());
             fewer.members.insert("z".into(), "z:1".into());
-            let mut later = OldCluster {
-                membership: old_cluster.membership.clone(),
-                used_ids: old_cluster.used_ids.clone(),
-                removed: old_cluster.removed.clone(),
-                origin: old_cluster.origin.clone(),
-                ..old_cluster
-            };
+            let mut later = old_cluster.clone();
             later.origin.taken_at = later.origin.taken_at.wrapping_add(1);
             let others = [
                 derive_cluster(&old_cluster, &token),

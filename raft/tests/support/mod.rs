@@ -1,6 +1,4 @@
 //! Runs the members of a cluster in one process, with real sockets and disks.
-// Each test file is a crate of its own that uses only a part of this.
-#![allow(dead_code, unreachable_pub)]
 
 use std::collections::BTreeMap;
 use std::net::{TcpListener, TcpStream};
@@ -48,24 +46,13 @@ pub fn run(test: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Polls until the condition returns `Some`.
-pub async fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let started_at = Instant::now();
-    loop {
-        if let Some(response) = condition() {
-            return response;
-        }
-        assert!(
-            started_at.elapsed() < WAIT_TIMEOUT,
-            "timed out waiting until {what}"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 /// Polls until the condition is true.
 pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    wait_for(what, || condition().then_some(())).await;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 /// Retries a barrier until it succeeds. On a busy machine, rounds may have been failing for seconds, and the barrier
@@ -219,17 +206,14 @@ pub fn three_specs() -> Vec<(MemberSpec, TcpListener)> {
         .into_iter()
         .zip(listeners.iter().map(address))
         .collect();
-    names
-        .into_iter()
-        .zip(listeners)
-        .map(|(name, listener)| {
-            let bootstrap_mode = BootstrapMode::InitialCluster(members.clone());
-            (
-                MemberSpec::new(name, address(&listener), bootstrap_mode),
-                listener,
-            )
-        })
-        .collect()
+    let mode = BootstrapMode::InitialCluster(members);
+    let spec = |(name, listener)| {
+        (
+            MemberSpec::new(name, address(&listener), mode.clone()),
+            listener,
+        )
+    };
+    names.into_iter().zip(listeners).map(spec).collect()
 }
 
 fn address(listener: &TcpListener) -> String {
