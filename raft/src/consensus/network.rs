@@ -22,7 +22,9 @@ use crate::cluster_state::leader_contact::StepDownState;
 use crate::config::SNAPSHOT_CHUNK_TIMEOUT;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::read_state::ReadState;
-use crate::consensus::replication::{AppendRequest, ReadSignals, ReplicationStream, SendAppend};
+use crate::consensus::replication::{
+    AppendRequest, AppendResponse, ReadSignals, ReplicationStream, SendAppend,
+};
 use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::message::{RaftResponse, Rpc, StateHashRequest};
@@ -63,14 +65,13 @@ const PING_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates connections to peers. This is cheap, since openraft requests one per barrier and peer.
+#[derive(Clone)]
 pub(crate) struct Network {
-    /// The client that makes the calls.
     pub(crate) peers: PeerClient,
     /// Tells which entries may be announced as committed.
     pub(crate) durable_index: DurableIndex,
     /// Records which entries were announced as committed.
     pub(crate) read_state: Arc<ReadState>,
-    /// Interval between two heartbeats.
     pub(crate) heartbeat_interval: Duration,
     /// Records what the peers have acknowledged.
     pub(crate) verifier: Arc<PeerVerifier>,
@@ -82,12 +83,7 @@ pub(crate) struct Network {
 
 /// openraft's connection to one peer.
 pub(crate) struct PeerConnection {
-    client: PeerClient,
-    durable_index: DurableIndex,
-    read_state: Arc<ReadState>,
-    verifier: Arc<PeerVerifier>,
-    step_down: Arc<StepDownState>,
-    heartbeat_interval: Duration,
+    network: Network,
     /// The last commit index that was sent to the peer.
     sent_commit_index: Option<LogId>,
     target: MemberId,
@@ -108,24 +104,13 @@ struct SnapshotTransfer {
 }
 
 impl SnapshotTransfer {
-    fn new(bytes: u64) -> Self {
-        SnapshotTransfer {
-            bytes,
-            started_at: Instant::now(),
-            last_logged: None,
-        }
-    }
-
     /// Records and logs the number of bytes that have arrived.
     fn record_progress(&mut self, sent_bytes: u64, peer: &str) {
-        let bytes = self.bytes;
+        let (bytes, last_logged) = (self.bytes, self.last_logged);
         if sent_bytes >= bytes {
             let took_ms = self.started_at.elapsed().as_millis();
             tracing::info!(peer, bytes, took_ms, "snapshot sent");
-        } else if self
-            .last_logged
-            .is_none_or(|last_logged| last_logged.elapsed() > PROGRESS_LOG_INTERVAL)
-        {
+        } else if last_logged.is_none_or(|at| at.elapsed() > PROGRESS_LOG_INTERVAL) {
             self.last_logged = Some(Instant::now());
             let percent = sent_bytes.saturating_mul(100) / bytes;
             tracing::info!(peer, bytes, percent, "sending a snapshot");
@@ -139,35 +124,20 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerConnection;
 
     async fn new_client(&mut self, target: MemberId, node: &PeerNode) -> PeerConnection {
-        let replication = self.append_sender(target, node);
+        let send_append = self.append_sender(target, node);
+        let read_signal = self.read_signals.for_follower(target);
         PeerConnection {
-            client: self.peers.clone(),
-            durable_index: self.durable_index.clone(),
-            read_state: self.read_state.clone(),
-            verifier: self.verifier.clone(),
-            step_down: self.step_down.clone(),
-            heartbeat_interval: self.heartbeat_interval,
+            network: self.clone(),
             sent_commit_index: None,
             target,
             node: node.clone(),
-            replication: Mutex::new(ReplicationStream::new(
-                replication,
-                self.read_signals.for_follower(target),
-            )),
+            replication: Mutex::new(ReplicationStream::new(send_append, read_signal)),
             snapshot_transfer: None,
         }
     }
 }
 
 impl PeerConnection {
-    async fn call<Q, T, E>(&self, request: Q, timeout: Duration) -> Result<T, RpcError<E>>
-    where
-        Q: Rpc<Response = RaftResponse<T>>,
-        E: std::error::Error,
-    {
-        call(&self.client, self.target, &self.node, request, timeout).await
-    }
-
     /// Caps the request's commit index at what is durable on this leader and not held back by a read lease. A heartbeat
     /// waits for the cap to rise, since openraft sends it to announce a commit. It does not wait long, because
     /// followers must still hear from a leader whose disk is slow.
@@ -175,16 +145,15 @@ impl PeerConnection {
         let Some(committed) = request.leader_commit else {
             return Ok(());
         };
+        let (read_state, durable_index) = (&self.network.read_state, &self.network.durable_index);
         let timeout = if request.entries.is_empty() {
-            self.heartbeat_interval / 2
+            self.network.heartbeat_interval / 2
         } else {
             Duration::ZERO
         };
         let ready = async {
-            self.read_state
-                .wait_for_leases_before(committed.index)
-                .await;
-            self.durable_index.wait_until_durable(committed.index).await
+            read_state.wait_for_leases_before(committed.index).await;
+            durable_index.wait_until_durable(committed.index).await
         };
         match tokio::time::timeout(timeout, ready).await {
             Ok(Ok(())) => self.sent_commit_index = Some(committed),
@@ -193,34 +162,28 @@ impl PeerConnection {
         }
         if let Some(committed) = request.leader_commit {
             // Recorded before any follower can act on it.
-            self.read_state.raise_commit_index(committed.index);
+            read_state.raise_commit_index(committed.index);
         }
         Ok(())
     }
 
     /// The position of the first entry that the peer must not get yet.
     fn first_withheld(&self, entries: &[Entry]) -> Option<usize> {
+        let read_state = &self.network.read_state;
         entries.iter().position(|entry| {
             let EntryPayload::Membership(membership) = &entry.payload else {
                 return false;
             };
             let is_voter = membership.voter_ids().any(|id| id == self.target);
-            let latest = self.read_state.membership_index();
-            must_withhold(
-                entry.log_id.index,
-                is_voter,
-                self.read_state.commit_index(),
-                latest,
-            )
+            let (committed, latest) = (read_state.commit_index(), read_state.membership_index());
+            must_withhold(entry.log_id.index, is_voter, committed, latest)
         })
     }
 
     /// Pings the follower until it responds. openraft sends no heartbeats to a follower that needs a snapshot.
     async fn wait_until_reachable(&self) {
-        let ping = || {
-            self.client
-                .call(self.target, &self.node, StateHashRequest, RPC_TIMEOUT)
-        };
+        let peers = &self.network.peers;
+        let ping = || peers.call(self.target, &self.node, StateHashRequest, RPC_TIMEOUT);
         while ping().await.is_err() {
             tokio::time::sleep(PING_INTERVAL).await;
         }
@@ -230,47 +193,55 @@ impl PeerConnection {
 impl Network {
     /// Creates a function that makes AppendEntries calls, which outlive openraft's own deadline.
     fn append_sender(&self, target: MemberId, node: &PeerNode) -> Arc<SendAppend<AppendError>> {
-        let client = self.peers.clone();
-        let (verifier, step_down) = (self.verifier.clone(), self.step_down.clone());
-        let (node, interval) = (node.clone(), self.heartbeat_interval);
-        let read_state = self.read_state.clone();
-        Arc::new(move |request: AppendEntriesRequest<TypeConfig>| {
-            let (client, node) = (client.clone(), node.clone());
-            let (verifier, is_stepping_down) = (verifier.clone(), step_down.is_stepping_down());
-            let read_state = read_state.clone();
-            let intervals = if request.entries.is_empty() {
-                HEARTBEAT_TIMEOUT_INTERVALS
-            } else {
-                APPEND_TIMEOUT_INTERVALS
-            };
-            let timeout = interval.saturating_mul(intervals);
-            let is_heartbeat = request.entries.is_empty();
+        let (network, node) = (self.clone(), node.clone());
+        Arc::new(move |request| {
+            let (network, node) = (network.clone(), node.clone());
+            let is_stepping_down = network.step_down.is_stepping_down();
             Box::pin(async move {
                 if is_stepping_down {
-                    let error = CallError::NoResponse("this leader is stepping down".into());
-                    return Err(RPCError::Unreachable(Unreachable::new(&error)));
+                    return Err(no_response("this leader is stepping down").into());
                 }
-                let sent = Instant::now();
-                let leader = request.vote.leader_id;
-                let last = last_log_id(&request);
-                let me = client.local_identity();
-                me.raise_watermark(announced_watermark(&request));
-                let response = call(&client, target, &node, request, timeout).await;
-                let contacts = client.contacts();
-                let response = response.inspect_err(|_| contacts.record_missed_append(target))?;
-                if is_heartbeat {
-                    contacts.record_round_trip(target, sent.elapsed());
-                }
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    contacts.record_ack(target, sent);
-                    let next_index = acknowledged_end(&response, last);
-                    verifier.raise_watermark(target, AckWatermark::new(leader, next_index));
-                    read_state.record_ack(leader, target, next_index);
-                }
-                Ok(response)
+                network.send_append(target, &node, request).await
             })
         })
     }
+
+    async fn send_append(
+        &self,
+        target: MemberId,
+        node: &PeerNode,
+        request: AppendRequest,
+    ) -> Result<AppendResponse, AppendError> {
+        let is_heartbeat = request.entries.is_empty();
+        let intervals = if is_heartbeat {
+            HEARTBEAT_TIMEOUT_INTERVALS
+        } else {
+            APPEND_TIMEOUT_INTERVALS
+        };
+        let timeout = self.heartbeat_interval.saturating_mul(intervals);
+        let sent = Instant::now();
+        let (leader, last) = (request.vote.leader_id, last_log_id(&request));
+        let (me, contacts) = (self.peers.local_identity(), self.peers.contacts());
+        me.raise_watermark(announced_watermark(&request));
+        let response = call(&self.peers, target, node, request, timeout).await;
+        let response = response.inspect_err(|_| contacts.record_missed_append(target))?;
+        if is_heartbeat {
+            contacts.record_round_trip(target, sent.elapsed());
+        }
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            contacts.record_ack(target, sent);
+            let next_index = acknowledged_end(&response, last);
+            let watermark = AckWatermark::new(leader, next_index);
+            self.verifier.raise_watermark(target, watermark);
+            self.read_state.record_ack(leader, target, next_index);
+        }
+        Ok(response)
+    }
+}
+
+/// Makes openraft back off as if the peer had not responded.
+fn no_response(reason: &str) -> Unreachable {
+    Unreachable::new(&CallError::NoResponse(reason.into()))
 }
 
 /// Whether the membership entry at `index` must not be sent to a member yet, because the member is not a voter in it
@@ -302,30 +273,22 @@ fn adoptable_vote(theirs: Vote, sender: LeaderId, peer: MemberId) -> Vote {
 
 /// The watermark of the leader that sends this request. A leader has everything on disk that it announces as committed.
 pub(crate) fn announced_watermark(request: &AppendRequest) -> AckWatermark {
-    let committed_end = request.leader_commit.map_or(0, |last| last.index + 1);
-    AckWatermark::new(request.vote.leader_id, committed_end)
+    AckWatermark::new(request.vote.leader_id, request.leader_commit.next_index())
 }
 
 /// The index after the last entry that a follower has acknowledged; 0 if it acknowledged none.
-pub(crate) fn acknowledged_end(
-    response: &AppendEntriesResponse<MemberId>,
-    sent: Option<LogId>,
-) -> u64 {
-    let last = match response {
-        AppendEntriesResponse::Success => sent,
-        AppendEntriesResponse::PartialSuccess(last) => *last,
-        AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
-    };
-    last.map_or(0, |last| last.index + 1)
+pub(crate) fn acknowledged_end(response: &AppendResponse, sent: Option<LogId>) -> u64 {
+    match response {
+        AppendResponse::Success => sent.next_index(),
+        AppendResponse::PartialSuccess(last) => last.next_index(),
+        AppendResponse::Conflict | AppendResponse::HigherVote(_) => 0,
+    }
 }
 
 /// The entry up to which a follower has the leader's log after it has accepted this request.
 pub(crate) fn last_log_id(request: &AppendRequest) -> Option<LogId> {
-    request
-        .entries
-        .last()
-        .map(|entry| entry.log_id)
-        .or(request.prev_log_id)
+    let last = request.entries.last().map(|entry| entry.log_id);
+    last.or(request.prev_log_id)
 }
 
 async fn call<Q, T, E>(
@@ -352,15 +315,11 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         &mut self,
         mut rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<MemberId>, RpcError<RaftError<MemberId>>> {
-        if rpc.entries.is_empty()
-            && self
-                .read_state
-                .take_unreadable(rpc.prev_log_id.next_index())
-        {
+    ) -> Result<AppendResponse, AppendError> {
+        let read_state = &self.network.read_state;
+        if rpc.entries.is_empty() && read_state.take_unreadable(rpc.prev_log_id.next_index()) {
             // openraft purges no entries that it is still trying to send, and gives up only after a failure.
-            let error = CallError::NoResponse("its next entries are damaged at the leader".into());
-            return Err(RPCError::Unreachable(Unreachable::new(&error)));
+            return Err(no_response("its next entries are damaged at the leader").into());
         }
         let withheld = self.first_withheld(&rpc.entries);
         if let Some(position) = withheld {
@@ -368,7 +327,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         }
         if withheld == Some(0) {
             // The remaining request is a heartbeat, and openraft retries as soon as it gets the response.
-            tokio::time::sleep(self.heartbeat_interval / 4).await;
+            tokio::time::sleep(self.network.heartbeat_interval / 4).await;
         }
         let (last, leader) = (last_log_id(&rpc), rpc.vote.leader_id);
         self.cap_commit_index(&mut rpc).await?;
@@ -394,14 +353,14 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
     > {
         let sent_bytes = rpc.offset.saturating_add(rpc.data.len() as u64);
         // A chunk counts as a heartbeat at the follower. The transfer continues if this member stays the leader.
-        while self.step_down.is_stepping_down() {
+        while self.network.step_down.is_stepping_down() {
             tokio::time::sleep(REPLICATION_BACKOFF).await;
         }
-        let (vote, sent) = (rpc.vote, Instant::now());
+        let (peers, vote, sent) = (&self.network.peers, rpc.vote, Instant::now());
         let mut response: InstallSnapshotResponse<MemberId> =
-            self.call(rpc, SNAPSHOT_CHUNK_TIMEOUT).await?;
+            call(peers, self.target, &self.node, rpc, SNAPSHOT_CHUNK_TIMEOUT).await?;
         if response.vote == vote {
-            self.client.contacts().record_ack(self.target, sent);
+            peers.contacts().record_ack(self.target, sent);
         } else {
             response.vote = adoptable_vote(response.vote, vote.leader_id, self.target);
         }
@@ -430,13 +389,15 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
                     closed = &mut cancel => return Err(closed.into()),
                     () = self.wait_until_reachable() => {}
                 }
-                let returned = CallError::NoResponse("the follower was unreachable until now".into());
-                return Err(Unreachable::new(&returned).into());
+                return Err(no_response("the follower was unreachable until now").into());
             }
         }
         let metadata = snapshot.snapshot.metadata().await;
-        let bytes = metadata.map_or(0, |metadata| metadata.len());
-        self.snapshot_transfer = Some(SnapshotTransfer::new(bytes));
+        self.snapshot_transfer = Some(SnapshotTransfer {
+            bytes: metadata.map_or(0, |metadata| metadata.len()),
+            started_at: Instant::now(),
+            last_logged: None,
+        });
         Chunked::send_snapshot(self, vote, snapshot, cancel, option).await
     }
 
@@ -445,19 +406,20 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         rpc: VoteRequest<MemberId>,
         option: RPCOption,
     ) -> Result<VoteResponse<MemberId>, RpcError<RaftError<MemberId>>> {
+        let (peers, verifier) = (&self.network.peers, &self.network.verifier);
         let candidate = rpc.vote.leader_id;
-        if !self.client.local_identity().may_vote_for(rpc.last_log_id) {
+        if !peers.local_identity().may_vote_for(rpc.last_log_id) {
             let error =
                 std::io::Error::other("this member lacks entries that it may have acknowledged");
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
         // The voter records that this member has voted for itself.
         let watermark = AckWatermark::new(candidate, 0);
-        self.client.local_identity().raise_watermark(watermark);
+        peers.local_identity().raise_watermark(watermark);
         let timeout = option.hard_ttl().saturating_sub(TIMEOUT_MARGIN);
-        let mut response = self.call(rpc, timeout).await?;
+        let mut response = call(peers, self.target, &self.node, rpc, timeout).await?;
         if response.vote_granted {
-            self.verifier.raise_watermark(self.target, watermark);
+            verifier.raise_watermark(self.target, watermark);
         } else {
             response.vote = adoptable_vote(response.vote, candidate, self.target);
         }
@@ -653,7 +615,7 @@ mod tests {
         run(async {
             let log = DurableIndex::new(7);
             let (mut connection, announced) = connection(&log).await;
-            let read_state = connection.read_state.clone();
+            let read_state = connection.network.read_state.clone();
             let observed = || (announced.lock().clone(), read_state.commit_index());
             let announce = connection.append_entries(heartbeat_with_commit(6), option());
             announce.await.unwrap();
@@ -736,7 +698,7 @@ mod tests {
                 (9, 8, AppendEntriesResponse::PartialSuccess(Some(id(8)))),
                 (9, 9, AppendEntriesResponse::Success),
             ] {
-                connection.read_state.raise_commit_index(commit);
+                connection.network.read_state.raise_commit_index(commit);
                 let request = AppendEntriesRequest {
                     prev_log_id: Some(id(first - 1)),
                     entries: removal
