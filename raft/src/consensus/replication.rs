@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -23,6 +23,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::consensus::network::last_log_id;
 use crate::types::{LogId, TypeConfig, Vote};
 
 /// The AppendEntries calls to one follower. Dropping the stream cancels them.
@@ -54,11 +55,10 @@ struct EntryRange {
 
 impl EntryRange {
     fn from_request(request: &AppendRequest) -> Self {
-        let last = request.entries.last().map(|entry| entry.log_id);
         EntryRange {
             vote: request.vote,
             previous: request.prev_log_id,
-            last: last.or(request.prev_log_id),
+            last: last_log_id(request),
         }
     }
 
@@ -104,14 +104,16 @@ impl<E: Send + 'static> ReplicationStream<E> {
             let response = (self.send_append)(request);
             self.in_flight = Some(InFlightAppend { range, response });
         }
-        let heartbeats = self
-            .heartbeats
-            .get_or_insert_with(|| Heartbeats::new(self.read_signal.clone()));
+        let heartbeats = self.heartbeats.get_or_insert_default();
         let (in_flight, acknowledged) = (&mut self.in_flight, &mut self.acknowledged);
         tokio::select! {
             biased;
             (sent_range, response) = poll_fn(|context| poll_in_flight(in_flight, context)) => {
-                let response = response.map(|response| adapt_response(&range, &sent_range, response))?;
+                let mut response = response?;
+                // A reused call may have sent only a prefix of the entries.
+                if matches!(response, AppendResponse::Success) && sent_range.last < range.last {
+                    response = AppendResponse::PartialSuccess(sent_range.last);
+                }
                 match &response {
                     AppendResponse::Success => *acknowledged = range.last.max(*acknowledged),
                     AppendResponse::PartialSuccess(last) => *acknowledged = (*last).max(*acknowledged),
@@ -126,37 +128,19 @@ impl<E: Send + 'static> ReplicationStream<E> {
     /// Schedules a heartbeat and reports success immediately, since the follower has already acknowledged everything
     /// that the heartbeat claims. Only a follower of another leader would respond differently.
     fn send_heartbeat(&self, heartbeats: &Heartbeats, request: AppendRequest) -> AppendResponse {
-        match heartbeats.higher_vote() {
-            Some(vote) => AppendResponse::HigherVote(vote),
-            None => {
-                heartbeats.schedule(request, &self.send_append);
-                AppendResponse::Success
-            }
+        if let Some(vote) = *heartbeats.higher_vote.borrow() {
+            return AppendResponse::HigherVote(vote);
         }
+        heartbeats.schedule(request, &self.send_append, &self.read_signal);
+        AppendResponse::Success
     }
 }
 
 /// The heartbeat that openraft would send if it had no entries.
 fn to_heartbeat(request: &AppendRequest) -> AppendRequest {
     AppendRequest {
-        vote: request.vote,
-        prev_log_id: request.prev_log_id,
         entries: Vec::new(),
-        leader_commit: request.leader_commit,
-    }
-}
-
-/// Derives the response for `wanted_range` from the response to `sent_range`, which is a prefix of it.
-fn adapt_response(
-    wanted_range: &EntryRange,
-    sent_range: &EntryRange,
-    response: AppendResponse,
-) -> AppendResponse {
-    match response {
-        AppendResponse::Success if sent_range.last < wanted_range.last => {
-            AppendResponse::PartialSuccess(sent_range.last)
-        }
-        other => other,
+        ..*request
     }
 }
 
@@ -168,9 +152,7 @@ fn poll_in_flight<E>(
     let Some(call) = in_flight else {
         return Poll::Pending;
     };
-    let Poll::Ready(response) = call.response.as_mut().poll(context) else {
-        return Poll::Pending;
-    };
+    let response = ready!(call.response.as_mut().poll(context));
     let range = call.range;
     *in_flight = None;
     Poll::Ready((range, response))
@@ -182,9 +164,7 @@ pub(crate) type AppendFuture<E> = Pin<Box<dyn Future<Output = Result<AppendRespo
 /// Makes a call to the follower.
 pub(crate) type SendAppend<E> = dyn Fn(AppendRequest) -> AppendFuture<E> + Send + Sync;
 
-/// The response to an AppendEntries request.
 pub(crate) type AppendResponse = AppendEntriesResponse<MemberId>;
-/// An AppendEntries request.
 pub(crate) type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
 /// If this many heartbeats are in flight, the follower or the link is slow or down.
@@ -197,13 +177,11 @@ const HEARTBEAT_DELAY: Duration = Duration::from_millis(2);
 /// trip without the disk.
 const MAX_HEARTBEAT_GAP: Duration = Duration::from_millis(100);
 
-/// The next heartbeat.
 #[derive(Default)]
 struct NextHeartbeat {
     request: Option<AppendRequest>,
     /// Whether a task is waiting to send it.
     is_scheduled: bool,
-    /// When the last heartbeat was sent.
     last_sent: Option<Instant>,
 }
 
@@ -216,30 +194,21 @@ impl NextHeartbeat {
 }
 
 /// The heartbeats to one follower. Dropping this cancels them.
-pub(crate) struct Heartbeats {
+#[derive(Default)]
+struct Heartbeats {
     calls: Mutex<JoinSet<()>>,
     next: Arc<Mutex<NextHeartbeat>>,
-    read_signal: Arc<Notify>,
     /// The follower's vote, if it is higher than its leader's.
     higher_vote: watch::Sender<Option<Vote>>,
 }
 
 impl Heartbeats {
-    /// `read_signal` is notified when the follower's reads wait for the commit index.
-    pub(crate) fn new(read_signal: Arc<Notify>) -> Self {
-        Heartbeats {
-            calls: Mutex::default(),
-            next: Arc::default(),
-            read_signal,
-            higher_vote: watch::Sender::new(None),
-        }
-    }
-
     /// Sends a heartbeat soon, or when an earlier one completes. Of the waiting heartbeats, only the latest is sent.
-    pub(crate) fn schedule<E: Send + 'static>(
+    fn schedule<E: Send + 'static>(
         &self,
         request: AppendRequest,
         send_append: &Arc<SendAppend<E>>,
+        read_signal: &Arc<Notify>,
     ) {
         let mut calls = self.calls.lock();
         while calls.try_join_next().is_some() {}
@@ -250,12 +219,8 @@ impl Heartbeats {
         }
         next.is_scheduled = true;
         drop(next);
-        let (next, higher, send_append) = (
-            self.next.clone(),
-            self.higher_vote.clone(),
-            send_append.clone(),
-        );
-        let read_signal = self.read_signal.clone();
+        let (next, higher) = (self.next.clone(), self.higher_vote.clone());
+        let (send_append, read_signal) = (send_append.clone(), read_signal.clone());
         calls.spawn(async move {
             let signalled = tokio::time::timeout(HEARTBEAT_DELAY, read_signal.notified()).await;
             let mut request = {
@@ -279,21 +244,14 @@ impl Heartbeats {
     /// Drops the waiting heartbeat, because entries that carry the same information are about to be sent.
     fn cancel_scheduled(&self) {
         let mut next = self.next.lock();
-        if next
-            .last_sent
-            .is_some_and(|last_sent| last_sent.elapsed() < MAX_HEARTBEAT_GAP)
-        {
+        let is_recent = |sent: Instant| sent.elapsed() < MAX_HEARTBEAT_GAP;
+        if next.last_sent.is_some_and(is_recent) {
             next.request = None;
         }
     }
 
-    /// The higher vote because of which the follower rejects its leader, if any.
-    fn higher_vote(&self) -> Option<Vote> {
-        *self.higher_vote.borrow()
-    }
-
     /// Waits until the follower reports a higher vote.
-    pub(crate) async fn wait_for_higher_vote(&self) -> Vote {
+    async fn wait_for_higher_vote(&self) -> Vote {
         let mut higher = self.higher_vote.subscribe();
         loop {
             if let Some(vote) = *higher.borrow_and_update() {
