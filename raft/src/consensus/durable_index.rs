@@ -63,11 +63,9 @@ impl DurableIndex {
     }
 
     /// Makes [`sync_time`](Self::sync_time) include the usual sync time of this WAL.
-    pub(crate) fn with_sync_times(self, log: RaftLog) -> Self {
-        DurableIndex {
-            wal: Some(log),
-            ..self
-        }
+    pub(crate) fn with_sync_times(mut self, log: RaftLog) -> Self {
+        self.wal = Some(log);
+        self
     }
 
     /// Waits until the log is durable up to and including this index.
@@ -120,11 +118,8 @@ impl DurableIndex {
             .waiting_since
             .filter(|_| progress.durable_end < progress.written_end);
         let waiting = waiting_since.map(|since| since.elapsed());
-        self.wal
-            .as_ref()
-            .map(RaftLog::estimated_sync_time)
-            .max(waiting)
-            .unwrap_or_default()
+        let usual = self.wal.as_ref().map(RaftLog::estimated_sync_time);
+        usual.max(waiting).unwrap_or_default()
     }
 
     /// Records that entries from this index on are removed.

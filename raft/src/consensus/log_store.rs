@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{
-    EntryPayload, ErrorSubject, ErrorVerb, LeaderId, Membership, OptionalSend, RaftLogId,
+    AnyError, EntryPayload, ErrorSubject, ErrorVerb, LeaderId, Membership, OptionalSend,
     RaftLogReader, StorageIOError,
 };
 use parking_lot::Mutex;
@@ -68,17 +68,15 @@ impl LogStore {
 
     /// Limits purges on disk to the entries that this registry has applied and a snapshot file includes.
     pub(crate) fn with_purge_guard(
-        self,
+        mut self,
         registry: Arc<RegistryState>,
         snapshots: SnapshotFiles,
     ) -> Self {
-        LogStore {
-            purge_guard: Some(PurgeGuard {
-                registry,
-                snapshots,
-            }),
-            ..self
-        }
+        self.purge_guard = Some(PurgeGuard {
+            registry,
+            snapshots,
+        });
+        self
     }
 
     pub(crate) fn read_state(&self) -> Arc<ReadState> {
@@ -135,17 +133,11 @@ impl LogStore {
 
     /// The last entry; `None` if there is none, or it cannot be read.
     pub(crate) fn last_readable_log_id(&self) -> Option<LogId> {
-        let last = self.wal.last_index();
-        last.and_then(|last| self.log_id_at(last))
-            .or_else(|| self.purge_point().ok().flatten())
-    }
-
-    /// The log id at this index; `None` if there is no such entry, or it cannot be read.
-    fn log_id_at(&self, index: u64) -> Option<LogId> {
-        self.read_entries(index, index.saturating_add(1), usize::MAX)
-            .ok()?
-            .first()
-            .map(|entry| entry.log_id)
+        let readable = self.wal.last_index().and_then(|last| {
+            let entries = self.read_entries(last, last.saturating_add(1), usize::MAX);
+            Some(entries.ok()?.first()?.log_id)
+        });
+        readable.or_else(|| self.purge_point().ok().flatten())
     }
 
     /// The log ids in this range, by index, except those that are purged or cannot be read. They are read together,
@@ -161,28 +153,20 @@ impl LogStore {
         ids.map(|id| (id.index, id)).collect()
     }
 
-    /// Skips entries that are purged, and truncates those that are replaced. openraft itself never
-    /// requires this, but its test suite does.
-    fn prepare_append(
+    fn append_encoded(
         &self,
-        mut entries: Vec<(u64, Vec<u8>)>,
-    ) -> raftlookupd_storage::Result<Vec<(u64, Vec<u8>)>> {
-        let purged = self.wal.purge_point()?.map(|(index, _)| index);
-        entries.retain(|(index, _)| Some(*index) > purged);
-        if let Some((first, _)) = entries.first()
+        entries: Vec<Entry>,
+        mut encoded: Vec<(u64, Vec<u8>)>,
+    ) -> raftlookupd_storage::Result<()> {
+        // Skip entries that are purged, and truncate those that are replaced. openraft itself never requires this, but
+        // its test suite does.
+        let purge_point = self.wal.purge_point()?.map(|(index, _)| index);
+        encoded.retain(|(index, _)| Some(*index) > purge_point);
+        if let Some((first, _)) = encoded.first()
             && self.wal.last_index() >= Some(*first)
         {
             self.remove_from(*first)?;
         }
-        Ok(entries)
-    }
-
-    fn append_encoded(
-        &self,
-        entries: Vec<Entry>,
-        encoded: Vec<(u64, Vec<u8>)>,
-    ) -> raftlookupd_storage::Result<()> {
-        let encoded = self.prepare_append(encoded)?;
         let Some((last, _)) = encoded.last() else {
             return Ok(());
         };
@@ -212,13 +196,12 @@ impl LogStore {
             .transpose()
     }
 
+    /// The last entry, or the purge point if the log is empty.
     fn last_log_id(&self) -> Result<Option<LogId>, raftlookupd_storage::Error> {
-        let last: Option<Entry> = self
-            .wal
-            .last_entry()?
-            .map(|(_, bytes)| decode("a log entry", &bytes))
-            .transpose()?;
-        Ok(last.map(|entry| *entry.get_log_id()))
+        let Some((_, bytes)) = self.wal.last_entry()? else {
+            return self.purge_point();
+        };
+        Ok(Some(decode::<Entry>("a log entry", &bytes)?.log_id))
     }
 }
 
@@ -269,11 +252,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         let read = |error| storage_error(ErrorVerb::Read, error);
-        let last_purged_log_id = self.purge_point().map_err(read)?;
-        let last_log_id = self.last_log_id().map_err(read)?;
         Ok(LogState {
-            last_purged_log_id,
-            last_log_id: last_log_id.or(last_purged_log_id),
+            last_purged_log_id: self.purge_point().map_err(read)?,
+            last_log_id: self.last_log_id().map_err(read)?,
         })
     }
 
@@ -297,25 +278,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.read_state.withdraw_vote().await;
         let wal = self.wal.clone();
         let saved = tokio::task::spawn_blocking(move || wal.save_vote(stored)).await;
-        let error: openraft::AnyError = match saved {
-            Ok(Ok(())) => {
-                self.read_state.set_vote(Some(*vote));
-                return Ok(());
-            }
-            Ok(Err(error)) => openraft::AnyError::error(&error),
-            Err(error) => openraft::AnyError::new(&error),
-        };
-        Err(StorageIOError::write_vote(error).into())
+        let saved = saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?;
+        saved.map_err(|error| StorageIOError::write_vote(AnyError::error(&error)))?;
+        self.read_state.set_vote(Some(*vote));
+        Ok(())
     }
 
     /// Called once, at startup. The vote is never reported as committed, so this member must hear from the leader
     /// again. If it was the leader itself, it must be re-elected, since it may have lost entries that its followers
     /// have.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let stored = self
-            .wal
-            .vote()
-            .map_err(|error| StorageIOError::read_vote(openraft::AnyError::error(&error)))?;
+        let failed = |error| StorageIOError::read_vote(AnyError::error(&error));
+        let stored = self.wal.vote().map_err(failed)?;
         let vote = stored.map(|vote| Vote {
             leader_id: LeaderId::new(vote.term, vote.node_id),
             committed: false,
@@ -339,11 +313,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         let committed: Option<LogId> = decode("a commit point", &bytes).map_err(read)?;
         // Entries may have been truncated or lost since: never claim more than the log has.
-        let last = self
-            .last_log_id()
-            .map_err(read)?
-            .or(self.purge_point().map_err(read)?);
-        Ok(committed.min(last))
+        Ok(committed.min(self.last_log_id().map_err(read)?))
     }
 
     /// Does not wait for the disk: see `durable_index`.
@@ -382,17 +352,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// include the entries.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let index = log_id.index;
-        let purge_guard = self
-            .purge_guard
-            .clone()
-            .filter(|purge_guard| !purge_guard.covers(index));
-        let held = purge_guard.map(|purge_guard| {
-            (
-                purge_guard,
-                self.wal.hold_writes(),
-                self.durable_index.record_written(index),
-            )
-        });
+        let purge_guard = self.purge_guard.clone();
+        let held = purge_guard
+            .filter(|guard| !guard.covers(index))
+            .map(|guard| {
+                let hold = self.wal.hold_writes();
+                (guard, hold, self.durable_index.record_written(index))
+            });
         encode("a purge point", &log_id)
             .and_then(|point| self.wal.purge(index, &point))
             .map_err(|error| storage_error(ErrorVerb::Delete, error))?;
@@ -429,7 +395,7 @@ pub(crate) fn log_info(log: &RaftLog) -> raftlookupd_storage::Result<LogInfo> {
 }
 
 fn storage_error(verb: ErrorVerb, error: raftlookupd_storage::Error) -> StorageError {
-    StorageIOError::new(ErrorSubject::Logs, verb, openraft::AnyError::error(&error)).into()
+    StorageIOError::new(ErrorSubject::Logs, verb, AnyError::error(&error)).into()
 }
 
 /// Limits the cache, by the encoded size of its entries. Larger entries are not cached, because they take several times
@@ -439,7 +405,7 @@ const MAX_CACHED_BYTES: usize = 1024 * 1024;
 /// Caches the last entries, without gaps. Every entry is read several times right after it was appended: once for each
 /// follower, and once to apply it. Without the cache, each reader would read and decode the entry again.
 #[derive(Default)]
-pub(super) struct RecentEntries {
+struct RecentEntries {
     /// Each with its encoded length.
     entries: VecDeque<(usize, Entry)>,
     bytes: usize,
@@ -447,8 +413,9 @@ pub(super) struct RecentEntries {
 
 impl RecentEntries {
     /// Adds the new end of the log, with its encoded length.
-    pub(super) fn push(&mut self, entry: Entry, length: usize) {
-        if self.end().is_some_and(|end| end != index(&entry)) {
+    fn push(&mut self, entry: Entry, length: usize) {
+        let end = self.entries.back().map(|(_, last)| index(last) + 1);
+        if end.is_some_and(|end| end != index(&entry)) {
             *self = RecentEntries::default();
         }
         self.bytes += length;
@@ -462,7 +429,7 @@ impl RecentEntries {
 
     /// The entries in `start..end` that fit into `max_bytes`, but at least one. `None` if the first entry is not
     /// cached.
-    pub(super) fn read(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<Entry>> {
+    fn read(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<Entry>> {
         let (_, first) = self.entries.front()?;
         let skipped = usize::try_from(start.checked_sub(index(first))?).ok()?;
         let mut bytes = 0;
@@ -481,12 +448,12 @@ impl RecentEntries {
     }
 
     /// Forgets the entries from this index on, which are about to be removed from the log.
-    pub(super) fn truncate(&mut self, from: u64) {
+    fn truncate(&mut self, from: u64) {
         self.retain(|index| index < from);
     }
 
     /// Forgets the entries up to this index, which were purged.
-    pub(super) fn purge(&mut self, up_to: u64) {
+    fn purge(&mut self, up_to: u64) {
         self.retain(|index| index > up_to);
     }
 
@@ -494,15 +461,10 @@ impl RecentEntries {
         self.entries.retain(|(_, entry)| keep(index(entry)));
         self.bytes = self.entries.iter().map(|(length, _)| length).sum();
     }
-
-    /// The index after the last entry.
-    fn end(&self) -> Option<u64> {
-        self.entries.back().map(|(_, last)| index(last) + 1)
-    }
 }
 
 fn index(entry: &Entry) -> u64 {
-    entry.get_log_id().index
+    entry.log_id.index
 }
 
 #[cfg(test)]

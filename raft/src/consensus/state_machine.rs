@@ -35,12 +35,14 @@ use crate::consensus::registry_state::{AppliedPoint, RegistryState};
 use crate::consensus::store_monitor::scrub::ScrubReport;
 use crate::owner::SharedOwner;
 use crate::types::{
-    Entry, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,
+    Entry, LeaderId, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,
     TypeConfig,
 };
 
 /// Interval between attempts while file descriptors, memory or disk space are short.
 const SHORTAGE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+type RaftResult<T> = std::result::Result<T, StorageError>;
 
 /// Applies committed entries to the registry, in memory and on disk.
 pub struct StateMachine {
@@ -109,12 +111,10 @@ impl StateMachine {
         if store.log_was_repaired() {
             scrub_report.record_log_damage();
         }
+        let checkpoint_writer =
+            CheckpointWriter::new(store.checkpoint(), state.clone(), scrub_report.clone());
         Ok(StateMachine {
-            checkpoint_writer: CheckpointWriter::new(
-                store.checkpoint(),
-                state.clone(),
-                scrub_report.clone(),
-            ),
+            checkpoint_writer,
             state,
             applied,
             sessions: None,
@@ -259,10 +259,8 @@ impl StateMachine {
         self.checkpoint_writer.wait_for_write().await?;
         let decoded = block_in_place(|| self.snapshots.read_received(&mut file))?;
         let applied_state = AppliedState::decode(&decoded.applied_state)?;
-        let (Some(last), true) = (
-            applied_state.last_applied,
-            applied_state.last_applied == meta.last_log_id,
-        ) else {
+        let announced = meta.last_log_id;
+        let Some(last) = announced.filter(|_| announced == applied_state.last_applied) else {
             return Err(Error::Encoding {
                 what: "a snapshot",
                 reason: "its position differs from the announced one".into(),
@@ -392,24 +390,19 @@ impl StateMachine {
     /// Takes a snapshot of everything applied, and opens it.
     fn take_snapshot_now(&self) -> Result<(std::fs::File, SnapshotHeader)> {
         let index = applied_index(&self.applied_state);
-        if let Err(error) = self
-            .freeze_blocking()?
-            .write_snapshot(&self.snapshots, index)
-        {
+        let write = |frozen: FrozenCheckpoint| frozen.write_snapshot(&self.snapshots, index);
+        if let Err(error) = write(self.freeze_blocking()?) {
             record_table_damage(&self.scrub_report, error)?;
-            self.freeze_blocking()?
-                .write_snapshot(&self.snapshots, index)?;
+            write(self.freeze_blocking()?)?;
         }
         self.snapshots.open_verified(index)
     }
 
     /// Freezes the tables, waiting while another snapshot holds them frozen.
     fn freeze_blocking(&self) -> Result<FrozenCheckpoint> {
+        let applied_state = self.applied_state.encode()?;
         loop {
-            if let Some(frozen) = self
-                .checkpoint_writer
-                .freeze(&self.applied_state.encode()?)?
-            {
+            if let Some(frozen) = self.checkpoint_writer.freeze(&applied_state)? {
                 return Ok(frozen);
             }
             std::thread::sleep(FREEZE_POLL_INTERVAL);
@@ -426,19 +419,11 @@ impl StateMachine {
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(
-        &mut self,
-    ) -> std::result::Result<(Option<LogId>, StoredMembership), StorageError> {
-        Ok((
-            self.applied_state.last_applied,
-            self.applied_state.membership.clone(),
-        ))
+    async fn applied_state(&mut self) -> RaftResult<(Option<LogId>, StoredMembership)> {
+        Ok((self.applied_state.last_applied, self.membership()))
     }
 
-    async fn apply<I>(
-        &mut self,
-        entries: I,
-    ) -> std::result::Result<Vec<ProposalResult>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> RaftResult<Vec<ProposalResult>>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -470,7 +455,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> std::result::Result<Box<File>, StorageError> {
+    async fn begin_receiving_snapshot(&mut self) -> RaftResult<Box<File>> {
         let created = ShortageRetry::retry(|| self.snapshots.create_receive_file()).await;
         let file = created.map_err(|error| {
             storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error)
@@ -478,30 +463,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(Box::new(File::from_std(file)))
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<File>,
-    ) -> std::result::Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: Box<File>) -> RaftResult<()> {
         let subject = ErrorSubject::Snapshot(Some(meta.signature()));
-        let file = snapshot.into_std().await;
+        let file = file.into_std().await;
         let installed = self.install_snapshot_file(meta, file).await;
         installed.map_err(|error| storage_error(subject, ErrorVerb::Write, &error))?;
-        tracing::info!(
-            index = applied_index(&self.applied_state),
-            "snapshot installed"
-        );
+        let index = applied_index(&self.applied_state);
+        tracing::info!(index, "snapshot installed");
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> std::result::Result<Option<Snapshot>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> RaftResult<Option<Snapshot>> {
         let failed = |error| storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Read, &error);
-        self.checkpoint_writer
-            .wait_for_write()
-            .await
-            .map_err(failed)?;
+        let written = self.checkpoint_writer.wait_for_write().await;
+        written.map_err(failed)?;
         ShortageRetry::retry(|| block_in_place(|| self.open_current_snapshot()))
             .await
             .map_err(failed)
@@ -537,28 +512,23 @@ impl SnapshotBuilder {
                     bytes,
                     "snapshot taken: older log entries can be purged"
                 );
-                Ok(meta)
+                return Ok(meta);
             }
             Err(error) if error.is_shortage() => {
                 tracing::warn!(%error, "no snapshot taken; retrying");
-                Ok(SnapshotMeta::default())
             }
-            Err(error) => {
-                record_table_damage(scrub_report, error)?;
-                Ok(SnapshotMeta::default())
-            }
+            Err(error) => record_table_damage(scrub_report, error)?,
         }
+        Ok(SnapshotMeta::default())
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     /// openraft uses only the metadata that a build returns, so the file is not opened.
-    async fn build_snapshot(&mut self) -> std::result::Result<Snapshot, StorageError> {
+    async fn build_snapshot(&mut self) -> RaftResult<Snapshot> {
         let (snapshots, meta) = (self.snapshots.clone(), self.meta.clone());
-        let (frozen, scrub_report) = (
-            self.frozen.take().unwrap_or(Ok(None)),
-            self.scrub_report.clone(),
-        );
+        let frozen = self.frozen.take().unwrap_or(Ok(None));
+        let scrub_report = self.scrub_report.clone();
         let built = tokio::task::spawn_blocking(move || {
             Self::write(frozen, &snapshots, meta, &scrub_report)
         });
@@ -621,10 +591,8 @@ fn applied_index(applied_state: &AppliedState) -> u64 {
 
 fn snapshot_meta(applied_state: &AppliedState) -> SnapshotMeta {
     let snapshot_id = applied_state.last_applied.map_or_else(String::new, |id| {
-        format!(
-            "{}-{}-{}",
-            id.leader_id.term, id.leader_id.node_id, id.index
-        )
+        let LeaderId { term, node_id } = id.leader_id;
+        format!("{term}-{node_id}-{}", id.index)
     });
     SnapshotMeta {
         last_log_id: applied_state.last_applied,
@@ -653,7 +621,6 @@ mod tests {
     use crate::owner::{BatchBudget, SessionOwner};
     use crate::peer::identity::handshake::LocalIdentity;
     use crate::tests::fixtures::{create_topic, first_batch, proposal_of, run};
-    use crate::types::LeaderId;
 
     /// Records up to which index the log is known to be committed when its batches are reported.
     struct RecordingOwner {
