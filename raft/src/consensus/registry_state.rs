@@ -15,6 +15,9 @@ use tokio::sync::watch;
 use crate::consensus::batch_tracker::BatchTracker;
 use crate::types::LogId;
 
+/// One entry is in flight at a time, so members that keep up are only a few entries apart.
+const MAX_HASH_HISTORY_LEN: usize = 256;
+
 /// The last applied log entry, and the state hash at that point.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct AppliedPoint {
@@ -28,7 +31,8 @@ pub(crate) struct RegistryState {
     applied: watch::Receiver<AppliedPoint>,
     /// Time to apply each entry, in microseconds.
     apply_durations: Histogram,
-    hash_history: Mutex<HashHistory>,
+    /// Pairs of log index and state hash, oldest first.
+    hash_history: Mutex<VecDeque<(u64, u128)>>,
     watchers: Arc<Watchers>,
     /// Locked after `db`.
     batches: Mutex<BatchTracker>,
@@ -72,22 +76,42 @@ impl RegistryState {
 
     /// Subscribes to changes of a topic, or of the list of topics.
     pub(crate) fn watch(&self, topic: Option<&str>) -> TopicWatch {
-        self.watchers.watch(topic)
+        let topic: Option<Arc<str>> = topic.map(Arc::from);
+        let mut channels = self.watchers.channels.lock();
+        self.watchers.watch_count.fetch_add(1, Ordering::Relaxed);
+        let sender = match &topic {
+            Some(topic) => channels.topics.entry(topic.clone()).or_default(),
+            None => &mut channels.topic_list,
+        };
+        TopicWatch {
+            watchers: self.watchers.clone(),
+            topic,
+            changes: sender.subscribe(),
+        }
     }
 
     /// Wakes the tasks that wait for something that an applied step may have changed.
     pub(crate) fn wake_watchers(&self, step: &StepResult) {
-        if !self.watchers.is_idle() {
-            self.read(|db| self.watchers.notify_step(step, db));
+        if self.watchers.watch_count.load(Ordering::Relaxed) == 0 {
+            return;
+        }
+        let db = self.db.read();
+        let channels = self.watchers.channels.lock();
+        let wake = |sender: &watch::Sender<()>| sender.send_replace(());
+        db.for_each_affected_watcher(&step.changes, &step.invalidations, &channels.topics, wake);
+        if db.changes_topic_list(&step.changes) {
+            wake(&channels.topic_list);
         }
     }
 
     /// Wakes all tasks that wait for a change, after the registry was replaced.
     pub(crate) fn wake_all_watchers(&self) {
-        self.watchers.notify_all();
+        let channels = self.watchers.channels.lock();
+        for sender in channels.topics.values().chain([&channels.topic_list]) {
+            sender.send_replace(());
+        }
     }
 
-    /// Returns the histogram of the time to apply an entry.
     pub(crate) fn apply_durations(&self) -> &Histogram {
         &self.apply_durations
     }
@@ -100,15 +124,19 @@ impl RegistryState {
     /// Records the state hash at this point, for comparisons with other members.
     pub(crate) fn record_hash(&self, point: AppliedPoint) {
         let index = point.log_id.map_or(0, |id| id.index);
-        self.hash_history
-            .lock()
-            .record_hash(index, point.state_hash);
+        let mut history = self.hash_history.lock();
+        if history.len() == MAX_HASH_HISTORY_LEN {
+            history.pop_front();
+        }
+        history.push_back((index, point.state_hash));
     }
 
     /// Returns whether the local state hash after this entry equals `state_hash`; `None` if it is no longer in the
     /// history.
     pub(crate) fn matches_hash(&self, index: u64, state_hash: u128) -> Option<bool> {
-        self.hash_history.lock().matches_hash(index, state_hash)
+        let history = self.hash_history.lock();
+        let (_, ours) = history.iter().rfind(|(recorded, _)| *recorded == index)?;
+        Some(*ours == state_hash)
     }
 
     /// Whether the comparisons have shown that this registry has diverged from the cluster's.
@@ -138,33 +166,9 @@ impl RegistryState {
     }
 }
 
-/// One entry is in flight at a time, so members that keep up are only a few entries apart.
-const MAX_HASH_HISTORY_LEN: usize = 256;
-
-/// Pairs of log index and state hash, oldest first.
-#[derive(Debug, Default)]
-pub(crate) struct HashHistory(VecDeque<(u64, u128)>);
-
-impl HashHistory {
-    /// Records the state hash after the entry at `index`.
-    pub(crate) fn record_hash(&mut self, index: u64, state_hash: u128) {
-        if self.0.len() == MAX_HASH_HISTORY_LEN {
-            self.0.pop_front();
-        }
-        self.0.push_back((index, state_hash));
-    }
-
-    /// Returns whether the state hash after this entry equals `state_hash`; `None` if it is not in the history.
-    pub(crate) fn matches_hash(&self, index: u64, state_hash: u128) -> Option<bool> {
-        let mut newest_first = self.0.iter().rev();
-        let (_, ours) = newest_first.find(|(recorded_index, _)| *recorded_index == index)?;
-        Some(*ours == state_hash)
-    }
-}
-
 /// The subscriptions to topics and to the list of topics.
 #[derive(Debug, Default)]
-pub(crate) struct Watchers {
+struct Watchers {
     /// The number of [`TopicWatch`]es. A task that is counted too late for a step reads the registry after that step,
     /// because the registry's lock orders the two.
     watch_count: AtomicUsize,
@@ -176,7 +180,6 @@ pub(crate) struct Watchers {
 struct WatchChannels {
     /// Only topics that a task waits for.
     topics: HashMap<Arc<str>, watch::Sender<()>>,
-    /// The list of topics.
     topic_list: watch::Sender<()>,
 }
 
@@ -186,58 +189,6 @@ pub struct TopicWatch {
     watchers: Arc<Watchers>,
     topic: Option<Arc<str>>,
     changes: watch::Receiver<()>,
-}
-
-impl Watchers {
-    /// Subscribes to changes of this topic, or of the list of topics.
-    pub(crate) fn watch(self: &Arc<Self>, topic: Option<&str>) -> TopicWatch {
-        let topic: Option<Arc<str>> = topic.map(Arc::from);
-        let mut channels = self.channels.lock();
-        self.watch_count.fetch_add(1, Ordering::Relaxed);
-        let changes = match &topic {
-            Some(topic) => channels
-                .topics
-                .entry(topic.clone())
-                .or_default()
-                .subscribe(),
-            None => channels.topic_list.subscribe(),
-        };
-        drop(channels);
-        TopicWatch {
-            watchers: self.clone(),
-            topic,
-            changes,
-        }
-    }
-
-    /// Whether no task waits.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.watch_count.load(Ordering::Relaxed) == 0
-    }
-
-    /// Wakes the tasks that wait for something that this step may have changed.
-    pub(crate) fn notify_step(&self, step: &StepResult, db: &RegistrationDb) {
-        let channels = self.channels.lock();
-        db.for_each_affected_watcher(
-            &step.changes,
-            &step.invalidations,
-            &channels.topics,
-            |topic| {
-                topic.send_replace(());
-            },
-        );
-        if db.changes_topic_list(&step.changes) {
-            channels.topic_list.send_replace(());
-        }
-    }
-
-    /// Wakes all tasks: the registry was replaced.
-    pub(crate) fn notify_all(&self) {
-        let channels = self.channels.lock();
-        for sender in channels.topics.values().chain([&channels.topic_list]) {
-            sender.send_replace(());
-        }
-    }
 }
 
 impl TopicWatch {
@@ -255,14 +206,11 @@ impl Drop for TopicWatch {
     fn drop(&mut self) {
         let mut channels = self.watchers.channels.lock();
         self.watchers.watch_count.fetch_sub(1, Ordering::Relaxed);
-        if let Some(topic) = &self.topic {
-            let others = channels
-                .topics
-                .get(topic)
-                .map_or(0, watch::Sender::receiver_count);
-            if others <= 1 {
-                channels.topics.remove(topic);
-            }
+        if let Some(topic) = &self.topic
+            && let Some(sender) = channels.topics.get(topic)
+            && sender.receiver_count() <= 1
+        {
+            channels.topics.remove(topic);
         }
     }
 }
@@ -271,41 +219,37 @@ impl Drop for TopicWatch {
 mod tests {
     use std::task::{Context, Poll, Waker};
 
-    use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
+    use raftlookupd_storage::event::Event;
     use raftlookupd_storage::registry::db::ProposalApplier;
 
     use super::*;
-    use crate::tests::fixtures::create_topic;
+    use crate::tests::fixtures::{
+        applied_point, create_topic, empty_registry, first_batch, proposal_of,
+    };
 
     #[test]
     fn the_last_entries_are_remembered() {
-        let mut hash_history = HashHistory::default();
-        assert_eq!(hash_history.matches_hash(1, 0), None);
+        let (state, _) = empty_registry();
+        assert_eq!(state.matches_hash(1, 0), None);
         for index in 1..=1_000 {
-            hash_history.record_hash(index, u128::from(index) * 7);
+            let mut point = applied_point(index);
+            point.state_hash = u128::from(index) * 7;
+            state.record_hash(point);
         }
-        assert_eq!(hash_history.matches_hash(1_000, 7_000), Some(true));
-        assert_eq!(hash_history.matches_hash(999, 7_000), Some(false));
-        assert_eq!(hash_history.matches_hash(745, 5_215), Some(true));
-        assert_eq!(hash_history.matches_hash(744, 5_208), None);
-        assert_eq!(hash_history.matches_hash(1_001, 7_007), None);
+        assert_eq!(state.matches_hash(1_000, 7_000), Some(true));
+        assert_eq!(state.matches_hash(999, 7_000), Some(false));
+        assert_eq!(state.matches_hash(745, 5_215), Some(true));
+        assert_eq!(state.matches_hash(744, 5_208), None);
+        assert_eq!(state.matches_hash(1_001, 7_007), None);
     }
 
-    fn apply(db: &mut RegistrationDb, watchers: &Watchers, sequence: u64, event: Event) {
-        let batch = MemberBatch {
-            member: 1,
-            incarnation: 1,
-            sequence,
-            at: 1,
-            events: vec![event],
-        };
-        let proposal = Proposal {
-            batches: vec![batch],
-            leader_events: Vec::new(),
-        };
-        let step = ProposalApplier::new(&proposal, None).step(db).unwrap();
+    fn apply(state: &RegistryState, sequence: u64, event: Event) {
+        let mut batch = first_batch(1, vec![event]);
+        batch.sequence = sequence;
+        let proposal = proposal_of(batch);
+        let step = state.write(|db| ProposalApplier::new(&proposal, None).step(db).unwrap());
         assert!(step.is_last);
-        watchers.notify_step(&step, db);
+        state.wake_watchers(&step);
     }
 
     fn is_woken(watch: &mut TopicWatch) -> bool {
@@ -315,15 +259,14 @@ mod tests {
 
     #[test]
     fn only_watchers_of_what_changed_are_woken() {
-        let (watchers, mut db) = (Arc::new(Watchers::default()), RegistrationDb::new());
-        assert!(watchers.is_idle());
+        let (state, _) = empty_registry();
         // The first batch of an incarnation may change the order of every lookup.
-        apply(&mut db, &watchers, 1, create_topic("first"));
-        let mut orders = watchers.watch(Some("orders"));
-        let mut again = watchers.watch(Some("orders"));
-        let mut mails = watchers.watch(Some("mails"));
-        let mut list = watchers.watch(None);
-        apply(&mut db, &watchers, 2, create_topic("orders"));
+        apply(&state, 1, create_topic("first"));
+        let mut orders = state.watch(Some("orders"));
+        let mut again = state.watch(Some("orders"));
+        let mut mails = state.watch(Some("mails"));
+        let mut list = state.watch(None);
+        apply(&state, 2, create_topic("orders"));
         assert!(is_woken(&mut orders) && is_woken(&mut again) && is_woken(&mut list));
         assert!(!is_woken(&mut orders), "it is woken once");
         assert!(!is_woken(&mut mails));
@@ -331,9 +274,9 @@ mod tests {
             topic: "orders".into(),
             channel: "billing".into(),
         };
-        apply(&mut db, &watchers, 3, channel);
+        apply(&state, 3, channel);
         assert!(is_woken(&mut orders) && !is_woken(&mut list));
-        watchers.notify_all();
+        state.wake_all_watchers();
         for watch in [&mut orders, &mut again, &mut mails, &mut list] {
             assert!(is_woken(watch));
         }
@@ -341,12 +284,13 @@ mod tests {
 
     #[test]
     fn nothing_is_kept_for_topics_that_are_no_longer_watched() {
-        let watchers = Arc::new(Watchers::default());
-        let [first, mut second] = [(); 2].map(|()| watchers.watch(Some("orders")));
+        let (state, _) = empty_registry();
+        let [first, mut second] = [(); 2].map(|()| state.watch(Some("orders")));
         drop(first);
-        watchers.notify_all();
+        state.wake_all_watchers();
         assert!(is_woken(&mut second));
         drop(second);
-        assert!(watchers.is_idle() && watchers.channels.lock().topics.is_empty());
+        assert_eq!(state.watchers.watch_count.load(Ordering::Relaxed), 0);
+        assert!(state.watchers.channels.lock().topics.is_empty());
     }
 }
