@@ -149,10 +149,8 @@ impl MemberConfig {
             replication_lag_threshold: self.snapshot_count.saturating_mul(2),
             ..openraft::Config::default()
         };
-        let config = config.validate();
-        Ok(Arc::new(
-            config.map_err(|error| Error::Fatal(error.to_string()))?,
-        ))
+        let config = config.validate().map(Arc::new);
+        config.map_err(|error| Error::Fatal(error.to_string()))
     }
 }
 

@@ -70,11 +70,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub(crate) fn root_cause<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> &'a (dyn std::error::Error + 'static) {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause
+    error.source().map_or(error, root_cause)
 }
 
 /// Publishes the error that stops the member. The value is `None` while the member is healthy.

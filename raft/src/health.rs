@@ -15,18 +15,14 @@ pub use crate::fitness::{MAX_QUORUM_AGE, PEER_SILENCE_TIMEOUT, is_running};
 
 /// Formats a duration for humans, in its largest unit and without needless digits.
 pub fn human_duration(duration: Duration) -> String {
-    const UNITS: [(u64, u64, &str); 4] = [
-        (2 * 86_400, 86_400, "days"),
-        (2 * 3_600, 3_600, "hours"),
-        (2 * 60, 60, "minutes"),
-        (10, 1, "s"),
-    ];
     let seconds = duration.as_secs();
-    let unit = UNITS.iter().find(|(from, ..)| seconds >= *from);
-    match unit {
-        Some((_, unit, name)) => format!("{} {name}", seconds / unit),
-        None if seconds > 0 => format!("{:.1} s", duration.as_secs_f64()),
-        None => format!("{} ms", duration.as_millis()),
+    match seconds {
+        0 => format!("{} ms", duration.as_millis()),
+        1..10 => format!("{:.1} s", duration.as_secs_f64()),
+        10..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} minutes", seconds / 60),
+        7_200..172_800 => format!("{} hours", seconds / 3_600),
+        _ => format!("{} days", seconds / 86_400),
     }
 }
 
@@ -100,16 +96,10 @@ pub struct SettingMismatch {
     pub peer_value: String,
 }
 
-/// The kind of [`Alarm::NoSpace`] and [`Alarm::NoInodes`].
+// The kinds that members recognize in each other's alarms.
 const NO_SPACE_KIND: &str = "no_space";
-
-/// The kind of [`Alarm::NoMemory`].
 const NO_MEMORY_KIND: &str = "no_memory";
-
-/// The kind of [`Alarm::ReadsFail`].
 const READS_FAIL_KIND: &str = "reads_fail";
-
-/// The kind of [`Alarm::WritesFail`].
 const WRITES_FAIL_KIND: &str = "writes_fail";
 
 /// The problem that stands for those of the members, if the leader's report is missing.
@@ -388,14 +378,11 @@ impl VoterChange {
     /// Describes the change as a problem. Until it is complete, a quorum needs a majority of both the old and the new
     /// voters.
     fn problem(&self) -> String {
-        let list = |what: &str, names: &[String]| {
-            (!names.is_empty()).then(|| format!("{what}: {}", names.join(", ")))
-        };
-        let lists = [
-            list("joining", &self.joining),
-            list("leaving", &self.leaving),
-        ];
-        let lists: Vec<String> = lists.into_iter().flatten().collect();
+        let lists: Vec<String> = [("joining", &self.joining), ("leaving", &self.leaving)]
+            .into_iter()
+            .filter(|(_, names)| !names.is_empty())
+            .map(|(what, names)| format!("{what}: {}", names.join(", ")))
+            .collect();
         format!(
             "a change of the voters is not complete ({}): the leader completes it once enough members respond",
             lists.join("; ")
@@ -454,11 +441,10 @@ impl Health {
             (Some(_), true) => {
                 // A member whose disk is full responds, but accepts no entries. Its own alarm explains that.
                 let has_own_alarm = |member: &MemberHealth| {
-                    let mut alarms = self
-                        .alarms
-                        .iter()
-                        .filter(|alarm| !alarm.is_from_self_check());
-                    member.is_running() && alarms.any(|alarm| alarm.member == member.name)
+                    let is_own = |alarm: &RaisedAlarm| {
+                        alarm.member == member.name && !alarm.is_from_self_check()
+                    };
+                    member.is_running() && self.alarms.iter().any(is_own)
                 };
                 let members = self.members.iter().filter(|member| !has_own_alarm(member));
                 problems.extend(members.filter_map(MemberHealth::problem));
@@ -485,10 +471,8 @@ impl Health {
             }
         }
         let problems = dialling.into_iter().map(|((to, error), from)| {
-            format!(
-                "{} cannot open a new connection to {to}: {error}",
-                from.join(", ")
-            )
+            let from = from.join(", ");
+            format!("{from} cannot open a new connection to {to}: {error}")
         });
         problems.collect()
     }
@@ -504,29 +488,22 @@ impl Health {
             let stale = human_duration(self.staleness);
             problem += &format!(", and changes of the last {stale} may be missing");
         }
-        let others = self.members.iter().filter(|member| {
-            member.role == Role::Voter && !member.is_running() && member.id != self.id
-        });
-        let (refusing, silent): (Vec<_>, Vec<_>) =
-            others.partition(|member| member.refusal.is_some());
-        let silent: Vec<String> = silent
-            .into_iter()
-            .map(MemberHealth::name_and_address)
-            .collect();
-        let mut reasons = Vec::new();
-        if !silent.is_empty() {
-            reasons.push(format!(
-                "no response from {}. Restart any member that has stopped, or check the network",
-                silent.join(", ")
-            ));
+        let (mut silent, mut reasons) = (Vec::new(), Vec::new());
+        for member in &self.members {
+            if member.role != Role::Voter || member.is_running() || member.id == self.id {
+                continue;
+            }
+            let name = member.name_and_address();
+            match &member.refusal {
+                Some(reason) => reasons.push(format!("{name} refuses this member: {reason}")),
+                None => silent.push(name),
+            }
         }
-        reasons.extend(refusing.into_iter().map(|member| {
-            let reason = member.refusal.as_deref().unwrap_or_default();
-            format!(
-                "{} refuses this member: {reason}",
-                member.name_and_address()
-            )
-        }));
+        if !silent.is_empty() {
+            let silent = silent.join(", ");
+            let remedy = "Restart any member that has stopped, or check the network";
+            reasons.insert(0, format!("no response from {silent}. {remedy}"));
+        }
         if !reasons.is_empty() {
             problem += &format!(
                 ": {}. If the data of too many members is lost, see `raftlookupd recover --help`",

@@ -21,7 +21,6 @@ use crate::peer::identity::handshake::{ClusterNodeId, LocalIdentity};
 use crate::peer::message::LogInfo;
 use crate::types::{LeaderId, PeerNode};
 
-/// Name of the identity's file.
 pub(crate) const FILE_NAME: &str = own_files::IDENTITY_FILE;
 
 /// Names the boot history in error messages.
@@ -44,7 +43,6 @@ pub(crate) struct Identity {
 /// A member's cluster and node id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OwnMembership {
-    /// The cluster.
     pub(crate) cluster: u128,
     /// The Raft node id.
     pub(crate) id: MemberId,
@@ -63,7 +61,6 @@ impl OwnMembership {
     }
 }
 
-/// The file that holds the identity.
 pub(crate) struct IdentityFile {
     file: RecordFile,
 }
@@ -164,10 +161,7 @@ pub(crate) fn relearn(
     store.log().save_vote(vote)?;
     let (file, mut identity) = IdentityFile::read(store.data_path())?;
     let incarnations = known.iter().map(|known| known.incarnation);
-    identity.incarnation = incarnations
-        .max()
-        .max(Some(identity.incarnation))
-        .unwrap_or(0);
+    identity.incarnation = incarnations.fold(identity.incarnation, u64::max);
     file.save(&identity)?;
     // The boot history is written last, since the peers accept this member from then on.
     let (file, mut boot_history) = load_boot_history(store.data_path())?;
@@ -196,10 +190,9 @@ fn load_identity(
     name: &str,
     bootstrap_mode: &BootstrapMode,
 ) -> Result<Option<Identity>> {
-    let Some(bytes) = RecordFile::new(data_path.join(FILE_NAME)).load()? else {
+    let Some(mut identity) = IdentityFile::new(data_path).load()? else {
         return Ok(None);
     };
-    let mut identity: Identity = decode("an identity", &bytes)?;
     if identity.membership.is_none() {
         // The first start waited for the others, perhaps because its name was wrong.
         identity.name = name.to_string();
@@ -225,11 +218,8 @@ pub fn is_single_member(data_path: &Path) -> Result<bool> {
     if conversion::is_needed(data_path)? {
         return Ok(true);
     }
-    let Some(bytes) = RecordFile::new(data_path.join(FILE_NAME)).load()? else {
-        return Ok(true);
-    };
-    let identity: Identity = decode("an identity", &bytes)?;
-    let membership = identity.membership;
+    let identity = IdentityFile::new(data_path).load()?;
+    let membership = identity.and_then(|identity| identity.membership);
     Ok(membership.is_none_or(|own| own.initial_members.is_some_and(|first| first.len() == 1)))
 }
 
@@ -266,6 +256,11 @@ impl IdentityFile {
     pub(crate) fn new(data_path: &Path) -> Self {
         let file = RecordFile::new(data_path.join(FILE_NAME));
         IdentityFile { file }
+    }
+
+    fn load(&self) -> raftlookupd_storage::Result<Option<Identity>> {
+        let bytes = self.file.load()?;
+        bytes.map(|bytes| decode("an identity", &bytes)).transpose()
     }
 
     /// Writes the identity; it is durable when this returns.

@@ -51,8 +51,7 @@ impl LeaderContact {
 
     /// Records whether a leader says that it has lost its quorum.
     pub(crate) fn record_isolation(&self, leader: MemberId, is_isolated: bool) {
-        let mut isolated_leader = self.isolated_leader.lock();
-        *isolated_leader = is_isolated.then_some(leader);
+        *self.isolated_leader.lock() = is_isolated.then_some(leader);
     }
 
     /// Waits until a leader announces that it is stepping down.
@@ -87,23 +86,7 @@ impl LeaderContact {
 #[derive(Debug, Default)]
 pub(crate) struct StepDownState {
     is_stepping_down: AtomicBool,
-    low_priority: Timer,
-}
-
-/// A timer that runs for a given duration.
-#[derive(Debug, Default)]
-struct Timer(Mutex<Option<Instant>>);
-
-impl Timer {
-    fn start(&self, duration: Duration) {
-        let end = Instant::now().checked_add(duration);
-        *self.0.lock() = end;
-    }
-
-    fn is_running(&self) -> bool {
-        let end = *self.0.lock();
-        end.is_some_and(|end| Instant::now() < end)
-    }
+    low_priority_until: Mutex<Option<Instant>>,
 }
 
 impl StepDownState {
@@ -125,11 +108,12 @@ impl StepDownState {
 
     /// Lets all other voters campaign before this member, for this duration.
     pub(crate) fn lower_priority_for(&self, duration: Duration) {
-        self.low_priority.start(duration);
+        *self.low_priority_until.lock() = Instant::now().checked_add(duration);
     }
 
     /// Whether all other voters campaign before this member.
     pub(crate) fn has_low_priority(&self) -> bool {
-        self.low_priority.is_running()
+        let until = *self.low_priority_until.lock();
+        until.is_some_and(|until| Instant::now() < until)
     }
 }

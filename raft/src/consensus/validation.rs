@@ -7,10 +7,10 @@
 
 use std::ops::Range;
 
-use openraft::raft::AppendEntriesRequest;
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+use crate::consensus::replication::AppendRequest;
+use crate::types::{LogId, SnapshotMeta, Vote};
 
 /// A term further ahead than this cannot result from elections: at one every 250 ms, it would take
 /// thirty years.
@@ -19,36 +19,16 @@ const MAX_TERMS_AHEAD: u64 = 1 << 32;
 /// The reason why a message is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InvalidMessage {
-    /// The term is impossibly high.
     #[error("the message has term {term}, but the local term is {local_term}")]
-    TermTooHigh {
-        /// The term of the message.
-        term: u64,
-        /// The local term.
-        local_term: u64,
-    },
-    /// The message claims to come from another member than its sender.
+    TermTooHigh { term: u64, local_term: u64 },
     #[error("the message claims to come from member {id}, which did not send it")]
-    WrongSender {
-        /// The claimed member.
-        id: MemberId,
-    },
-    /// The message has an entry that differs from the one that this member has applied at the same index.
+    WrongSender { id: MemberId },
     #[error(
         "the message has entry {index} of term {term}, but a different entry is applied at that index"
     )]
-    ConflictsWithApplied {
-        /// The position in the log.
-        index: u64,
-        /// The term of the entry in the message.
-        term: u64,
-    },
-    /// The entries are not in order, or some are missing between them.
+    ConflictsWithApplied { index: u64, term: u64 },
     #[error("entry {index} of the message does not follow the entry before it")]
-    Gap {
-        /// The position of the entry in the log.
-        index: u64,
-    },
+    Gap { index: u64 },
 }
 
 impl InvalidMessage {
@@ -77,10 +57,7 @@ pub(crate) fn check_vote(
 }
 
 /// The indexes for which [`check_entries`] needs this member's log ids.
-pub(crate) fn applied_range(
-    request: &AppendEntriesRequest<TypeConfig>,
-    applied: Option<LogId>,
-) -> Range<u64> {
+pub(crate) fn applied_range(request: &AppendRequest, applied: Option<LogId>) -> Range<u64> {
     let start = request.prev_log_id.map_or(0, |id| id.index);
     let end = start.saturating_add(request.entries.len() as u64 + 1);
     start..end.min(applied.map_or(0, |id| id.index))
@@ -89,7 +66,7 @@ pub(crate) fn applied_range(
 /// Checks that the entries are consecutive, and consistent with the applied log. `log_id_at` returns the log id at an
 /// index, unless the entry is purged.
 pub(crate) fn check_entries(
-    request: &AppendEntriesRequest<TypeConfig>,
+    request: &AppendRequest,
     applied: Option<LogId>,
     log_id_at: impl Fn(u64) -> Option<LogId>,
 ) -> Result<(), InvalidMessage> {
@@ -159,12 +136,12 @@ mod tests {
         LogId::new(LeaderId::new(term, 1), index)
     }
 
-    fn request(prev: Option<LogId>, entries: &[LogId]) -> AppendEntriesRequest<TypeConfig> {
+    fn request(prev: Option<LogId>, entries: &[LogId]) -> AppendRequest {
         let entries = entries.iter().map(|log_id| Entry {
             log_id: *log_id,
             payload: EntryPayload::Blank,
         });
-        AppendEntriesRequest {
+        AppendRequest {
             vote: Vote::new_committed(9, 1),
             prev_log_id: prev,
             entries: entries.collect(),

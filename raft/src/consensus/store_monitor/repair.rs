@@ -83,14 +83,9 @@ impl Repair {
         if let Err(error) = run_blocking(move || Ok(repair.check_files()?)).await {
             return Some(error.to_string());
         }
-        let lost_snapshot = self
-            .snapshots
-            .needs_replacement()
-            .then(|| "a snapshot file is not replaced yet".into());
-        self.log
-            .damage()
-            .map(|damage| damage.description)
-            .or(lost_snapshot)
+        let is_snapshot_lost = self.snapshots.needs_replacement();
+        let damage = self.log.damage().map(|damage| damage.description);
+        damage.or_else(|| is_snapshot_lost.then(|| "a snapshot file is not replaced yet".into()))
     }
 
     fn check_files(&self) -> raftlookupd_storage::Result<()> {

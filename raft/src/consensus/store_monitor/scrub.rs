@@ -57,27 +57,22 @@ impl ScrubReport {
         *self.counts.lock()
     }
 
-    fn update_counts(&self, count: impl FnOnce(&mut ScrubCounts)) {
-        count(&mut self.counts.lock());
-    }
-
     /// Records that a snapshot file was damaged and is no longer used.
     pub(crate) fn record_snapshot_damage(&self) {
-        self.update_counts(|counts| counts.damaged_snapshots += 1);
+        self.counts.lock().damaged_snapshots += 1;
     }
 
     /// Records that the log, or a small file beside it, was damaged or lost.
     pub(crate) fn record_log_damage(&self) {
-        self.update_counts(|counts| counts.log_damage += 1);
+        self.counts.lock().log_damage += 1;
     }
 
     /// Records that the tables cannot be read. They are rewritten before the next snapshot.
     pub(crate) fn record_table_damage(&self) {
-        self.update_counts(|counts| counts.table_damage += 1);
+        self.counts.lock().table_damage += 1;
         self.tables_damaged.store(true, Ordering::Release);
     }
 
-    /// The tables were rewritten.
     pub(crate) fn record_tables_rewritten(&self) {
         self.tables_damaged.store(false, Ordering::Release);
     }
@@ -121,15 +116,13 @@ impl Scrubber {
         let mut throttle = Throttle::new(MAX_SCRUB_BYTES_PER_SECOND, &stopped);
         let read = self.verify_files(&mut throttle);
         let bytes = throttle.bytes_read();
-        self.report
-            .update_counts(|counts| counts.bytes_read += bytes);
+        self.report.counts.lock().bytes_read += bytes;
         if stopped() {
             return Ok(());
         }
         read?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        self.report
-            .update_counts(|counts| counts.last_finished_at = now.as_secs());
+        self.report.counts.lock().last_finished_at = now.as_secs();
         tracing::debug!(bytes, "checked the data on disk");
         Ok(())
     }
