@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use openraft::Membership;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 
@@ -16,7 +17,7 @@ use crate::fitness::MIN_STORE_TIMEOUT;
 use crate::fitness::quorum::{BrokenLink, connected_to, largest_connected_group, spare};
 use crate::peer::contacts::Contacts;
 use crate::peer::message::LinkReport;
-use crate::types::{PeerNode, ServerMetrics, StoredMembership};
+use crate::types::{PeerNode, ServerMetrics};
 
 /// A leader counts as lost after this many minimum election timeouts without contact.
 const LEADER_LOSS_TIMEOUT_FACTOR: u32 = 3;
@@ -35,7 +36,6 @@ pub(crate) struct ClusterView {
     contacts: Arc<Contacts>,
     leader_loss_timeout: Duration,
     rpc_timeout: Duration,
-    /// How often a new leader was seen.
     leader_changes: Arc<AtomicU64>,
 }
 
@@ -64,7 +64,6 @@ impl ClusterView {
         }
     }
 
-    /// This member's id.
     pub(crate) fn own_id(&self) -> MemberId {
         self.own_id
     }
@@ -140,7 +139,6 @@ impl ClusterView {
         &self.contacts
     }
 
-    /// Counts a new leader.
     pub(crate) fn record_leader_change(&self) {
         self.leader_changes.fetch_add(1, Ordering::Relaxed);
     }
@@ -150,14 +148,13 @@ impl ClusterView {
         self.leader_changes.load(Ordering::Relaxed)
     }
 
-    /// The current Raft term.
     pub(crate) fn term(&self) -> u64 {
         self.metrics.borrow().vote.leader_id.term
     }
 
     /// The address and name of a member.
     pub(crate) fn node(&self, id: MemberId) -> Option<PeerNode> {
-        self.with_membership(|membership| membership.membership().get_node(&id).cloned())
+        self.with_membership(|membership| membership.get_node(&id).cloned())
     }
 
     /// The name of a member; its id if it is not one.
@@ -166,19 +163,22 @@ impl ClusterView {
             .map_or_else(|| id.to_string(), |node| node.name)
     }
 
-    /// Whether this id belongs to a member.
     pub(crate) fn is_member(&self, id: MemberId) -> bool {
-        self.with_membership(|membership| membership.membership().get_node(&id).is_some())
+        self.with_membership(|membership| membership.get_node(&id).is_some())
     }
 
     /// All members, learners included.
     pub(crate) fn nodes(&self) -> BTreeMap<MemberId, PeerNode> {
-        self.with_membership(|membership| {
-            membership
-                .nodes()
-                .map(|(id, node)| (*id, node.clone()))
-                .collect()
-        })
+        let metrics = self.metrics.borrow();
+        let nodes = metrics.membership_config.nodes();
+        nodes.map(|(id, node)| (*id, node.clone())).collect()
+    }
+
+    /// All members other than this one, learners included.
+    pub(crate) fn other_nodes(&self) -> BTreeMap<MemberId, PeerNode> {
+        let mut nodes = self.nodes();
+        nodes.remove(&self.own_id);
+        nodes
     }
 
     /// The voters. In a joint configuration, these are the voters of both sets.
@@ -188,7 +188,7 @@ impl ClusterView {
 
     /// The sets of voters of which a quorum needs a majority: two during a membership change.
     pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<MemberId>> {
-        self.with_membership(|membership| membership.membership().get_joint_config().clone())
+        self.with_membership(|membership| membership.get_joint_config().clone())
     }
 
     /// The voters as of the last complete change.
@@ -199,22 +199,17 @@ impl ClusterView {
 
     /// The joint configuration, if a change of the voters is in progress.
     pub(crate) fn joint_voters(&self) -> Option<JointVoters> {
-        self.with_membership(
-            |membership| match &membership.membership().get_joint_config()[..] {
-                [before, .., after] => Some(JointVoters {
-                    old: before.clone(),
-                    new: after.clone(),
-                }),
-                _ => None,
-            },
-        )
+        let mut sets = self.voter_sets().into_iter();
+        Some(JointVoters {
+            old: sets.next()?,
+            new: sets.next_back()?,
+        })
     }
 
     /// The voters other than this member.
     pub(crate) fn other_voters(&self) -> Vec<(MemberId, PeerNode)> {
         self.with_membership(|membership| {
             let others = membership.voter_ids().filter(|id| *id != self.own_id);
-            let membership = membership.membership();
             others
                 .filter_map(|id| Some((id, membership.get_node(&id)?.clone())))
                 .collect()
@@ -224,9 +219,7 @@ impl ClusterView {
     /// Whether these members are a quorum: a majority of the voters, or of both voter sets during a
     /// membership change.
     pub(crate) fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
-        self.with_membership(|membership| {
-            spare(membership.membership().get_joint_config(), members).is_some()
-        })
+        self.with_membership(|membership| spare(membership.get_joint_config(), members).is_some())
     }
 
     /// The members to which this member cannot open a new connection.
@@ -265,37 +258,35 @@ impl ClusterView {
 
     /// Log index of the current membership; 0 if there is none.
     pub(crate) fn membership_index(&self) -> u64 {
-        self.with_membership(|membership| membership.log_id().map_or(0, |id| id.index))
+        let log_id = *self.metrics.borrow().membership_config.log_id();
+        log_id.map_or(0, |id| id.index)
     }
 
     /// Waits until the leader changes, but at most this long.
     pub(crate) async fn wait_for_leader_change(&self, timeout: Duration) {
         let leader = self.leader();
-        let mut metrics = self.metrics.clone();
-        let changed = async {
-            let changed = metrics.wait_for(|metrics| metrics.current_leader != leader);
-            if changed.await.is_err() {
-                // Raft has stopped: wait for the timeout instead of retrying at once.
-                std::future::pending::<()>().await;
-            }
-        };
+        let changed = self.wait_for_leader(|current| current != leader);
         // A change and a timeout both end the wait.
         let _ = tokio::time::timeout(timeout, changed).await;
     }
 
     /// Waits until a leader other than `previous` is known.
     pub(crate) async fn wait_for_other_leader(&self, previous: Option<MemberId>) {
+        self.wait_for_leader(|leader| leader.is_some() && leader != previous)
+            .await;
+    }
+
+    async fn wait_for_leader(&self, is_awaited: impl Fn(Option<MemberId>) -> bool) {
         let mut metrics = self.metrics.clone();
-        let another = |leader: Option<MemberId>| leader.is_some() && leader != previous;
-        let found = metrics.wait_for(|metrics| another(metrics.current_leader));
+        let found = metrics.wait_for(|metrics| is_awaited(metrics.current_leader));
         if found.await.is_err() {
-            // Raft has stopped, and the callers are about to be dropped.
+            // Raft has stopped. If this returned, the callers would retry at once.
             std::future::pending::<()>().await;
         }
     }
 
-    fn with_membership<T>(&self, read: impl FnOnce(&StoredMembership) -> T) -> T {
-        read(&self.metrics.borrow().membership_config)
+    fn with_membership<T>(&self, read: impl FnOnce(&Membership<MemberId, PeerNode>) -> T) -> T {
+        read(self.metrics.borrow().membership_config.membership())
     }
 }
 

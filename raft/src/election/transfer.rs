@@ -247,10 +247,7 @@ impl LeadershipTransfer {
         }
         self.step_down.begin();
         let (mut calls, rpc_timeout) = (JoinSet::new(), self.rpc_timeout());
-        for (id, node) in self.view.nodes() {
-            if id == self.view.own_id() {
-                continue;
-            }
+        for (id, node) in self.view.other_nodes() {
             let peers = self.peers.clone();
             calls.spawn(async move {
                 let result = peers.call(id, &node, StepDownRequest { transferee }, rpc_timeout).await;

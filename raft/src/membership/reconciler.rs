@@ -80,11 +80,8 @@ impl VoterReconciler {
     async fn request_promotion(&self) -> Result<(), CallError> {
         let request = self.request.clone();
         if self.view.is_leader() {
-            return self
-                .membership
-                .promote(request)
-                .await
-                .map_err(CallError::Remote);
+            let promoted = self.membership.promote(request).await;
+            return promoted.map_err(CallError::Remote);
         }
         let leader = match self.view.remote_leader() {
             Some(leader) => Some(leader),
@@ -121,18 +118,12 @@ impl VoterReconciler {
     /// but the members need each other's votes to elect one.
     async fn broadcast_address(&self) {
         let mut reports = JoinSet::new();
-        for (id, node) in self.view.nodes() {
-            if id == self.request.id {
-                continue;
-            }
+        for (id, node) in self.view.other_nodes() {
             let (peers, request) = (self.peers.clone(), self.request.clone());
             // The responses do not matter: there is no leader to record the address.
             reports.spawn(async move {
-                drop(
-                    peers
-                        .call_any_address(id, &node, request, ADDRESS_REPORT_TIMEOUT)
-                        .await,
-                );
+                let report = peers.call_any_address(id, &node, request, ADDRESS_REPORT_TIMEOUT);
+                drop(report.await);
             });
         }
         reports.join_all().await;
@@ -141,24 +132,17 @@ impl VoterReconciler {
     /// The leader as known to another member. No leader can reach a member that has moved, and a
     /// restarted member may not know which leader it followed.
     async fn leader_known_to_others(&self) -> Option<(MemberId, PeerNode)> {
-        for (id, node) in self.view.nodes() {
-            if id == self.request.id {
-                continue;
-            }
+        for (id, node) in self.view.other_nodes() {
             let hello = self.hello.clone();
             let response = self
                 .peers
                 .call_any_address(id, &node, hello, CONNECT_AND_RPC_TIMEOUT)
                 .await;
-            let formed = response.ok().and_then(|response| response.cluster);
-            let leader = formed.and_then(|formed| {
-                formed
-                    .members
-                    .into_iter()
-                    .find(|(id, _)| Some(*id) == formed.leader)
-            });
-            if let Some(leader) = leader.filter(|(id, _)| *id != self.request.id) {
-                return Some(leader);
+            if let Some(formed) = response.ok().and_then(|response| response.cluster)
+                && let Some(leader) = formed.leader.filter(|id| *id != self.request.id)
+                && let Some(found) = formed.members.into_iter().find(|(id, _)| *id == leader)
+            {
+                return Some(found);
             }
         }
         None

@@ -57,6 +57,10 @@ pub(crate) fn unrecorded_absence(
     })
 }
 
+fn is_away(db: &RegistrationDb, member: MemberId) -> bool {
+    db.member(member).is_some_and(|row| row.away.is_some())
+}
+
 /// Sends this member's keep-alives, and records absent members while it leads.
 pub(crate) struct KeepAliveTask {
     pub(crate) view: ClusterView,
@@ -91,11 +95,7 @@ impl KeepAliveTask {
                 self.send_keep_alive().await;
             }
             self.log_absence(&mut logged);
-            let is_away = |db: &RegistrationDb| {
-                db.member(self.view.own_id())
-                    .is_some_and(|row| row.away.is_some())
-            };
-            if self.state.read(is_away) {
+            if self.state.read(|db| is_away(db, self.view.own_id())) {
                 (self.force_next_batch)();
             }
             let pause = match self.view.leader() {
@@ -112,11 +112,10 @@ impl KeepAliveTask {
             return;
         };
         let sent_at = Instant::now();
-        let response = self
+        let call = self
             .peers
-            .call(leader, &node, KeepAliveRequest, RPC_TIMEOUT)
-            .await;
-        match response {
+            .call(leader, &node, KeepAliveRequest, RPC_TIMEOUT);
+        match call.await {
             // The reply may have sat in the socket buffer while this process was suspended.
             Ok(_) if sent_at.elapsed() > RPC_TIMEOUT => {}
             Ok(status) => {
@@ -201,17 +200,11 @@ impl KeepAliveTask {
             away_timeout_ms: millis(self.member_timeout),
         };
         let (mut away, mut hidden) = (BTreeSet::new(), BTreeSet::new());
-        let mut others = self.view.nodes();
-        others.remove(&self.view.own_id());
-        for (id, node) in &others {
+        for (id, node) in &self.view.other_nodes() {
             let member = node.name.as_str();
             let (is_away, is_hidden, nsqds) = self.state.read(|db| {
-                let is_away = db.member(*id).is_some_and(|row| row.away.is_some());
-                (
-                    is_away,
-                    db.is_member_hidden(*id, context),
-                    db.attachment_count(*id),
-                )
+                let is_hidden = db.is_member_hidden(*id, context);
+                (is_away(db, *id), is_hidden, db.attachment_count(*id))
             });
             if is_away && !logged.away.contains(id) {
                 tracing::warn!(member, nsqds, "member away: its nsqds stay listed for now");

@@ -39,8 +39,8 @@ impl LinkProbe {
     pub(crate) async fn run(self) {
         let (mut tasks, mut probed) = (JoinSet::new(), BTreeSet::new());
         loop {
-            for (id, node) in self.view.nodes() {
-                if id != self.view.own_id() && !node.is_announced() && probed.insert(id) {
+            for (id, node) in self.view.other_nodes() {
+                if !node.is_announced() && probed.insert(id) {
                     tasks.spawn(self.clone().probe_peer(id));
                 }
             }
@@ -56,8 +56,8 @@ impl LinkProbe {
     /// The alarm about a peer that this member reaches only because it has cached the addresses of the peer's name.
     fn unresolved_name(&self) -> Option<Alarm> {
         let LinkReport(broken) = self.view.link_report();
-        let mut peers = self.view.nodes();
-        peers.retain(|id, _| *id != self.view.own_id() && !broken.contains_key(id));
+        let mut peers = self.view.other_nodes();
+        peers.retain(|id, _| !broken.contains_key(id));
         peers.into_values().find_map(|PeerNode { address, .. }| {
             let error = self.resolver.error(&address)?;
             Some(Alarm::NameUnresolved { address, error })

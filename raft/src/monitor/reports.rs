@@ -296,9 +296,7 @@ impl ReportCollector {
     }
 
     async fn collect(&self) {
-        let mut members = self.view.nodes();
-        let me = self.view.own_id();
-        members.remove(&me);
+        let (me, members) = (self.view.own_id(), self.view.other_nodes());
         self.reports
             .retain(|id| id == me || members.contains_key(&id));
         // Poll concurrently, since some members may not respond.
