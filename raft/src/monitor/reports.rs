@@ -60,7 +60,6 @@ pub(crate) struct Reports {
     name: String,
     resource_limits: Arc<ResourceLimits>,
     slow_writes: SlowWritesCheck,
-    /// Why scheduled backups fail.
     backup_error: Mutex<Option<String>>,
     unusable_files: UnusableFiles,
     /// The alarms that background tasks have raised.
@@ -117,27 +116,12 @@ impl Reports {
 
     /// The problems of this member.
     pub(crate) fn own_alarms(&self) -> Vec<Alarm> {
-        let raised = [
-            (self.resource_limits.is_memory_full(), Alarm::NoMemory),
-            (
-                self.resource_limits.is_leader_low_on_space(),
-                Alarm::LeaderNoSpace,
-            ),
-            (
-                self.resource_limits.disk_state().is_hanging,
-                Alarm::DiskHangs,
-            ),
-        ];
-        let raised = raised
-            .into_iter()
-            .filter(|(is_raised, _)| *is_raised)
-            .map(|(_, alarm)| alarm);
-        let mut raised: Vec<Alarm> = self
-            .resource_limits
-            .low_disk_alarm()
-            .into_iter()
-            .chain(raised)
-            .collect();
+        let limits = &self.resource_limits;
+        let is_leader_low = limits.is_leader_low_on_space();
+        let mut raised = Vec::from_iter(limits.low_disk_alarm());
+        raised.extend(limits.is_memory_full().then_some(Alarm::NoMemory));
+        raised.extend(is_leader_low.then_some(Alarm::LeaderNoSpace));
+        raised.extend(limits.disk_state().is_hanging.then_some(Alarm::DiskHangs));
         let differing = self.comparisons.snapshot().differing_members;
         if !differing.is_empty() {
             raised.push(Alarm::StateDiffers(differing.into_values().collect()));
@@ -185,12 +169,9 @@ impl Reports {
     /// The alarms of all members, beginning with this member's. Both sides report settings that differ, but one alarm
     /// is enough, since it names all members with other values.
     pub(crate) fn all_alarms(&self) -> Vec<RaisedAlarm> {
-        let own = self
-            .own_alarms()
-            .into_iter()
-            .map(|alarm| alarm.raised_by(&self.name));
-        let peer_alarms = self.peer_alarms.lock();
-        let mut all: Vec<_> = own.chain(peer_alarms.values().flatten().cloned()).collect();
+        let raised = |alarm: Alarm| alarm.raised_by(&self.name);
+        let mut all: Vec<_> = self.own_alarms().into_iter().map(raised).collect();
+        all.extend(self.peer_alarms.lock().values().flatten().cloned());
         let differ = Alarm::SettingsDiffer(Vec::new());
         let mut reported = false;
         all.retain(|alarm| alarm.kind != differ.kind() || !std::mem::replace(&mut reported, true));
@@ -360,13 +341,8 @@ impl ReportCollector {
     ) -> bool {
         // The peer may be ahead. If it stays so, there is nothing to compare.
         let _ = tokio::time::timeout(timeout, self.state.wait_applied(theirs.index)).await;
-        record_comparison(
-            &self.state,
-            &self.reports.comparisons,
-            id,
-            &node.name,
-            theirs,
-        )
+        let compared = &self.reports.comparisons;
+        record_comparison(&self.state, compared, id, &node.name, theirs)
     }
 }
 
@@ -514,7 +490,6 @@ pub(crate) struct SettingsComparison {
     security: Mutex<Vec<CommonSetting>>,
     /// All settings that the other members have last reported.
     reported: Mutex<BTreeMap<MemberId, (String, Vec<CommonSetting>)>>,
-    differences: Mutex<BTreeMap<MemberId, Vec<SettingMismatch>>>,
 }
 
 impl SettingsComparison {
@@ -523,7 +498,6 @@ impl SettingsComparison {
             own,
             security: Mutex::default(),
             reported: Mutex::default(),
-            differences: Mutex::default(),
         }
     }
 
@@ -544,46 +518,39 @@ impl SettingsComparison {
 
     /// The values of other members that differ from this member's.
     pub(crate) fn all_differences(&self) -> Vec<SettingMismatch> {
-        self.differences
-            .lock()
-            .values()
-            .flatten()
-            .cloned()
+        let reported = self.reported();
+        let members = reported.values();
+        members
+            .flat_map(|(peer, theirs)| self.differences(peer, theirs))
             .collect()
     }
 
-    /// Compares the settings of a member, and logs what has changed. Either may have settings that the
-    /// other does not know.
-    pub(crate) fn compare(&self, id: MemberId, peer: &str, theirs: &[CommonSetting]) {
-        self.reported().insert(id, (peer.into(), theirs.into()));
-        let both = self.own.iter().filter_map(|own| {
+    /// Either member may have settings that the other does not know.
+    fn differences(&self, peer: &str, theirs: &[CommonSetting]) -> Vec<SettingMismatch> {
+        let mismatch = |own: &CommonSetting| {
             let their = theirs.iter().find(|their| their.flag == own.flag)?;
-            Some((own, their))
-        });
-        let differing: Vec<SettingMismatch> = both
-            .filter(|(own, their)| own.value != their.value)
-            .map(|(own, their)| SettingMismatch {
+            (own.value != their.value).then(|| SettingMismatch {
                 flag: own.flag.clone(),
                 own_value: own.value.clone(),
                 peer: peer.into(),
                 peer_value: their.value.clone(),
             })
-            .collect();
-        let mut differences = self.differences.lock();
-        let before = differences.remove(&id).unwrap_or_default();
-        for SettingMismatch {
-            flag,
-            own_value: own,
-            peer_value,
-            ..
-        } in &differing
-        {
-            if !before.iter().any(|known| known.flag == *flag) {
+        };
+        self.own.iter().filter_map(mismatch).collect()
+    }
+
+    /// Records the settings of a member, and logs the differences that have begun or ended.
+    pub(crate) fn compare(&self, id: MemberId, peer: &str, theirs: &[CommonSetting]) {
+        let previous = self.reported().insert(id, (peer.into(), theirs.into()));
+        let before = previous.map_or_else(Vec::new, |(_, old)| self.differences(peer, &old));
+        let differing = self.differences(peer, theirs);
+        for mismatch in &differing {
+            if !before.iter().any(|known| known.flag == mismatch.flag) {
                 tracing::warn!(
                     peer,
-                    flag,
-                    own,
-                    its = peer_value,
+                    flag = mismatch.flag,
+                    own = mismatch.own_value,
+                    its = mismatch.peer_value,
                     "a setting that must be the same at all members differs: correct it, and restart that member"
                 );
             }
@@ -591,12 +558,10 @@ impl SettingsComparison {
         if differing.is_empty() && !before.is_empty() {
             tracing::info!(peer, "a peer has the same settings again");
         }
-        differences.insert(id, differing);
     }
 
     /// Forgets members that are no longer in the cluster.
     pub(crate) fn retain(&self, is_member: impl Fn(MemberId) -> bool) {
-        self.differences.lock().retain(|id, _| is_member(*id));
         self.reported().retain(|id, _| is_member(*id));
     }
 }
