@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::raft::VoteRequest;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -14,9 +14,7 @@ use tokio::time::Instant;
 use crate::cluster_state::leader_contact::{LeaderContact, StepDown, StepDownState};
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::durable_index::DurableIndex;
-use crate::election::rules::{
-    Campaign, ElectionPolicy, ElectionState, ElectionStep, PriorityInputs,
-};
+use crate::election::rules::{Campaign, ElectionPolicy, ElectionState, ElectionStep, Priority};
 use crate::monitor::reports::ComparisonTracker;
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::identity::boot_history::AckWatermark;
@@ -49,19 +47,16 @@ pub(crate) struct RaftCore {
 impl ElectionCore for RaftCore {
     async fn election_state(&self) -> Option<ElectionState> {
         let (own_id, metrics) = (self.own_id, self.raft.data_metrics());
-        let election_state = self
+        let state = self
             .raft
             .with_raft_state(move |state| {
-                let last_leader_contact = state.vote_last_modified();
+                let last_contact = state.vote_last_modified();
                 let voters = state.membership_state.effective().get_joint_config();
                 ElectionState {
                     own_id,
                     is_leader: state.server_state == ServerState::Leader,
                     vote: *state.vote_ref(),
-                    since_leader_contact: last_leader_contact
-                        .map_or(Duration::MAX, |last_leader_contact| {
-                            last_leader_contact.elapsed()
-                        }),
+                    since_leader_contact: last_contact.map_or(Duration::MAX, |at| at.elapsed()),
                     last_log_id: None,
                     voters: voters
                         .iter()
@@ -78,7 +73,7 @@ impl ElectionCore for RaftCore {
         Some(ElectionState {
             last_log_id: self.raft.data_metrics().borrow().last_log,
             sync_time: self.durable_index.sync_time(),
-            ..election_state
+            ..state
         })
     }
 
@@ -94,7 +89,6 @@ impl ElectionCore for RaftCore {
 pub(crate) struct ElectionDriver<C> {
     pub(crate) core: C,
     pub(crate) policy: ElectionPolicy,
-    /// Interval between heartbeats.
     pub(crate) heartbeat_interval: Duration,
     pub(crate) hello: Hello,
     pub(crate) view: ClusterView,
@@ -107,14 +101,7 @@ pub(crate) struct ElectionDriver<C> {
 }
 
 /// The vote for which this member is collecting early votes, if any.
-#[derive(Debug, Default)]
-pub(crate) struct EarlyVoteRound(Mutex<Option<LeaderId>>);
-
-impl EarlyVoteRound {
-    fn vote(&self) -> MutexGuard<'_, Option<LeaderId>> {
-        self.0.lock()
-    }
-}
+pub(crate) type EarlyVoteRound = Mutex<Option<LeaderId>>;
 
 /// A leader that has stepped down, or whose process has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,9 +129,7 @@ enum VoterResponse {
     PreVoteGranted(MemberId, Vote),
     /// It denies the pre-vote, or did not respond.
     PreVoteDenied(MemberId),
-    /// It has voted for this member.
     VoteGranted(MemberId),
-    /// It has not voted for this member.
     VoteDenied,
 }
 
@@ -153,59 +138,41 @@ impl<C: ElectionCore> ElectionDriver<C> {
     pub(crate) async fn run(self: Arc<Self>, resource_limits: Arc<ResourceLimits>) {
         let started = Instant::now();
         let mut departed: Option<DepartedLeader> = None;
-        while let Some(election_state) = self.election_state().await {
-            let leader = election_state.vote.leader_id;
+        while let Some(state) = self.election_state().await {
+            let leader = state.vote.leader_id;
             // A leader that is heard from again has stayed, because no other member took over.
-            let is_silent = |departed: &DepartedLeader| {
-                departed.since.elapsed()
-                    < election_state
-                        .since_leader_contact
-                        .saturating_add(self.policy.leader_lease)
-            };
+            let silence = state
+                .since_leader_contact
+                .saturating_add(self.policy.leader_lease);
+            let is_silent = |departed: &DepartedLeader| departed.since.elapsed() < silence;
             departed = departed.filter(|departed| departed.leader == leader && is_silent(departed));
-            let inputs = PriorityInputs {
-                // Its first election fails if the old leader's disk is too slow to store the vote in time.
-                is_transferee: departed.is_some_and(|departed| departed.is_transferee)
-                    || self.is_recent_transferee(),
-                is_stepping_down: self.step_down.is_stepping_down(),
-                has_low_priority: self.step_down.has_low_priority(),
-                accepts_writes: resource_limits.disk_state().accepts_writes(),
-                is_reachable_by_quorum: self.policy.is_reachable_by_quorum(
-                    &election_state,
-                    &self.view.contacts().snapshot(),
-                    started,
-                ) && !self.view.are_others_better_connected(),
-            };
+            let priority = self.priority(&state, departed, &resource_limits, started);
             // Voters campaign one after the other, so that they do not split the vote. If the leader is known to be
             // gone, there is no need to allow for a late heartbeat.
-            let election_timeout = self.policy.election_timeout(
-                &election_state,
-                departed.is_some(),
-                inputs.priority(),
-            );
-            // A new leader appends an entry. Without room for it, the member would stop instead of serving reads.
-            let election_timeout =
-                election_timeout.filter(|_| resource_limits.has_room_to_append());
-            let remaining = election_timeout.map(|election_timeout| {
-                election_timeout.saturating_sub(election_state.since_leader_contact)
-            });
+            let election_timeout = self
+                .policy
+                .election_timeout(&state, departed.is_some(), priority)
+                // A new leader appends an entry. Without room for it, the member would stop instead of serving reads.
+                .filter(|_| resource_limits.has_room_to_append());
+            let remaining =
+                election_timeout.map(|timeout| timeout.saturating_sub(state.since_leader_contact));
             if remaining == Some(Duration::ZERO) {
                 // A failed campaign is repeated at once. That disturbs nobody, because no term rises before a quorum
                 // has granted its pre-votes.
-                self.campaign(election_state).await;
+                self.campaign(state).await;
                 continue;
             }
-            let has_leader = election_state.vote.committed && !election_state.is_leader;
+            let has_leader = state.vote.committed && !state.is_leader;
             let probe_after = (self.heartbeat_interval * MISSED_HEARTBEATS_BEFORE_PROBE)
-                .saturating_sub(election_state.since_leader_contact);
+                .saturating_sub(state.since_leader_contact);
             let should_probe = has_leader && departed.is_none() && election_timeout.is_some();
             tokio::select! {
                 step_down = self.leader_contact.wait_for_step_down() => {
                     // The voters decide how the transferee is elected, and they may have changed during the wait.
-                    let Some(election_state) = self.election_state().await else {
+                    let Some(state) = self.election_state().await else {
                         break;
                     };
-                    departed = self.on_step_down(step_down, &election_state).await.or(departed);
+                    departed = self.on_step_down(step_down, &state).await.or(departed);
                 }
                 // Silence may be a delay, but a refused connection shows that the leader's process has ended.
                 () = tokio::time::sleep(probe_after.max(self.heartbeat_interval / 4)), if should_probe => {
@@ -229,6 +196,32 @@ impl<C: ElectionCore> ElectionDriver<C> {
         Some(state)
     }
 
+    fn priority(
+        &self,
+        state: &ElectionState,
+        departed: Option<DepartedLeader>,
+        resource_limits: &ResourceLimits,
+        started: Instant,
+    ) -> Priority {
+        let contacts = self.view.contacts().snapshot();
+        // The transferee's first election fails if the old leader's disk is too slow to store the vote in time.
+        if departed.is_some_and(|departed| departed.is_transferee) || self.is_recent_transferee() {
+            Priority::First
+        } else if self.step_down.is_stepping_down() {
+            Priority::Never
+        } else if self.step_down.has_low_priority()
+            || !resource_limits.disk_state().accepts_writes()
+            || !self
+                .policy
+                .is_reachable_by_quorum(state, &contacts, started)
+            || self.view.are_others_better_connected()
+        {
+            Priority::Last
+        } else {
+            Priority::ById
+        }
+    }
+
     fn is_recent_transferee(&self) -> bool {
         self.view.contacts().recent_transferee() == Some(self.view.own_id())
     }
@@ -238,18 +231,15 @@ impl<C: ElectionCore> ElectionDriver<C> {
     async fn on_step_down(
         &self,
         step_down: StepDown,
-        election_state: &ElectionState,
+        state: &ElectionState,
     ) -> Option<DepartedLeader> {
-        let leader = election_state.vote.leader_id;
-        let has_leader = election_state.vote.committed && !election_state.is_leader;
+        let leader = state.vote.leader_id;
+        let has_leader = state.vote.committed && !state.is_leader;
         if !has_leader || step_down.leader != leader.node_id {
             return None;
         }
-        let is_transferee = step_down.transferee == Some(election_state.own_id);
-        if is_transferee
-            && election_state.may_campaign()
-            && election_state.is_quorum_with(step_down.leader)
-        {
+        let is_transferee = step_down.transferee == Some(state.own_id);
+        if is_transferee && state.may_campaign() && state.is_quorum_with(step_down.leader) {
             // The leader votes for its transferee at once, and no other vote is needed. Otherwise this member has to wait,
             // because the other followers deny their votes until the lease has expired.
             tracing::info!("taking over leadership");
@@ -272,31 +262,27 @@ impl<C: ElectionCore> ElectionDriver<C> {
     }
 
     /// Runs one campaign: pre-votes, early votes, and then openraft's election.
-    async fn campaign(&self, mut election_state: ElectionState) {
-        if !self
-            .peers
-            .local_identity()
-            .may_vote_for(election_state.last_log_id)
-        {
+    async fn campaign(&self, mut state: ElectionState) {
+        if !self.peers.local_identity().may_vote_for(state.last_log_id) {
             // This member was restored, and lacks entries that it may have acknowledged. As the leader, it would overwrite
             // them. The pause keeps the caller from spinning.
             tokio::time::sleep(self.policy.leader_lease).await;
             return;
         }
-        let mut campaign = Campaign::new(&election_state);
+        let mut campaign = Campaign::new(&state);
         let started_at = Instant::now();
-        let mut deadline = started_at + self.policy.campaign_timeout(&election_state);
+        let mut deadline = started_at + self.policy.campaign_timeout(&state);
         let (mut calls, mut pre_votes_in_flight) = (JoinSet::new(), BTreeSet::new());
         let mut next_pre_vote_at = Instant::now();
         loop {
-            match campaign.next_step(self.policy, &election_state) {
+            match campaign.next_step(self.policy, &state) {
                 ElectionStep::Wait => {}
                 ElectionStep::GiveUp => break,
                 ElectionStep::StartElection => {
                     // Only now does this member raise its term. Normally a quorum has stored its vote already, and
                     // grants openraft's requests without a sync. openraft counts the votes itself, so safety does not
                     // depend on our count.
-                    let silent_ms = election_state.since_leader_contact.as_millis();
+                    let silent_ms = state.since_leader_contact.as_millis();
                     tracing::info!(silent_ms, "there is no leader: starting an election");
                     self.core.start_election().await;
                     break;
@@ -305,8 +291,8 @@ impl<C: ElectionCore> ElectionDriver<C> {
                     // A quorum has granted the pre-vote. Collect the real votes here, because openraft would not wait
                     // for a slow disk. Until the campaign ends, deny lower candidates: openraft does not know about
                     // this candidacy yet, and would help to elect a leader that this member is about to depose.
-                    *self.early_vote_round.vote() = campaign.early_vote();
-                    let request = VoteRequest::new(campaign.vote, election_state.last_log_id);
+                    *self.early_vote_round.lock() = campaign.early_vote();
+                    let request = VoteRequest::new(campaign.vote, state.last_log_id);
                     for (id, node) in self.nodes(&voters) {
                         calls.spawn(self.request_vote(id, node, request.clone(), deadline));
                     }
@@ -315,9 +301,8 @@ impl<C: ElectionCore> ElectionDriver<C> {
             // The lease expires at a different moment at each voter, so ask those again that have denied the pre-vote.
             // A pre-vote changes nothing at the voter (thesis, 9.6).
             if Instant::now() >= next_pre_vote_at {
-                next_pre_vote_at =
-                    Instant::now() + self.policy.pre_vote_retry_interval(&election_state);
-                let last_log_id = election_state.last_log_id;
+                next_pre_vote_at = Instant::now() + self.policy.pre_vote_retry_interval(&state);
+                let last_log_id = state.last_log_id;
                 for (id, node) in self.nodes(&campaign.missing_pre_votes()) {
                     // A voter with another registry must not elect this member, whose entries would then be appended to
                     // a different history.
@@ -349,9 +334,9 @@ impl<C: ElectionCore> ElectionDriver<C> {
             if Instant::now() >= deadline {
                 break;
             }
-            election_state = current;
+            state = current;
         }
-        *self.early_vote_round.vote() = None;
+        *self.early_vote_round.lock() = None;
     }
 
     fn nodes<'a>(&self, ids: impl IntoIterator<Item = &'a MemberId>) -> Vec<(MemberId, PeerNode)> {
@@ -360,7 +345,6 @@ impl<C: ElectionCore> ElectionDriver<C> {
             .collect()
     }
 
-    /// Requests a pre-vote.
     fn request_pre_vote(
         &self,
         id: MemberId,
@@ -371,14 +355,11 @@ impl<C: ElectionCore> ElectionDriver<C> {
         let peers = self.peers.clone();
         async move {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            match peers
-                .call(id, &node, PreVoteRequest { last_log_id }, remaining)
-                .await
-            {
-                Ok(PreVoteResponse {
-                    granted: true,
-                    vote,
-                }) => VoterResponse::PreVoteGranted(id, vote),
+            let call = peers.call(id, &node, PreVoteRequest { last_log_id }, remaining);
+            match call.await {
+                Ok(response) if response.granted => {
+                    VoterResponse::PreVoteGranted(id, response.vote)
+                }
                 Ok(_) | Err(_) => VoterResponse::PreVoteDenied(id),
             }
         }
@@ -396,10 +377,8 @@ impl<C: ElectionCore> ElectionDriver<C> {
         async move {
             let candidate = request.vote.leader_id;
             let remaining = deadline.saturating_duration_since(Instant::now());
-            match peers
-                .call(id, &node, EarlyVoteRequest(request), remaining)
-                .await
-            {
+            let call = peers.call(id, &node, EarlyVoteRequest(request), remaining);
+            match call.await {
                 Ok(response) if response.vote_granted => {
                     // The voter has this vote on disk. If it ever returns without it, its data path was rolled back.
                     verifier.raise_watermark(id, AckWatermark::new(candidate, 0));
@@ -436,7 +415,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
     /// Whether this member must deny its vote to a candidate, because it is collecting early votes for a higher vote of
     /// its own.
     pub(crate) fn outranks(&self, candidate: LeaderId) -> bool {
-        *self.early_vote_round.vote() > Some(candidate)
+        *self.early_vote_round.lock() > Some(candidate)
     }
 }
 

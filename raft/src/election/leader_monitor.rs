@@ -18,6 +18,7 @@ use crate::health::RaisedAlarm;
 use crate::monitor::reports::Reports;
 use crate::peer::rate_limit::LogRateLimiter;
 use crate::read::barrier::Barrier;
+use crate::types::PeerNode;
 use crate::write::resource_limits::ResourceLimits;
 
 /// Interval between checks.
@@ -74,14 +75,12 @@ impl LeaderMonitor {
                         .find_faster_voter(duration)
                         .await
                         .filter(|_| view.is_leader());
-                    let Some(node) = faster.and_then(|id| view.node(id)) else {
+                    let Some(PeerNode { name, .. }) = faster.and_then(|id| view.node(id)) else {
                         continue;
                     };
-                    let name = node.name;
-                    (
-                        format!("writes or reads are slow, and {name} would be a faster leader"),
-                        faster,
-                    )
+                    let reason =
+                        format!("writes or reads are slow, and {name} would be a faster leader");
+                    (reason, faster)
                 }
             };
             // A leader without a quorum is not known to be worse than the others.

@@ -51,7 +51,6 @@ const LEASE_EXPIRY_MARGIN: Duration = Duration::from_millis(30);
 #[derive(Debug, Clone)]
 pub(crate) struct ElectionState {
     pub(crate) own_id: MemberId,
-    /// Whether this member leads.
     pub(crate) is_leader: bool,
     /// The leader or candidate that it last voted for.
     pub(crate) vote: Vote,
@@ -155,11 +154,7 @@ impl ElectionPolicy {
         is_stepping_down: bool,
         candidate_log: Option<LogId>,
     ) -> bool {
-        let has_no_leader = if state.is_leader {
-            is_stepping_down
-        } else {
-            state.since_leader_contact >= self.leaderless_threshold(state)
-        };
+        let has_no_leader = self.is_leaderless(state) || (state.is_leader && is_stepping_down);
         has_no_leader && candidate_log >= state.last_log_id
     }
 
@@ -194,35 +189,6 @@ pub(crate) enum Priority {
     Never,
 }
 
-/// The inputs that decide a member's [`Priority`].
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct PriorityInputs {
-    /// Whether the leader has named it as its transferee.
-    pub(crate) is_transferee: bool,
-    /// Whether it is transferring its leadership, or stepping down.
-    pub(crate) is_stepping_down: bool,
-    /// Whether it has recently stepped down because of slow writes or broken links.
-    pub(crate) has_low_priority: bool,
-    /// Whether its disk and its memory have space, and its disk does not hang.
-    pub(crate) accepts_writes: bool,
-    /// See [`ElectionPolicy::is_reachable_by_quorum`]. Also false if only the other voters can open new connections.
-    pub(crate) is_reachable_by_quorum: bool,
-}
-
-impl PriorityInputs {
-    pub(crate) fn priority(self) -> Priority {
-        if self.is_transferee {
-            Priority::First
-        } else if self.is_stepping_down {
-            Priority::Never
-        } else if self.has_low_priority || !self.accepts_writes || !self.is_reachable_by_quorum {
-            Priority::Last
-        } else {
-            Priority::ById
-        }
-    }
-}
-
 /// The next step of a candidate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ElectionStep {
@@ -230,7 +196,6 @@ pub(crate) enum ElectionStep {
     Wait,
     /// Request early votes from these members.
     RequestVotes(Vec<MemberId>),
-    /// Start the election.
     StartElection,
     /// End the campaign, because there is a leader, or this member has voted for another candidate or received a snapshot.
     GiveUp,
@@ -255,10 +220,7 @@ impl Campaign {
         let me = BTreeSet::from([state.own_id]);
         let term = state.vote.leader_id.term + 1;
         Campaign {
-            vote: Vote {
-                leader_id: LeaderId::new(term, state.own_id),
-                committed: false,
-            },
+            vote: Vote::new(term, state.own_id),
             voters: state.voters.clone(),
             pre_votes: me.clone(),
             vote_requests: me.clone(),
@@ -269,21 +231,15 @@ impl Campaign {
 
     /// The voters that have not granted a pre-vote yet.
     pub(crate) fn missing_pre_votes(&self) -> BTreeSet<MemberId> {
-        self.voters
-            .iter()
-            .flatten()
-            .copied()
-            .filter(|id| !self.pre_votes.contains(id))
-            .collect()
+        let voters = self.voters.iter().flatten().copied();
+        voters.filter(|id| !self.pre_votes.contains(id)).collect()
     }
 
-    /// Records that a voter has granted a pre-vote.
     pub(crate) fn record_pre_vote(&mut self, voter: MemberId, voter_vote: Vote) {
         self.pre_votes.insert(voter);
         self.has_stale_term |= voter_vote.leader_id >= self.vote.leader_id;
     }
 
-    /// Records that a voter has granted its vote.
     pub(crate) fn record_vote(&mut self, voter: MemberId) {
         self.votes.insert(voter);
     }
@@ -315,11 +271,7 @@ impl Campaign {
             return ElectionStep::StartElection;
         }
         // Only voters that have granted the pre-vote are asked, each once. The others may still follow a leader.
-        let voters: Vec<MemberId> = self
-            .pre_votes
-            .difference(&self.vote_requests)
-            .copied()
-            .collect();
+        let voters = Vec::from_iter(&self.pre_votes - &self.vote_requests);
         self.vote_requests.extend(&voters);
         if voters.is_empty() {
             ElectionStep::Wait

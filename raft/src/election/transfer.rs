@@ -70,19 +70,14 @@ pub(crate) struct LeadershipTransfer {
 /// The reason why a transfer failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TransferError {
-    /// No other voter can take over.
     #[error("no other voter works, accepts writes and reaches a quorum")]
     NoTransferee,
-    /// The named member cannot take over.
     #[error("{0} cannot lead: {1}")]
     Unfit(String, CannotLead),
-    /// The transferee did not receive the last entries in time.
     #[error("{0} has not caught up")]
     Lagging(String),
-    /// The transferee was not elected.
     #[error("{0} was not elected in time")]
     NotElected(String),
-    /// The named member has lost the election.
     #[error("{0} was not elected, and {1} leads instead")]
     OtherElected(String, String),
 }
@@ -167,10 +162,8 @@ impl LeadershipTransfer {
             return Err(TransferError::Lagging(name));
         }
         tracing::info!(heir = name, "transferring leadership");
-        if self
-            .step_down_and_wait(Some(transferee), self.leader_lease + ELECTION_TIMEOUT)
-            .await
-        {
+        let timeout = self.leader_lease + ELECTION_TIMEOUT;
+        if self.step_down_and_wait(Some(transferee), timeout).await {
             Ok(self.view.leader().unwrap_or(transferee))
         } else {
             Err(TransferError::NotElected(name))

@@ -48,14 +48,16 @@ impl TransfereeSearch {
     pub(crate) async fn choose(&self) -> Option<MemberId> {
         let (mut probes, mut unanswered) = (JoinSet::new(), BTreeMap::new());
         for (id, node) in self.voters.clone() {
-            unanswered.insert(id, self.count_unreached(id));
+            let unreached = self.cluster.count_unreached(self.view.own_id(), id);
+            unanswered.insert(id, unreached);
             let search = self.clone();
             let probe = async move {
                 search.check(id).await.ok()?;
                 // The response takes a round trip and the voter's usual sync time. An empty entry would skip the latter.
                 let (entry, sent_at) = (ProbeEntryRequest(vec![0]), Instant::now());
                 let response = search.peers.call(id, &node, entry, PROBE_TIMEOUT).await;
-                search.candidate(id, response.map_or(PROBE_TIMEOUT, |()| sent_at.elapsed()))
+                let delay = response.map_or(PROBE_TIMEOUT, |()| sent_at.elapsed());
+                Some(Candidate::new(id, unreached, delay, *search.lags.get(&id)?))
             };
             probes.spawn(async move { (id, probe.await) });
         }
@@ -71,19 +73,6 @@ impl TransfereeSearch {
         // A cancelled call would lose its connection.
         probes.detach_all();
         Some(best?.id)
-    }
-
-    fn candidate(&self, id: MemberId, delay: Duration) -> Option<Candidate> {
-        Some(Candidate::new(
-            id,
-            self.count_unreached(id),
-            delay,
-            *self.lags.get(&id)?,
-        ))
-    }
-
-    fn count_unreached(&self, id: MemberId) -> usize {
-        self.cluster.count_unreached(self.view.own_id(), id)
     }
 }
 
