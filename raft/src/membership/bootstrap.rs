@@ -78,12 +78,9 @@ pub(crate) async fn bootstrap_or_join(
                 JoinOutcome::NoLeader => {}
             }
         }
-        let first = me
-            .initial_cluster
-            .first()
-            .is_some_and(|(name, _)| *name == me.name);
         if let Some(fresh) = responses_if_all_fresh(me, &responses)?
-            && first
+            && let Some((first, _)) = me.initial_cluster.first()
+            && *first == me.name
         {
             return Ok(new_cluster_membership(new_cluster_id, me, &fresh));
         }
@@ -101,11 +98,8 @@ pub(crate) async fn bootstrap_or_join(
             }
             logged_rejection.clone_from(&rejection);
         }
-        startup.set_waiting(
-            &rejection.unwrap_or_else(|| {
-                describe_missing(me, &responses) + &describe_next_step(&responses)
-            }),
-        );
+        let waiting = || describe_missing(me, &responses) + &describe_next_step(&responses);
+        startup.set_waiting(&rejection.unwrap_or_else(waiting));
         let all_responded = responses.values().all(|response| response.is_ok());
         tokio::time::sleep(if all_responded {
             FAST_RETRY_INTERVAL
@@ -125,10 +119,8 @@ async fn send_hellos(me: &Hello, peers: &PeerClient) -> HelloResponses {
         let (name, address) = (name.clone(), address.clone());
         let (me, peers) = (me.clone(), peers.clone());
         requests.spawn(async move {
-            let response = peers
-                .call_address(&address, me, CONNECT_AND_RPC_TIMEOUT)
-                .await;
-            (name, response)
+            let response = peers.call_address(&address, me, CONNECT_AND_RPC_TIMEOUT);
+            (name, response.await)
         });
     }
     requests.join_all().await.into_iter().collect()
@@ -158,10 +150,8 @@ async fn join(
         address: address.to_string(),
         instance: me.instance,
     };
-    match peers
-        .call_address(&leader.address, JoinRequest { node }, JOIN_TIMEOUT)
-        .await
-    {
+    let call = peers.call_address(&leader.address, JoinRequest { node }, JOIN_TIMEOUT);
+    match call.await {
         Ok(JoinResponse { cluster, id }) => {
             tracing::info!(
                 cluster = %format_args!("{cluster:032x}"),
@@ -169,11 +159,10 @@ async fn join(
                 id,
                 "the cluster already exists and this data path is empty: joined as a new member"
             );
-            let initial_members = None;
             Ok(JoinOutcome::Joined(OwnMembership {
                 cluster,
                 id,
-                initial_members,
+                initial_members: None,
             }))
         }
         Err(CallError::Remote(taken @ RemoteError::NameTaken { .. })) => {
@@ -181,10 +170,8 @@ async fn join(
         }
         Err(CallError::Remote(remote_error)) => Ok(JoinOutcome::Rejected(remote_error.to_string())),
         Err(error) => {
-            let leader = &leader.name;
-            Ok(JoinOutcome::Rejected(format!(
-                "{leader}, the leader: {error}"
-            )))
+            let reason = format!("{}, the leader: {error}", leader.name);
+            Ok(JoinOutcome::Rejected(reason))
         }
     }
 }

@@ -70,24 +70,30 @@ impl MembershipCoordinator {
         if !self.read_index_client.confirm_leadership().await {
             return Err(RemoteError::NotLeader);
         }
-        let announced = members
-            .iter()
-            .find(|(_, existing)| existing.name == node.name);
-        let Some((_, existing)) = announced else {
-            return Err(RemoteError::Rejected(not_announced_message(&node)));
+        let (name, address) = (&node.name, &node.address);
+        let Some((&id, existing)) = members.iter().find(|(_, existing)| existing.name == *name)
+        else {
+            // One wrong line in a configuration must not create a voter.
+            return Err(RemoteError::Rejected(format!(
+                "no member called {name} was announced: to admit it, run `raftlookupd cluster add {name} \
+                 {address}` against a member of the cluster"
+            )));
         };
-        let (id, name, address) = (self.next_id(&members), &node.name, &node.address);
-        if let Some((id, existing)) = announced.filter(|(_, existing)| existing.is_announced()) {
-            check_announced_address(existing, &node)?;
-            tracing::info!(id, name, address, "an announced member joined as a learner");
-            self.set_node(*id, node).await?;
-            return Ok(JoinResponse { cluster, id: *id });
-        }
-        let same_name = members
-            .values()
-            .filter(|existing| existing.name == node.name);
-        self.check_instances_are_gone(same_name.collect()).await?;
         let old = existing.address.as_str();
+        if existing.is_announced() {
+            if old != address {
+                return Err(RemoteError::Rejected(format!(
+                    "{name} was announced at {old}, but reports the address {address}: correct its \
+                     --peer-broadcast-address, or run `raftlookupd cluster add {name} {address}`"
+                )));
+            }
+            tracing::info!(id, name, address, "an announced member joined as a learner");
+            self.set_node(id, node).await?;
+            return Ok(JoinResponse { cluster, id });
+        }
+        let id = self.next_id(&members);
+        let same_name = members.values().filter(|existing| existing.name == *name);
+        self.check_instances_are_gone(same_name.collect()).await?;
         tracing::info!(
             id,
             name,
@@ -133,10 +139,8 @@ impl MembershipCoordinator {
 
     /// Records a member's address, and makes a learner that has caught up a voter, replacing all
     /// other members of its name.
-    pub(crate) async fn promote(
-        &self,
-        PromoteRequest { id, address }: PromoteRequest,
-    ) -> RpcResult<()> {
+    pub(crate) async fn promote(&self, request: PromoteRequest) -> RpcResult<()> {
+        let PromoteRequest { id, address } = request;
         let _guard = self.change_lock.lock().await;
         self.complete_interrupted_change().await?;
         self.update_address(id, address).await?;
@@ -168,15 +172,12 @@ impl MembershipCoordinator {
                 );
             }
         }
-        let removals: Vec<Event> = replaced
-            .into_iter()
-            .map(|member| Event::RemoveMember { member })
-            .collect();
-        if removals.is_empty() {
-            Ok(())
-        } else {
-            self.proposer.submit_leader_events(removals).await
+        if replaced.is_empty() {
+            return Ok(());
         }
+        let removal = |member| Event::RemoveMember { member };
+        let removals = replaced.into_iter().map(removal).collect();
+        self.proposer.submit_leader_events(removals).await
     }
 
     /// Makes a learner that has caught up a voter, replacing these members.
@@ -394,15 +395,13 @@ impl MembershipCoordinator {
     }
 
     async fn remove(&self, member: &str, force: bool) -> RpcResult<AffectedMember> {
-        let members = self.view.nodes();
-        let (id, node) = find_member(&members, member)?;
+        let (id, node) = find_member(&self.view.nodes(), member)?;
+        let name = node.name.clone();
         self.complete_interrupted_change().await?;
-        let members = self.view.nodes();
-        if !members.contains_key(&id) {
-            let name = node.name;
+        if !self.view.is_member(id) {
             return Ok(AffectedMember { id, name });
         }
-        let (name, mut voters) = (&node.name, self.view.voters());
+        let mut voters = self.view.voters();
         let is_voter = voters.remove(&id);
         if voters.is_empty() {
             return Err(RemoteError::Rejected(format!(
@@ -419,35 +418,28 @@ impl MembershipCoordinator {
             })?;
         }
         if id == self.view.own_id() {
-            let transfer_error = self.leadership_transfer.transfer(cluster, None).await.err();
-            // The next leader will remove this member.
             return Err(
-                transfer_error.map_or(RemoteError::NotLeader, |transfer_error| {
-                    RemoteError::Rejected(format!(
-                        "{} is the leader, and cannot transfer leadership: {transfer_error}",
-                        node.name
-                    ))
-                }),
+                match self.leadership_transfer.transfer(cluster, None).await {
+                    // The next leader will remove this member.
+                    Ok(_) => RemoteError::NotLeader,
+                    Err(error) => RemoteError::Rejected(format!(
+                        "{name} is the leader, and cannot transfer leadership: {error}"
+                    )),
+                },
             );
         }
-        self.demote_and_remove(id).await?;
-        tracing::info!(id, name = node.name, force, "removed a member");
-        // The member verifies the notification with its peers. If the notification is lost, the member finds out by
-        // polling them.
-        if let Err(error) = self.peers.call(id, &node, RemovalNotice, RPC_TIMEOUT).await {
-            tracing::debug!(name = node.name, %error, "could not notify the removed member");
-        }
-        let name = node.name;
-        Ok(AffectedMember { id, name })
-    }
-
-    /// Demotes a member to a learner, and then removes it.
-    async fn demote_and_remove(&self, id: MemberId) -> RpcResult<()> {
         if self.view.voters().contains(&id) {
             let voter = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
             self.change_retaining_learners(voter).await?;
         }
-        self.remove_learner(id).await
+        self.remove_learner(id).await?;
+        tracing::info!(id, name, force, "removed a member");
+        // The member verifies the notification with its peers. If the notification is lost, the member finds out by
+        // polling them.
+        if let Err(error) = self.peers.call(id, &node, RemovalNotice, RPC_TIMEOUT).await {
+            tracing::debug!(name, %error, "could not notify the removed member");
+        }
+        Ok(AffectedMember { id, name })
     }
 
     async fn transfer_leadership(&self, to: Option<&str>) -> RpcResult<AffectedMember> {
@@ -465,12 +457,9 @@ impl MembershipCoordinator {
             }
             measured => measured?,
         };
-        let result = self
-            .leadership_transfer
-            .transfer(cluster, to.map(|(id, _)| id));
-        let id = result
-            .await
-            .map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()))?;
+        let named = to.map(|(id, _)| id);
+        let result = self.leadership_transfer.transfer(cluster, named).await;
+        let id = result.map_err(|error| RemoteError::Rejected(error.to_string()))?;
         let name = self.view.name(id);
         Ok(AffectedMember { id, name })
     }
@@ -493,52 +482,22 @@ fn to_rpc_result(written: Result<WriteResult, Elapsed>) -> RpcResult<()> {
     }
 }
 
-/// The error for a member that no operator has announced: one wrong line in a configuration must
-/// not create a voter.
-fn not_announced_message(node: &PeerNode) -> String {
-    let PeerNode { name, address, .. } = node;
-    format!(
-        "no member called {name} was announced: to admit it, run `raftlookupd cluster add {name} \
-         {address}` against a member of the cluster"
-    )
-}
-
-fn check_announced_address(announced: &PeerNode, node: &PeerNode) -> RpcResult<()> {
-    let PeerNode { name, address, .. } = node;
-    if announced.address == *address {
-        return Ok(());
-    }
-    Err(RemoteError::Rejected(format!(
-        "{name} was announced at {}, but reports the address {address}: correct its \
-         --peer-broadcast-address, or run `raftlookupd cluster add {name} {address}`",
-        announced.address
-    )))
-}
-
 type Members = BTreeMap<MemberId, PeerNode>;
 
 /// Finds a member by name or node id.
 pub(super) fn find_member(members: &Members, name_or_id: &str) -> RpcResult<(MemberId, PeerNode)> {
-    let named: Vec<_> = members
-        .iter()
-        .filter(|(_, node)| node.name == name_or_id)
-        .collect();
-    match named[..] {
-        [(id, node)] => return Ok((*id, node.clone())),
-        [] => {}
-        _ => {
-            let ids: Vec<String> = named.iter().map(|(id, _)| id.to_string()).collect();
-            return Err(RemoteError::Rejected(format!(
-                "{name_or_id} is being replaced: specify one of the node ids, {}",
-                ids.join(" or ")
-            )));
-        }
+    let named = members.iter().filter(|(_, node)| node.name == name_or_id);
+    let ids: Vec<MemberId> = named.map(|(id, _)| *id).collect();
+    if ids.len() > 1 {
+        let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
+        return Err(RemoteError::Rejected(format!(
+            "{name_or_id} is being replaced: specify one of the node ids, {}",
+            ids.join(" or ")
+        )));
     }
-    let by_id = name_or_id.parse().ok().and_then(|id| {
-        let node: &PeerNode = members.get(&id)?;
-        Some((id, node.clone()))
-    });
-    by_id.ok_or_else(|| {
+    let id = ids.first().copied().or_else(|| name_or_id.parse().ok());
+    let found = id.and_then(|id| Some((id, members.get(&id)?.clone())));
+    found.ok_or_else(|| {
         let existing: Vec<&str> = members.values().map(|node| node.name.as_str()).collect();
         RemoteError::UnknownMember(format!(
             "no member is called {name_or_id:?}; there are {}",

@@ -87,9 +87,8 @@ impl ChangeForwarder {
         let MembershipChange::Remove { member, .. } = change else {
             return None;
         };
-        find_member(&self.view.nodes(), member)
-            .ok()
-            .map(|(id, PeerNode { name, .. })| AffectedMember { id, name })
+        let (id, PeerNode { name, .. }) = find_member(&self.view.nodes(), member).ok()?;
+        Some(AffectedMember { id, name })
     }
 
     /// Sends the change to the leader. `None` if it does not respond.

@@ -19,24 +19,14 @@ pub(super) fn responses_if_all_fresh<'a>(
     me: &Hello,
     responses: &'a HelloResponses,
 ) -> Result<Option<Vec<&'a HelloResponse>>> {
-    let present: Vec<_> = responses
-        .iter()
-        .filter_map(|(name, response)| {
-            let response = response.as_ref().ok()?;
-            Some((name, response))
-        })
-        .collect();
-    if present
-        .iter()
-        .any(|(_, response)| response.cluster_id.is_some())
-    {
+    let present: Vec<_> = responses.values().flatten().collect();
+    if present.iter().any(|response| response.cluster_id.is_some()) {
         return Ok(None);
     }
-    for (name, response) in &present {
-        check_initial_cluster(name, me, response)?;
+    for response in &present {
+        check_initial_cluster(me, &response.identity)?;
     }
-    let all = present.len() == responses.len();
-    Ok(all.then(|| present.into_iter().map(|(_, response)| response).collect()))
+    Ok((present.len() == responses.len()).then_some(present))
 }
 
 /// Describes the members that keep this one from bootstrapping or joining a cluster, with their addresses and the
@@ -73,16 +63,12 @@ pub(super) fn describe_missing(me: &Hello, responses: &HelloResponses) -> String
 
 /// Describes what to do about members that do not respond. The other reasons already include a remedy.
 pub(super) fn describe_next_step(responses: &HelloResponses) -> String {
-    let silent: Vec<&str> = responses
-        .iter()
-        .filter_map(|(name, response)| {
-            matches!(
-                response,
-                Err(CallError::ConnectionRefused | CallError::NoResponse(_))
-            )
-            .then_some(&**name)
-        })
-        .collect();
+    let mut silent = Vec::new();
+    for (name, response) in responses {
+        if let Err(CallError::ConnectionRefused | CallError::NoResponse(_)) = response {
+            silent.push(name.as_str());
+        }
+    }
     if silent.is_empty() {
         return String::new();
     }
@@ -133,8 +119,8 @@ pub(super) fn check_name(name: &str, me: &Hello, response: &HelloResponse) -> Re
     )))
 }
 
-fn check_initial_cluster(name: &str, me: &Hello, response: &HelloResponse) -> Result<()> {
-    let (theirs, ours) = (&response.identity.initial_cluster, &me.initial_cluster);
+fn check_initial_cluster(me: &Hello, peer: &Hello) -> Result<()> {
+    let (name, theirs, ours) = (&peer.name, &peer.initial_cluster, &me.initial_cluster);
     if theirs == ours {
         return Ok(());
     }
@@ -165,13 +151,10 @@ pub(super) fn has_port(node: &PeerNode) -> bool {
 /// Refuses a cluster whose recorded addresses differ from the local list. One wrong address must not make this member
 /// join another cluster.
 pub(super) fn check_addresses(me: &Hello, formed: &ClusterInfo) -> Result<()> {
-    for (name, address) in me
-        .initial_cluster
-        .iter()
-        .filter(|(name, _)| *name != me.name)
-    {
+    for (name, address) in &me.initial_cluster {
         let known = formed.members.iter().find(|(_, node)| node.name == *name);
         if let Some((_, node)) = known
+            && *name != me.name
             && node.address != *address
             && has_port(node)
         {

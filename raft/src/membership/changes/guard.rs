@@ -29,7 +29,7 @@ impl MembershipCoordinator {
         self.proposer
             .submit_leader_events(vec![Event::Sweep])
             .await?;
-        let index = self.state.applied_log_id().map_or(0, |id| id.index);
+        let index = self.state.applied_index();
         // The time counts from the commit, so that a cluster whose disks are all slow can still change.
         Ok(self
             .wait_until_stored(index, Instant::now() + timeout)
@@ -39,10 +39,8 @@ impl MembershipCoordinator {
     /// Returns the cluster in which only those members work that have the log up to this index by the deadline.
     async fn wait_until_stored(&self, index: u64, deadline: Instant) -> Cluster {
         loop {
-            let (mut cluster, lags) = (
-                self.leadership_transfer.cluster(),
-                self.leadership_transfer.lags_up_to(index),
-            );
+            let mut cluster = self.leadership_transfer.cluster();
+            let lags = self.leadership_transfer.lags_up_to(index);
             let callers = cluster.working.len();
             cluster.working.retain(|id| lags.get(id) == Some(&0));
             if cluster.working.len() == callers || Instant::now() >= deadline {

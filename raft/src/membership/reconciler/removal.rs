@@ -52,11 +52,9 @@ pub(crate) async fn monitor_removal(
         if view.is_leader() {
             last_leader_contact = Instant::now();
         }
-        last_leader_contact = last_leader_contact.max(
-            view.contacts()
-                .last_leader_contact()
-                .unwrap_or(last_leader_contact),
-        );
+        if let Some(contact) = view.contacts().last_leader_contact() {
+            last_leader_contact = last_leader_contact.max(contact);
+        }
         let may_be_removed =
             was_notified || last_leader_contact.elapsed() > LEADER_SILENCE_THRESHOLD;
         if may_be_removed && is_removed(&hello, cluster, &view, &peers).await {
