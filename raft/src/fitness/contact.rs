@@ -42,11 +42,8 @@ pub(crate) struct ContactSnapshot {
 impl ContactSnapshot {
     /// Whether a peer sends requests to this member. If not, its writes would not reach this member as the leader.
     pub(crate) fn has_called(&self, peer: MemberId, leader_lease: Duration) -> bool {
-        self.is_recent(
-            peer,
-            |last| last.last_request,
-            request_timeout(leader_lease),
-        )
+        let timeout = request_timeout(leader_lease);
+        self.is_recent(peer, |last| last.last_request, timeout)
     }
 
     /// Whether there was this kind of contact with a peer within the timeout.

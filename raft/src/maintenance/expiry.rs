@@ -212,7 +212,8 @@ impl RetentionTask {
         loop {
             // A read-only member refuses the registrations and pins that would keep a name, so that time must not
             // count.
-            let is_paused = self.is_any_member_read_only();
+            let alarms = self.reports.all_alarms();
+            let is_paused = alarms.iter().any(RaisedAlarm::is_read_only);
             let counts_towards_retention =
                 !std::mem::replace(&mut was_paused, is_paused) && !is_paused;
             if self.view.is_leader() {
@@ -231,27 +232,15 @@ impl RetentionTask {
         }
     }
 
-    fn is_any_member_read_only(&self) -> bool {
-        self.reports
-            .all_alarms()
-            .iter()
-            .any(RaisedAlarm::is_read_only)
-    }
-
     /// The time until the next `ClockTick` event, chosen so that names are removed on time.
     fn next_tick_delay(&self, interval: Duration, is_paused: bool) -> Duration {
-        let next = |db: &RegistrationDb| {
-            (
-                db.keeps_history(),
-                db.next_removal_in_ms().filter(|_| !is_paused),
-            )
-        };
+        let next = |db: &RegistrationDb| (db.keeps_history(), db.next_removal_in_ms());
         match self.state.read(next) {
             (false, _) => FIRST_TICK_RETRY_INTERVAL,
-            (true, None) => interval,
-            (true, Some(remaining)) => {
+            (true, Some(remaining)) if !is_paused => {
                 Duration::from_millis(remaining).clamp(MIN_TICK_INTERVAL, interval)
             }
+            (true, _) => interval,
         }
     }
 

@@ -64,19 +64,14 @@ impl FailureDetector {
         previous_leader_contact: Option<Instant>,
         members: &[ObservedMember],
     ) -> Vec<AbsentMember> {
-        let was_suspended = |leadership: &LeadershipState| {
-            now.duration_since(leadership.last_check) > SUSPENSION_THRESHOLD
-        };
-        if self.leadership.as_ref().is_none_or(was_suspended) {
-            self.leadership = Some(LeadershipState {
-                since: now,
-                last_check: now,
-                previous_leader_contact,
-            });
-        }
-        let Some(leadership) = &mut self.leadership else {
-            return Vec::new();
-        };
+        // A leader that was suspended starts over.
+        self.leadership
+            .take_if(|leadership| now - leadership.last_check > SUSPENSION_THRESHOLD);
+        let leadership = self.leadership.get_or_insert(LeadershipState {
+            since: now,
+            last_check: now,
+            previous_leader_contact,
+        });
         leadership.last_check = now;
         let mut absent = Vec::new();
         for observed in members {

@@ -19,7 +19,7 @@ const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(3);
 #[derive(Default)]
 struct LoggedState {
     leader: Option<MemberId>,
-    members: BTreeSet<MemberId>,
+    members: BTreeMap<MemberId, PeerNode>,
     voters: BTreeSet<MemberId>,
 }
 
@@ -76,13 +76,12 @@ pub(crate) async fn log_transitions(
     let mut outage = OutageTracker::new(view.leader_loss_timeout());
     loop {
         metrics.mark_unchanged();
-        let nodes = view.nodes();
         let now = LoggedState {
             leader: view.leader(),
-            members: nodes.keys().copied().collect(),
+            members: view.nodes(),
             voters: view.stable_voters(),
         };
-        log_changes(&view, &nodes, &logged, &now);
+        log_changes(&view, &logged, &now);
         logged = now;
         let has_quorum = leader_contact.leader_with_quorum(&view).is_some();
         match outage.observe(has_quorum, Instant::now()) {
@@ -97,12 +96,9 @@ pub(crate) async fn log_transitions(
             None => {}
         }
         // The time since the last quorum grows without a change in the metrics.
-        match tokio::time::timeout(election_timeout, metrics.changed()).await {
-            Ok(Ok(())) | Err(_) => {}
-            Ok(Err(_)) => {
-                fatal_sender.send_replace(Some(fatal_error_of(&raft)));
-                return;
-            }
+        if let Ok(Err(_)) = tokio::time::timeout(election_timeout, metrics.changed()).await {
+            fatal_sender.send_replace(Some(fatal_error_of(&raft)));
+            return;
         }
     }
 }
@@ -117,12 +113,7 @@ fn fatal_error_of(raft: &Raft) -> FatalError {
     }
 }
 
-fn log_changes(
-    view: &ClusterView,
-    nodes: &BTreeMap<MemberId, PeerNode>,
-    before: &LoggedState,
-    now: &LoggedState,
-) {
+fn log_changes(view: &ClusterView, before: &LoggedState, now: &LoggedState) {
     let term = view.term();
     if now.leader != before.leader {
         if now.leader.is_some() {
@@ -134,7 +125,7 @@ fn log_changes(
             }
             Some(leader) => {
                 // A new member learns the names from the log, which begins to arrive now.
-                let node = nodes.get(&leader);
+                let node = now.members.get(&leader);
                 let name =
                     node.map_or_else(|| format!("member {leader}"), |node| node.name.clone());
                 tracing::info!(leader = name, term, "following a new leader");
@@ -142,7 +133,7 @@ fn log_changes(
             None => tracing::info!(term, "waiting for an election"),
         }
     }
-    let changed = now.members != before.members || now.voters != before.voters;
+    let changed = now.members.keys().ne(before.members.keys()) || now.voters != before.voters;
     if changed && !now.members.is_empty() {
         let voters = now.voters.len();
         let learners = now.members.len().saturating_sub(voters);

@@ -73,11 +73,8 @@ impl<R: FetchReadIndex> StateVerification<R> {
             }
             for (id, _) in view.other_voters() {
                 if compared_peers.insert(id) {
-                    comparisons.spawn(this.clone().wait_for_match(
-                        id,
-                        initial_last_index,
-                        obstacles.clone(),
-                    ));
+                    let (this, obstacles) = (this.clone(), obstacles.clone());
+                    comparisons.spawn(this.wait_for_match(id, initial_last_index, obstacles));
                 }
             }
             // Raft publishes the voters only once it runs.
