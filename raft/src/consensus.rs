@@ -57,4 +57,6 @@ pub(crate) mod store_monitor;
 pub(crate) mod validation;
 
 #[cfg(test)]
+mod fixtures;
+#[cfg(test)]
 mod tests;

@@ -152,24 +152,19 @@ mod tests {
     use raftlookupd_storage::data_dir::Store;
     use std::pin::pin;
 
-    use raftlookupd_storage::event::{MemberBatch, Proposal};
-    use tokio::sync::watch;
-
     use super::*;
-    use crate::tests::fixtures::{create_topic, run};
+    use crate::consensus::fixtures::temp_store;
+    use crate::tests::fixtures::{create_topic, empty_registry, first_batch, proposal_of, run};
 
     /// The tables of an empty registry.
     fn tables_in(store: &Store) -> CheckpointWriter {
-        let (_applied, point) = watch::channel(Default::default());
-        let state = Arc::new(RegistryState::new(RegistrationDb::new(), point));
-        CheckpointWriter::new(store.checkpoint(), state, Arc::default())
+        CheckpointWriter::new(store.checkpoint(), empty_registry().0, Arc::default())
     }
 
     #[test]
     fn frozen_tables_are_not_replaced() {
         run(async {
-            let dir = tempfile::tempdir().unwrap();
-            let store = Store::open(dir.path()).unwrap();
+            let (dir, store) = temp_store();
             let tables = tables_in(&store);
             let frozen = tables.freeze(b"1").unwrap().unwrap();
             tables.scrub_report.record_table_damage();
@@ -191,24 +186,15 @@ mod tests {
 
     #[tokio::test]
     async fn tables_that_a_write_finds_damaged_are_rewritten() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
+        let (dir, store) = temp_store();
         let mut tables = tables_in(&store);
         let (state, scrub_report) = (tables.state.clone(), tables.scrub_report.clone());
         let apply = |sequence: u64| {
             // Enough to be written.
             let topics = (0..5000).map(|number| create_topic(&format!("t{sequence}-{number}")));
-            let batch = MemberBatch {
-                member: 1,
-                incarnation: 1,
-                sequence,
-                at: 1,
-                events: topics.collect(),
-            };
-            let proposal = Proposal {
-                batches: vec![batch],
-                leader_events: Vec::new(),
-            };
+            let mut batch = first_batch(1, topics.collect());
+            batch.sequence = sequence;
+            let proposal = proposal_of(batch);
             state.write(|db| db.apply(&proposal)).unwrap().changes
         };
         tables.record_changes(apply(1), b"1").await.unwrap();

@@ -146,7 +146,6 @@ impl DurableIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::future::Future;
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
@@ -163,10 +162,8 @@ mod tests {
         let progress = DurableIndex::new(5);
         assert_eq!(poll_durable(&progress, 9), Some(true));
         let synced = progress.record_written(6);
-        assert_eq!(
-            (poll_durable(&progress, 4), poll_durable(&progress, 5)),
-            (Some(true), None)
-        );
+        assert_eq!(poll_durable(&progress, 4), Some(true));
+        assert_eq!(poll_durable(&progress, 5), None);
         assert_eq!(poll_durable(&progress, 9), None);
         synced(Ok(()));
         assert_eq!(poll_durable(&progress, 9), Some(true));
@@ -180,10 +177,8 @@ mod tests {
         let new = progress.record_written(5);
         assert_eq!(poll_durable(&progress, 3), None);
         old(Ok(()));
-        assert_eq!(
-            (poll_durable(&progress, 3), poll_durable(&progress, 4)),
-            (Some(true), None)
-        );
+        assert_eq!(poll_durable(&progress, 3), Some(true));
+        assert_eq!(poll_durable(&progress, 4), None);
         new(Ok(()));
         assert_eq!(poll_durable(&progress, 5), Some(true));
     }
@@ -206,10 +201,8 @@ mod tests {
         assert_eq!(poll_durable(&progress, 7), Some(true));
         let synced = progress.record_written(8);
         elapsed(Ok(()));
-        assert_eq!(
-            (poll_durable(&progress, 7), poll_durable(&progress, 8)),
-            (Some(true), None)
-        );
+        assert_eq!(poll_durable(&progress, 7), Some(true));
+        assert_eq!(poll_durable(&progress, 8), None);
         synced(Ok(()));
         assert_eq!(poll_durable(&progress, 8), Some(true));
     }
@@ -221,9 +214,7 @@ mod tests {
         let second = progress.record_written(1);
         first(Err(std::io::Error::other("broken")));
         second(Ok(()));
-        assert_eq!(
-            (poll_durable(&progress, 0), poll_durable(&progress, 1)),
-            (Some(false), Some(false))
-        );
+        assert_eq!(poll_durable(&progress, 0), Some(false));
+        assert_eq!(poll_durable(&progress, 1), Some(false));
     }
 }

@@ -472,21 +472,18 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    use crate::consensus::registry_state::AppliedPoint;
-    use raftlookupd_storage::data_dir::Store;
+    use crate::consensus::fixtures::{blank_entry, log_id, temp_store};
+    use crate::tests::fixtures::{applied_point, empty_registry};
     use raftlookupd_storage::registry::db::RegistrationDb;
-    use tokio::sync::watch;
 
-    /// Fails if the test hangs.
-    async fn with_timeout(test: impl Future<Output = ()>) {
-        let ended = tokio::time::timeout(std::time::Duration::from_secs(60), test);
-        ended.await.expect("the test hangs");
+    fn append_blank(log: &LogStore, index: u64) {
+        let appended = log.append_encoded(vec![blank_entry(index)], vec![(index, vec![1])]);
+        appended.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_held_vote_is_replaced_only_after_the_hold_expires() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
+        let (_dir, store) = temp_store();
         let mut log = LogStore::new(store.log());
         let read_state = log.read_state();
         let mut waits = async |vote| {
@@ -494,10 +491,8 @@ mod tests {
             log.save_vote(&vote).await.unwrap();
             !started_at.elapsed().is_zero()
         };
-        assert!(
-            waits(Vote::new(1, 2)).await,
-            "the last process may have pledged"
-        );
+        // The previous process may have been holding its vote.
+        assert!(waits(Vote::new(1, 2)).await);
         assert!(!read_state.hold_vote(LeaderId::new(1, 3)));
         assert!(!waits(Vote::new(2, 2)).await);
         assert!(read_state.hold_vote(LeaderId::new(2, 2)));
@@ -507,17 +502,11 @@ mod tests {
     #[tokio::test]
     async fn a_stall_is_forgotten_however_many_appends_have_waited_for_it() {
         const STALL_DURATION: Duration = Duration::from_millis(300);
-        let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(directory.path()).unwrap();
+        let (_dir, store) = temp_store();
         let log = LogStore::new(store.log());
         let hold = store.log().hold_writes();
         for index in 0..3 {
-            let entry = Entry {
-                log_id: LogId::new(LeaderId::new(1, 1), index),
-                payload: EntryPayload::Blank,
-            };
-            log.append_encoded(vec![entry], vec![(index, vec![1])])
-                .unwrap();
+            append_blank(&log, index);
         }
         tokio::time::sleep(STALL_DURATION).await;
         assert!(log.durable_index().sync_time() >= STALL_DURATION);
@@ -528,76 +517,46 @@ mod tests {
 
     #[tokio::test]
     async fn only_entries_in_registry_and_snapshot_are_purged() {
-        with_timeout(async {
-            let dir = tempfile::tempdir().unwrap();
-            let store = Store::open(dir.path()).unwrap();
-            let (applied, applied_receiver) = watch::channel(AppliedPoint::default());
-            let registry = RegistryState::new(RegistrationDb::new(), applied_receiver);
-            let log = LogStore::new(store.log());
-            let snapshots = store.snapshots();
-            let mut log = log.with_purge_guard(Arc::new(registry), snapshots.clone());
-            let take_snapshot = |index| {
-                let registrations = store.checkpoint();
-                let frozen = registrations
-                    .freeze(&RegistrationDb::new(), b"mark")
-                    .unwrap()
-                    .unwrap();
-                frozen.write_snapshot(&snapshots, index).unwrap();
-            };
-            take_snapshot(100);
-            let id = |index| LogId::new(LeaderId::new(1, 1), index);
-            let reached = |id| AppliedPoint {
-                log_id: Some(id),
-                state_hash: 0,
-            };
-            // openraft must not wait for a snapshot that is being installed, but the disk must.
-            applied.send_replace(reached(id(99)));
-            log.purge(id(100)).await.unwrap();
-            assert_eq!(log.purge_point().unwrap(), Some(id(100)));
-            let entry = Entry {
-                log_id: id(101),
-                payload: EntryPayload::Blank,
-            };
-            log.append_encoded(vec![entry], vec![(101, vec![1])])
+        let test = async {
+            let (_dir, store) = temp_store();
+            let (registry, applied) = empty_registry();
+            let mut log = LogStore::new(store.log()).with_purge_guard(registry, store.snapshots());
+            let tables = store.checkpoint();
+            let frozen = tables.freeze(&RegistrationDb::new(), b"mark").unwrap();
+            frozen
+                .unwrap()
+                .write_snapshot(&store.snapshots(), 100)
                 .unwrap();
+            // openraft must not wait for a snapshot that is being installed, but the disk must.
+            applied.send_replace(applied_point(99));
+            log.purge(log_id(100)).await.unwrap();
+            assert_eq!(log.purge_point().unwrap(), Some(log_id(100)));
+            append_blank(&log, 101);
             let durable = log.durable_index();
             for index in [100, 101] {
                 let early = durable.wait_until_durable(index);
                 let early = tokio::time::timeout(Duration::from_millis(20), early);
                 early.await.unwrap_err();
             }
-            applied.send_replace(reached(id(100)));
+            applied.send_replace(applied_point(100));
             durable.wait_until_durable(101).await.unwrap();
             // Entries that no snapshot includes are never purged.
-            applied.send_replace(reached(id(200)));
-            log.purge(id(200)).await.unwrap();
+            applied.send_replace(applied_point(200));
+            log.purge(log_id(200)).await.unwrap();
             while store.log().write_failure().is_none() {
                 tokio::task::yield_now().await;
             }
             let reason = store.log().write_failure().unwrap();
             assert!(reason.contains("no snapshot includes it"), "{reason}");
-        })
-        .await;
-    }
-}
-
-#[cfg(test)]
-mod recent_entries_tests {
-    use super::*;
-    use crate::types::{LeaderId, LogId};
-    use openraft::EntryPayload;
-
-    fn entry(index: u64) -> Entry {
-        Entry {
-            log_id: LogId::new(LeaderId::new(1, 1), index),
-            payload: EntryPayload::Blank,
-        }
+        };
+        let ended = tokio::time::timeout(Duration::from_secs(60), test);
+        ended.await.expect("the test hangs");
     }
 
     /// Entries 10 to 14, of 100 bytes each.
     fn five_entries() -> RecentEntries {
         let mut recent = RecentEntries::default();
-        (10..15).for_each(|index| recent.push(entry(index), 100));
+        (10..15).for_each(|index| recent.push(blank_entry(index), 100));
         recent
     }
 
@@ -633,22 +592,20 @@ mod recent_entries_tests {
         assert_eq!(read(&recent, 11, 99, 1000), Some(vec![11, 12]));
         assert_eq!((read(&recent, 10, 99, 1000), recent.bytes), (None, 200));
         // The log continues elsewhere after a snapshot was installed.
-        recent.push(entry(50), 100);
-        assert_eq!(
-            (read(&recent, 50, 99, 1000), recent.bytes),
-            (Some(vec![50]), 100)
-        );
+        recent.push(blank_entry(50), 100);
+        assert_eq!(read(&recent, 50, 99, 1000), Some(vec![50]));
+        assert_eq!(recent.bytes, 100);
     }
 
     #[test]
     fn memory_is_bounded() {
         let mut recent = five_entries();
-        recent.push(entry(15), MAX_CACHED_BYTES - 250);
+        recent.push(blank_entry(15), MAX_CACHED_BYTES - 250);
         assert_eq!(read(&recent, 13, 99, usize::MAX), Some(vec![13, 14, 15]));
         assert_eq!(read(&recent, 12, 99, usize::MAX), None);
-        recent.push(entry(16), MAX_CACHED_BYTES + 1);
+        recent.push(blank_entry(16), MAX_CACHED_BYTES + 1);
         assert_eq!((read(&recent, 16, 99, usize::MAX), recent.bytes), (None, 0));
-        recent.push(entry(17), 100);
+        recent.push(blank_entry(17), 100);
         assert_eq!(read(&recent, 17, 99, 1000), Some(vec![17]));
     }
 }

@@ -449,108 +449,85 @@ mod tests {
     use openraft::Membership;
 
     use super::*;
+    use crate::consensus::fixtures::{blank_entry, heartbeat, log_id};
     use crate::peer::message::{RemoteError, Request, Response, StateHashResponse};
     use crate::tests::fixtures::{empty_verifier, fake_peers, node, run};
 
     /// The commit indexes that have reached member 2.
     type SentCommitIndexes = Arc<Mutex<Vec<Option<u64>>>>;
 
-    /// The connection to member 2, and what it announces.
-    async fn connection(log: &DurableIndex) -> (PeerConnection, SentCommitIndexes) {
-        connection_to_disk(log, Duration::ZERO).await
-    }
-
-    /// Like `connection`, but to a follower whose syncs take this long.
-    async fn connection_to_disk(
-        log: &DurableIndex,
-        sync: Duration,
-    ) -> (PeerConnection, SentCommitIndexes) {
-        let (mut network, announced) = network(log, sync);
-        (network.new_client(2, &node(2)).await, announced)
-    }
+    const TEST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
     /// For how long member 2 fails pings. It accepts log entries all the time.
     const OUTAGE_DURATION: Duration = Duration::from_secs(3600);
 
-    fn network(log: &DurableIndex, sync: Duration) -> (Network, SentCommitIndexes) {
-        let announced = SentCommitIndexes::default();
-        let (recorded, started_at) = (announced.clone(), Instant::now());
-        let network = Network {
-            peers: fake_peers(move |_, request| {
-                let (reply, latency) = match request {
-                    Request::AppendEntries(append) => {
-                        let committed = append.leader_commit.map(|last| last.index);
-                        recorded.lock().push(committed);
-                        let writes = !append.entries.is_empty();
-                        let latency = if writes { sync } else { Duration::ZERO };
-                        let reply = Response::AppendEntries(Ok(AppendEntriesResponse::Success));
-                        (reply, latency)
-                    }
-                    Request::InstallSnapshot(chunk) => {
-                        let response = InstallSnapshotResponse { vote: chunk.vote };
-                        (Response::InstallSnapshot(Ok(response)), Duration::ZERO)
-                    }
-                    Request::StateHash(_) if started_at.elapsed() < OUTAGE_DURATION => {
-                        (Response::Error(RemoteError::Loading), Duration::ZERO)
-                    }
-                    Request::StateHash(_) => (
-                        Response::StateHash(StateHashResponse {
-                            index: 0,
-                            state_hash: 0,
-                        }),
-                        Duration::ZERO,
-                    ),
-                    other => panic!("{other:?}"),
-                };
-                async move {
-                    tokio::time::sleep(latency).await;
-                    reply
-                }
-            }),
-            durable_index: log.clone(),
+    /// Connects member 2 to a leader whose entries before `durable_end` are durable.
+    async fn connect(peers: PeerClient, durable_end: u64) -> PeerConnection {
+        let mut network = Network {
+            peers,
+            durable_index: DurableIndex::new(durable_end),
             read_state: Arc::default(),
             heartbeat_interval: TEST_HEARTBEAT_INTERVAL,
             verifier: empty_verifier(),
             read_signals: ReadSignals::default(),
             step_down: Arc::default(),
         };
-        (network, announced)
+        network.new_client(2, &node(2)).await
     }
 
-    /// A message that announces everything up to this entry as committed.
-    fn heartbeat_with_commit(index: u64) -> AppendEntriesRequest<TypeConfig> {
-        AppendEntriesRequest {
-            vote: Vote::new_committed(1, 1),
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: Some(LogId::new(LeaderId::new(1, 1), index)),
-        }
+    /// Connects to a follower whose syncs take this long.
+    async fn follower(durable_end: u64, sync: Duration) -> (PeerConnection, SentCommitIndexes) {
+        let announced = SentCommitIndexes::default();
+        let (recorded, started_at) = (announced.clone(), Instant::now());
+        let peers = fake_peers(move |_, request| {
+            let recorded = recorded.clone();
+            async move {
+                match request {
+                    Request::AppendEntries(append) => {
+                        recorded.lock().push(append.leader_commit.index());
+                        if !append.entries.is_empty() {
+                            tokio::time::sleep(sync).await;
+                        }
+                        Response::AppendEntries(Ok(AppendEntriesResponse::Success))
+                    }
+                    Request::InstallSnapshot(chunk) => {
+                        Response::InstallSnapshot(Ok(InstallSnapshotResponse { vote: chunk.vote }))
+                    }
+                    Request::StateHash(_) if started_at.elapsed() < OUTAGE_DURATION => {
+                        Response::Error(RemoteError::Loading)
+                    }
+                    Request::StateHash(_) => Response::StateHash(StateHashResponse {
+                        index: 0,
+                        state_hash: 0,
+                    }),
+                    other => panic!("{other:?}"),
+                }
+            }
+        });
+        (connect(peers, durable_end).await, announced)
     }
 
-    /// How long openraft waits for a response: a heartbeat interval.
-    const TEST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-
+    /// openraft waits one heartbeat interval for a response.
     fn option() -> RPCOption {
         RPCOption::new(TEST_HEARTBEAT_INTERVAL)
+    }
+
+    /// Announces the entries up to this one as committed.
+    async fn announce(connection: &mut PeerConnection, index: u64) -> Option<AppendResponse> {
+        let call = connection.append_entries(heartbeat(index), option());
+        call.await.ok()
     }
 
     #[test]
     fn a_leader_does_not_resume_a_term_that_it_has_forgotten() {
         run(async {
             for (leader, expected) in [(1, Vote::new(5, 2)), (3, Vote::new_committed(5, 3))] {
-                let (mut network, _) = network(&DurableIndex::new(9), Duration::ZERO);
-                network.peers = fake_peers(move |_, _| async move {
+                let peers = fake_peers(move |_, _| async move {
                     let vote = Vote::new_committed(5, leader);
                     Response::AppendEntries(Ok(AppendEntriesResponse::HigherVote(vote)))
                 });
-                let mut connection = network.new_client(2, &node(2)).await;
-                let response = connection
-                    .append_entries(heartbeat_with_commit(7), option())
-                    .await;
-                let Ok(AppendEntriesResponse::HigherVote(vote)) = response else {
-                    panic!("{response:?}");
-                };
-                assert_eq!(vote, expected);
+                let response = announce(&mut connect(peers, 9).await, 7).await;
+                assert_eq!(response, Some(AppendResponse::HigherVote(expected)));
             }
         });
     }
@@ -566,12 +543,11 @@ mod tests {
     fn a_candidate_steps_down_if_it_learns_of_a_later_term_of_its_own() {
         run(async {
             for (term, expected) in [(5, Vote::new(5, 2)), (2, Vote::new_committed(2, 1))] {
-                let (mut network, _) = network(&DurableIndex::new(9), Duration::ZERO);
-                network.peers = fake_peers(move |_, _| async move {
+                let peers = fake_peers(move |_, _| async move {
                     let vote = Vote::new_committed(term, 1);
                     Response::Vote(Ok(VoteResponse::new(vote, None, false)))
                 });
-                let mut connection = network.new_client(2, &node(2)).await;
+                let mut connection = connect(peers, 9).await;
                 let request = VoteRequest::new(Vote::new(3, 1), None);
                 let response = connection.vote(request, option()).await.unwrap();
                 assert_eq!(response.vote, expected);
@@ -582,27 +558,21 @@ mod tests {
     #[test]
     fn a_commit_is_announced_when_the_leases_before_it_have_ended() {
         run(async {
-            let (mut network, announced) = network(&DurableIndex::new(9), Duration::ZERO);
+            let (PeerConnection { mut network, .. }, announced) = follower(9, Duration::ZERO).await;
             let read_state = network.read_state.clone();
-            let mut with_entry = heartbeat_with_commit(7);
-            with_entry.entries.push(Entry {
-                log_id: LogId::new(LeaderId::new(1, 1), 8),
-                payload: openraft::EntryPayload::Blank,
-            });
+            let mut with_entry = heartbeat(7);
+            with_entry.entries.push(blank_entry(8));
             // Member 2 ends its lease by acknowledging an entry of this term. The others expire.
             for (holder, term, waits) in [(2, 1, false), (3, 1, true), (2, 2, true)] {
                 let started_at = Instant::now();
                 read_state.set_vote(Some(Vote::new_committed(term, 1)));
                 assert!(read_state.leases().grant(holder, 6, started_at));
                 let mut connection = network.new_client(2, &node(2)).await;
-                for request in [with_entry.clone(), heartbeat_with_commit(7)] {
+                for request in [with_entry.clone(), heartbeat(7)] {
                     connection.append_entries(request, option()).await.unwrap();
                 }
-                assert_eq!(
-                    !started_at.elapsed().is_zero(),
-                    waits,
-                    "{holder}, term {term}"
-                );
+                let has_waited = !started_at.elapsed().is_zero();
+                assert_eq!(has_waited, waits, "{holder}, term {term}");
                 tokio::time::sleep(TEST_HEARTBEAT_INTERVAL).await;
                 let announced = std::mem::take(&mut *announced.lock());
                 assert_eq!(announced, [None, Some(7)]);
@@ -613,26 +583,22 @@ mod tests {
     #[test]
     fn a_commit_is_announced_when_the_leaders_copy_is_durable() {
         run(async {
-            let log = DurableIndex::new(7);
-            let (mut connection, announced) = connection(&log).await;
+            let (mut connection, announced) = follower(7, Duration::ZERO).await;
+            let log = connection.network.durable_index.clone();
             let read_state = connection.network.read_state.clone();
             let observed = || (announced.lock().clone(), read_state.commit_index());
-            let announce = connection.append_entries(heartbeat_with_commit(6), option());
-            announce.await.unwrap();
+            announce(&mut connection, 6).await.unwrap();
             assert_eq!(observed(), (vec![Some(6)], 6));
             let synced = log.record_written(7);
             let started_at = Instant::now();
-            let announce = connection.append_entries(heartbeat_with_commit(7), option());
-            announce.await.unwrap();
+            announce(&mut connection, 7).await.unwrap();
             assert_eq!(observed(), (vec![Some(6); 2], 6), "a heartbeat");
             assert_eq!(started_at.elapsed(), TEST_HEARTBEAT_INTERVAL / 2);
             synced(Ok(()));
-            let announce = connection.append_entries(heartbeat_with_commit(7), option());
-            announce.await.unwrap();
+            announce(&mut connection, 7).await.unwrap();
             assert_eq!(observed(), (vec![Some(6), Some(6), Some(7)], 7));
             log.record_written(8)(Err(std::io::Error::other("broken")));
-            let announce = connection.append_entries(heartbeat_with_commit(7), option());
-            announce.await.unwrap_err();
+            assert_eq!(announce(&mut connection, 7).await, None);
             assert_eq!(observed().0.len(), 3, "log writes have stopped");
         });
     }
@@ -640,23 +606,21 @@ mod tests {
     #[test]
     fn a_leader_that_is_stepping_down_sends_nothing() {
         run(async {
-            let (mut network, announced) = network(&DurableIndex::new(7), Duration::ZERO);
-            let mut connection = network.new_client(2, &node(2)).await;
+            let (mut connection, announced) = follower(7, Duration::ZERO).await;
+            let network = connection.network.clone();
             network.step_down.begin();
-            let heartbeat = connection.append_entries(heartbeat_with_commit(6), option());
-            heartbeat.await.unwrap_err();
+            assert_eq!(announce(&mut connection, 6).await, None);
             assert!(announced.lock().is_empty());
             network.step_down.end();
-            let heartbeat = connection.append_entries(heartbeat_with_commit(6), option());
-            heartbeat.await.unwrap();
+            announce(&mut connection, 6).await.unwrap();
         });
     }
 
     #[test]
     fn a_snapshot_pauses_while_the_leader_is_silent_and_counts_as_contact() {
         run(async {
-            let (mut network, _) = network(&DurableIndex::new(7), Duration::ZERO);
-            let mut connection = network.new_client(2, &node(2)).await;
+            let (mut connection, _) = follower(7, Duration::ZERO).await;
+            let network = connection.network.clone();
             let chunk = InstallSnapshotRequest {
                 vote: Vote::new_committed(1, 1),
                 meta: Default::default(),
@@ -679,13 +643,12 @@ mod tests {
     #[test]
     fn a_member_gets_the_entry_that_demotes_it_only_after_the_commit() {
         run(async {
-            let (mut connection, announced) = connection(&DurableIndex::new(10)).await;
-            let id = |index| LogId::new(LeaderId::new(1, 1), index);
+            let (mut connection, announced) = follower(10, Duration::ZERO).await;
             let membership = |index, voters: &[&[MemberId]]| {
                 let voters = voters.iter().map(|ids| ids.iter().copied().collect());
                 let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, node(id))).collect();
                 Entry {
-                    log_id: id(index),
+                    log_id: log_id(index),
                     payload: EntryPayload::Membership(Membership::new(voters.collect(), nodes)),
                 }
             };
@@ -694,20 +657,15 @@ mod tests {
                 membership(9, &[&[1, 3]]),
             ];
             for (first, commit, expected) in [
-                (8, 7, AppendEntriesResponse::PartialSuccess(Some(id(8)))),
-                (9, 8, AppendEntriesResponse::PartialSuccess(Some(id(8)))),
+                (8, 7, AppendResponse::PartialSuccess(Some(log_id(8)))),
+                (9, 8, AppendResponse::PartialSuccess(Some(log_id(8)))),
                 (9, 9, AppendEntriesResponse::Success),
             ] {
                 connection.network.read_state.raise_commit_index(commit);
-                let request = AppendEntriesRequest {
-                    prev_log_id: Some(id(first - 1)),
-                    entries: removal
-                        .iter()
-                        .filter(|entry| entry.log_id.index >= first)
-                        .cloned()
-                        .collect(),
-                    ..heartbeat_with_commit(commit)
-                };
+                let mut request = heartbeat(commit);
+                request.prev_log_id = Some(log_id(first - 1));
+                request.entries = removal.to_vec();
+                request.entries.retain(|entry| entry.log_id.index >= first);
                 let response = connection.append_entries(request, option()).await;
                 assert_eq!(response.unwrap(), expected);
                 tokio::time::sleep(TEST_HEARTBEAT_INTERVAL).await;
@@ -719,9 +677,8 @@ mod tests {
     #[test]
     fn an_announced_member_is_rarely_tried() {
         run(async {
-            let (mut network, _) = network(&DurableIndex::new(7), Duration::ZERO);
-            let announced = PeerNode::announced("m2".into(), "2".into());
-            let connection = network.new_client(2, &announced).await;
+            let (mut connection, _) = follower(7, Duration::ZERO).await;
+            connection.node = PeerNode::announced("m2".into(), "2".into());
             assert_eq!(connection.backoff().next(), Some(ANNOUNCED_MEMBER_BACKOFF));
         });
     }
@@ -729,7 +686,7 @@ mod tests {
     #[test]
     fn a_snapshot_waits_until_the_follower_has_returned() {
         run(async {
-            let (mut connection, _) = connection(&DurableIndex::new(7)).await;
+            let (mut connection, _) = follower(7, Duration::ZERO).await;
             let started_at = Instant::now();
             let file = tokio::fs::File::from_std(tempfile::tempfile().unwrap());
             let snapshot = Snapshot {
@@ -740,24 +697,16 @@ mod tests {
             let sent = connection.full_snapshot(vote, snapshot, std::future::pending(), option());
             // openraft tries again at once, with the newest snapshot.
             assert!(matches!(sent.await, Err(StreamingError::Unreachable(_))));
-            assert!(
-                started_at.elapsed() >= OUTAGE_DURATION
-                    && started_at.elapsed() < OUTAGE_DURATION + 2 * PING_INTERVAL
-            );
+            let expected = OUTAGE_DURATION..OUTAGE_DURATION + 2 * PING_INTERVAL;
+            assert!(expected.contains(&started_at.elapsed()));
         });
     }
 
     /// Replicates one entry as openraft does: it drops a call after a heartbeat interval and makes it again at
     /// once, but pauses first if the follower counts as unreachable.
     async fn replicate(connection: &mut PeerConnection) {
-        let entry = Entry {
-            log_id: LogId::new(LeaderId::new(1, 1), 8),
-            payload: openraft::EntryPayload::Blank,
-        };
-        let request = AppendEntriesRequest {
-            entries: vec![entry],
-            ..heartbeat_with_commit(7)
-        };
+        let mut request = heartbeat(7);
+        request.entries.push(blank_entry(8));
         loop {
             let call = connection.append_entries(request.clone(), option());
             match tokio::time::timeout(TEST_HEARTBEAT_INTERVAL, call).await {
@@ -772,7 +721,7 @@ mod tests {
     fn a_slow_follower_disk_causes_no_backoff() {
         run(async {
             for sync in [30, 150, 450].map(Duration::from_millis) {
-                let (mut connection, _) = connection_to_disk(&DurableIndex::new(8), sync).await;
+                let (mut connection, _) = follower(8, sync).await;
                 let started_at = Instant::now();
                 replicate(&mut connection).await;
                 assert_eq!(started_at.elapsed(), sync);

@@ -351,14 +351,11 @@ mod tests {
                     Some((holder, requested_at))
                         if member.leases.grant(holder as u64, index, now) =>
                     {
-                        self.send(
-                            id,
-                            [holder],
-                            Message::LeaseResponse {
-                                index,
-                                requested_at,
-                            },
-                        );
+                        let lease = Message::LeaseResponse {
+                            index,
+                            requested_at,
+                        };
+                        self.send(id, [holder], lease);
                     }
                     Some(_) => {}
                 }
@@ -472,14 +469,9 @@ mod tests {
         leases.set_last_index(8);
         assert!(!leases.grant(2, 7, start + LEASE_DURATION));
         assert_eq!(leases.entry_blocked_until(7, start), None);
-        assert_eq!(
-            leases.entry_blocked_until(8, start),
-            Some(start + LEASE_GUARD_DURATION)
-        );
-        assert_eq!(
-            leases.entry_blocked_until(8, start + LEASE_GUARD_DURATION),
-            None
-        );
+        let end = start + LEASE_GUARD_DURATION;
+        assert_eq!(leases.entry_blocked_until(8, start), Some(end));
+        assert_eq!(leases.entry_blocked_until(8, end), None);
         assert!(!leases.record_ack(2, 8) && !leases.record_ack(3, 9));
         assert!(leases.record_ack(2, 9));
         assert_eq!(leases.entry_blocked_until(8, start), None);

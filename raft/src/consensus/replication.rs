@@ -284,12 +284,11 @@ mod tests {
 
     use std::task::Waker;
 
-    use openraft::EntryPayload;
     use tokio::sync::oneshot;
 
     use super::*;
+    use crate::consensus::fixtures::{self, blank_entry, log_id};
     use crate::tests::fixtures::settle;
-    use crate::types::{Entry, LeaderId};
 
     type Outcome = Result<AppendResponse, String>;
 
@@ -370,30 +369,27 @@ mod tests {
         }
     }
 
-    fn id(index: u64) -> LogId {
-        LogId::new(LeaderId::new(1, 1), index)
-    }
-
     /// The entries after 5, up to this one.
     fn entries_up_to(last: u64) -> AppendRequest {
-        let entries = (6..=last).map(|index| Entry {
-            log_id: id(index),
-            payload: EntryPayload::Blank,
-        });
         AppendRequest {
-            vote: Vote::new_committed(1, 1),
-            prev_log_id: Some(id(5)),
-            entries: entries.collect(),
-            leader_commit: Some(id(5)),
+            entries: (6..=last).map(blank_entry).collect(),
+            ..heartbeat(5)
         }
     }
 
-    /// A heartbeat that announces entries up to this one as committed.
+    /// A heartbeat after entry 5.
     fn heartbeat(committed: u64) -> AppendRequest {
         AppendRequest {
-            leader_commit: Some(id(committed)),
-            ..entries_up_to(5)
+            prev_log_id: Some(log_id(5)),
+            ..fixtures::heartbeat(committed)
         }
+    }
+
+    /// A follower that has been sent the entries up to 7, and has not responded.
+    async fn fixture_with_call() -> Fixture {
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+        fixture
     }
 
     fn success() -> Option<Outcome> {
@@ -402,31 +398,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_retried_call_gets_the_response_to_the_first() {
-        let mut fixture = Fixture::new();
-        for _ in 0..2 {
-            assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
-        }
+        let mut fixture = fixture_with_call().await;
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
         assert_eq!(fixture.calls(), [2, 0], "and one heartbeat");
         fixture.respond(0, Ok(AppendResponse::Success)).await;
         assert_eq!(fixture.attempt(entries_up_to(7)).await, success());
-        assert_eq!(
-            fixture.attempt(entries_up_to(7)).await,
-            None,
-            "the response is used once"
-        );
+        // The response is used only once.
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
         assert_eq!(fixture.calls(), [2, 0, 0, 2]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_retried_call_with_more_entries_gets_a_partial_success() {
-        let mut fixture = Fixture::new();
-        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+        let mut fixture = fixture_with_call().await;
         fixture.respond(0, Ok(AppendResponse::Success)).await;
-        let response = fixture.attempt(entries_up_to(9)).await;
-        assert_eq!(
-            response,
-            Some(Ok(AppendResponse::PartialSuccess(Some(id(7)))))
-        );
+        let partial = AppendResponse::PartialSuccess(Some(log_id(7)));
+        assert_eq!(fixture.attempt(entries_up_to(9)).await, Some(Ok(partial)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -436,12 +423,11 @@ mod tests {
             ..entries_up_to(7)
         };
         let elsewhere = AppendRequest {
-            prev_log_id: Some(id(4)),
+            prev_log_id: Some(log_id(4)),
             ..entries_up_to(7)
         };
         for other in [other_vote, elsewhere, entries_up_to(6)] {
-            let mut fixture = Fixture::new();
-            assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+            let mut fixture = fixture_with_call().await;
             assert_eq!(fixture.attempt(other).await, None);
             assert!(fixture.is_dropped(0) && !fixture.is_dropped(1));
         }
@@ -458,8 +444,7 @@ mod tests {
 
     /// A follower that has acknowledged entries, and is sent them again.
     async fn fixture_after_ack() -> Fixture {
-        let mut fixture = Fixture::new();
-        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+        let mut fixture = fixture_with_call().await;
         fixture.respond(0, Ok(AppendResponse::Success)).await;
         assert_eq!(fixture.attempt(entries_up_to(7)).await, success());
         fixture.received.lock().clear();
@@ -471,7 +456,7 @@ mod tests {
     async fn only_acknowledged_entries_are_claimed() {
         let mut fixture = fixture_after_ack().await;
         let ahead = AppendRequest {
-            prev_log_id: Some(id(8)),
+            prev_log_id: Some(log_id(8)),
             ..heartbeat(8)
         };
         assert_eq!(fixture.attempt(ahead).await, None);
@@ -487,7 +472,7 @@ mod tests {
         assert_eq!(fixture.calls(), [2, 0, 0, 0, 0], "the most calls at once");
         fixture.respond(3, Err("lost".into())).await;
         assert_eq!(fixture.calls().len(), 6);
-        assert_eq!(fixture.committed(5), Some(id(19)), "the last one");
+        assert_eq!(fixture.committed(5), Some(log_id(19)), "the last one");
         fixture.respond(5, Ok(AppendResponse::Success)).await;
         assert_eq!(fixture.calls().len(), 6);
         drop(fixture.calls);
@@ -511,7 +496,7 @@ mod tests {
         assert!(fixture.calls().is_empty());
         fixture.pass_time().await;
         assert_eq!(fixture.calls(), [0], "one for both");
-        assert_eq!(fixture.committed(0), Some(id(7)));
+        assert_eq!(fixture.committed(0), Some(log_id(7)));
 
         fixture.read_signal.notify_one();
         assert_eq!(fixture.poll_append(heartbeat(8)), success());
@@ -531,13 +516,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_higher_vote_and_a_failure_are_reported() {
-        let mut fixture = Fixture::new();
-        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+        let mut fixture = fixture_with_call().await;
         fixture.respond(0, Err("lost".into())).await;
-        assert_eq!(
-            fixture.attempt(entries_up_to(7)).await,
-            Some(Err("lost".into()))
-        );
+        let outcome = fixture.attempt(entries_up_to(7)).await;
+        assert_eq!(outcome, Some(Err("lost".into())));
         assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
         let higher = || Ok(AppendResponse::HigherVote(Vote::new(2, 3)));
         fixture.respond(1, higher()).await;

@@ -609,7 +609,6 @@ fn storage_error(subject: ErrorSubject<u64>, verb: ErrorVerb, error: &Error) -> 
 mod tests {
     use std::pin::pin;
     use std::sync::Mutex;
-    use std::time::Duration;
 
     use raftlookupd_storage::event::{Event, Refusal};
     use raftlookupd_storage::registry::db::Notification;
@@ -618,6 +617,7 @@ mod tests {
     use super::*;
     use crate::cluster_state::identity::IdentityFile;
     use crate::config::BootstrapMode;
+    use crate::consensus::fixtures::{blank_entry, log_id, temp_store};
     use crate::owner::{BatchBudget, SessionOwner};
     use crate::peer::identity::handshake::LocalIdentity;
     use crate::tests::fixtures::{create_topic, first_batch, proposal_of, run};
@@ -651,20 +651,39 @@ mod tests {
         }
     }
 
+    fn load(store: &Store) -> StateMachine {
+        StateMachine::load(store, &LogStore::new(store.log())).unwrap()
+    }
+
+    /// Attaches the owner of member 1, in its first incarnation.
+    fn attach_owner(state_machine: &mut StateMachine, store: &Store) -> Arc<Mutex<RecordingOwner>> {
+        let (file, identity) =
+            IdentityFile::open(store.data_path(), "a", &BootstrapMode::SingleMember, 1).unwrap();
+        let recorder = Arc::new(Mutex::new(RecordingOwner {
+            read_state: state_machine.read_state.clone(),
+            committed: Vec::new(),
+        }));
+        let owner = SharedOwner::new(recorder.clone(), Arc::default());
+        let me = Arc::new(LocalIdentity::new("a", 1).unwrap());
+        state_machine.attach_owner(1, owner, IncarnationCounter::new(file, identity, me));
+        recorder
+    }
+
+    fn batch_entry(index: u64, batch: MemberBatch) -> Entry {
+        Entry {
+            log_id: log_id(index),
+            payload: EntryPayload::Normal(proposal_of(batch)),
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn an_entry_is_applied_when_the_leases_before_it_have_ended() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
-        let log = LogStore::new(store.log());
-        let mut state_machine = StateMachine::load(&store, &log).unwrap();
+        let (_dir, store) = temp_store();
+        let mut state_machine = load(&store);
         let started_at = Instant::now();
-        assert!(log.read_state().leases().grant(2, 6, started_at));
+        assert!(state_machine.read_state.leases().grant(2, 6, started_at));
         for (index, waits) in [(6, false), (7, true)] {
-            let entry = Entry {
-                log_id: LogId::new(LeaderId::new(1, 1), index),
-                payload: EntryPayload::Blank,
-            };
-            state_machine.apply([entry]).await.unwrap();
+            state_machine.apply([blank_entry(index)]).await.unwrap();
             assert_eq!(!started_at.elapsed().is_zero(), waits, "entry {index}");
         }
     }
@@ -673,43 +692,19 @@ mod tests {
     /// the entry.
     #[tokio::test]
     async fn an_entry_counts_as_committed_before_its_sessions_get_a_response() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
-        let log = LogStore::new(store.log());
-        let mut state_machine = StateMachine::load(&store, &log).unwrap();
-        let (file, identity) =
-            IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember, 1).unwrap();
-        let incarnation = identity.incarnation;
-        let recorder = Arc::new(Mutex::new(RecordingOwner {
-            read_state: log.read_state(),
-            committed: Vec::new(),
-        }));
-        let owner = SharedOwner::new(recorder.clone(), Arc::default());
-        let me = Arc::new(LocalIdentity::new("a", 1).unwrap());
-        state_machine.attach_owner(1, owner, IncarnationCounter::new(file, identity, me));
-        let batch = MemberBatch {
-            member: 1,
-            incarnation,
-            sequence: 1,
+        let (_dir, store) = temp_store();
+        let mut state_machine = load(&store);
+        let recorder = attach_owner(&mut state_machine, &store);
+        let attach = Event::Attach {
+            producer: ProducerId {
+                broadcast_address: "h1".into(),
+                tcp_port: 4150,
+            },
+            remote_address: "10.0.0.1:50000".into(),
+            info: PeerInfo::default(),
             at: 1,
-            events: vec![Event::Attach {
-                producer: ProducerId {
-                    broadcast_address: "h1".into(),
-                    tcp_port: 4150,
-                },
-                remote_address: "10.0.0.1:50000".into(),
-                info: PeerInfo::default(),
-                at: 1,
-            }],
         };
-        let proposal = Proposal {
-            batches: vec![batch],
-            leader_events: Vec::new(),
-        };
-        let entry = Entry {
-            log_id: LogId::new(LeaderId::new(1, 1), 7),
-            payload: EntryPayload::Normal(Arc::new(proposal)),
-        };
+        let entry = batch_entry(7, first_batch(1, vec![attach]));
         state_machine.apply([entry]).await.unwrap();
         let committed = &recorder.lock().unwrap().committed;
         assert!(
@@ -721,97 +716,56 @@ mod tests {
     /// The data path or the whole process was restored from an older copy, and the log has its later batches.
     #[tokio::test]
     async fn an_incarnation_that_another_process_has_used_is_skipped() {
-        for (later, sent, expected) in [
-            (0, Some("orders"), 0),
-            (0, Some("clicks"), 1),
-            (0, None, 1),
-            (3, None, 4),
+        for (logged, sent, expected) in [
+            (1, Some("orders"), 1),
+            (1, Some("clicks"), 2),
+            (1, None, 2),
+            (4, None, 5),
         ] {
-            let dir = tempfile::tempdir().unwrap();
-            let store = Store::open(dir.path()).unwrap();
-            let log = LogStore::new(store.log());
-            let mut state_machine = StateMachine::load(&store, &log).unwrap();
-            let (file, identity) =
-                IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember, 1).unwrap();
-            let first_incarnation = identity.incarnation;
-            let recorder = Arc::new(Mutex::new(RecordingOwner {
-                read_state: log.read_state(),
-                committed: Vec::new(),
-            }));
-            let me = Arc::new(LocalIdentity::new("a", 1).unwrap());
-            let incarnation = IncarnationCounter::new(file, identity, me);
-            let current = incarnation.subscribe();
-            let owner = SharedOwner::new(recorder, Arc::default());
-            state_machine.attach_owner(1, owner, incarnation);
+            let (_dir, store) = temp_store();
+            let mut state_machine = load(&store);
+            attach_owner(&mut state_machine, &store);
             if let Some(topic) = sent {
-                let batch = first_batch(first_incarnation, vec![create_topic(topic)]);
+                let batch = first_batch(1, vec![create_topic(topic)]);
                 state_machine.state().batches().record_sent(batch);
             }
-            let batch = first_batch(first_incarnation + later, vec![create_topic("orders")]);
-            let entry = Entry {
-                log_id: LogId::new(LeaderId::new(1, 1), 7),
-                payload: EntryPayload::Normal(proposal_of(batch)),
-            };
-            state_machine.apply([entry]).await.unwrap();
-            assert_eq!(
-                *current.borrow(),
-                first_incarnation + expected,
-                "{later} {sent:?}"
-            );
+            let batch = first_batch(logged, vec![create_topic("orders")]);
+            state_machine.apply([batch_entry(7, batch)]).await.unwrap();
+            let published = state_machine.sessions.unwrap().incarnation.subscribe();
+            assert_eq!(*published.borrow(), expected, "{logged} {sent:?}");
         }
     }
 
     /// A peer may need a snapshot immediately, even when nothing new can be applied.
     #[tokio::test]
     async fn a_snapshot_is_taken_if_all_files_were_damaged() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
-        let log = LogStore::new(store.log());
-        let mut state_machine = StateMachine::load(&store, &log).unwrap();
-        let log_id = LogId::new(LeaderId::new(1, 1), 7);
-        let payload = EntryPayload::Blank;
-        state_machine
-            .apply([Entry { log_id, payload }])
-            .await
-            .unwrap();
-        assert!(
-            state_machine
-                .get_current_snapshot()
-                .await
-                .unwrap()
-                .is_none()
-        );
+        let (_dir, store) = temp_store();
+        let mut state_machine = load(&store);
+        state_machine.apply([blank_entry(7)]).await.unwrap();
+        let current = state_machine.get_current_snapshot().await.unwrap();
+        assert!(current.is_none());
         let mut builder = state_machine.get_snapshot_builder().await;
         builder.build_snapshot().await.unwrap();
         store.snapshots().set_aside(7);
         assert_eq!(store.snapshots().newest(), None);
         let taken = state_machine.get_current_snapshot().await.unwrap().unwrap();
-        assert_eq!(taken.meta.last_log_id, Some(log_id));
+        assert_eq!(taken.meta.last_log_id, Some(log_id(7)));
     }
 
     #[test]
     fn nothing_is_applied_or_counts_as_committed_before_the_log_is_durable() {
         run(async {
-            let dir = tempfile::tempdir().unwrap();
-            let store = Store::open(dir.path()).unwrap();
-            let log = LogStore::new(store.log());
-            let mut state_machine = StateMachine::load(&store, &log).unwrap();
-            let (state, read_state) = (state_machine.state(), log.read_state());
-            let create = |index, topic: &str| Entry {
-                log_id: LogId::new(LeaderId::new(1, 1), index),
-                payload: EntryPayload::Normal(Arc::new(Proposal {
-                    batches: vec![MemberBatch {
-                        member: 1,
-                        incarnation: 1,
-                        sequence: index - 6,
-                        at: 1,
-                        events: vec![create_topic(topic)],
-                    }],
-                    leader_events: Vec::new(),
-                })),
+            let (_dir, store) = temp_store();
+            let mut state_machine = load(&store);
+            let (state, read_state) = (state_machine.state(), state_machine.read_state.clone());
+            let durable_index = state_machine.durable_index.clone();
+            let create = |index, topic: &str| {
+                let mut batch = first_batch(1, vec![create_topic(topic)]);
+                batch.sequence = index - 6;
+                batch_entry(index, batch)
             };
             let topics = || state.read(|db| db.topics().count());
-            let synced = log.durable_index().record_written(7);
+            let synced = durable_index.record_written(7);
             {
                 let mut applied = pin!(state_machine.apply([create(7, "orders")]));
                 let early = tokio::time::timeout(Duration::from_secs(60), applied.as_mut());
@@ -821,7 +775,7 @@ mod tests {
                 applied.await.unwrap();
             }
             assert_eq!((topics(), read_state.commit_index()), (1, 7));
-            log.durable_index().record_written(8)(Err(std::io::Error::other("broken")));
+            durable_index.record_written(8)(Err(std::io::Error::other("broken")));
             let failed = state_machine.apply([create(8, "clicks")]).await;
             assert!(failed.is_err());
             assert_eq!((topics(), read_state.commit_index()), (1, 7));

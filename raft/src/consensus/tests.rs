@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::applied_state::AppliedState;
 use super::durable_index::DurableIndex;
+use super::fixtures::temp_store;
 use super::log_store::LogStore;
 use super::state_machine::StateMachine;
 use crate::election::campaign::{ElectionCore, RaftCore};
@@ -105,8 +106,7 @@ struct Fixture {
 impl Fixture {
     /// Starts the member with this vote on disk, and pauses the clock.
     async fn start(vote: Vote) -> Fixture {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
+        let (dir, store) = temp_store();
         let mut log = LogStore::new(store.log());
         let members = [1, 2, 3].map(|id| (id, node(id))).into();
         log.bootstrap(&members).await.unwrap();

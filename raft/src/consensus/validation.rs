@@ -129,6 +129,7 @@ fn contradiction(id: LogId) -> InvalidMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::consensus::fixtures::heartbeat;
     use crate::types::{Entry, LeaderId};
     use openraft::EntryPayload;
 
@@ -142,10 +143,9 @@ mod tests {
             payload: EntryPayload::Blank,
         });
         AppendRequest {
-            vote: Vote::new_committed(9, 1),
             prev_log_id: prev,
             entries: entries.collect(),
-            leader_commit: None,
+            ..heartbeat(0)
         }
     }
 
@@ -167,28 +167,21 @@ mod tests {
             6..=8 => Some(id(3, index)),
             _ => None,
         };
-        let check = |prev, entries: &[LogId]| {
-            check_entries(&request(prev, entries), Some(id(3, 7)), log_id_at).is_ok()
-        };
-        assert!(
-            check(Some(id(3, 8)), &[id(3, 9), id(4, 10)]),
-            "the next entries"
-        );
-        assert!(check(Some(id(3, 7)), &[id(4, 8)]), "8 is not applied");
-        assert!(check(Some(id(1, 5)), &[id(3, 6), id(3, 7)]), "repeated");
-        assert!(check(Some(id(1, 2)), &[id(1, 3), id(1, 4)]), "purged");
-        assert!(
-            !check(Some(id(4, 2)), &[]),
-            "purged, but newer than entry 7"
-        );
-        assert!(check(None, &[]));
-        assert!(
-            !check(Some(id(2, 7)), &[]),
-            "a different entry before the first"
-        );
-        assert!(!check(Some(id(1, 5)), &[id(2, 6)]), "a different entry 6");
-        assert!(!check(Some(id(3, 6)), &[id(4, 7)]), "a different entry 7");
-        assert!(!check(Some(id(2, 9)), &[]), "an older term further on");
+        for (what, prev, entries, is_valid) in [
+            ("the next ones", id(3, 8), &[id(3, 9), id(4, 10)][..], true),
+            ("8 is not applied", id(3, 7), &[id(4, 8)], true),
+            ("repeated", id(1, 5), &[id(3, 6), id(3, 7)], true),
+            ("purged", id(1, 2), &[id(1, 3), id(1, 4)], true),
+            ("purged, but newer than entry 7", id(4, 2), &[], false),
+            ("a different entry before the first", id(2, 7), &[], false),
+            ("a different entry 6", id(1, 5), &[id(2, 6)], false),
+            ("a different entry 7", id(3, 6), &[id(4, 7)], false),
+            ("an older term further on", id(2, 9), &[], false),
+        ] {
+            let checked = check_entries(&request(Some(prev), entries), Some(id(3, 7)), log_id_at);
+            assert_eq!(checked.is_ok(), is_valid, "{what}");
+        }
+        assert!(check_entries(&request(None, &[]), Some(id(3, 7)), log_id_at).is_ok());
         assert!(check_entries(&request(None, &[id(9, 0)]), None, log_id_at).is_ok());
     }
 
