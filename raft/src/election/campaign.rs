@@ -421,7 +421,6 @@ impl<C: ElectionCore> ElectionDriver<C> {
 
 #[cfg(test)]
 mod tests {
-
     //! Tests member 1, which follows member 2, in virtual time.
 
     use std::sync::atomic::{AtomicUsize, Ordering};
@@ -438,13 +437,6 @@ mod tests {
         leader_lease: Duration::from_millis(400),
     };
 
-    fn vote(term: u64, id: MemberId, committed: bool) -> Vote {
-        Vote {
-            leader_id: LeaderId::new(term, id),
-            committed,
-        }
-    }
-
     /// A fake of the Raft operations that elections use.
     struct FakeCore {
         last_leader_contact: Mutex<Instant>,
@@ -459,7 +451,7 @@ mod tests {
             Some(ElectionState {
                 own_id: 1,
                 is_leader: *self.is_leader.lock(),
-                vote: vote(1, 2, true),
+                vote: Vote::new_committed(1, 2),
                 since_leader_contact: self.last_leader_contact.lock().elapsed(),
                 last_log_id: None,
                 voters: vec![self.voters.lock().clone()],
@@ -517,34 +509,29 @@ mod tests {
             };
             let (theirs, dial_count) = (hello.clone(), Arc::<AtomicUsize>::default());
             let count = dial_count.clone();
-            let handler = move |request: Request| match request {
-                Request::PreVote(_) => Response::PreVote(PreVoteResponse {
-                    granted: others.grants_pre_vote,
-                    vote: vote(1, 2, true),
-                }),
-                Request::EarlyVote(EarlyVoteRequest(request)) => {
-                    Response::EarlyVote(VoteResponse::new(request.vote, None, true))
-                }
-                _ => {
-                    count.fetch_add(1, Ordering::Relaxed);
-                    // The leader's process is running.
-                    Response::Hello(HelloResponse {
-                        identity: theirs.clone(),
-                        cluster_id: None,
-                        is_loaded: true,
-                        cluster: None,
-                    })
-                }
-            };
             let peers = fake_peers(move |_, request| {
-                let sync = match request {
-                    Request::EarlyVote(_) => others.sync,
-                    _ => Duration::ZERO,
-                };
-                let response = handler(request);
+                let (identity, count) = (theirs.clone(), count.clone());
                 async move {
-                    tokio::time::sleep(sync).await;
-                    response
+                    match request {
+                        Request::PreVote(_) => Response::PreVote(PreVoteResponse {
+                            granted: others.grants_pre_vote,
+                            vote: Vote::new_committed(1, 2),
+                        }),
+                        Request::EarlyVote(EarlyVoteRequest(request)) => {
+                            tokio::time::sleep(others.sync).await;
+                            Response::EarlyVote(VoteResponse::new(request.vote, None, true))
+                        }
+                        _ => {
+                            count.fetch_add(1, Ordering::Relaxed);
+                            // The leader's process is running.
+                            Response::Hello(HelloResponse {
+                                identity,
+                                cluster_id: None,
+                                is_loaded: true,
+                                cluster: None,
+                            })
+                        }
+                    }
                 }
             });
             let resource_limits = resource_limits(0);
@@ -583,6 +570,23 @@ mod tests {
             *self.core.last_leader_contact.lock() = Instant::now();
         }
 
+        /// Lets the leader send this many heartbeats, with a pause before each.
+        async fn receive_heartbeats(&self, count: usize, pause_ms: u64) {
+            for _ in 0..count {
+                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+                *self.core.last_leader_contact.lock() = Instant::now();
+            }
+        }
+
+        /// Asserts that the member starts a single election, within 5 ms after this time.
+        async fn assert_one_election_at(&self, millis: u128) {
+            let elections = self.election_times().await;
+            assert!(
+                matches!(elections[..], [at] if (millis..millis + 5).contains(&at)),
+                "{elections:?}, expected {millis}"
+            );
+        }
+
         /// When the member has started elections, in milliseconds.
         async fn election_times(&self) -> Vec<u128> {
             tokio::time::sleep(Duration::from_secs(5)).await;
@@ -606,11 +610,7 @@ mod tests {
             let transferee = Follower::start(3, HEALTHY).await;
             transferee.core.voters.lock().insert(4);
             transferee.receive_step_down(Some(1)).await;
-            let elections = transferee.election_times().await;
-            assert!(
-                elections.len() == 1 && (480..485).contains(&elections[0]),
-                "{elections:?}"
-            );
+            transferee.assert_one_election_at(480).await;
         });
     }
 
@@ -620,11 +620,7 @@ mod tests {
             for (voters, transferee, at) in [(3, None, 480), (5, Some(1), 480), (3, Some(3), 700)] {
                 let follower = Follower::start(voters, HEALTHY).await;
                 follower.receive_step_down(transferee).await;
-                let elections = follower.election_times().await;
-                assert!(
-                    elections.len() == 1 && (at..at + 5).contains(&elections[0]),
-                    "{elections:?}"
-                );
+                follower.assert_one_election_at(at).await;
             }
             let sync = Duration::from_millis(800);
             let slow = Follower::start(3, PeerBehaviour { sync, ..HEALTHY }).await;
@@ -648,18 +644,13 @@ mod tests {
                 let follower = Follower::start(3, HEALTHY).await;
                 follower.space.set_sync_hanging(hangs);
                 for _ in 0..40 {
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                    *follower.core.last_leader_contact.lock() = Instant::now();
+                    follower.receive_heartbeats(1, 100).await;
                     if is_called {
                         follower.elections.view.contacts().record_request(3);
                     }
                 }
                 follower.receive_step_down(None).await;
-                let elections = follower.election_times().await;
-                assert!(
-                    elections.len() == 1 && (at..at + 5).contains(&elections[0]),
-                    "{elections:?}"
-                );
+                follower.assert_one_election_at(at).await;
             }
         });
     }
@@ -679,21 +670,12 @@ mod tests {
     #[test]
     fn a_follower_starts_no_election_while_others_have_a_leader() {
         run(async {
-            let grants_pre_vote = false;
-            let cut_off = Follower::start(
-                3,
-                PeerBehaviour {
-                    grants_pre_vote,
-                    ..HEALTHY
-                },
-            )
-            .await;
+            let mut others = HEALTHY;
+            others.grants_pre_vote = false;
+            let cut_off = Follower::start(3, others).await;
             assert!(cut_off.election_times().await.is_empty());
             let led = Follower::start(3, HEALTHY).await;
-            for _ in 0..20 {
-                tokio::time::sleep(Duration::from_millis(150)).await;
-                *led.core.last_leader_contact.lock() = Instant::now();
-            }
+            led.receive_heartbeats(20, 150).await;
             assert!(led.core.elections.lock().is_empty());
         });
     }
@@ -720,16 +702,9 @@ mod tests {
         run(async {
             let follower = Follower::start(3, HEALTHY).await;
             follower.receive_step_down(None).await;
-            for _ in 0..20 {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                *follower.core.last_leader_contact.lock() = Instant::now();
-            }
+            follower.receive_heartbeats(20, 100).await;
             // After 2050 ms, it falls silent, but its process still runs.
-            let elections = follower.election_times().await;
-            assert!(
-                elections.len() == 1 && (2_700..2_705).contains(&elections[0]),
-                "{elections:?}"
-            );
+            follower.assert_one_election_at(2_700).await;
         });
     }
 

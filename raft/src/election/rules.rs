@@ -304,10 +304,7 @@ mod tests {
         ElectionState {
             own_id: me,
             is_leader: false,
-            vote: Vote {
-                leader_id: LeaderId::new(3, 2),
-                committed: true,
-            },
+            vote: Vote::new_committed(3, 2),
             since_leader_contact: Duration::from_millis(400),
             last_log_id: None,
             voters: vec![(1..=5).collect()],
@@ -316,47 +313,34 @@ mod tests {
         }
     }
 
-    fn election_timeout(
-        state: &ElectionState,
-        is_leader_gone: bool,
-        priority: Priority,
-    ) -> Option<u128> {
+    fn timeout_ms(state: &ElectionState, is_leader_gone: bool, priority: Priority) -> Option<u128> {
         let after = POLICY.election_timeout(state, is_leader_gone, priority);
         after.map(|after| after.as_millis())
     }
 
     #[test]
     fn voters_have_staggered_election_timeouts() {
-        let turns = [1, 2, 3, 6].map(|me| election_timeout(&follower(me), true, Priority::ById));
+        let turns = [1, 2, 3, 6].map(|me| timeout_ms(&follower(me), true, Priority::ById));
         assert_eq!(turns, [Some(430), Some(550), Some(550), None]);
-        let others = [
-            (false, Priority::ById),
-            (true, Priority::First),
-            (true, Priority::Last),
-        ];
-        let others = others.map(|(is_leader_gone, priority)| {
-            election_timeout(&follower(3), is_leader_gone, priority)
-        });
-        assert_eq!(others, [Some(770), Some(430), Some(1030)]);
-        assert_eq!(election_timeout(&follower(3), true, Priority::Never), None);
+        assert_eq!(timeout_ms(&follower(3), false, Priority::ById), Some(770));
+        assert_eq!(timeout_ms(&follower(3), true, Priority::First), Some(430));
+        assert_eq!(timeout_ms(&follower(3), true, Priority::Last), Some(1030));
+        assert_eq!(timeout_ms(&follower(3), true, Priority::Never), None);
         let slow = ElectionState {
             sync_time: Duration::from_millis(300),
             ..follower(1)
         };
-        assert_eq!(election_timeout(&slow, true, Priority::ById), Some(1230));
+        assert_eq!(timeout_ms(&slow, true, Priority::ById), Some(1230));
         let bootstrapper = ElectionState {
             vote: Vote::default(),
             ..follower(1)
         };
-        assert_eq!(
-            election_timeout(&bootstrapper, false, Priority::ById),
-            Some(0)
-        );
+        assert_eq!(timeout_ms(&bootstrapper, false, Priority::ById), Some(0));
         let leader = ElectionState {
             is_leader: true,
             ..follower(2)
         };
-        assert_eq!(election_timeout(&leader, false, Priority::ById), None);
+        assert_eq!(timeout_ms(&leader, false, Priority::ById), None);
     }
 
     #[test]
@@ -365,7 +349,7 @@ mod tests {
             is_installing_snapshot: true,
             ..follower(1)
         };
-        assert_eq!(election_timeout(&installing, true, Priority::First), None);
+        assert_eq!(timeout_ms(&installing, true, Priority::First), None);
         let step = Campaign::new(&follower(1)).next_step(POLICY, &installing);
         assert_eq!(step, ElectionStep::GiveUp);
     }

@@ -209,13 +209,13 @@ mod tests {
     use super::*;
     use crate::fitness::contact::LastContact;
 
-    const LEADER_LEASE_DURATION: Duration = Duration::from_millis(400);
+    const LEASE: Duration = Duration::from_millis(400);
 
     /// Leader 1 of three, which nobody hears yet.
     fn healthy(now: Instant) -> LeaderState {
         LeaderState {
             own_id: 1,
-            leader_lease: LEADER_LEASE_DURATION,
+            leader_lease: LEASE,
             voters: vec![(1..=3).collect()],
             contacts: ContactSnapshot {
                 now,
@@ -275,12 +275,12 @@ mod tests {
         let at = |millis| elected + Duration::from_millis(millis);
         (0..60_000).step_by(100).find(|now: &u64| {
             let contact = |id| {
-                let [accepted, responded, vote_requests] =
+                let [last_ack, last_response, last_request] =
                     ages(id, *now).map(|age| now.checked_sub(age).map(at));
                 let contact = LastContact {
-                    last_ack: accepted,
-                    last_response: responded,
-                    last_request: vote_requests,
+                    last_ack,
+                    last_response,
+                    last_request,
                 };
                 (id, contact)
             };
@@ -305,11 +305,8 @@ mod tests {
             ([500, 0, NEVER], [NEVER; 3], Some(3_400)),
         ] {
             let ages = |id, _| if id == 2 { second } else { third };
-            assert_eq!(
-                steps_down_after(LEADER_LEASE_DURATION, ages),
-                expected,
-                "{second:?} {third:?}"
-            );
+            let after = steps_down_after(LEASE, ages);
+            assert_eq!(after, expected, "{second:?} {third:?}");
         }
     }
 
@@ -320,7 +317,7 @@ mod tests {
             20_000..22_000 => [0, 0, NEVER],
             _ => [0, 0, 0],
         };
-        assert_eq!(steps_down_after(LEADER_LEASE_DURATION, returns), None);
+        assert_eq!(steps_down_after(LEASE, returns), None);
     }
 
     /// The pauses are too short for an election.
@@ -330,7 +327,7 @@ mod tests {
             let age = (now % 2_000).saturating_sub(1_400);
             [age, age, NEVER]
         };
-        assert_eq!(steps_down_after(LEADER_LEASE_DURATION, pauses), Some(3_000));
+        assert_eq!(steps_down_after(LEASE, pauses), Some(3_000));
     }
 
     #[test]

@@ -91,11 +91,8 @@ mod tests {
         let set = |ids: &[MemberId]| BTreeSet::from_iter(ids.iter().copied());
         for (voters, members, expected) in rows {
             let sets: Vec<_> = voters.iter().copied().map(set).collect();
-            assert_eq!(
-                spare(&sets, &set(members)),
-                expected,
-                "{voters:?} {members:?}"
-            );
+            let found = spare(&sets, &set(members));
+            assert_eq!(found, expected, "{voters:?} {members:?}");
         }
     }
 

@@ -156,11 +156,8 @@ mod tests {
                 Stopping,
                 Silent,
             ] {
-                assert_eq!(
-                    choose(&[&[1, 2, 3]], worse, SyncMillis(5)).await,
-                    (Some(3), 5),
-                    "{worse:?}"
-                );
+                let chosen = choose(&[&[1, 2, 3]], worse, SyncMillis(5)).await;
+                assert_eq!(chosen, (Some(3), 5), "{worse:?}");
             }
         });
     }
