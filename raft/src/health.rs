@@ -718,16 +718,12 @@ mod tests {
 
     #[test]
     fn broken_links_are_problems_unless_a_member_is_down() {
-        let mut health = health(
-            (1..=3)
-                .map(|id| member(id, Role::Voter, Some(0), 0))
-                .collect(),
-        );
-        let error = || "the certificate has expired".to_string();
+        let voters = (1..=3).map(|id| member(id, Role::Voter, Some(0), 0));
+        let mut health = health(voters.collect());
         let links = [(1, 3), (2, 3)].map(|(from, to)| BrokenLink {
             from,
             to,
-            error: error(),
+            error: "the certificate has expired".into(),
         });
         health.broken_links = links.into();
         assert_eq!(
@@ -745,10 +741,9 @@ mod tests {
     fn a_handover_is_no_problem_and_hides_none() {
         let mut health = health((1..=3).map(|id| member(id, Role::Voter, None, 0)).collect());
         (health.is_handing_over, health.has_progress) = (true, false);
-        health
-            .members
-            .iter_mut()
-            .for_each(|member| member.since_last_response = Some(Duration::ZERO));
+        for member in &mut health.members {
+            member.since_last_response = Some(Duration::ZERO);
+        }
         assert!(health.is_healthy(), "{:?}", health.problems());
         health.members[2].since_last_response = None;
         assert_eq!(
@@ -782,9 +777,9 @@ mod tests {
             free: 3_000,
             needed: 64 << 20,
         };
-        let slow = |leader: &str| Alarm::WritesSlow {
+        let slow = Alarm::WritesSlow {
             slowest: Duration::from_millis(2_345),
-            leader: leader.into(),
+            leader: "b".into(),
         };
         let differs = Alarm::StateDiffers(vec!["b".into(), "c".into()]);
         let others = ["b", "c"].map(|peer| SettingMismatch {
@@ -803,7 +798,7 @@ mod tests {
             (full, "a"),
             (Alarm::DiskHangs, "b"),
             (differs, "a"),
-            (slow("b"), "a"),
+            (slow, "a"),
             (Alarm::BackupsFail("no such directory".into()), "c"),
             (unusable, "c"),
         ];

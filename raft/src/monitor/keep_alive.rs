@@ -233,9 +233,9 @@ mod tests {
     //! Tests member 1 of three, in virtual time: what it records as the leader, and learns as a
     //! follower.
 
-    use std::sync::Mutex;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+    use parking_lot::Mutex;
     use raftlookupd_storage::event::{BatchResult, Proposal};
     use tokio::sync::watch;
 
@@ -251,16 +251,13 @@ mod tests {
     /// Applies proposals to the registry, unless it has lost its quorum.
     struct FakeLog {
         state: Arc<RegistryState>,
-        commits: Arc<AtomicBool>,
-        proposed: Arc<Mutex<Vec<Event>>>,
+        commits: AtomicBool,
+        proposed: Mutex<Vec<Event>>,
     }
 
-    impl EntryWriter for FakeLog {
+    impl EntryWriter for Arc<FakeLog> {
         async fn write(&self, entry: Proposal) -> Option<Vec<Option<BatchResult>>> {
-            self.proposed
-                .lock()
-                .unwrap()
-                .extend(entry.leader_events.clone());
+            self.proposed.lock().extend(entry.leader_events.clone());
             if !self.commits.load(Ordering::Relaxed) {
                 return None;
             }
@@ -278,8 +275,7 @@ mod tests {
         view: ClusterView,
         state: Arc<RegistryState>,
         applied: watch::Sender<AppliedPoint>,
-        commits: Arc<AtomicBool>,
-        proposed: Arc<Mutex<Vec<Event>>>,
+        log: Arc<FakeLog>,
         forced_batches: Arc<AtomicUsize>,
         leader_contact: Arc<LeaderContact>,
         clock: Arc<ClusterClock>,
@@ -293,29 +289,36 @@ mod tests {
         quorum_age: Duration::ZERO,
     };
 
+    fn empty_batch(member: MemberId, incarnation: u64, sequence: u64) -> MemberBatch {
+        MemberBatch {
+            member,
+            incarnation,
+            sequence,
+            at: 0,
+            events: Vec::new(),
+        }
+    }
+
+    fn apply(state: &RegistryState, batches: Vec<MemberBatch>, leader_events: Vec<Event>) {
+        let entry = Proposal {
+            batches,
+            leader_events,
+        };
+        state.write(|db| db.apply(&entry)).unwrap();
+    }
+
     impl Fixture {
         /// Creates a cluster in which these members have proposed something.
         fn new(leader: MemberId, members: &[MemberId]) -> Fixture {
             let (state, applied) = empty_registry();
-            let fence = |member: &MemberId| MemberBatch {
-                member: *member,
-                incarnation: 1,
-                sequence: 1,
-                at: 0,
-                events: Vec::new(),
-            };
-            let entry = Proposal {
-                batches: members.iter().map(fence).collect(),
-                leader_events: Vec::new(),
-            };
-            state.write(|db| db.apply(&entry)).unwrap();
-            let commits = Arc::new(AtomicBool::new(true));
-            let (proposed, mut tasks) = (Arc::<Mutex<Vec<Event>>>::default(), Tasks::default());
-            let log = FakeLog {
+            let batches = members.iter().map(|member| empty_batch(*member, 1, 1));
+            apply(&state, batches.collect(), Vec::new());
+            let log = Arc::new(FakeLog {
                 state: state.clone(),
-                commits: commits.clone(),
-                proposed: proposed.clone(),
-            };
+                commits: AtomicBool::new(true),
+                proposed: Mutex::default(),
+            });
+            let mut tasks = Tasks::default();
             let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(leader));
             let view = metrics.view();
             let clock = Arc::new(ClusterClock::starting_at(1_000_000));
@@ -328,24 +331,22 @@ mod tests {
                     Response::KeepAlive(STATUS)
                 }),
                 state: state.clone(),
-                proposer: Proposer::start(log, current_levels(), clock.clone(), &mut tasks),
+                proposer: Proposer::start(log.clone(), current_levels(), clock.clone(), &mut tasks),
                 force_next_batch: Box::new(move || {
                     count.fetch_add(1, Ordering::Relaxed);
                 }),
                 leader_contact: Arc::default(),
-                clock,
+                clock: clock.clone(),
                 member_timeout: Duration::from_secs(300),
             };
             let leader_contact = task.leader_contact.clone();
-            let clock = task.clock.clone();
             tasks.spawn(task.run());
             Fixture {
                 metrics,
                 view,
                 state,
                 applied,
-                commits,
-                proposed,
+                log,
                 forced_batches,
                 leader_contact,
                 clock,
@@ -365,7 +366,7 @@ mod tests {
         }
 
         fn proposed(&self) -> Vec<Event> {
-            std::mem::take(&mut self.proposed.lock().unwrap())
+            std::mem::take(&mut self.log.proposed.lock())
         }
     }
 
@@ -405,11 +406,7 @@ mod tests {
             assert!(matches!(recorded[..], [(2, 3..=4)]), "{recorded:?}");
             advance_seconds(60).await;
             assert_eq!(fixture.proposed(), []);
-            assert!(
-                fixture
-                    .state
-                    .read(|db| db.member(2).unwrap().away.is_some())
-            );
+            assert!(fixture.state.read(|db| is_away(db, 2)));
         });
     }
 
@@ -418,17 +415,13 @@ mod tests {
         run(async {
             let mut fixture = Fixture::new(1, &[1, 2, 3]);
             fixture.start_acks();
-            fixture.commits.store(false, Ordering::Relaxed);
+            fixture.log.commits.store(false, Ordering::Relaxed);
             advance_seconds(20).await;
             let tried = away(&fixture.proposed());
             assert!((4..=6).contains(&tried.len()), "{tried:?}");
-            fixture.commits.store(true, Ordering::Relaxed);
+            fixture.log.commits.store(true, Ordering::Relaxed);
             advance_seconds(5).await;
-            assert!(
-                fixture
-                    .state
-                    .read(|db| db.member(2).unwrap().away.is_some())
-            );
+            assert!(fixture.state.read(|db| is_away(db, 2)));
         });
     }
 
@@ -473,11 +466,8 @@ mod tests {
             let fixture = Fixture::new(2, &[1, 2, 3]);
             advance_seconds(2).await;
             assert!(fixture.clock.now() >= STATUS.time);
-            assert_eq!(
-                fixture.leader_contact.up_to_date_at(),
-                None,
-                "entry 3 is missing"
-            );
+            // Entry 3 is missing.
+            assert_eq!(fixture.leader_contact.up_to_date_at(), None);
             fixture.applied.send_replace(applied_point(3));
             let before = Instant::now();
             advance_seconds(2).await;
@@ -510,11 +500,7 @@ mod tests {
                 last_heard: 0,
                 at: 1,
             };
-            let entry = Proposal {
-                batches: Vec::new(),
-                leader_events: vec![away],
-            };
-            fixture.state.write(|db| db.apply(&entry)).unwrap();
+            apply(&fixture.state, Vec::new(), vec![away]);
             advance_seconds(2).await;
             assert!(fixture.forced_batches.load(Ordering::Relaxed) > 0);
         });
@@ -525,23 +511,15 @@ mod tests {
         run(async {
             // Member 2 leads, so this one records nothing.
             let fixture = Fixture::new(2, &[1, 2]);
-            let batch = |incarnation, sequence| MemberBatch {
-                member: 2,
-                incarnation,
-                sequence,
-                at: 0,
-                events: Vec::new(),
-            };
-            let missed = |batch: &MemberBatch| {
-                let found = |db: &RegistrationDb| {
-                    unrecorded_absence(fixture.view.contacts(), batch, db, 60_000)
-                };
-                fixture.state.read(found)
+            let (state, contacts) = (&fixture.state, fixture.view.contacts());
+            let missed = |incarnation, sequence| {
+                let batch = empty_batch(2, incarnation, sequence);
+                state.read(|db| unrecorded_absence(contacts, &batch, db, 60_000))
             };
             fixture.view.contacts().record_request(2);
             tokio::time::sleep(Duration::from_secs(2)).await;
             fixture.view.contacts().record_request(2);
-            assert_eq!(missed(&batch(2, 1)), None, "it was never away");
+            assert_eq!(missed(2, 1), None, "it was never away");
             tokio::time::sleep(Duration::from_secs(9)).await;
             fixture.view.contacts().record_request(2);
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -551,14 +529,10 @@ mod tests {
                 last_heard: 50_000,
                 at: 60_000,
             };
-            assert_eq!(missed(&batch(2, 1)), Some(away.clone()));
-            assert_eq!(missed(&batch(1, 2)), None, "it has not restarted");
-            let recorded = Proposal {
-                batches: Vec::new(),
-                leader_events: vec![away],
-            };
-            fixture.state.write(|db| db.apply(&recorded)).unwrap();
-            assert_eq!(missed(&batch(2, 1)), None, "it is recorded");
+            assert_eq!(missed(2, 1), Some(away.clone()));
+            assert_eq!(missed(1, 2), None, "it has not restarted");
+            apply(&fixture.state, Vec::new(), vec![away]);
+            assert_eq!(missed(2, 1), None, "it is recorded");
         });
     }
 }

@@ -567,20 +567,15 @@ impl SettingsComparison {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::sync::atomic::{AtomicU8, Ordering};
 
-    use raftlookupd_storage::registry::db::RegistrationDb;
-    use tokio::sync::watch;
-
     use super::*;
-    use crate::consensus::registry_state::AppliedPoint;
-    use crate::peer::message::MemberReport;
-    use crate::peer::message::{RemoteError, Response};
+    use crate::peer::message::{MemberReport, RemoteError, Response};
     use crate::tests::fixtures::{
-        FakeMetrics, current_levels, empty_registry, fake_peers, resource_limits, run,
+        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, resource_limits,
+        run,
     };
-    use crate::types::{LeaderId, LogId};
 
     const PROGRESS: [ReplicationProgress; 1] = [ReplicationProgress {
         id: 3,
@@ -588,36 +583,33 @@ mod tests {
         since_last_ack: None,
     }];
 
-    #[test]
-    fn a_difference_of_settings_is_shown_once() {
-        let settings = SettingsComparison::new(Vec::new());
-        let unusable_files = UnusableFiles::default();
-        let reports = Reports::new(
+    /// The reports of member 1, which has no problems.
+    pub(crate) fn empty_reports() -> Arc<Reports> {
+        Arc::new(Reports::new(
             "m1".into(),
             resource_limits(0),
-            settings,
+            SettingsComparison::new(Vec::new()),
             Box::new(|| None),
-            unusable_files,
-        );
+            UnusableFiles::default(),
+        ))
+    }
+
+    #[test]
+    fn a_difference_of_settings_is_shown_once() {
+        let reports = empty_reports();
         let differ = Alarm::SettingsDiffer(Vec::new());
         for (id, name) in [(2, "m2"), (3, "m3")] {
             let raised = [&differ, &Alarm::NoMemory].map(|alarm| alarm.raised_by(name));
             reports.peer_alarms.lock().insert(id, raised.into());
         }
-        let shown: Vec<_> = reports
-            .all_alarms()
-            .into_iter()
-            .map(|alarm| (alarm.member, alarm.kind))
-            .collect();
+        let alarms = reports.all_alarms();
+        let shown = alarms.iter().map(|alarm| (&*alarm.member, &*alarm.kind));
         let expected = [
             ("m2", "settings_differ"),
             ("m2", "no_memory"),
             ("m3", "no_memory"),
         ];
-        assert_eq!(
-            shown,
-            expected.map(|(name, kind)| (name.into(), kind.into()))
-        );
+        assert_eq!(Vec::from_iter(shown), expected);
     }
 
     #[test]
@@ -641,17 +633,7 @@ mod tests {
                     _ => Response::Error(RemoteError::Loading),
                 })
             });
-            let resource_limits = resource_limits(0);
-            let settings = SettingsComparison::new(Vec::new());
-            let unusable_files = UnusableFiles::default();
-            let reports = Reports::new(
-                "m1".into(),
-                resource_limits.clone(),
-                settings,
-                Box::new(|| None),
-                unusable_files,
-            );
-            let reports = Arc::new(reports);
+            let reports = empty_reports();
             let collector = ReportCollector {
                 view: FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view(),
                 feature_levels: current_levels(),
@@ -668,19 +650,16 @@ mod tests {
             assert_eq!(reports.progress().unwrap().1, PROGRESS);
             tokio::time::sleep(PEER_SILENCE_TIMEOUT).await;
             assert_eq!(reports.progress(), None, "the leader no longer reports it");
-            resource_limits.set_leader_low_on_space(true);
+            reports.resource_limits.set_leader_low_on_space(true);
             assert_eq!(reports.all_alarms().len(), 1);
             assert!(
                 reports.alarms_for_peers().is_empty(),
                 "the leader reports it"
             );
-            resource_limits.set_sync_hanging(true);
-            let summaries = reports
-                .alarms_for_peers()
-                .into_iter()
-                .map(|alarm| alarm.summary);
-            let hangs = "a disk sync at m1 hangs: check its disk";
-            assert_eq!(summaries.collect::<Vec<_>>(), [hangs]);
+            reports.resource_limits.set_sync_hanging(true);
+            let alarms = reports.alarms_for_peers();
+            let summaries = Vec::from_iter(alarms.iter().map(|alarm| &*alarm.summary));
+            assert_eq!(summaries, ["a disk sync at m1 hangs: check its disk"]);
         });
     }
 
@@ -707,11 +686,8 @@ mod tests {
                 comparisons.record(*id, "", agreeing.contains(id));
             }
             let view = FakeMetrics::new(&[voters], Some(leader)).view();
-            assert_eq!(
-                is_diverged(&comparisons, &view),
-                expected,
-                "{comparisons:?}, leader {leader}"
-            );
+            let diverged = is_diverged(&comparisons, &view);
+            assert_eq!(diverged, expected, "{comparisons:?}, leader {leader}");
         }
     }
 
@@ -750,29 +726,19 @@ mod tests {
 
     #[test]
     fn a_peer_that_differs_is_named_until_it_agrees() {
-        let (_applied, applied_receiver) = watch::channel(AppliedPoint::default());
-        let state = RegistryState::new(RegistrationDb::new(), applied_receiver);
+        let (state, _) = empty_registry();
         let report = ComparisonTracker::default();
         for index in 1..=9 {
-            state.record_hash(AppliedPoint {
-                log_id: Some(LogId::new(LeaderId::new(1, 1), index)),
-                state_hash: 70 + u128::from(index),
-            });
+            let mut point = applied_point(index);
+            point.state_hash = 70 + u128::from(index);
+            state.record_hash(point);
         }
         let compare = |index, state_hash| {
-            record_comparison(
-                &state,
-                &report,
-                2,
-                "b",
-                StateHashResponse { index, state_hash },
-            );
+            let theirs = StateHashResponse { index, state_hash };
+            record_comparison(&state, &report, 2, "b", theirs);
             let seen = report.snapshot();
-            (
-                seen.matches,
-                seen.mismatches,
-                seen.differing_members.into_values().collect(),
-            )
+            let differing = seen.differing_members.into_values().collect();
+            (seen.matches, seen.mismatches, differing)
         };
         let (nobody, b) = (Vec::<String>::new(), vec!["b".to_string()]);
         assert_eq!(compare(8, 78), (1, 0, nobody.clone()));
@@ -796,11 +762,8 @@ mod tests {
     fn other_values_are_reported_until_they_are_corrected() {
         let report =
             SettingsComparison::new(settings(&[("--a", "1s"), ("--b", "2s"), ("--own", "3s")]));
-        report.compare(
-            2,
-            "m2",
-            &settings(&[("--a", "1s"), ("--b", "5s"), ("--new", "1s")]),
-        );
+        let theirs = settings(&[("--a", "1s"), ("--b", "5s"), ("--new", "1s")]);
+        report.compare(2, "m2", &theirs);
         report.compare(3, "m3", &settings(&[("--a", "1s"), ("--b", "2s")]));
         let expected = SettingMismatch {
             flag: "--b".into(),

@@ -184,13 +184,11 @@ mod tests {
     //! Tests member 1, which has started with ten entries and follows member 2, in virtual time.
 
     use super::*;
-    use crate::config::UnusableFiles;
     use crate::consensus::registry_state::AppliedPoint;
-    use crate::monitor::reports::{Reports, SettingsComparison};
+    use crate::monitor::reports::tests::empty_reports;
     use crate::peer::message::{RemoteError, Response, StateHashResponse};
     use crate::tests::fixtures::{
-        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, resource_limits,
-        run,
+        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run,
     };
 
     /// A leader that provides this read index.
@@ -232,20 +230,13 @@ mod tests {
         });
         let voters: Vec<MemberId> = (1..).take(others.len() + 1).collect();
         let metrics = FakeMetrics::new(&[&voters], Some(2));
-        let reports = Reports::new(
-            "m1".into(),
-            resource_limits(0),
-            SettingsComparison::new(Vec::new()),
-            Box::new(|| None),
-            UnusableFiles::default(),
-        );
         let verification = StateVerification {
             collector: ReportCollector {
                 view: metrics.view(),
                 feature_levels: current_levels(),
                 peers,
                 state: state.clone(),
-                reports: Arc::new(reports),
+                reports: empty_reports(),
             },
             read_index_client: FakeLeader(read_index),
             last_index: Box::new(|| 10),

@@ -115,19 +115,13 @@ struct Fixture(BTreeMap<String, Arc<Server<FakePeer>>>);
 
 impl Fixture {
     fn new(responses: [HelloResponse; 2], join: &RpcResult<JoinResponse>) -> Fixture {
-        let others = ["b", "c"]
-            .into_iter()
-            .zip(responses)
-            .map(|(name, response)| {
-                let other = FakePeer {
-                    me: LocalIdentity::new(&response.identity.name, response.identity.instance)
-                        .unwrap(),
-                    hello: Mutex::new(response),
-                    join: join.clone(),
-                };
-                (address(name), Server::new(other))
-            });
-        Fixture(others.collect())
+        let server = |(name, response): (&str, HelloResponse)| {
+            let identity = &response.identity;
+            let me = LocalIdentity::new(&identity.name, identity.instance).unwrap();
+            let (hello, join) = (Mutex::new(response), join.clone());
+            (address(name), Server::new(FakePeer { me, hello, join }))
+        };
+        Fixture(["b", "c"].into_iter().zip(responses).map(server).collect())
     }
 
     fn without_leader(responses: [HelloResponse; 2]) -> Fixture {
@@ -154,38 +148,32 @@ impl Fixture {
         PeerClient::without_storage(Arc::new(me), Arc::new(connector))
     }
 
-    /// The membership obtained within a minute, if any.
-    async fn bootstrap(&self, name: &str) -> Option<Result<OwnMembership>> {
-        self.bootstrap_with_status(name, &StartupStatus::default())
-            .await
-    }
-
-    async fn bootstrap_with_status(
-        &self,
-        name: &str,
-        startup: &StartupStatus,
-    ) -> Option<Result<OwnMembership>> {
-        let me = hello(name);
+    /// The membership that a obtains within 15 seconds, if any.
+    async fn bootstrap(&self, startup: &StartupStatus) -> Option<Result<OwnMembership>> {
+        let (me, address) = (hello("a"), address("a"));
         let peers = self.client(&me);
-        let address = address(name);
         let formed = bootstrap_or_join(rand::random(), &me, &address, &peers, startup);
-        tokio::time::timeout(Duration::from_secs(15), formed)
-            .await
-            .ok()
+        let formed = tokio::time::timeout(Duration::from_secs(15), formed);
+        formed.await.ok()
     }
 
-    async fn bootstrap_error(&self) -> String {
-        match self.bootstrap("a").await {
-            Some(Err(Error::Membership(reason))) => reason,
-            other => panic!("{other:?}"),
-        }
+    async fn membership(&self) -> OwnMembership {
+        let outcome = self.bootstrap(&StartupStatus::default()).await;
+        outcome.unwrap().unwrap()
+    }
+
+    /// Asserts that a keeps waiting, and returns why.
+    async fn wait_reason(&self) -> String {
+        let startup = StartupStatus::default();
+        assert!(self.bootstrap(&startup).await.is_none());
+        startup.wait_reason().unwrap().0
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_first_by_name_forms_a_cluster_of_fresh_members() {
     let fixture = Fixture::without_leader([fresh("b"), fresh("c")]);
-    let own = fixture.bootstrap("a").await.unwrap().unwrap();
+    let own = fixture.membership().await;
     let initial_members = own.initial_members.unwrap();
     let expected = [(1, node("a")), (2, node("b")), (3, node("c"))];
     assert_eq!((own.id, initial_members), (1, expected.into()));
@@ -200,10 +188,10 @@ async fn no_cluster_is_formed_beside_one_that_is_loading() {
         id: 4,
     };
     let fixture = Fixture::new([loading, fresh("c")], &Ok(joined));
-    assert!(fixture.bootstrap("a").await.is_none());
+    fixture.wait_reason().await;
     // a has lost its disk: the cluster has recorded another instance.
     fixture.set("b", formed("b", 99));
-    let own = fixture.bootstrap("a").await.unwrap().unwrap();
+    let own = fixture.membership().await;
     assert_eq!((own.cluster, own.id), (CLUSTER, 4));
     assert_eq!(own.initial_members, None);
 }
@@ -211,7 +199,7 @@ async fn no_cluster_is_formed_beside_one_that_is_loading() {
 #[tokio::test(start_paused = true)]
 async fn a_member_recovers_its_id_in_the_cluster_it_helped_to_bootstrap() {
     let fixture = Fixture::without_leader([fresh("b"), formed("c", instance("a"))]);
-    let own = fixture.bootstrap("a").await.unwrap().unwrap();
+    let own = fixture.membership().await;
     assert_eq!((own.cluster, own.id), (CLUSTER, 1));
 }
 
@@ -222,29 +210,21 @@ async fn new_members_of_a_cluster_may_have_different_lists() {
     other_list.identity.initial_cluster.pop();
     let mut loading = fresh("c");
     loading.cluster_id = Some(CLUSTER);
-    assert!(
-        Fixture::without_leader([other_list, loading])
-            .bootstrap("a")
-            .await
-            .is_none()
-    );
+    let fixture = Fixture::without_leader([other_list, loading]);
+    fixture.wait_reason().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_reason_for_waiting_is_shown() {
-    let rejection = Err(RemoteError::Rejected(
-        "no member called a was announced".into(),
-    ));
+    let rejection = Err(RemoteError::Rejected("a was not announced".into()));
     let mut leaderless = formed("c", 99);
-    if let Some(formed) = &mut leaderless.cluster {
-        formed.leader = None;
-    }
+    leaderless.cluster.as_mut().unwrap().leader = None;
     let mut without_c = Fixture::without_leader([fresh("b"), fresh("c")]);
     without_c.0.remove(&address("c"));
     for (fixture, expected) in [
         (
             Fixture::new([fresh("b"), formed("c", 99)], &rejection),
-            "no member called a was announced",
+            "a was not announced",
         ),
         (
             without_c,
@@ -256,90 +236,63 @@ async fn the_reason_for_waiting_is_shown() {
             "c at c:4162: its cluster has no leader: see `raftlookupd status` there",
         ),
     ] {
-        let startup = StartupStatus::default();
-        assert!(fixture.bootstrap_with_status("a", &startup).await.is_none());
-        assert_eq!(startup.wait_reason().unwrap().0, expected);
+        assert_eq!(fixture.wait_reason().await, expected);
     }
 }
 
 /// The member was first started without `--initial-cluster`, so it had no peer port.
 #[tokio::test(start_paused = true)]
 async fn a_member_that_was_started_alone_can_be_corrected() {
-    let mut alone = formed("c", 99);
-    let only_c = |address: String| ClusterInfo {
-        id: CLUSTER,
-        members: vec![(
-            3,
-            PeerNode {
-                address,
-                ..node("c")
-            },
-        )],
-        leader: Some(3),
+    let alone_at = |address: &str| {
+        let mut response = formed("c", 99);
+        let members = &mut response.cluster.as_mut().unwrap().members;
+        members.retain(|(_, node)| node.name == "c");
+        members[0].1.address = address.into();
+        response
     };
-    alone.cluster = Some(only_c("c:0".into()));
-    let rejection = Err(RemoteError::Rejected(
-        "no member called a was announced".into(),
-    ));
-    let fixture = Fixture::new([fresh("b"), alone.clone()], &rejection);
-    let startup = StartupStatus::default();
-    assert!(fixture.bootstrap_with_status("a", &startup).await.is_none());
+    let rejection = Err(RemoteError::Rejected("a was not announced".into()));
+    let fixture = Fixture::new([fresh("b"), alone_at("c:0")], &rejection);
+    fixture.wait_reason().await;
 
-    alone.cluster = Some(only_c(address("c")));
-    fixture.set("c", alone);
-    assert!(fixture.bootstrap_with_status("a", &startup).await.is_none());
+    fixture.set("c", alone_at("c:4162"));
     assert_eq!(
-        startup.wait_reason().unwrap().0,
-        "no member called a was announced. If c was started alone by mistake, stop it, run `raftlookupd recover \
+        fixture.wait_reason().await,
+        "a was not announced. If c was started alone by mistake, stop it, run `raftlookupd recover \
          --set-aside` there, and start it again"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_name_of_a_living_member_is_refused() {
+async fn a_taken_name_and_different_lists_are_refused() {
     let taken = RemoteError::NameTaken {
         name: "a".into(),
         address: "elsewhere:4162".into(),
     };
-    let fixture = Fixture::new([fresh("b"), formed("c", 99)], &Err(taken));
-    assert!(
-        fixture
-            .bootstrap_error()
-            .await
-            .contains("running at elsewhere:4162")
-    );
-}
+    let refusal = async |responses| {
+        let fixture = Fixture::new(responses, &Err(taken.clone()));
+        match fixture.bootstrap(&StartupStatus::default()).await {
+            Some(Err(Error::Membership(reason))) => reason,
+            other => panic!("{other:?}"),
+        }
+    };
+    let reason = refusal([fresh("b"), formed("c", 99)]).await;
+    assert!(reason.contains("running at elsewhere:4162"), "{reason}");
 
-#[tokio::test(start_paused = true)]
-async fn members_with_different_lists_are_refused() {
     let mut other_list = fresh("b");
     other_list.identity.initial_cluster[2].1 = "d:4162".into();
-    let reason = Fixture::without_leader([other_list, fresh("c")])
-        .bootstrap_error()
-        .await;
     assert_eq!(
-        reason,
+        refusal([other_list, fresh("c")]).await,
         "--initial-cluster: b was started with a different list; it must be the same at every member. Only that \
          of b has c=d:4162. Only this member's has c=c:4162"
     );
 
-    let reason = Fixture::without_leader([fresh("d"), fresh("c")])
-        .bootstrap_error()
-        .await;
-    assert!(
-        reason.contains("the address of b leads to a member called d"),
-        "{reason}"
-    );
+    let reason = refusal([fresh("d"), fresh("c")]).await;
+    let expected = "the address of b leads to a member called d";
+    assert!(reason.contains(expected), "{reason}");
 
     let mut moved = formed("c", 99);
-    if let Some(formed) = &mut moved.cluster {
-        formed.members[1].1.address = "elsewhere:4162".into();
-    }
-    let reason = Fixture::without_leader([fresh("b"), moved])
-        .bootstrap_error()
-        .await;
-    assert!(
-        reason.contains("b is listed at b:4162, but recorded at elsewhere:4162"),
-        "{reason}"
-    );
+    moved.cluster.as_mut().unwrap().members[1].1.address = "elsewhere:4162".into();
+    let reason = refusal([fresh("b"), moved]).await;
+    let expected = "b is listed at b:4162, but recorded at elsewhere:4162";
+    assert!(reason.contains(expected), "{reason}");
 }

@@ -91,8 +91,7 @@ async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &Pe
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
+    use parking_lot::Mutex;
     use raftlookupd_storage::registry::values::MemberId;
     use tokio::sync::watch;
     use tokio::task::JoinSet;
@@ -139,7 +138,7 @@ mod tests {
             let count = request_count.clone();
             let peers = fake_peers(move |id, request| {
                 assert!(matches!(request, Request::Hello(_)));
-                *count.lock().unwrap() += 1;
+                *count.lock() += 1;
                 let response = responses[if id == 2 { 0 } else { 1 }].clone();
                 async move {
                     let Some((cluster, leader, members)) = response else {
@@ -209,7 +208,7 @@ mod tests {
         run(async {
             let fixture = Fixture::new([misses_us(), misses_us()]);
             assert!(!fixture.detects_removal_within(4).await);
-            assert_eq!(*fixture.request_count.lock().unwrap(), 0, "too early");
+            assert_eq!(*fixture.request_count.lock(), 0, "too early");
             assert!(fixture.detects_removal_within(4).await);
         });
     }
@@ -220,28 +219,22 @@ mod tests {
             let fixture = Fixture::new([misses_us(), misses_us()]);
             fixture.metrics.set_leader(Some(1));
             assert!(!fixture.detects_removal_within(60).await);
-            assert_eq!(*fixture.request_count.lock().unwrap(), 0);
+            assert_eq!(*fixture.request_count.lock(), 0);
         });
     }
 
     #[test]
     fn only_a_majority_with_a_leader_can_confirm_a_removal() {
         run(async {
-            for (what, responses) in [
-                ("one of them lags behind", [misses_us(), lists_us()]),
-                ("one of them hangs", [misses_us(), None]),
-                (
-                    "one of them has no leader",
-                    [misses_us(), Some((CLUSTER, None, vec![2, 3]))],
-                ),
-                (
-                    "one of them belongs to another cluster",
-                    [misses_us(), Some((8, Some(2), vec![2, 3]))],
-                ),
+            for (what, third) in [
+                ("lags behind", lists_us()),
+                ("hangs", None),
+                ("has no leader", Some((CLUSTER, None, vec![2, 3]))),
+                ("is in another cluster", Some((8, Some(2), vec![2, 3]))),
             ] {
-                let fixture = Fixture::new(responses);
+                let fixture = Fixture::new([misses_us(), third]);
                 assert!(!fixture.detects_removal_within(60).await, "{what}");
-                assert!(*fixture.request_count.lock().unwrap() > 10, "{what}");
+                assert!(*fixture.request_count.lock() > 10, "{what}");
             }
         });
     }
