@@ -13,6 +13,8 @@
 pub mod db;
 pub mod event;
 pub mod feature_level;
+#[cfg(test)]
+pub(crate) mod fixture;
 pub mod history;
 pub mod rows;
 pub mod values;

@@ -4,84 +4,62 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use crate::model::{CHANNELS, CONTEXT, Model, Step, TOPICS, steps};
 use proptest::prelude::*;
-use raftlookupd_storage::event::{Event, Proposal};
+use raftlookupd_storage::event::Proposal;
 use raftlookupd_storage::history::Action;
 use raftlookupd_storage::registry::db::{
     HistoryFilter, ProposalApplier, QueryContext, RegistrationDb, SharedRegistrationKey,
 };
-use raftlookupd_storage::registry::values::ProducerId;
-use raftlookupd_storage::registry::values::is_ephemeral;
+use raftlookupd_storage::registry::values::{ProducerId, is_ephemeral};
+
+use crate::model::{CHANNELS, CONTEXT, HOSTS, Model, Name, Step, TOPICS, steps};
+use crate::registration_db::fixture::{self, Fixture, assert_reloads, leader_proposal, producer};
 
 /// An empty registry that keeps a history.
 fn registry() -> RegistrationDb {
-    let mut db = RegistrationDb::new();
-    let leader_events = vec![Event::ClockTick {
-        at: 1,
-        max_elapsed_ms: 0,
-        retention_ms: 0,
-    }];
-    let batches = Vec::new();
-    db.apply(&Proposal {
-        batches,
-        leader_events,
-    })
-    .unwrap();
-    db
+    Fixture::with_history().db
+}
+
+/// Applies a step to the model and to the registry.
+fn apply(model: &mut Model, db: &mut RegistrationDb, step: Step) {
+    if let Some(proposal) = model.step(step) {
+        db.apply(&proposal).unwrap();
+    }
+}
+
+/// Sets a tombstone, which the model does not know.
+fn tombstone(topic: usize, host: usize, at: u64) -> Proposal {
+    let node = format!("{}:4151", HOSTS[host]);
+    leader_proposal(vec![fixture::tombstone(TOPICS[topic], &node, at)])
 }
 
 /// Creates 64 channels in each topic that nothing else uses.
 fn other_channels() -> Proposal {
-    let create = |topic: &str, channel: usize| Event::CreateChannel {
-        topic: topic.into(),
-        channel: format!("other-{channel}"),
-    };
-    let leader_events = TOPICS
+    let create =
+        |topic: &str, number: usize| fixture::create(topic, Some(&format!("other-{number}")));
+    let events = TOPICS
         .into_iter()
-        .flat_map(|topic| (0..64).map(move |channel| create(topic, channel)));
-    Proposal {
-        leader_events: leader_events.collect(),
-        ..Proposal::default()
-    }
+        .flat_map(|topic| (0..64).map(move |number| create(topic, number)));
+    leader_proposal(events.collect())
 }
 
-/// A topic, or a channel of it.
-type RegistrationKey = (String, Option<String>);
-
-fn listed(model: &Model) -> BTreeSet<RegistrationKey> {
-    let channels = || CHANNELS.into_iter().map(Some).chain([None]);
-    TOPICS
-        .into_iter()
-        .flat_map(|topic| channels().map(move |channel| (topic, channel)))
-        .filter(|(topic, channel)| model.is_listed(topic, *channel))
-        .map(|(topic, channel)| (topic.into(), channel.map(Into::into)))
-        .collect()
+fn as_name((topic, channel): &SharedRegistrationKey) -> fixture::Name<'_> {
+    (topic, channel.as_deref())
 }
 
 /// The entry that the history should have for the names that a step has created or deleted.
 fn expected_entry(
-    step: &Step,
-    before: &BTreeSet<RegistrationKey>,
-    after: &BTreeSet<RegistrationKey>,
-) -> Option<(Action, RegistrationKey)> {
-    if matches!(step, Step::DeleteTopic(_) | Step::DeleteChannel(..)) {
-        let first = before.difference(after).next()?;
-        return Some((Action::Deleted, first.clone()));
+    step: Step,
+    before: &BTreeSet<Name>,
+    after: &BTreeSet<Name>,
+) -> Option<(Action, Name)> {
+    if matches!(step, Step::Delete(_)) {
+        return Some((Action::Deleted, *before.difference(after).next()?));
     }
-    let is_persistent = |(topic, channel): &&RegistrationKey| {
-        !is_ephemeral(topic) && !channel.as_deref().is_some_and(is_ephemeral)
-    };
+    let is_persistent =
+        |(topic, channel): &&Name| !is_ephemeral(topic) && !channel.is_some_and(is_ephemeral);
     let last = after.difference(before).filter(is_persistent).last()?;
-    Some((Action::Created, last.clone()))
-}
-
-/// The registry must equal the one that a restart loads, whose hash is recomputed.
-fn assert_reloads(db: &RegistrationDb) {
-    let loaded = db.reloaded().unwrap();
-    assert_eq!(loaded.state_hash(), db.state_hash());
-    assert_eq!(loaded.totals(), db.totals());
-    assert!(loaded.rows().eq(db.rows()));
+    Some((Action::Created, *last))
 }
 
 fn assert_equals(model: &Model, db: &RegistrationDb) {
@@ -89,21 +67,20 @@ fn assert_equals(model: &Model, db: &RegistrationDb) {
         let channels: Option<Vec<&str>> = db.channels(topic).map(Iterator::collect);
         let expected: Vec<&str> = CHANNELS
             .into_iter()
-            .filter(|channel| model.is_listed(topic, Some(channel)))
+            .filter(|channel| model.listed.contains(&(topic, Some(*channel))))
             .collect();
-        let listed = model.is_listed(topic, None);
+        let listed = model.listed.contains(&(topic, None));
         assert_eq!(channels, listed.then_some(expected), "channels of {topic}");
-        let producers: Option<BTreeSet<String>> = db.producers(topic, CONTEXT).map(|found| {
-            found
-                .map(|view| view.id.broadcast_address.clone())
-                .collect()
-        });
+        let producers: Option<BTreeSet<&str>> = db
+            .producers(topic, CONTEXT)
+            .map(|found| found.map(|view| &*view.id.broadcast_address).collect());
         let expected = listed.then(|| model.producers(topic));
         assert_eq!(producers, expected, "producers of {topic}");
     }
     assert_eq!(db.totals().claims, model.claims.len());
     assert_eq!(db.totals().attachments, model.attachments.len());
-    assert_eq!(db.totals().channels, model.channel_count());
+    let channels = model.listed.iter().filter(|(_, channel)| channel.is_some());
+    assert_eq!(db.totals().channels, channels.count());
 }
 
 /// Explanations must agree with lookups about every producer, at any time.
@@ -120,8 +97,7 @@ fn assert_explained(db: &RegistrationDb) {
         let listed: Option<Vec<ProducerId>> = db
             .producers(topic, context)
             .map(|found| found.map(|view| view.id.clone()).collect());
-        for host in 0..3 {
-            let producer = crate::model::producer(host);
+        for producer in HOSTS.map(producer) {
             let explained = db
                 .explain(topic, &producer, context)
                 .map(|explanation| explanation.listed);
@@ -151,10 +127,10 @@ fn assert_explained(db: &RegistrationDb) {
 /// Compares the recorded claims of each member, in pages of any size.
 fn assert_recorded(model: &Model, db: &RegistrationDb) {
     for (host, member) in model.attachments.keys() {
-        let producer = crate::model::producer(*host);
-        let expected = model.claims_of(*host, *member);
+        let producer = producer(host);
+        let expected = model.claims_of(host, *member);
         for (topic, channel) in &expected {
-            assert!(db.is_claim_recorded(*member, &producer, topic, channel.as_deref()));
+            assert!(db.is_claim_recorded(*member, &producer, topic, *channel));
         }
         for limit in [1, 2, 7] {
             let mut found: Vec<SharedRegistrationKey> = Vec::new();
@@ -166,12 +142,7 @@ fn assert_recorded(model: &Model, db: &RegistrationDb) {
                 }
                 found.extend(page);
             }
-            let found: Vec<(String, Option<String>)> = found
-                .iter()
-                .map(|(topic, channel)| {
-                    (topic.to_string(), channel.as_ref().map(|c| c.to_string()))
-                })
-                .collect();
+            let found: Vec<_> = found.iter().map(as_name).collect();
             assert_eq!(found, expected, "{limit} at a time");
         }
     }
@@ -248,7 +219,7 @@ proptest! {
     ) {
         let mut model = Model::default();
         let mut db = RegistrationDb::new();
-        for (at, (step, (topic, host))) in (0..).zip(steps.iter().zip(tombstones)) {
+        for (at, (step, (topic, host))) in (0..).zip(steps.into_iter().zip(tombstones)) {
             // Short, so that members return after their attachments were hidden.
             let context = QueryContext { now: at * 1_000, away_timeout_ms: 2_000, ..CONTEXT };
             if let Some(proposal) = model.step(step) {
@@ -257,7 +228,7 @@ proptest! {
             if at % 4 == 0 {
                 // Some clocks are wrong.
                 let at = context.now + [0, 0, 60_000][host];
-                apply_watched(&mut db, &crate::model::tombstone(topic, host, at), context);
+                apply_watched(&mut db, &tombstone(topic, host, at), context);
             }
             for topic in TOPICS {
                 assert_expiry(&db, topic, context);
@@ -269,10 +240,8 @@ proptest! {
     fn the_registry_lists_what_the_model_lists(steps in steps()) {
         let mut model = Model::default();
         let mut db = registry();
-        for step in &steps {
-            if let Some(proposal) = model.step(step) {
-                db.apply(&proposal).unwrap();
-            }
+        for step in steps {
+            apply(&mut model, &mut db, step);
             assert_equals(&model, &db);
         }
         assert_reloads(&db);
@@ -285,10 +254,8 @@ proptest! {
         let mut model = Model::default();
         let mut db = registry();
         db.apply(&other_channels()).unwrap();
-        for step in &steps {
-            if let Some(proposal) = model.step(step) {
-                db.apply(&proposal).unwrap();
-            }
+        for step in steps {
+            apply(&mut model, &mut db, step);
             assert_eq!(db.totals().claims, model.claims.len());
         }
         assert_reloads(&db);
@@ -299,23 +266,21 @@ proptest! {
     fn the_history_records_what_was_created_and_deleted(steps in steps()) {
         let mut model = Model::default();
         let mut db = registry();
-        for step in &steps {
-            let before = listed(&model);
+        for step in steps {
+            let before = model.listed.clone();
             let (_, known) = db.history(&HistoryFilter::default(), 1);
-            if let Some(proposal) = model.step(step) {
-                db.apply(&proposal).unwrap();
-            }
+            apply(&mut model, &mut db, step);
             let filter = HistoryFilter {
                 after: Some(known),
                 ..HistoryFilter::default()
             };
             let (found, _) = db.history(&filter, usize::MAX);
-            let found = found.into_iter().map(|(_, entry)| entry);
+            let found = found.iter().map(|(_, entry)| entry);
             let found = found.filter(|entry| matches!(entry.action, Action::Created | Action::Deleted));
-            let found: Vec<(Action, RegistrationKey)> = found
-                .map(|entry| (entry.action, (entry.topic.unwrap(), entry.channel)))
+            let found: Vec<_> = found
+                .map(|entry| (entry.action, (entry.topic.as_deref().unwrap(), entry.channel.as_deref())))
                 .collect();
-            let expected = expected_entry(step, &before, &listed(&model));
+            let expected = expected_entry(step, &before, &model.listed);
             prop_assert_eq!(found, Vec::from_iter(expected), "{:?}", step);
         }
         assert_reloads(&db);
@@ -328,12 +293,10 @@ proptest! {
     ) {
         let mut model = Model::default();
         let mut db = registry();
-        for (at, (step, (topic, host))) in (0..).zip(steps.iter().zip(tombstones)) {
-            if let Some(proposal) = model.step(step) {
-                db.apply(&proposal).unwrap();
-            }
+        for (at, (step, (topic, host))) in (0..).zip(steps.into_iter().zip(tombstones)) {
+            apply(&mut model, &mut db, step);
             if at % 4 == 0 {
-                db.apply(&crate::model::tombstone(topic, host, at * 1_000)).unwrap();
+                db.apply(&tombstone(topic, host, at * 1_000)).unwrap();
             }
             assert_explained(&db);
         }
@@ -343,28 +306,14 @@ proptest! {
     fn exactly_the_expired_items_are_found(steps in steps()) {
         let mut model = Model::default();
         let mut db = registry();
-        for step in &steps {
-            if let Some(proposal) = model.step(step) {
-                db.apply(&proposal).unwrap();
-            }
-            let found: BTreeSet<String> = db
-                .expirable_producers(u64::MAX, None, usize::MAX)
-                .0
-                .into_iter()
-                .map(|(producer, _)| producer.broadcast_address)
-                .collect();
-            prop_assert_eq!(found, model.expirable());
-            let names: BTreeSet<(String, String, Option<String>)> = db
-                .expirable_names(None, usize::MAX)
-                .0
-                .into_iter()
-                .map(|found| {
-                    let (topic, channel) = found.name;
-                    let host = found.producer.broadcast_address;
-                    (host, topic.to_string(), channel.map(|channel| channel.to_string()))
-                })
-                .collect();
-            prop_assert_eq!(names, model.expirable_names());
+        for step in steps {
+            apply(&mut model, &mut db, step);
+            let (found, _) = db.expirable_producers(u64::MAX, None, usize::MAX);
+            let hosts = found.iter().map(|(producer, _)| &*producer.broadcast_address);
+            prop_assert_eq!(BTreeSet::from_iter(hosts), model.expirable());
+            let (found, _) = db.expirable_names(None, usize::MAX);
+            let names = found.iter().map(|found| (&*found.producer.broadcast_address, as_name(&found.name)));
+            prop_assert_eq!(BTreeSet::from_iter(names), model.expirable_names());
         }
     }
 
@@ -375,7 +324,7 @@ proptest! {
     ) {
         let mut model = Model::default();
         let proposals: Vec<Proposal> = steps
-            .iter()
+            .into_iter()
             .filter_map(|step| model.step(step))
             .collect();
         let batches = |index: usize| Proposal {

@@ -11,18 +11,19 @@
 //!
 //! Files that exist are never written again.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::{decode, encode};
-use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
+use raftlookupd_storage::event::{Event, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
-use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId, Requester};
+use raftlookupd_storage::registry::values::{MemberId, Requester};
 use raftlookupd_storage::rows::Row;
 
+use crate::registration_db::fixture::*;
+
 /// A name, and the function that makes the proposals.
-type Scenario = (&'static str, fn(&mut Recorder));
+type Scenario = (&'static str, fn(&mut Fixture));
 
 const SCENARIOS: [Scenario; 8] = [
     ("steps", record_steps),
@@ -34,6 +35,9 @@ const SCENARIOS: [Scenario; 8] = [
     ("mixture", record_mixture),
     ("declarations", record_declarations),
 ];
+
+/// The maximum time between two clock ticks that counts.
+const MAX_TICK_MS: u64 = 60_000;
 
 /// The proposals, and the combined state hashes after them.
 type FixtureContents = (Vec<Proposal>, u128);
@@ -73,7 +77,10 @@ fn record() {
         if path(scenario).exists() {
             continue;
         }
-        let mut recorder = Recorder::new();
+        let mut recorder = Fixture::new();
+        (recorder.now, recorder.checks_restarts) = (1_000_000, false);
+        // Begins the history.
+        recorder.tick_clock(MAX_TICK_MS, 0);
         record(&mut recorder);
         let proposals = recorder.proposals;
         let hashes = replay(&mut RegistrationDb::new(), &proposals);
@@ -84,194 +91,55 @@ fn record() {
     }
 }
 
-/// Makes proposals, and applies them to learn their effect.
-struct Recorder {
-    proposals: Vec<Proposal>,
-    db: RegistrationDb,
-    now: u64,
-    /// The last batch of each member.
-    last_batches: BTreeMap<MemberId, (u64, u64)>,
-}
-
-impl Recorder {
-    /// Begins with a history.
-    fn new() -> Self {
-        let mut recorder = Recorder {
-            proposals: Vec::new(),
-            db: RegistrationDb::new(),
-            now: 1_000_000,
-            last_batches: BTreeMap::new(),
-        };
-        recorder.tick_clock(0);
-        recorder
-    }
-
-    fn propose(&mut self, proposal: Proposal) {
-        self.db.apply(&proposal).unwrap();
-        self.proposals.push(proposal);
-    }
-
-    fn apply_leader_event(&mut self, event: Event) {
-        self.propose(Proposal {
-            batches: Vec::new(),
-            leader_events: vec![event],
-        });
-    }
-
-    fn batch(&mut self, member: MemberId, events: Vec<Event>) {
-        let (incarnation, sequence) = self.last_batches.entry(member).or_insert((1, 0));
-        *sequence += 1;
-        let batch = MemberBatch {
-            member,
-            incarnation: *incarnation,
-            sequence: *sequence,
-            at: self.now,
-            events,
-        };
-        self.propose(Proposal {
-            batches: vec![batch],
-            leader_events: Vec::new(),
-        });
-    }
-
-    fn restart(&mut self, member: MemberId) {
-        let (incarnation, sequence) = self.last_batches.entry(member).or_insert((1, 0));
-        (*incarnation, *sequence) = (*incarnation + 1, 0);
-        self.batch(member, Vec::new());
-    }
-
-    fn away(&mut self, member: MemberId, last_heard: u64) {
-        self.apply_leader_event(Event::Away {
-            member,
-            last_heard,
-            at: self.now,
-        });
-    }
-
-    fn tick_clock(&mut self, retention: u64) {
-        self.apply_leader_event(Event::ClockTick {
-            at: self.now,
-            max_elapsed_ms: 60_000,
-            retention_ms: retention,
-        });
-    }
-
-    fn sweep(&mut self) {
-        while self.db.needs_sweep() {
-            self.apply_leader_event(Event::Sweep);
-        }
-    }
-
-    /// Expires a producer, or a name that it has released.
-    fn expire(&mut self, choice: usize) {
-        let ended = self.db.rows().filter_map(|row| match row {
-            Row::Producer(_, row) => Some(Event::Expire {
-                producer: row.id,
-                ended: row.ended?,
-            }),
-            _ => None,
-        });
-        let (names, _) = self.db.expirable_names(None, usize::MAX);
-        let names = names.into_iter().map(|found| Event::ExpireName {
-            producer: found.producer,
-            topic: found.name.0.to_string(),
-            channel: found.name.1.as_deref().map(String::from),
-            released: found.released,
-        });
-        let events: Vec<Event> = ended.chain(names).collect();
-        if let Some(event) = events.get(choice % events.len().max(1)) {
-            self.apply_leader_event(event.clone());
-        }
-    }
-}
-
-fn producer(number: usize) -> ProducerId {
-    ProducerId {
-        broadcast_address: format!("h{number}"),
-        tcp_port: 4150,
-    }
-}
-
-fn attach(number: usize, at: u64) -> Event {
-    Event::Attach {
-        producer: producer(number),
-        remote_address: String::from("10.0.0.1:5000"),
-        info: PeerInfo {
-            http_port: 4151,
-            ..PeerInfo::default()
-        },
-        at,
-    }
-}
-
-fn claim(number: usize, topic: &str, channel: Option<String>) -> Event {
-    Event::Claim {
-        producer: producer(number),
-        topic: topic.into(),
-        channel,
-    }
-}
-
-fn release(number: usize, topic: &str, channel: Option<String>) -> Event {
-    Event::Release {
-        producer: producer(number),
-        topic: topic.into(),
-        channel,
-    }
-}
-
-fn detach(number: usize, at: u64) -> Event {
-    let producer = producer(number);
-    Event::Detach { producer, at }
-}
-
-fn create_channel(topic: &str, channel: String) -> Event {
-    Event::CreateChannel {
-        topic: topic.into(),
-        channel,
-    }
-}
-
-fn delete_channel(topic: &str, channel: String) -> Event {
-    Event::DeleteChannel {
-        topic: topic.into(),
-        channel,
+/// Expires a producer, or a name that it has released.
+fn expire(recorder: &mut Fixture, choice: usize) {
+    let ended = recorder.db.rows().filter_map(|row| match row {
+        Row::Producer(_, row) => Some(Event::Expire {
+            producer: row.id,
+            ended: row.ended?,
+        }),
+        _ => None,
+    });
+    let events: Vec<Event> = ended.chain(recorder.name_expiries()).collect();
+    if let Some(event) = events.get(choice % events.len().max(1)) {
+        recorder.apply_leader_event(event.clone());
     }
 }
 
 /// Removes claims that are too many for one event.
-fn record_steps(recorder: &mut Recorder) {
-    for (number, suffix) in [(1, ""), (2, "#ephemeral")] {
-        let channels = (0..2_300).map(|channel| Some(format!("{channel}{suffix}")));
-        let mut events = vec![attach(number, recorder.now)];
-        events.extend(channels.map(|channel| claim(number, "t", channel)));
-        recorder.batch(1, events);
+fn record_steps(recorder: &mut Fixture) {
+    for (host, suffix) in [("h1", ""), ("h2", "#ephemeral")] {
+        let channels = (0..2_300).map(|channel| format!("{channel}{suffix}"));
+        let mut events = vec![attach(host, recorder.now)];
+        events.extend(channels.map(|channel| claim(host, ("t", Some(&channel)))));
+        recorder.apply(1, events);
     }
-    recorder.batch(1, vec![release(1, "t", None)]);
+    recorder.apply(1, vec![release("h1", ("t", None))]);
     recorder.sweep();
-    recorder.batch(1, vec![detach(2, recorder.now)]);
+    recorder.apply(1, vec![detach("h2", recorder.now)]);
     recorder.sweep();
 }
 
 /// Restarts members that have attachments, and expires those of absent ones.
-fn record_restarts(recorder: &mut Recorder) {
+fn record_restarts(recorder: &mut Fixture) {
     for restart in 0..300 {
-        recorder.now += 1_000 + restart as u64;
-        recorder.batch(1, vec![attach(restart, recorder.now)]);
+        recorder.now += 1_000 + restart;
+        recorder.apply(1, vec![attach(&format!("h{restart}"), recorder.now)]);
         recorder.restart(1);
     }
     // Because of clock skew, a member may be known to be alive slightly after a session has ended elsewhere.
     for (number, later) in (1_000..).zip([0, 499, 500, 501, 1_000]) {
+        let host = &format!("h{number}");
         for member in [2, 3] {
-            let events = vec![attach(number, recorder.now), claim(number, "t", None)];
-            recorder.batch(member, events);
+            let events = vec![attach(host, recorder.now), claim(host, ("t", None))];
+            recorder.apply(member, events);
         }
         recorder.now += 10_000;
         let ended = recorder.now;
-        recorder.batch(2, vec![detach(number, ended)]);
+        recorder.apply(2, vec![detach(host, ended)]);
         recorder.away(3, ended + later);
         recorder.apply_leader_event(Event::Expire {
-            producer: producer(number),
+            producer: producer(host),
             ended,
         });
         recorder.restart(3);
@@ -279,65 +147,55 @@ fn record_restarts(recorder: &mut Recorder) {
 }
 
 /// Deletes channels at several members, and more than are remembered.
-fn record_deletions(recorder: &mut Recorder) {
+fn record_deletions(recorder: &mut Fixture) {
     for (channel, later) in [14_999, 15_000, 15_001].into_iter().enumerate() {
         let channel = format!("x{channel}");
-        let events = vec![
-            create_channel("t", channel.clone()),
-            delete_channel("t", channel.clone()),
-        ];
-        recorder.batch(1, events);
+        recorder.apply(1, create_and_delete("t", &channel));
         recorder.now += later;
-        recorder.batch(2, vec![delete_channel("t", channel)]);
+        recorder.apply(2, vec![delete("t", Some(&channel))]);
     }
     for part in 0..42 {
         let channels = (0..100).map(|channel| (part * 100 + channel).to_string());
-        let both = |name: String| [create_channel("t", name.clone()), delete_channel("t", name)];
-        recorder.batch(1, channels.flat_map(both).collect());
+        let both = |name: String| create_and_delete("t", &name);
+        recorder.apply(1, channels.flat_map(both).collect());
     }
     // Later, each deletion forgets some of them.
     recorder.now += 15_001;
     for channel in ["y", "z"] {
-        let events = vec![
-            create_channel("t", channel.into()),
-            delete_channel("t", channel.into()),
-        ];
-        recorder.batch(1, events);
+        recorder.apply(1, create_and_delete("t", channel));
     }
 }
 
 /// Removes names without producers, more than one event may remove.
-fn record_retention(recorder: &mut Recorder) {
+fn record_retention(recorder: &mut Fixture) {
     let names: Vec<String> = (0..1_100).map(|topic| topic.to_string()).collect();
-    let create = |topic: &String| Event::CreateTopic {
-        topic: topic.clone(),
-    };
-    recorder.batch(1, names.iter().map(create).collect());
+    recorder.apply(1, names.iter().map(|topic| create(topic, None)).collect());
     let names = names.into_iter().map(|topic| (topic, None)).collect();
     recorder.apply_leader_event(Event::UpdateIdle { names });
     for _ in 0..25 {
         recorder.now += 20_000;
-        recorder.tick_clock(30_000);
+        recorder.tick_clock(MAX_TICK_MS, 30_000);
     }
 }
 
 /// Fills the history's quota of each kind, and exceeds its rate limit.
-fn record_history(recorder: &mut Recorder) {
-    let many = |count: usize, event: &dyn Fn(usize, u64) -> Event, recorder: &mut Recorder| {
+fn record_history(recorder: &mut Fixture) {
+    let many = |count: usize, event: &dyn Fn(usize, u64) -> Event, recorder: &mut Fixture| {
         for part in 0..count.div_ceil(16) {
             recorder.now += 1_000;
             let now = recorder.now;
             let events = (0..16).map(|number| event(part * 16 + number, now));
-            recorder.batch(1, events.collect());
+            recorder.apply(1, events.collect());
         }
     };
-    let create = |number: usize, _| Event::CreateTopic {
-        topic: number.to_string(),
-    };
-    many(3_050, &create, recorder);
+    many(
+        3_050,
+        &|number, _| create(&number.to_string(), None),
+        recorder,
+    );
     let connect = |number: usize, now| match number % 2 {
-        0 => attach(1, now),
-        _ => detach(1, now),
+        0 => attach("h1", now),
+        _ => detach("h1", now),
     };
     many(2_050, &connect, recorder);
     let administer = |number: usize, _| Event::AdminAction {
@@ -348,25 +206,21 @@ fn record_history(recorder: &mut Recorder) {
         recorder.restart(2);
     }
     recorder.now += 1_000;
-    let same_second = (0..40).map(|topic| Event::CreateTopic {
-        topic: format!("same{topic}"),
-    });
-    recorder.batch(1, same_second.collect());
+    let same_second = (0..40).map(|topic| create(&format!("same{topic}"), None));
+    recorder.apply(1, same_second.collect());
 }
 
 /// Exceeds the history's rate limit, at times that do not fall on full seconds.
-fn record_seconds(recorder: &mut Recorder) {
+fn record_seconds(recorder: &mut Fixture) {
     for step in 0..60 {
         recorder.now += 137;
-        let create = |topic: u32| Event::CreateTopic {
-            topic: format!("{step}-{topic}"),
-        };
-        recorder.batch(1, (0..7).map(create).collect());
+        let events = (0..7).map(|topic| create(&format!("{step}-{topic}"), None));
+        recorder.apply(1, events.collect());
     }
 }
 
 /// Applies all kinds of events at random.
-fn record_mixture(recorder: &mut Recorder) {
+fn record_mixture(recorder: &mut Fixture) {
     const TOPICS: [&str; 4] = ["a", "b", "c", "d#ephemeral"];
     const CHANNELS: [&str; 3] = ["x", "y", "z#ephemeral"];
     let mut state = 1_u64;
@@ -380,40 +234,22 @@ fn record_mixture(recorder: &mut Recorder) {
         recorder.now += [0, 10, 300, 700, 5_000][below(5)];
         let now = recorder.now;
         let (member, number) = (1 + below(3) as MemberId, below(5));
+        let host = &format!("h{number}");
         let topic = TOPICS[below(4)];
-        let channel = [None, Some(CHANNELS[below(3)].to_string())][below(2)].clone();
-        let listed = (String::from(topic), channel.clone());
+        let channel = [None, Some(CHANNELS[below(3)])][below(2)];
         let event = match below(40) {
-            0..6 => attach(number, now),
-            6..17 => claim(number, topic, channel),
-            17..21 => release(number, topic, channel),
-            21 => detach(number, now),
-            22 => Event::Vacate {
-                producer: producer(number),
-                at: now,
-            },
-            23 => Event::SetActive {
-                producer: producer(number),
-                active: below(2) == 0,
-            },
-            24 => Event::CreateTopic {
-                topic: topic.into(),
-            },
-            25 => Event::DeleteTopic {
-                topic: topic.into(),
-            },
-            26 => create_channel(topic, CHANNELS[below(3)].into()),
-            27 => delete_channel(topic, CHANNELS[below(3)].into()),
-            28 => Event::Tombstone {
-                topic: topic.into(),
-                node: format!("h{number}:4151"),
-                at: now,
-            },
-            29 => Event::Pin {
-                topic: topic.into(),
-                channel,
-                pinned: below(2) == 0,
-            },
+            0..6 => attach(host, now),
+            6..17 => claim(host, (topic, channel)),
+            17..21 => release(host, (topic, channel)),
+            21 => detach(host, now),
+            22 => vacate(host, now),
+            23 => set_active(host, below(2) == 0),
+            24 => create(topic, None),
+            25 => delete(topic, None),
+            26 => create(topic, Some(CHANNELS[below(3)])),
+            27 => delete(topic, Some(CHANNELS[below(3)])),
+            28 => tombstone(topic, &format!("{host}:4151"), now),
+            29 => pin((topic, channel), below(2) == 0),
             30 => Event::AdminAction {
                 change: topic.into(),
             },
@@ -422,34 +258,32 @@ fn record_mixture(recorder: &mut Recorder) {
                     address: String::from("10.0.0.2:6000"),
                     token: None,
                 };
-                let delete = Event::DeleteTopic {
-                    topic: topic.into(),
-                };
-                recorder.batch(member, vec![Event::RequestedBy { client }, delete]);
+                let events = vec![Event::RequestedBy { client }, delete(topic, None)];
+                recorder.apply(member, events);
                 continue;
             }
             other => {
                 match other {
                     32 => recorder.restart(member),
                     33 | 34 => recorder.away(member, now.saturating_sub(below(5_000) as u64)),
-                    35 | 36 => recorder.expire(below(100)),
+                    35 | 36 => expire(recorder, below(100)),
                     37 => recorder.apply_leader_event(Event::UpdateIdle {
-                        names: vec![listed],
+                        names: vec![(topic.into(), channel.map(Into::into))],
                     }),
-                    38 => recorder.tick_clock([0, 20_000][below(2)]),
+                    38 => recorder.tick_clock(MAX_TICK_MS, [0, 20_000][below(2)]),
                     _ => recorder.apply_leader_event(Event::Sweep),
                 }
                 continue;
             }
         };
-        recorder.batch(member, vec![event]);
+        recorder.apply(member, vec![event]);
     }
     recorder.apply_leader_event(Event::RemoveMember { member: 3 });
     recorder.sweep();
 }
 
 /// Two sets declare names and withdraw them, while the retention removes what neither keeps.
-fn record_declarations(recorder: &mut Recorder) {
+fn record_declarations(recorder: &mut Fixture) {
     for (set, channel, declared) in [
         ("shop", Some("billing"), true),
         ("mail", Some("billing"), true),
@@ -459,17 +293,11 @@ fn record_declarations(recorder: &mut Recorder) {
         ("mail", Some("billing"), false),
         ("shop", None, false),
     ] {
-        let event = Event::Declare {
-            set: set.into(),
-            topic: "orders".into(),
-            channel: channel.map(Into::into),
-            declared,
-        };
-        recorder.batch(1, vec![event]);
+        recorder.apply(1, vec![declare(set, ("orders", channel), declared)]);
         let (names, _) = recorder.db.unmarked_idle_names_after(None, 100);
         recorder.apply_leader_event(Event::UpdateIdle { names });
         recorder.now += 2_000;
-        recorder.tick_clock(1_000);
+        recorder.tick_clock(MAX_TICK_MS, 1_000);
     }
     assert_eq!(recorder.db.topics().len(), 0);
 }

@@ -307,39 +307,16 @@ mod tests {
     //! Tests that snapshots round-trip, and that damaged or forged ones are rejected.
 
     use super::*;
-    use crate::registry::event::{Event, MemberBatch, Proposal};
-    use crate::registry::values::{PeerInfo, ProducerId};
+    use crate::registry::fixture::Fixture;
 
     fn registry() -> RegistrationDb {
-        let producer = || ProducerId {
-            broadcast_address: "nsqd-1".into(),
-            tcp_port: 4150,
-        };
-        let attach = Event::Attach {
-            producer: producer(),
-            remote_address: "10.0.0.1:50000".into(),
-            info: PeerInfo::default(),
-            at: 1,
-        };
-        let claims = (0..20).map(|number| Event::Claim {
-            producer: producer(),
-            topic: format!("topic-{}", number % 5),
-            channel: Some(format!("channel-{number}")),
-        });
-        let mut db = RegistrationDb::new();
-        let batch = MemberBatch {
-            member: 7,
-            incarnation: 2,
-            sequence: 1,
-            at: 0,
-            events: [attach].into_iter().chain(claims).collect(),
-        };
-        db.apply(&Proposal {
-            batches: vec![batch],
-            ..Proposal::default()
-        })
-        .unwrap();
-        db
+        let mut fixture = Fixture::new();
+        fixture.attach(7, "nsqd-1");
+        for number in 0..20 {
+            let (topic, channel) = (format!("topic-{}", number % 5), format!("channel-{number}"));
+            fixture.claim(7, "nsqd-1", (&topic, Some(&channel)));
+        }
+        fixture.db
     }
 
     fn path() -> &'static Path {

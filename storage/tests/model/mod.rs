@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
+use proptest::sample::select;
 use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::QueryContext;
-use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
+use raftlookupd_storage::registry::values::MemberId;
+
+use crate::registration_db::fixture::{self, batch_proposal, leader_proposal, producer};
 
 pub const TOPICS: [&str; 3] = ["mails", "orders", "t#ephemeral"];
 pub const CHANNELS: [&str; 3] = ["a", "b", "c#ephemeral"];
 const MEMBERS: [MemberId; 3] = [1, 2, 3];
-const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
+pub const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
 /// Time between two steps.
 const STEP_INTERVAL_MS: u64 = 1_000;
@@ -26,74 +29,59 @@ pub const CONTEXT: QueryContext = QueryContext {
     away_timeout_ms: u64::MAX,
 };
 
-/// A step. Small numbers select names: (member, host, topic, channel).
-#[derive(Debug, Clone)]
+type Host = &'static str;
+pub type Name = fixture::Name<'static>;
+
+#[derive(Debug, Clone, Copy)]
 pub enum Step {
-    Attach(usize, usize),
-    Claim(usize, usize, usize, Option<usize>),
-    Release(usize, usize, usize, Option<usize>),
-    Detach(usize, usize),
-    Vacate(usize, usize),
-    SetActive(usize, usize, bool),
-    CreateChannel(usize, usize),
-    DeleteTopic(usize),
-    DeleteChannel(usize, usize),
-    Restart(usize),
-    Away(usize),
-    Expire(usize),
-    ExpireName(usize, usize, Option<usize>),
-    Remove(usize),
+    Attach(MemberId, Host),
+    Claim(MemberId, Host, Name),
+    Release(MemberId, Host, Name),
+    Detach(MemberId, Host),
+    Vacate(MemberId, Host),
+    SetActive(MemberId, Host, bool),
+    Create(Name),
+    Delete(Name),
+    Restart(MemberId),
+    Away(MemberId),
+    Expire(Host),
+    ExpireName(Host, Name),
+    Remove(MemberId),
 }
 
 pub fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let (m, h, t, c) = (0..3usize, 0..3usize, 0..3usize, 0..3usize);
-    let maybe = proptest::option::of(0..3usize);
-    let name = (m.clone(), h.clone(), t.clone(), maybe.clone());
+    let member = || select(MEMBERS.to_vec());
+    let host = || select(HOSTS.to_vec());
+    let topic = || select(TOPICS.to_vec());
+    let channel = || select(CHANNELS.to_vec());
+    let name = || (topic(), proptest::option::of(channel()));
     let step = prop_oneof![
-        6 => (m.clone(), h.clone()).prop_map(|(m, h)| Step::Attach(m, h)),
-        16 => name.clone().prop_map(|(m, h, t, c)| Step::Claim(m, h, t, c)),
-        9 => name.prop_map(|(m, h, t, c)| Step::Release(m, h, t, c)),
-        4 => (m.clone(), h.clone()).prop_map(|(m, h)| Step::Detach(m, h)),
-        2 => (m.clone(), h.clone()).prop_map(|(m, h)| Step::Vacate(m, h)),
-        2 => (m.clone(), h.clone(), any::<bool>()).prop_map(|(m, h, a)| Step::SetActive(m, h, a)),
-        2 => (t.clone(), c.clone()).prop_map(|(t, c)| Step::CreateChannel(t, c)),
-        2 => t.clone().prop_map(Step::DeleteTopic),
-        2 => (t.clone(), c).prop_map(|(t, c)| Step::DeleteChannel(t, c)),
-        4 => m.clone().prop_map(Step::Restart),
-        4 => m.clone().prop_map(Step::Away),
-        2 => h.clone().prop_map(Step::Expire),
-        2 => (h, t, maybe).prop_map(|(h, t, c)| Step::ExpireName(h, t, c)),
-        1 => Just(Step::Remove(2)),
+        6 => (member(), host()).prop_map(|(m, h)| Step::Attach(m, h)),
+        16 => (member(), host(), name()).prop_map(|(m, h, n)| Step::Claim(m, h, n)),
+        9 => (member(), host(), name()).prop_map(|(m, h, n)| Step::Release(m, h, n)),
+        4 => (member(), host()).prop_map(|(m, h)| Step::Detach(m, h)),
+        2 => (member(), host()).prop_map(|(m, h)| Step::Vacate(m, h)),
+        2 => (member(), host(), any::<bool>()).prop_map(|(m, h, a)| Step::SetActive(m, h, a)),
+        2 => (topic(), channel().prop_map(Some)).prop_map(Step::Create),
+        4 => name().prop_map(Step::Delete),
+        4 => member().prop_map(Step::Restart),
+        4 => member().prop_map(Step::Away),
+        2 => host().prop_map(Step::Expire),
+        2 => (host(), name()).prop_map(|(h, n)| Step::ExpireName(h, n)),
+        1 => Just(Step::Remove(3)),
     ];
     proptest::collection::vec(step, 1..80)
 }
 
-pub fn producer(host: usize) -> ProducerId {
-    ProducerId {
-        broadcast_address: HOSTS[host].into(),
-        tcp_port: 4150,
-    }
+/// Whether a name is this one, or a channel of it.
+fn is_within((topic, channel): Name, outer: Name) -> bool {
+    topic == outer.0 && (outer.1.is_none() || channel == outer.1)
 }
-
-/// Tombstones, which the model does not know.
-pub fn tombstone(topic: usize, host: usize, at: u64) -> Proposal {
-    Proposal {
-        batches: Vec::new(),
-        leader_events: vec![Event::Tombstone {
-            topic: TOPICS[topic].into(),
-            node: format!("{}:0", HOSTS[host]),
-            at,
-        }],
-    }
-}
-
-type RegistrationKey = (String, Option<String>);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claim {
-    topic: String,
-    channel: Option<String>,
-    host: usize,
+    name: Name,
+    host: Host,
     member: MemberId,
 }
 
@@ -122,127 +110,82 @@ struct Member {
 #[derive(Default)]
 pub struct Model {
     now: u64,
-    listed: BTreeSet<RegistrationKey>,
+    pub listed: BTreeSet<Name>,
     pub claims: BTreeSet<Claim>,
-    pub attachments: BTreeMap<(usize, MemberId), Attachment>,
+    pub attachments: BTreeMap<(Host, MemberId), Attachment>,
     members: BTreeMap<MemberId, Member>,
-    ended: BTreeMap<usize, u64>,
-    released: BTreeMap<(usize, String, Option<String>), u64>,
+    ended: BTreeMap<Host, u64>,
+    released: BTreeMap<(Host, Name), u64>,
 }
 
 impl Model {
     /// Applies a step to the model. Returns the proposal for the registry.
-    pub fn step(&mut self, step: &Step) -> Option<Proposal> {
+    pub fn step(&mut self, step: Step) -> Option<Proposal> {
         self.now += STEP_INTERVAL_MS;
-        let topic = |t: &usize| TOPICS[*t].to_string();
-        let channel = |c: &usize| CHANNELS[*c].to_string();
+        let now = self.now;
         match step {
-            Step::Attach(m, host) => self.batch(*m, |model, member, incarnation| {
+            Step::Attach(member, host) => self.batch(member, |model| {
                 let attachment = Attachment {
-                    incarnation,
+                    incarnation: model.members[&member].incarnation,
                     active: true,
                     vacant: None,
                 };
-                model.attachments.insert((*host, member), attachment);
+                model.attachments.insert((host, member), attachment);
                 model.ended.remove(host);
-                Event::Attach {
-                    producer: producer(*host),
-                    remote_address: "10.0.0.1:5000".into(),
-                    info: PeerInfo::default(),
-                    at: model.now,
-                }
+                fixture::attach(host, now)
             }),
-            Step::Claim(m, host, t, c) => self.batch(*m, |model, member, _| {
-                let (topic, channel) = (topic(t), c.as_ref().map(channel));
-                if model.attachments.contains_key(&(*host, member)) {
-                    for name in BTreeSet::from([None, channel.clone()]) {
-                        model.listed.insert((topic.clone(), name.clone()));
-                        model.released.remove(&(*host, topic.clone(), name.clone()));
-                        model.claims.insert(Claim {
-                            topic: topic.clone(),
-                            channel: name,
-                            host: *host,
-                            member,
-                        });
+            Step::Claim(member, host, name) => self.batch(member, |model| {
+                if model.attachments.contains_key(&(host, member)) {
+                    for name in [(name.0, None), name] {
+                        model.listed.insert(name);
+                        model.released.remove(&(host, name));
+                        model.claims.insert(Claim { name, host, member });
                     }
                 }
-                Event::Claim {
-                    producer: producer(*host),
-                    topic,
-                    channel,
-                }
+                fixture::claim(host, name)
             }),
-            Step::Release(m, host, t, c) => self.batch(*m, |model, member, _| {
-                let (topic, channel) = (topic(t), c.as_ref().map(channel));
-                model.release(*host, member, &topic, channel.as_deref());
-                Event::Release {
-                    producer: producer(*host),
-                    topic,
-                    channel,
-                }
+            Step::Release(member, host, name) => self.batch(member, |model| {
+                model.release(host, member, name);
+                fixture::release(host, name)
             }),
-            Step::Detach(m, host) => self.batch(*m, |model, member, _| {
-                if model.attachments.contains_key(&(*host, member)) {
-                    let was_present = model.is_present(*host, member);
-                    model.end_attachment(*host, member);
-                    if was_present && model.members_of(*host).next().is_some() {
-                        model.ended.insert(*host, model.now);
+            Step::Detach(member, host) => self.batch(member, |model| {
+                if model.attachments.contains_key(&(host, member)) {
+                    let was_present = model.is_present(host, member);
+                    model.end_attachment(host, member);
+                    if was_present && !model.members_of(host).is_empty() {
+                        model.ended.insert(host, now);
                     }
                 }
-                Event::Detach {
-                    producer: producer(*host),
-                    at: model.now,
-                }
+                fixture::detach(host, now)
             }),
-            Step::Vacate(m, host) => self.batch(*m, |model, member, _| {
-                let now = model.now;
-                if let Some(attachment) = model.attachments.get_mut(&(*host, member)) {
+            Step::Vacate(member, host) => self.batch(member, |model| {
+                if let Some(attachment) = model.attachments.get_mut(&(host, member)) {
                     attachment.vacant = Some(now);
-                    model.ended.insert(*host, now);
+                    model.ended.insert(host, now);
                 }
-                Event::Vacate {
-                    producer: producer(*host),
-                    at: now,
+                fixture::vacate(host, now)
+            }),
+            Step::SetActive(member, host, active) => self.batch(member, |model| {
+                if let Some(attachment) = model.attachments.get_mut(&(host, member)) {
+                    attachment.active = active;
                 }
+                fixture::set_active(host, active)
             }),
-            Step::SetActive(m, host, active) => self.batch(*m, |model, member, _| {
-                if let Some(attachment) = model.attachments.get_mut(&(*host, member)) {
-                    attachment.active = *active;
-                }
-                Event::SetActive {
-                    producer: producer(*host),
-                    active: *active,
-                }
+            Step::Create((topic, channel)) => self.batch(1, |model| {
+                model.listed.extend([(topic, None), (topic, channel)]);
+                fixture::create(topic, channel)
             }),
-            Step::CreateChannel(t, c) => self.batch(0, |model, _, _| {
-                let (topic, channel) = (topic(t), channel(c));
-                model.listed.insert((topic.clone(), None));
-                model.listed.insert((topic.clone(), Some(channel.clone())));
-                Event::CreateChannel { topic, channel }
+            Step::Delete((topic, channel)) => self.batch(1, |model| {
+                model.delete((topic, channel));
+                fixture::delete(topic, channel)
             }),
-            Step::DeleteTopic(t) => self.batch(0, |model, _, _| {
-                let topic = topic(t);
-                model.delete(&topic);
-                Event::DeleteTopic { topic }
-            }),
-            Step::DeleteChannel(t, c) => self.batch(0, |model, _, _| {
-                let (topic, channel) = (topic(t), channel(c));
-                model.listed.remove(&(topic.clone(), Some(channel.clone())));
-                let other = |claim: &Claim| {
-                    claim.topic != topic || claim.channel.as_deref() != Some(channel.as_str())
-                };
-                model.claims.retain(other);
-                model.prune_releases();
-                Event::DeleteChannel { topic, channel }
-            }),
-            Step::Restart(m) => {
-                let member = self.members.entry(MEMBERS[*m]).or_default();
+            Step::Restart(id) => {
+                let member = self.members.entry(id).or_default();
                 member.incarnation = member.incarnation.max(1) + 1;
                 member.sequence = 0;
                 None
             }
-            Step::Away(m) => {
-                let (id, now) = (MEMBERS[*m], self.now);
+            Step::Away(id) => {
                 let last_heard = now.saturating_sub(2 * STEP_INTERVAL_MS);
                 if let Some(member) = self.members.get_mut(&id)
                     && !member.removed
@@ -250,59 +193,44 @@ impl Model {
                 {
                     member.away.get_or_insert(last_heard);
                 }
-                leader_proposal(Event::Away {
-                    member: id,
-                    last_heard,
-                    at: now,
-                })
+                Some(leader_proposal(vec![fixture::away(id, last_heard, now)]))
             }
             Step::Expire(host) => {
-                let ended = self.ended.get(host).copied();
-                if let Some(ended) = ended {
-                    for member in self.expirable_attachments(*host, ended) {
-                        self.end_attachment(*host, member);
-                    }
+                let ended = self.ended.get(host).copied().unwrap_or(0);
+                for member in self.expirable_attachments(host) {
+                    self.end_attachment(host, member);
                 }
-                leader_proposal(Event::Expire {
-                    producer: producer(*host),
-                    ended: ended.unwrap_or(0),
-                })
+                Some(leader_proposal(vec![Event::Expire {
+                    producer: producer(host),
+                    ended,
+                }]))
             }
-            Step::ExpireName(host, t, c) => {
-                let (topic, channel) = (topic(t), c.as_ref().map(channel));
-                let key = (*host, topic.clone(), channel.clone());
-                let released = self.released.get(&key).copied();
-                if let Some(released) = released {
-                    for member in self.expirable_claims(&key, released) {
-                        self.drop_claim(*host, member, &topic, channel.as_deref());
-                    }
+            Step::ExpireName(host, name) => {
+                let released = self.released.get(&(host, name)).copied().unwrap_or(0);
+                for member in self.expirable_claims(host, name) {
+                    self.drop_claim(host, member, name);
                 }
-                leader_proposal(Event::ExpireName {
-                    producer: producer(*host),
-                    topic,
-                    channel,
-                    released: released.unwrap_or(0),
-                })
+                Some(leader_proposal(vec![Event::ExpireName {
+                    producer: producer(host),
+                    topic: name.0.into(),
+                    channel: name.1.map(Into::into),
+                    released,
+                }]))
             }
-            Step::Remove(m) => {
-                let id = MEMBERS[*m];
+            Step::Remove(id) => {
                 let member = self.members.entry(id).or_default();
                 (member.removed, member.away) = (true, None);
-                for host in 0..HOSTS.len() {
+                for host in HOSTS {
                     self.end_attachment(host, id);
                 }
-                leader_proposal(Event::RemoveMember { member: id })
+                Some(leader_proposal(vec![Event::RemoveMember { member: id }]))
             }
         }
     }
 
     /// Proposes one event in a member's batch. Removed members propose nothing.
-    fn batch(
-        &mut self,
-        m: usize,
-        event: impl FnOnce(&mut Model, MemberId, u64) -> Event,
-    ) -> Option<Proposal> {
-        let (id, now) = (MEMBERS[m], self.now);
+    fn batch(&mut self, id: MemberId, event: impl FnOnce(&mut Model) -> Event) -> Option<Proposal> {
+        let now = self.now;
         let has_attachments = self.attachments.keys().any(|(_, member)| *member == id);
         let member = self.members.entry(id).or_default();
         if member.removed {
@@ -319,118 +247,86 @@ impl Model {
         }
         member.recorded_incarnation = incarnation;
         member.away = None;
-        let event = event(self, id, incarnation);
-        Some(Proposal {
-            batches: vec![MemberBatch {
-                member: id,
-                incarnation,
-                sequence,
-                at: now,
-                events: vec![event],
-            }],
-            leader_events: Vec::new(),
-        })
+        Some(batch_proposal(MemberBatch {
+            member: id,
+            incarnation,
+            sequence,
+            at: now,
+            events: vec![event(self)],
+        }))
     }
 
-    fn release(&mut self, host: usize, member: MemberId, topic: &str, channel: Option<&str>) {
-        self.drop_claim(host, member, topic, channel);
-        let holders = self.holders(host, topic, channel);
+    fn release(&mut self, host: Host, member: MemberId, name: Name) {
+        self.drop_claim(host, member, name);
+        let holders = self.holders(host, name);
         if holders.iter().all(|holder| !self.is_present(host, *holder)) {
             for holder in holders {
-                self.drop_claim(host, holder, topic, channel);
+                self.drop_claim(host, holder, name);
             }
         }
-        let key = (host, topic.to_string(), channel.map(String::from));
-        if !self.holders(host, topic, channel).is_empty() {
-            self.released.insert(key.clone(), self.now);
+        if !self.holders(host, name).is_empty() {
+            self.released.insert((host, name), self.now);
         }
         // As in nsqlookupd, an ephemeral name is removed even if the session never claimed it.
-        self.drop_ephemeral(&BTreeSet::from([(key.1, key.2)]));
+        self.drop_ephemeral(name);
     }
 
-    fn drop_claim(&mut self, host: usize, member: MemberId, topic: &str, channel: Option<&str>) {
-        let released = |claim: &Claim| {
-            let below = channel.is_none() || claim.channel.as_deref() == channel;
-            claim.topic == topic && below && claim.host == host && claim.member == member
-        };
-        self.drop_claims(released);
+    fn drop_claim(&mut self, host: Host, member: MemberId, name: Name) {
+        self.drop_claims(|claim| {
+            is_within(claim.name, name) && claim.host == host && claim.member == member
+        });
     }
 
-    fn end_attachment(&mut self, host: usize, member: MemberId) {
+    fn end_attachment(&mut self, host: Host, member: MemberId) {
         self.attachments.remove(&(host, member));
         self.drop_claims(|claim| claim.host == host && claim.member == member);
-        if self.members_of(host).next().is_none() {
-            self.ended.remove(&host);
+        if self.members_of(host).is_empty() {
+            self.ended.remove(host);
         }
     }
 
-    fn drop_claims(&mut self, gone: impl Fn(&Claim) -> bool) {
-        let touched: BTreeSet<RegistrationKey> = self
-            .claims
-            .iter()
-            .filter(|claim| gone(claim))
-            .map(|claim| (claim.topic.clone(), claim.channel.clone()))
-            .collect();
-        self.claims.retain(|claim| !gone(claim));
-        self.drop_ephemeral(&touched);
+    fn drop_claims(&mut self, is_gone: impl Fn(&Claim) -> bool) {
+        let gone = self.claims.iter().filter(|claim| is_gone(claim));
+        let touched: Vec<Name> = gone.map(|claim| claim.name).collect();
+        self.claims.retain(|claim| !is_gone(claim));
+        for name in touched {
+            self.drop_ephemeral(name);
+        }
         self.prune_releases();
     }
 
-    /// Removes ephemeral names without claims, among the given ones; a topic with all its channels.
-    fn drop_ephemeral(&mut self, touched: &BTreeSet<RegistrationKey>) {
-        for (topic, channel) in touched {
-            let name = channel.as_ref().unwrap_or(topic);
-            let claimed = self
-                .claims
-                .iter()
-                .any(|claim| claim.topic == *topic && claim.channel == *channel);
-            if !name.ends_with("#ephemeral") || claimed {
-                continue;
-            }
-            match channel {
-                None => self.delete(topic),
-                Some(_) => {
-                    self.listed.remove(&(topic.clone(), channel.clone()));
-                }
-            }
+    /// Removes an ephemeral name without claims; a topic with all its channels.
+    fn drop_ephemeral(&mut self, name: Name) {
+        let is_claimed = self.claims.iter().any(|claim| claim.name == name);
+        if name.1.unwrap_or(name.0).ends_with("#ephemeral") && !is_claimed {
+            self.delete(name);
         }
     }
 
-    fn delete(&mut self, topic: &str) {
-        self.listed.retain(|(name, _)| name != topic);
-        self.claims.retain(|claim| claim.topic != topic);
+    fn delete(&mut self, name: Name) {
+        self.listed.retain(|listed| !is_within(*listed, name));
+        self.claims.retain(|claim| !is_within(claim.name, name));
         self.prune_releases();
     }
 
     /// Forgets released names that no attachment claims any more.
     fn prune_releases(&mut self) {
         let claims = &self.claims;
-        self.released.retain(|(host, topic, channel), _| {
-            claims.iter().any(|claim| {
-                claim.host == *host && claim.topic == *topic && claim.channel == *channel
-            })
-        });
+        self.released
+            .retain(|key, _| claims.iter().any(|claim| (claim.host, claim.name) == *key));
     }
 
-    fn members_of(&self, host: usize) -> impl Iterator<Item = MemberId> {
-        self.attachments
-            .keys()
-            .filter(move |(other, _)| *other == host)
-            .map(|(_, member)| *member)
+    fn members_of(&self, host: Host) -> Vec<MemberId> {
+        let is_attached = |member: &MemberId| self.attachments.contains_key(&(host, *member));
+        MEMBERS.into_iter().filter(is_attached).collect()
     }
 
-    fn holders(&self, host: usize, topic: &str, channel: Option<&str>) -> Vec<MemberId> {
-        let held = |claim: &&Claim| {
-            claim.host == host && claim.topic == topic && claim.channel.as_deref() == channel
-        };
-        self.claims
-            .iter()
-            .filter(held)
-            .map(|claim| claim.member)
-            .collect()
+    fn holders(&self, host: Host, name: Name) -> Vec<MemberId> {
+        let holds = |&member: &MemberId| self.claims.contains(&Claim { name, host, member });
+        MEMBERS.into_iter().filter(holds).collect()
     }
 
-    fn is_present(&self, host: usize, member: MemberId) -> bool {
+    fn is_present(&self, host: Host, member: MemberId) -> bool {
         let attachment = &self.attachments[&(host, member)];
         let member = &self.members[&member];
         member.away.is_none()
@@ -438,7 +334,7 @@ impl Model {
             && attachment.vacant.is_none()
     }
 
-    fn last_heard(&self, host: usize, id: MemberId) -> Option<u64> {
+    fn last_heard(&self, host: Host, id: MemberId) -> Option<u64> {
         let attachment = &self.attachments[&(host, id)];
         let member = &self.members[&id];
         let heard = member
@@ -450,87 +346,53 @@ impl Model {
         attachment.vacant.or(heard)
     }
 
-    fn last_heard_before(&self, host: usize, member: MemberId, at: u64) -> bool {
-        let heard = self.last_heard(host, member);
-        heard.is_some_and(|heard| at + CLOCK_SKEW_TOLERANCE_MS >= heard)
-    }
-
-    fn expirable_attachments(&self, host: usize, ended: u64) -> Vec<MemberId> {
-        let members: Vec<MemberId> = self.members_of(host).collect();
+    /// Those of the members that were last known to be alive before `at`; none while one of them is present.
+    fn silent_before(&self, host: Host, mut members: Vec<MemberId>, at: u64) -> Vec<MemberId> {
         if members.iter().any(|member| self.is_present(host, *member)) {
             return Vec::new();
         }
-        let mut members = members;
-        members.retain(|member| self.last_heard_before(host, *member, ended));
+        members.retain(|member| {
+            let heard = self.last_heard(host, *member);
+            heard.is_some_and(|heard| at + CLOCK_SKEW_TOLERANCE_MS >= heard)
+        });
         members
     }
 
-    fn expirable_claims(
-        &self,
-        (host, topic, channel): &(usize, String, Option<String>),
-        released: u64,
-    ) -> Vec<MemberId> {
-        let mut holders = self.holders(*host, topic, channel.as_deref());
-        if holders.iter().any(|member| self.is_present(*host, *member)) {
-            return Vec::new();
-        }
-        holders.retain(|member| self.last_heard_before(*host, *member, released));
-        holders
+    fn expirable_attachments(&self, host: Host) -> Vec<MemberId> {
+        let silent = |at: &u64| self.silent_before(host, self.members_of(host), *at);
+        self.ended.get(host).map(silent).unwrap_or_default()
     }
 
-    pub fn expirable(&self) -> BTreeSet<String> {
-        self.ended
-            .iter()
-            .filter(|(host, ended)| !self.expirable_attachments(**host, **ended).is_empty())
-            .map(|(host, _)| HOSTS[*host].to_string())
+    fn expirable_claims(&self, host: Host, name: Name) -> Vec<MemberId> {
+        let silent = |at: &u64| self.silent_before(host, self.holders(host, name), *at);
+        let released = self.released.get(&(host, name));
+        released.map(silent).unwrap_or_default()
+    }
+
+    pub fn expirable(&self) -> BTreeSet<Host> {
+        let is_expirable = |host: &Host| !self.expirable_attachments(host).is_empty();
+        HOSTS.into_iter().filter(is_expirable).collect()
+    }
+
+    pub fn expirable_names(&self) -> BTreeSet<(Host, Name)> {
+        let released = self.released.keys().copied();
+        released
+            .filter(|&(host, name)| !self.expirable_claims(host, name).is_empty())
             .collect()
     }
 
-    pub fn expirable_names(&self) -> BTreeSet<(String, String, Option<String>)> {
-        self.released
-            .iter()
-            .filter(|(key, at)| !self.expirable_claims(key, **at).is_empty())
-            .map(|((host, topic, channel), _)| {
-                (HOSTS[*host].to_string(), topic.clone(), channel.clone())
-            })
-            .collect()
-    }
-
-    pub fn is_listed(&self, topic: &str, channel: Option<&str>) -> bool {
-        self.listed
-            .contains(&(topic.to_string(), channel.map(String::from)))
-    }
-
-    pub fn channel_count(&self) -> usize {
-        self.listed
-            .iter()
-            .filter(|(_, channel)| channel.is_some())
-            .count()
-    }
-
-    pub fn claims_of(&self, host: usize, member: MemberId) -> Vec<RegistrationKey> {
+    pub fn claims_of(&self, host: Host, member: MemberId) -> Vec<Name> {
         let of_both = |claim: &&Claim| claim.host == host && claim.member == member;
-        self.claims
-            .iter()
-            .filter(of_both)
-            .map(|claim| (claim.topic.clone(), claim.channel.clone()))
-            .collect()
+        let claims = self.claims.iter().filter(of_both);
+        claims.map(|claim| claim.name).collect()
     }
 
-    pub fn producers(&self, topic: &str) -> BTreeSet<String> {
-        let active = |host, member| self.attachments[&(host, member)].active;
+    pub fn producers(&self, topic: &'static str) -> BTreeSet<Host> {
         self.claims
             .iter()
-            .filter(|claim| claim.topic == topic && claim.channel.is_none())
-            .filter(|claim| active(claim.host, claim.member))
-            .map(|claim| HOSTS[claim.host].to_string())
+            .filter(|claim| claim.name == (topic, None))
+            .filter(|claim| self.attachments[&(claim.host, claim.member)].active)
+            .map(|claim| claim.host)
             .collect()
     }
-}
-
-fn leader_proposal(event: Event) -> Option<Proposal> {
-    Some(Proposal {
-        batches: Vec::new(),
-        leader_events: vec![event],
-    })
 }

@@ -238,51 +238,14 @@ fn ensure_equal<T: PartialEq + std::fmt::Debug>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::event::{Event, MemberBatch, Proposal};
-    use crate::registry::values::ProducerId;
-
-    fn producer() -> ProducerId {
-        ProducerId {
-            broadcast_address: "h1".into(),
-            tcp_port: 4150,
-        }
-    }
-
-    fn apply(db: &mut RegistrationDb, event: Event) -> Result<()> {
-        let sequence = db.member(1).map_or(0, |member| member.sequence) + 1;
-        let batch = MemberBatch {
-            member: 1,
-            incarnation: 1,
-            sequence,
-            at: 0,
-            events: vec![event],
-        };
-        let proposal = Proposal {
-            batches: vec![batch],
-            ..Proposal::default()
-        };
-        db.apply(&proposal).map(drop)
-    }
+    use crate::registry::fixture::{Fixture, detach};
 
     /// One producer that claims a persistent and an ephemeral channel.
-    fn registry() -> RegistrationDb {
-        let mut db = RegistrationDb::new();
-        let attach = Event::Attach {
-            producer: producer(),
-            remote_address: "127.0.0.1:5".into(),
-            info: Default::default(),
-            at: 0,
-        };
-        apply(&mut db, attach).unwrap();
-        for channel in ["archive", "tail#ephemeral"] {
-            let claim = Event::Claim {
-                producer: producer(),
-                topic: "orders".into(),
-                channel: Some(channel.into()),
-            };
-            apply(&mut db, claim).unwrap();
-        }
-        db
+    fn registry() -> Fixture {
+        let mut fixture = Fixture::new();
+        fixture.register(&[1], "h1", ("orders", Some("archive")));
+        fixture.claim(1, "h1", ("orders", Some("tail#ephemeral")));
+        fixture
     }
 
     #[test]
@@ -307,9 +270,9 @@ mod tests {
             |db| db.channel_count -= 1,
             |db| db.state_hash += 1,
         ];
-        registry().check().unwrap();
+        registry().db.check().unwrap();
         for (number, change) in corruptions.iter().enumerate() {
-            let mut db = registry();
+            let mut db = registry().db;
             change(&mut db);
             let error = db.check().expect_err(&format!("break {number}"));
             assert!(matches!(error, Error::Invariant { .. }), "{error}");
@@ -329,7 +292,7 @@ mod tests {
             },
         ];
         for (number, change) in corruptions.iter().enumerate() {
-            let mut db = registry();
+            let mut db = registry().db;
             change(db.topics.get_mut("orders").unwrap());
             let error = db.check().expect_err(&format!("break {number}"));
             assert!(matches!(error, Error::Invariant { .. }), "{error}");
@@ -338,13 +301,10 @@ mod tests {
 
     #[test]
     fn a_violated_invariant_is_a_one_line_error() {
-        let mut db = registry();
-        db.attachments.clear();
-        let detach = Event::Detach {
-            producer: producer(),
-            at: 0,
-        };
-        let error = apply(&mut db, detach).unwrap_err().to_string();
+        let mut fixture = registry();
+        fixture.db.attachments.clear();
+        let proposal = fixture.next_batch(1, vec![detach("h1", 0)]);
+        let error = fixture.db.apply(&proposal).unwrap_err().to_string();
         let what = "invariant violated: attachment 0 is indexed but missing";
         assert!(error.starts_with(what), "{error}");
         assert!(error.contains("Restart this member"), "{error}");

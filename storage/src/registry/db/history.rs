@@ -372,61 +372,16 @@ mod tests {
     //! it with a model.
 
     use super::*;
-    use crate::registry::event::{Event, MemberBatch, Proposal};
-    use crate::registry::history::Cause;
-    use crate::registry::values::{MemberId, PeerInfo, Requester};
+    use crate::registry::fixture::*;
+    use crate::registry::values::Requester;
 
-    /// A registry that keeps a history, and the time.
-    struct Fixture {
-        db: RegistrationDb,
-        now: UnixMillis,
-        sequence: u64,
-    }
+    const BILLING: Name = ("orders", Some("billing"));
 
     impl Fixture {
-        fn new() -> Fixture {
-            let mut fixture = Fixture {
-                db: RegistrationDb::new(),
-                now: 100_000,
-                sequence: 0,
-            };
-            fixture.apply_leader_event(Event::ClockTick {
-                at: 100_000,
-                max_elapsed_ms: 0,
-                retention_ms: 0,
-            });
-            fixture
-        }
-
         /// Applies a batch of member 1, a second after the last one.
         fn batch(&mut self, events: Vec<Event>) {
             self.now += MILLIS_PER_SECOND;
-            self.sequence += 1;
-            let batch = MemberBatch {
-                member: 1,
-                incarnation: 1,
-                sequence: self.sequence,
-                at: self.now,
-                events,
-            };
-            let batches = vec![batch];
-            let leader_events = Vec::new();
-            self.db
-                .apply(&Proposal {
-                    batches,
-                    leader_events,
-                })
-                .unwrap();
-        }
-
-        fn apply_leader_event(&mut self, event: Event) {
-            let (batches, leader_events) = (Vec::new(), vec![event]);
-            self.db
-                .apply(&Proposal {
-                    batches,
-                    leader_events,
-                })
-                .unwrap();
+            self.apply(1, events);
         }
 
         fn entries(&self) -> Vec<HistoryEntry> {
@@ -435,32 +390,8 @@ mod tests {
         }
     }
 
-    fn producer(host: &str) -> ProducerId {
-        ProducerId {
-            broadcast_address: host.into(),
-            tcp_port: 4150,
-        }
-    }
-
-    fn attach(host: &str) -> Event {
-        Event::Attach {
-            producer: producer(host),
-            remote_address: "10.0.0.1:5000".into(),
-            info: PeerInfo::default(),
-            at: 0,
-        }
-    }
-
-    fn claim(host: &str, topic: &str, channel: &str) -> Event {
-        Event::Claim {
-            producer: producer(host),
-            topic: topic.into(),
-            channel: Some(channel.into()),
-        }
-    }
-
-    fn requested(event: Event) -> [Event; 2] {
-        [Event::RequestedBy { client: client() }, event]
+    fn requested(event: Event) -> Vec<Event> {
+        vec![Event::RequestedBy { client: client() }, event]
     }
 
     fn client() -> Requester {
@@ -470,26 +401,15 @@ mod tests {
         }
     }
 
-    fn delete(topic: &str) -> Event {
-        Event::DeleteTopic {
-            topic: topic.into(),
-        }
-    }
-
     #[test]
     fn each_entry_names_what_changed_and_who_caused_it() {
-        let mut fixture = Fixture::new();
-        fixture.batch(vec![attach("h1"), claim("h1", "orders", "billing")]);
-        fixture.batch(vec![claim("h1", "orders", "billing"), attach("h1")]);
-        fixture.batch(requested(delete("orders")).into());
-        fixture.batch([delete("unknown"), delete("orders")].into());
+        let mut fixture = Fixture::with_history();
+        fixture.batch(vec![attach("h1", 0), claim("h1", BILLING)]);
+        fixture.batch(vec![claim("h1", BILLING), attach("h1", 0)]);
+        fixture.batch(requested(delete("orders", None)));
+        fixture.batch(vec![delete("unknown", None), delete("orders", None)]);
         let at = 120_000;
-        let (member, last_heard) = (1, at);
-        fixture.apply_leader_event(Event::Away {
-            member,
-            last_heard,
-            at,
-        });
+        fixture.apply_leader_event(away(1, at, at));
         let nsqd = || Cause::Nsqd(Some("10.0.0.1:5000".into()));
         let client = Cause::Client(Some(client()));
         let name = |channel: Option<&str>| (Some("orders".to_string()), channel.map(String::from));
@@ -512,7 +432,7 @@ mod tests {
             topic,
             channel,
             producer: host.map(producer),
-            member: Some(1 as MemberId),
+            member: Some(1),
             cause,
             change: None,
         });
@@ -521,13 +441,13 @@ mod tests {
 
     #[test]
     fn a_client_is_named_only_for_its_own_request() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::with_history();
         for topic in ["a", "b"] {
-            let topic = topic.into();
-            fixture.batch(vec![Event::CreateTopic { topic }]);
+            fixture.batch(vec![create(topic, None)]);
         }
-        let [named, first] = requested(delete("a"));
-        fixture.batch(vec![named, first, delete("b")]);
+        let mut events = requested(delete("a", None));
+        events.push(delete("b", None));
+        fixture.batch(events);
         let causes: Vec<Cause> = fixture
             .entries()
             .into_iter()
@@ -541,23 +461,17 @@ mod tests {
     /// Many nsqds with many topics come and go; the one deletion is still remembered.
     #[test]
     fn floods_displace_only_their_own_kind() {
-        let mut fixture = Fixture::new();
-        fixture.batch(vec![Event::CreateTopic {
-            topic: "orders".into(),
-        }]);
-        fixture.batch(requested(delete("orders")).into());
+        let mut fixture = Fixture::with_history();
+        fixture.batch(vec![create("orders", None)]);
+        fixture.batch(requested(delete("orders", None)));
         for round in 0..200 {
             let hosts: Vec<String> = (0..17).map(|host| format!("h{host}")).collect();
             let connect = hosts.iter().flat_map(|host| {
                 let topic = format!("topic-{round}-{host}");
-                [attach(host), claim(host, &topic, "a")]
+                [attach(host, 0), claim(host, (&topic, Some("a")))]
             });
             fixture.batch(connect.collect());
-            let leave = hosts.iter().map(|host| Event::Detach {
-                producer: producer(host),
-                at: 0,
-            });
-            fixture.batch(leave.collect());
+            fixture.batch(hosts.iter().map(|host| detach(host, 0)).collect());
         }
         let entries = fixture.entries();
         assert!(entries.len() <= 10_000);
@@ -578,10 +492,9 @@ mod tests {
 
     #[test]
     fn a_reader_continues_at_its_cursor() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::with_history();
         for topic in ["a", "b", "c", "d"] {
-            let topic = topic.into();
-            fixture.batch(vec![Event::CreateTopic { topic }]);
+            fixture.batch(vec![create(topic, None)]);
         }
         let topics = |filter: &HistoryFilter, limit| {
             let (entries, next) = fixture.db.history(filter, limit);
@@ -613,9 +526,9 @@ mod tests {
 
     #[test]
     fn changes_of_operators_are_remembered_without_an_effect_on_the_registry() {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::with_history();
         let change = || "cluster remove c".to_string();
-        fixture.batch(requested(Event::AdminAction { change: change() }).into());
+        fixture.batch(requested(Event::AdminAction { change: change() }));
         let entries = fixture.entries();
         let last = entries.last().unwrap();
         assert_eq!(last.action, Action::Administered);
@@ -626,11 +539,10 @@ mod tests {
 
     #[test]
     fn an_nsqd_that_returns_to_its_claims_has_disconnected_and_connected() {
-        let mut fixture = Fixture::new();
-        fixture.batch(vec![attach("h1"), claim("h1", "orders", "billing")]);
-        let (producer, at) = (producer("h1"), 0);
-        fixture.batch(vec![Event::Vacate { producer, at }]);
-        fixture.batch(vec![attach("h1")]);
+        let mut fixture = Fixture::with_history();
+        fixture.batch(vec![attach("h1", 0), claim("h1", BILLING)]);
+        fixture.batch(vec![vacate("h1", 0)]);
+        fixture.batch(vec![attach("h1", 0)]);
         let actions: Vec<Action> = fixture
             .entries()
             .into_iter()
