@@ -251,13 +251,7 @@ impl RegistrationDb {
             None => self.vacant_since.remove(&number),
         };
         let row = |since| Row::Vacant(number, since);
-        match (before, since) {
-            (None, None) => Ok(()),
-            (None, Some(since)) => change_set.insert(&row(since)),
-            (Some(before), None) => change_set.remove(&row(before)),
-            (Some(before), Some(since)) if before == since => Ok(()),
-            (Some(before), Some(since)) => change_set.replace(&row(before), &row(since)),
-        }
+        change_set.update(before.map(row), since.map(row))
     }
 }
 

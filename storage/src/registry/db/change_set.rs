@@ -109,6 +109,16 @@ impl ChangeSet {
         Ok(())
     }
 
+    /// Inserts, removes or replaces a row, unless it is unchanged. `None` means that the row does not exist.
+    pub(super) fn update(&mut self, old: Option<Row>, new: Option<Row>) -> Result<()> {
+        match (old, new) {
+            (None, Some(new)) => self.insert(&new),
+            (Some(old), None) => self.remove(&old),
+            (Some(old), Some(new)) if old != new => self.replace(&old, &new),
+            _ => Ok(()),
+        }
+    }
+
     /// Records the change of a row from `old` to `new`. Both must have the same key.
     pub(super) fn replace(&mut self, old: &Row, new: &Row) -> Result<()> {
         debug_assert!(
@@ -122,7 +132,7 @@ impl ChangeSet {
 
     /// Charges the budget for a row of a topic that is added or removed, and returns the row's hash.
     pub(super) fn charge_topic_row(&mut self, topic: &str, row: TopicRow<'_>) -> u128 {
-        self.charge_one();
+        self.charge(1);
         self.hash_of(topic, row)
     }
 
@@ -168,11 +178,7 @@ impl ChangeSet {
     }
 
     fn push_row_change(&mut self, change: RowChange) {
-        self.charge_one();
-        self.changes.push(Change::Row(change));
-    }
-
-    fn charge_one(&mut self) {
         self.charge(1);
+        self.changes.push(Change::Row(change));
     }
 }

@@ -244,13 +244,7 @@ impl RegistrationDb {
         change_set.invalidations.members_changed |=
             (old.away, old.removed, old.incarnation) != (new.away, new.removed, new.incarnation);
         // A member without any state has no row.
-        let empty = MemberRow::default();
-        let to_row = |row: MemberRow| Row::Member(id, row);
-        match (old == empty, new == empty) {
-            _ if old == new => Ok(()),
-            (true, _) => change_set.insert(&to_row(new)),
-            (_, true) => change_set.remove(&to_row(old)),
-            (false, false) => change_set.replace(&to_row(old), &to_row(new)),
-        }
+        let to_row = |row: MemberRow| (row != MemberRow::default()).then_some(Row::Member(id, row));
+        change_set.update(to_row(old), to_row(new))
     }
 }

@@ -210,11 +210,8 @@ impl RegistrationDb {
             let name = name.clone();
             self.expire_idle(&name, at, change_set)?;
         }
-        match self.clock.replace(new) {
-            None => change_set.insert(&Row::Clock(new)),
-            Some(old) if old == new => Ok(()),
-            Some(old) => change_set.replace(&Row::Clock(old), &Row::Clock(new)),
-        }
+        self.clock = Some(new);
+        change_set.update(before.map(Row::Clock), Some(Row::Clock(new)))
     }
 
     /// Marks the names that are idle, and removes the marks of those that are not.
