@@ -152,16 +152,27 @@ impl RegistrationDb {
         number: ProducerNumber,
         ended: UnixMillis,
     ) -> Vec<(MemberId, AttachmentNumber)> {
+        let mut found = self.absent_among(number, |_| true);
+        found.retain(|(_, attachment)| self.last_heard_before(*attachment, ended));
+        found
+    }
+
+    /// The live attachments of a producer that `is_selected` accepts; none if one of them is present.
+    pub(super) fn absent_among(
+        &self,
+        number: ProducerNumber,
+        is_selected: impl Fn(AttachmentNumber) -> bool,
+    ) -> Vec<(MemberId, AttachmentNumber)> {
         let Some(producer) = self.producers.get(&number) else {
             return Vec::new();
         };
         let mut found = Vec::new();
-        for (member, number) in &producer.attachments {
-            if self.is_present(*number) {
-                return Vec::new();
-            }
-            if self.last_heard_before(*number, ended) {
-                found.push((*member, *number));
+        for (member, attachment) in &producer.attachments {
+            if is_selected(*attachment) {
+                if self.is_present(*attachment) {
+                    return Vec::new();
+                }
+                found.push((*member, *attachment));
             }
         }
         found
@@ -390,21 +401,8 @@ impl RegistrationDb {
         channel: Option<&str>,
         released: UnixMillis,
     ) -> Vec<(MemberId, AttachmentNumber)> {
-        let Some(producer) = self.producers.get(&number) else {
-            return Vec::new();
-        };
-        let mut found = Vec::new();
-        for (member, attachment) in &producer.attachments {
-            if !topic.is_claimed_by(*attachment, channel) {
-                continue;
-            }
-            if self.is_present(*attachment) {
-                return Vec::new();
-            }
-            if self.last_heard_before(*attachment, released) {
-                found.push((*member, *attachment));
-            }
-        }
+        let mut found = self.absent_among(number, |held| topic.is_claimed_by(held, channel));
+        found.retain(|(_, attachment)| self.last_heard_before(*attachment, released));
         found
     }
 

@@ -102,19 +102,11 @@ impl RegistrationDb {
         topic: &str,
         channel: Option<&str>,
     ) -> Vec<(MemberId, AttachmentNumber)> {
-        let Some(topic) = self.topics.get(topic) else {
+        let number = self.producers_by_id.get(producer);
+        let Some((topic, number)) = self.topics.get(topic).zip(number) else {
             return Vec::new();
         };
-        let mut held = Vec::new();
-        for (member, number) in self.attachments_of(producer) {
-            if topic.is_claimed_by(number, channel) {
-                if self.is_present(number) {
-                    return Vec::new();
-                }
-                held.push((member, number));
-            }
-        }
-        held
+        self.absent_among(*number, |held| topic.is_claimed_by(held, channel))
     }
 
     /// Removes an attachment's claim of a name, if any. A large claim is removed step by step.
