@@ -304,10 +304,8 @@ impl RegistrationDb {
 
     /// When the oldest attachment of a producer began.
     pub fn first_attached_at(&self, producer: &ProducerId) -> Option<UnixMillis> {
-        let producer = self.producers.get(self.producers_by_id.get(producer)?)?;
-        let attachments = producer.attachments.iter();
-        attachments
-            .filter_map(|(_, number)| Some(self.attachments.get(number)?.row.at))
+        self.attachments_of(producer)
+            .filter_map(|(_, number)| Some(self.attachments.get(&number)?.row.at))
             .min()
     }
 
@@ -418,16 +416,8 @@ impl RegistrationDb {
         let Some(number) = self.producers_by_id.get(producer).copied() else {
             return Ok(());
         };
-        let Some((name, found)) = self.topics.get_key_value(topic) else {
+        let Some((name, shared)) = self.shared_key(topic, channel) else {
             return Ok(());
-        };
-        let name = name.clone();
-        let shared = match channel {
-            None => None,
-            Some(channel) => match found.channels.find(channel) {
-                Some(known) => Some(known.name.clone()),
-                None => return Ok(()),
-            },
         };
         if self.is_name_claimed(&name, number, channel) {
             let topic = topic_mut(&mut self.topics, &name)?;
@@ -505,14 +495,9 @@ impl Topic {
         channel: Option<&str>,
         change_set: &mut ChangeSet,
     ) {
-        if self.released.contains_key(&(number, None)) {
-            self.set_released(name, &(number, None), None, change_set);
-        }
+        self.set_released(name, &(number, None), None, change_set);
         if let Some(channel) = channel {
-            let key = (number, Some(Arc::from(channel)));
-            if self.released.contains_key(&key) {
-                self.set_released(name, &key, None, change_set);
-            }
+            self.set_released(name, &(number, Some(channel.into())), None, change_set);
         }
     }
 }

@@ -196,13 +196,9 @@ impl RegistrationDb {
 
     /// The members that have a session of a producer.
     pub fn members_of(&self, producer: &ProducerId) -> Vec<MemberId> {
-        self.producers_by_id
-            .get(producer)
-            .and_then(|number| self.producers.get(number))
-            .into_iter()
-            .flat_map(|found| &found.attachments)
-            .filter(|(_, number)| self.is_present(**number))
-            .map(|(member, _)| *member)
+        self.attachments_of(producer)
+            .filter(|(_, number)| self.is_present(*number))
+            .map(|(member, _)| member)
             .collect()
     }
 
