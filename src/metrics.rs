@@ -179,22 +179,20 @@ fn encode_connections(
     node_metrics: Option<&NodeMetrics>,
 ) {
     let limiter = || input.connections.into_iter();
-    encoder
-        .gauge("nsqlookup_connections", "Open connections by interface")
-        .by_label(
-            "interface",
-            limiter().map(|(name, limiter)| (name, limiter.open_count())),
-        );
-    encoder.gauge(
+    encoder.gauge_by_label(
+        "nsqlookup_connections",
+        "Open connections by interface",
+        "interface",
+        limiter().map(|(name, limiter)| (name, limiter.open_count())),
+    );
+    encoder.gauge_by_label(
         "nsqlookup_connections_limit",
         "Limit of open connections by interface; at the limit, the clients with the most connections are \
          disconnected first",
-    )
-    .by_label(
         "interface",
         limiter().map(|(name, limiter)| (name, limiter.limit())),
     );
-    let mut denied = encoder.counter(
+    let mut denied = encoder.counter_family(
         "nsqlookup_connections_denied_total",
         "Connections that were closed to make room for other clients (displaced), refused at a limit, or not allowed",
     );
@@ -209,24 +207,21 @@ fn encode_connections(
     {
         denied.sample(&[("interface", "peer"), ("how", reason)], count);
     }
-    encoder
-        .gauge(
-            "nsqlookup_watchers",
-            "Clients waiting for changes through /watch or a long poll",
-        )
-        .write_value(input.watchers.open_count());
-    encoder
-        .gauge(
-            "nsqlookup_watchers_limit",
-            "Maximum number of clients waiting for changes; additional clients get status 503",
-        )
-        .write_value(input.watchers.limit());
-    encoder
-        .counter(
-            "nsqlookup_log_lines_lost_total",
-            "Log lines dropped because standard error was not read fast enough",
-        )
-        .write_value(input.dropped_log_lines);
+    encoder.gauge(
+        "nsqlookup_watchers",
+        "Clients waiting for changes through /watch or a long poll",
+        input.watchers.open_count(),
+    );
+    encoder.gauge(
+        "nsqlookup_watchers_limit",
+        "Maximum number of clients waiting for changes; additional clients get status 503",
+        input.watchers.limit(),
+    );
+    encoder.counter(
+        "nsqlookup_log_lines_lost_total",
+        "Log lines dropped because standard error was not read fast enough",
+        input.dropped_log_lines,
+    );
 }
 
 #[cfg(test)]

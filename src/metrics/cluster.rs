@@ -14,69 +14,58 @@ use crate::metrics::encode::Encoder;
 pub(super) fn encode_leader(encoder: &mut Encoder, status: Option<&Status>) {
     let leader = status.and_then(|status| status.leader);
     let is_leader = leader.is_some() && leader == status.map(|status| status.id);
-    encoder
-        .gauge(
-            "nsqlookup_raft_is_leader",
-            "1 if this member is the leader and has a quorum",
-        )
-        .write_value(u8::from(is_leader));
-    encoder
-        .gauge(
-            "nsqlookup_raft_has_leader",
-            "1 if this member knows a leader that has a quorum",
-        )
-        .write_value(u8::from(leader.is_some()));
+    encoder.gauge(
+        "nsqlookup_raft_is_leader",
+        "1 if this member is the leader and has a quorum",
+        u8::from(is_leader),
+    );
+    encoder.gauge(
+        "nsqlookup_raft_has_leader",
+        "1 if this member knows a leader that has a quorum",
+        u8::from(leader.is_some()),
+    );
 }
 
 pub(super) fn encode_raft(encoder: &mut Encoder, status: &Status, node_metrics: &NodeMetrics) {
-    encoder
-        .gauge(
-            "nsqlookup_raft_term",
-            "Current Raft term, as seen by this member",
-        )
-        .write_value(status.term);
-    encoder
-        .gauge(
-            "nsqlookup_raft_log_index",
-            "Raft log indexes: last entry, last applied, last in a snapshot, last purged",
-        )
-        .by_label(
-            "position",
-            [
-                ("last", status.last_log_index),
-                ("applied", status.applied_index),
-                ("snapshot", status.snapshot_index),
-                ("purged", status.purged_index),
-            ],
-        );
-    encoder
-        .counter(
-            "nsqlookup_raft_leader_changes_total",
-            "Number of leader changes seen by this member",
-        )
-        .write_value(node_metrics.leader_changes);
-    encoder
-        .counter(
-            "nsqlookup_raft_leased_reads_total",
-            "Reads that needed no round trip because of --read-lease",
-        )
-        .write_value(node_metrics.leased_reads);
-    encoder
-        .histogram(
-            "nsqlookup_raft_apply_duration_seconds",
-            "Time to apply a committed log entry to the registry",
-        )
-        .duration_histogram(&[], &node_metrics.apply_durations);
+    encoder.gauge(
+        "nsqlookup_raft_term",
+        "Current Raft term, as seen by this member",
+        status.term,
+    );
+    encoder.gauge_by_label(
+        "nsqlookup_raft_log_index",
+        "Raft log indexes: last entry, last applied, last in a snapshot, last purged",
+        "position",
+        [
+            ("last", status.last_log_index),
+            ("applied", status.applied_index),
+            ("snapshot", status.snapshot_index),
+            ("purged", status.purged_index),
+        ],
+    );
+    encoder.counter(
+        "nsqlookup_raft_leader_changes_total",
+        "Number of leader changes seen by this member",
+        node_metrics.leader_changes,
+    );
+    encoder.counter(
+        "nsqlookup_raft_leased_reads_total",
+        "Reads that needed no round trip because of --read-lease",
+        node_metrics.leased_reads,
+    );
+    encoder.duration_histogram(
+        "nsqlookup_raft_apply_duration_seconds",
+        "Time to apply a committed log entry to the registry",
+        &node_metrics.apply_durations,
+    );
     encode_proposals(encoder, &node_metrics.proposals);
 }
 
 /// Writes the metrics about proposals, which only the leader makes.
 fn encode_proposals(encoder: &mut Encoder, proposals: &ProposalCounts) {
-    encoder.counter(
+    encoder.counter_by_label(
         "nsqlookup_raft_proposals_total",
         "Proposals made by this member as leader, by result: committed, refused (no quorum), unknown (timed out)",
-    )
-    .by_label(
         "result",
         [
             ("committed", proposals.committed),
@@ -84,13 +73,13 @@ fn encode_proposals(encoder: &mut Encoder, proposals: &ProposalCounts) {
             ("unknown", proposals.unknown),
         ],
     );
-    encoder.histogram(
+    encoder.duration_histogram(
         "nsqlookup_raft_commit_duration_seconds",
         "Time from the proposal of a log entry until it was committed and applied by the leader",
-    )
-    .duration_histogram(&[], &proposals.durations);
+        &proposals.durations,
+    );
     encoder
-        .histogram(
+        .histogram_family(
             "nsqlookup_raft_entry_events",
             "Number of events batched into a proposed log entry",
         )
@@ -105,12 +94,12 @@ pub(super) fn encode_members(
 ) {
     let members = &status.members;
     let voters = members.iter().filter(|member| member.is_voter).count();
-    encoder
-        .gauge("nsqlookup_members", "Members by role")
-        .by_label(
-            "role",
-            [("voter", voters), ("learner", members.len() - voters)],
-        );
+    encoder.gauge_by_label(
+        "nsqlookup_members",
+        "Members by role",
+        "role",
+        [("voter", voters), ("learner", members.len() - voters)],
+    );
     let (away, hidden) = node.read(|db| {
         let is_away = |id| db.member(id).is_some_and(|row| row.away.is_some());
         let away = members.iter().filter(|member| is_away(member.id)).count();
@@ -120,22 +109,23 @@ pub(super) fn encode_members(
             .count();
         (away, hidden)
     });
-    encoder.gauge(
+    encoder.gauge_by_label(
         "nsqlookup_members_absent",
         "Members whose keep-alives have stopped, by state: away (their nsqds are still listed), hidden (their \
          nsqds are no longer listed)",
-    )
-    .by_label("state", [("away", away), ("hidden", hidden)]);
+        "state",
+        [("away", away), ("hidden", hidden)],
+    );
     let since_contact = members.iter().filter_map(|member| {
         let silence = member.last_contact?;
         Some((&member.name, silence.as_secs_f64()))
     });
-    encoder
-        .gauge(
-            "nsqlookup_peer_silence_seconds",
-            "Time since a peer last responded to this member, in seconds",
-        )
-        .by_label("peer", by_name(since_contact));
+    encoder.gauge_by_label(
+        "nsqlookup_peer_silence_seconds",
+        "Time since a peer last responded to this member, in seconds",
+        "peer",
+        by_name(since_contact),
+    );
 }
 
 /// Writes lag, failures and round trips of the other members.
@@ -146,43 +136,35 @@ pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &NodeMetrics) {
         encoder.gauge(
             "nsqlookup_failure_tolerance",
             "Number of additional voters that may fail before the quorum is lost; only reported by the leader",
-        )
-        .write_value(tolerance);
+            tolerance,
+        );
     }
-    encoder
-        .gauge(
-            "nsqlookup_peer_lag_entries",
-            "Number of log entries that a member is behind; only reported by the leader",
-        )
-        .by_label(
-            "peer",
-            peers().filter_map(|peer| Some((&peer.name, peer.lag?))),
-        );
-    encoder
-        .counter(
-            "nsqlookup_peer_failures_total",
-            "Calls to a peer that received no response",
-        )
-        .by_label("peer", peers().map(|peer| (&peer.name, peer.failed_calls)));
-    encoder
-        .gauge(
-            "nsqlookup_peer_link_broken",
-            "1 if this member's attempts to open a new connection to a peer fail",
-        )
-        .by_label(
-            "peer",
-            peers().map(|peer| (&peer.name, u8::from(peer.is_link_broken))),
-        );
+    encoder.gauge_by_label(
+        "nsqlookup_peer_lag_entries",
+        "Number of log entries that a member is behind; only reported by the leader",
+        "peer",
+        peers().filter_map(|peer| Some((&peer.name, peer.lag?))),
+    );
+    encoder.counter_by_label(
+        "nsqlookup_peer_failures_total",
+        "Calls to a peer that received no response",
+        "peer",
+        peers().map(|peer| (&peer.name, peer.failed_calls)),
+    );
+    encoder.gauge_by_label(
+        "nsqlookup_peer_link_broken",
+        "1 if this member's attempts to open a new connection to a peer fail",
+        "peer",
+        peers().map(|peer| (&peer.name, u8::from(peer.is_link_broken))),
+    );
     let comparisons = &node_metrics.state_comparisons;
-    encoder.counter(
+    encoder.counter_by_label(
         "nsqlookup_state_comparisons_total",
         "Comparisons of this member's registry with another member's at the same log index, by result",
-    )
-    .by_label(
         "result",
         [("same", comparisons.matches), ("different", comparisons.mismatches)],
     );
-    let mut round_trips = encoder.histogram(
+    let mut round_trips = encoder.histogram_family(
         "nsqlookup_peer_round_trip_seconds",
         "Round-trip time of heartbeats and keep-alives to a peer, which includes no disk writes",
     );
@@ -196,114 +178,98 @@ pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &NodeMetrics) {
 pub(super) fn encode_alarms(encoder: &mut Encoder, node: &NodeHandle) {
     let raised = node.alarms();
     let is_raised = |kind| raised.iter().any(|alarm| alarm.kind() == kind);
-    encoder
-        .gauge(
-            "nsqlookup_alarm",
-            "1 while this member needs attention, by type; see /cluster/health",
-        )
-        .by_label(
-            "type",
-            Alarm::KINDS.map(|kind| (kind, u8::from(is_raised(kind)))),
-        );
+    encoder.gauge_by_label(
+        "nsqlookup_alarm",
+        "1 while this member needs attention, by type; see /cluster/health",
+        "type",
+        Alarm::KINDS.map(|kind| (kind, u8::from(is_raised(kind)))),
+    );
     let members = node.settings_by_member();
     let outliers = compare(&members).outliers;
     let differs = members
         .iter()
         .map(|(name, _)| (name, u8::from(outliers.contains(name))));
-    encoder
-        .gauge(
-            "nsqlookup_security_settings_differ",
-            "1 if a member's tokens, allow-lists or TLS settings differ from those of most members",
-        )
-        .by_label("member", by_name(differs));
+    encoder.gauge_by_label(
+        "nsqlookup_security_settings_differ",
+        "1 if a member's tokens, allow-lists or TLS settings differ from those of most members",
+        "member",
+        by_name(differs),
+    );
     encoder.gauge(
         "nsqlookup_writes_slow",
         "1 while registrations at this member are not committed in time, although there is a leader",
-    )
-    .write_value(u8::from(is_raised("writes_slow")));
+        u8::from(is_raised("writes_slow")),
+    );
     if let Some(writes) = node.write_times() {
         encoder.gauge(
             "nsqlookup_slowest_write_seconds",
             "Time that the slowest of this member's recent writes took to commit, including a write still in progress",
-        )
-        .write_value(writes.slowest.as_secs_f64());
+            writes.slowest.as_secs_f64(),
+        );
     }
 }
 
 pub(super) fn encode_registry(encoder: &mut Encoder, node: &NodeHandle, status: &Status) {
     let totals = node.read(|db| db.totals());
-    encoder
-        .gauge(
-            "nsqlookup_registrations",
-            "Registrations by category: client (nsqds), topic, channel",
-        )
-        .by_label(
-            "category",
-            [
-                ("client", totals.producers),
-                ("topic", totals.topics),
-                ("channel", totals.channels),
-            ],
-        );
-    encoder
-        .gauge(
-            "nsqlookup_attachments",
-            "Connections between nsqds and members, as recorded in the registry",
-        )
-        .write_value(totals.attachments);
-    encoder
-        .gauge(
-            "nsqlookup_claims",
-            "Registrations of topics and channels by nsqds",
-        )
-        .write_value(totals.claims);
+    encoder.gauge_by_label(
+        "nsqlookup_registrations",
+        "Registrations by category: client (nsqds), topic, channel",
+        "category",
+        [
+            ("client", totals.producers),
+            ("topic", totals.topics),
+            ("channel", totals.channels),
+        ],
+    );
+    encoder.gauge(
+        "nsqlookup_attachments",
+        "Connections between nsqds and members, as recorded in the registry",
+        totals.attachments,
+    );
+    encoder.gauge(
+        "nsqlookup_claims",
+        "Registrations of topics and channels by nsqds",
+        totals.claims,
+    );
     let (idle, pinned) = node.read(|db| db.idle_and_pinned_counts());
-    encoder
-        .gauge(
-            "nsqlookup_registrations_idle",
-            "Topics and channels without nsqds; the channels of such a topic are not counted",
-        )
-        .write_value(idle);
-    encoder
-        .gauge(
-            "nsqlookup_registrations_pinned",
-            "Topics and channels that are kept even without nsqds",
-        )
-        .write_value(pinned);
-    encoder
-        .gauge(
-            "nsqlookup_history_entries",
-            "Events in the history that /events serves",
-        )
-        .write_value(node.read(|db| db.history_len()));
-    encoder
-        .gauge(
-            "nsqlookup_events_pending",
-            "Events of this member waiting to be committed",
-        )
-        .write_value(status.pending_events);
-    encoder
-        .counter(
-            "nsqlookup_events_committed_total",
-            "Events of this member that were committed",
-        )
-        .write_value(status.committed_events);
-    encoder
-        .gauge(
-            "nsqlookup_staleness_seconds",
-            "Time since this member was last known to be up to date, in seconds",
-        )
-        .write_value(node.staleness().as_secs_f64());
+    encoder.gauge(
+        "nsqlookup_registrations_idle",
+        "Topics and channels without nsqds; the channels of such a topic are not counted",
+        idle,
+    );
+    encoder.gauge(
+        "nsqlookup_registrations_pinned",
+        "Topics and channels that are kept even without nsqds",
+        pinned,
+    );
+    encoder.gauge(
+        "nsqlookup_history_entries",
+        "Events in the history that /events serves",
+        node.read(|db| db.history_len()),
+    );
+    encoder.gauge(
+        "nsqlookup_events_pending",
+        "Events of this member waiting to be committed",
+        status.pending_events,
+    );
+    encoder.counter(
+        "nsqlookup_events_committed_total",
+        "Events of this member that were committed",
+        status.committed_events,
+    );
+    encoder.gauge(
+        "nsqlookup_staleness_seconds",
+        "Time since this member was last known to be up to date, in seconds",
+        node.staleness().as_secs_f64(),
+    );
 }
 
 /// Writes how many nsqds consumers find, and why they do not find the others.
 pub(super) fn encode_producers(encoder: &mut Encoder, states: ProducerStates) {
-    encoder.gauge(
+    encoder.gauge_by_label(
         "nsqlookup_producers",
         "nsqds by state: listed, absent (listed, but not reconnected since their members restarted), \
          tombstoned (for any topic), inactive (not listed)",
-    )
-    .by_label(
         "state",
         [
             ("listed", states.listed),

@@ -38,13 +38,56 @@ impl Encoder {
         }
     }
 
+    /// Writes a gauge without labels.
+    pub(super) fn gauge(&mut self, name: &'static str, help: &str, value: impl Display) {
+        self.gauge_family(name, help).sample(&[], value);
+    }
+
+    /// Writes a counter without labels.
+    pub(super) fn counter(&mut self, name: &'static str, help: &str, value: impl Display) {
+        self.counter_family(name, help).sample(&[], value);
+    }
+
+    /// Writes a gauge with one sample for each value of a label.
+    pub(super) fn gauge_by_label(
+        &mut self,
+        name: &'static str,
+        help: &str,
+        label: &str,
+        values: impl IntoIterator<Item = (impl AsRef<str>, impl Display)>,
+    ) {
+        self.gauge_family(name, help).by_label(label, values);
+    }
+
+    /// Writes a counter with one sample for each value of a label.
+    pub(super) fn counter_by_label(
+        &mut self,
+        name: &'static str,
+        help: &str,
+        label: &str,
+        values: impl IntoIterator<Item = (impl AsRef<str>, impl Display)>,
+    ) {
+        self.counter_family(name, help).by_label(label, values);
+    }
+
+    /// Writes a histogram of durations, without labels.
+    pub(super) fn duration_histogram(
+        &mut self,
+        name: &'static str,
+        help: &str,
+        counts: &HistogramSnapshot,
+    ) {
+        self.histogram_family(name, help)
+            .duration_histogram(&[], counts);
+    }
+
     /// Begins a gauge.
-    pub(super) fn gauge(&mut self, name: &'static str, help: &str) -> MetricFamily<'_> {
+    pub(super) fn gauge_family(&mut self, name: &'static str, help: &str) -> MetricFamily<'_> {
         self.family(name, name, "gauge", help)
     }
 
     /// Begins a counter. Its name must end in `_total`.
-    pub(super) fn counter(&mut self, name: &'static str, help: &str) -> MetricFamily<'_> {
+    pub(super) fn counter_family(&mut self, name: &'static str, help: &str) -> MetricFamily<'_> {
         let family = name.strip_suffix("_total");
         debug_assert!(family.is_some(), "{name} is a counter");
         let family_name = match self.format {
@@ -55,7 +98,7 @@ impl Encoder {
     }
 
     /// Begins a histogram.
-    pub(super) fn histogram(&mut self, name: &'static str, help: &str) -> MetricFamily<'_> {
+    pub(super) fn histogram_family(&mut self, name: &'static str, help: &str) -> MetricFamily<'_> {
         self.family(name, name, "histogram", help)
     }
 
@@ -82,13 +125,7 @@ impl Encoder {
 }
 
 impl MetricFamily<'_> {
-    /// Writes the only sample, without labels.
-    pub(super) fn write_value(self, value: impl Display) {
-        append(self.text, format_args!("{} {value}\n", self.name));
-    }
-
-    /// Writes one sample for each value of a label.
-    pub(super) fn by_label<L: AsRef<str>, V: Display>(
+    fn by_label<L: AsRef<str>, V: Display>(
         mut self,
         label: &str,
         values: impl IntoIterator<Item = (L, V)>,
@@ -174,9 +211,8 @@ mod tests {
 
     fn encode_example(format: MetricsFormat) -> String {
         let mut encoder = Encoder::new(format);
-        encoder.gauge("term", "Raft's term").write_value(7);
-        let reads = encoder.counter("reads_total", "Reads");
-        reads.by_label("kind", [("a\"b\\\n", 2), ("c", 0)]);
+        encoder.gauge("term", "Raft's term", 7);
+        encoder.counter_by_label("reads_total", "Reads", "kind", [("a\"b\\\n", 2), ("c", 0)]);
         encoder.finish()
     }
 
@@ -205,7 +241,7 @@ mod tests {
             histogram.observe(micros);
         }
         let mut encoder = Encoder::new(MetricsFormat::Text);
-        let mut family = encoder.histogram("sync_seconds", "Syncs");
+        let mut family = encoder.histogram_family("sync_seconds", "Syncs");
         family.duration_histogram(&[("disk", "a")], &histogram.snapshot());
         let text = encoder.finish();
         let samples: Vec<&str> = text.lines().skip(2).collect();

@@ -107,47 +107,41 @@ impl HttpMetrics {
         cache_bytes: usize,
     ) {
         self.encode_requests(encoder);
-        encoder
-            .counter(
-                "nsqlookup_reads_total",
-                "Reads by consistency: linearizable, stale (requested), degraded (no quorum)",
-            )
-            .by_label(
-                "consistency",
-                [
-                    ("linearizable", self.linearizable.load(Ordering::Relaxed)),
-                    ("stale", self.stale.load(Ordering::Relaxed)),
-                    ("degraded", self.degraded.load(Ordering::Relaxed)),
-                ],
-            );
+        encoder.counter_by_label(
+            "nsqlookup_reads_total",
+            "Reads by consistency: linearizable, stale (requested), degraded (no quorum)",
+            "consistency",
+            [
+                ("linearizable", self.linearizable.load(Ordering::Relaxed)),
+                ("stale", self.stale.load(Ordering::Relaxed)),
+                ("degraded", self.degraded.load(Ordering::Relaxed)),
+            ],
+        );
         encoder.counter(
             "nsqlookup_http_clients_stalled_total",
             "HTTP clients, including watchers, disconnected because they read nothing for a minute",
-        )
-        .write_value(self.stalled_clients.load(Ordering::Relaxed));
-        encoder
-            .gauge(
-                "nsqlookup_http_long_answers_building",
-                "Large HTTP responses being built",
-            )
-            .write_value(builds_in_progress);
-        encoder
-            .gauge(
-                "nsqlookup_http_long_answer_bytes",
-                "Memory used by large HTTP responses being built, sent or cached, in bytes",
-            )
-            .write_value(pool_bytes);
-        encoder
-            .gauge(
-                "nsqlookup_http_cache_bytes",
-                "Memory used by cached HTTP responses, small and large, in bytes",
-            )
-            .write_value(cache_bytes);
+            self.stalled_clients.load(Ordering::Relaxed),
+        );
+        encoder.gauge(
+            "nsqlookup_http_long_answers_building",
+            "Large HTTP responses being built",
+            builds_in_progress,
+        );
+        encoder.gauge(
+            "nsqlookup_http_long_answer_bytes",
+            "Memory used by large HTTP responses being built, sent or cached, in bytes",
+            pool_bytes,
+        );
+        encoder.gauge(
+            "nsqlookup_http_cache_bytes",
+            "Memory used by cached HTTP responses, small and large, in bytes",
+            cache_bytes,
+        );
     }
 
     fn encode_requests(&self, encoder: &mut Encoder) {
         let endpoints = || self.endpoints.get().into_iter().flatten();
-        let mut requests = encoder.counter(
+        let mut requests = encoder.counter_family(
             "nsqlookup_http_requests_total",
             "HTTP requests by endpoint (other: unknown paths) and status code",
         );
@@ -159,7 +153,7 @@ impl HttpMetrics {
                 }
             }
         }
-        let mut durations = encoder.histogram(
+        let mut durations = encoder.histogram_family(
             "nsqlookup_http_request_duration_seconds",
             "Time from a request to the headers of its response, by endpoint",
         );

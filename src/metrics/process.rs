@@ -30,7 +30,7 @@ impl ProcessMetrics {
     }
 
     pub(super) fn encode(&self, encoder: &mut Encoder) {
-        encoder.gauge(
+        encoder.gauge_family(
             "nsqlookup_build_info",
             "Always 1; labels are raftlookupd's version and commit, and the nsqlookupd version spoken",
         )
@@ -43,18 +43,16 @@ impl ProcessMetrics {
             1,
         );
         let started = self.started.duration_since(UNIX_EPOCH);
-        encoder
-            .gauge(
-                "process_start_time_seconds",
-                "Start time of the process since the Unix epoch, in seconds",
-            )
-            .write_value(started.unwrap_or_default().as_secs_f64());
-        encoder
-            .counter(
-                "process_cpu_seconds_total",
-                "User and system processor time spent, in seconds",
-            )
-            .write_value(cpu_time().as_secs_f64());
+        encoder.gauge(
+            "process_start_time_seconds",
+            "Start time of the process since the Unix epoch, in seconds",
+            started.unwrap_or_default().as_secs_f64(),
+        );
+        encoder.counter(
+            "process_cpu_seconds_total",
+            "User and system processor time spent, in seconds",
+            cpu_time().as_secs_f64(),
+        );
         encode_open_files(encoder);
         encode_memory(encoder);
     }
@@ -69,14 +67,18 @@ fn cpu_time() -> Duration {
 fn encode_open_files(encoder: &mut Encoder) {
     // Only Linux has this directory.
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        encoder
-            .gauge("process_open_fds", "Number of open file descriptors")
-            .write_value(open.count());
+        encoder.gauge(
+            "process_open_fds",
+            "Number of open file descriptors",
+            open.count(),
+        );
     }
     if let Some(limit) = getrlimit(Resource::Nofile).current {
-        encoder
-            .gauge("process_max_fds", "Maximum number of open file descriptors")
-            .write_value(limit);
+        encoder.gauge(
+            "process_max_fds",
+            "Maximum number of open file descriptors",
+            limit,
+        );
     }
 }
 
@@ -85,139 +87,117 @@ fn encode_memory(encoder: &mut Encoder) {
         return;
     };
     if let Some(bytes) = parse_proc_size("VmRSS:", &status) {
-        encoder
-            .gauge(
-                "process_resident_memory_bytes",
-                "Resident memory size, in bytes",
-            )
-            .write_value(bytes);
+        encoder.gauge(
+            "process_resident_memory_bytes",
+            "Resident memory size, in bytes",
+            bytes,
+        );
     }
     if let Some(bytes) = parse_proc_size("VmSize:", &status) {
-        encoder
-            .gauge(
-                "process_virtual_memory_bytes",
-                "Virtual memory size, in bytes",
-            )
-            .write_value(bytes);
+        encoder.gauge(
+            "process_virtual_memory_bytes",
+            "Virtual memory size, in bytes",
+            bytes,
+        );
     }
 }
 
 pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: &NodeMetrics) {
-    encoder
-        .gauge(
-            "nsqlookup_raft_log_bytes",
-            "Size of the log without purged entries, in bytes",
-        )
-        .write_value(status.log_bytes);
-    encoder
-        .histogram(
-            "nsqlookup_raft_log_sync_duration_seconds",
-            "Duration of log syncs, which delay every acknowledgement",
-        )
-        .duration_histogram(&[], &status.sync_durations);
+    encoder.gauge(
+        "nsqlookup_raft_log_bytes",
+        "Size of the log without purged entries, in bytes",
+        status.log_bytes,
+    );
+    encoder.duration_histogram(
+        "nsqlookup_raft_log_sync_duration_seconds",
+        "Duration of log syncs, which delay every acknowledgement",
+        &status.sync_durations,
+    );
     if let Some(bytes) = node_metrics.disk_usage {
-        encoder
-            .gauge(
-                "nsqlookup_storage_size_bytes",
-                "Size of this member's files by part: log, snapshots, tables, in bytes",
-            )
-            .by_label(
-                "part",
-                [
-                    ("log", bytes.log),
-                    ("snapshots", bytes.snapshots),
-                    ("tables", bytes.tables),
-                ],
-            );
+        encoder.gauge_by_label(
+            "nsqlookup_storage_size_bytes",
+            "Size of this member's files by part: log, snapshots, tables, in bytes",
+            "part",
+            [
+                ("log", bytes.log),
+                ("snapshots", bytes.snapshots),
+                ("tables", bytes.tables),
+            ],
+        );
     }
-    encoder
-        .gauge(
-            "nsqlookup_disk_free_bytes",
-            "Free disk space at the data path, in bytes",
-        )
-        .write_value(status.disk_free_bytes);
-    encoder
-        .gauge(
-            "nsqlookup_read_only",
-            "1 while this member accepts only deletions and tombstones because its disk or memory is almost full",
-        )
-        .write_value(u8::from(status.read_only));
-    encoder
-        .gauge(
-            "nsqlookup_registry_rebuilt",
-            "1 if the registry's tables were damaged when this member started, and were rebuilt",
-        )
-        .write_value(u8::from(status.registry_rebuilt));
+    encoder.gauge(
+        "nsqlookup_disk_free_bytes",
+        "Free disk space at the data path, in bytes",
+        status.disk_free_bytes,
+    );
+    encoder.gauge(
+        "nsqlookup_read_only",
+        "1 while this member accepts only deletions and tombstones because its disk or memory is almost full",
+        u8::from(status.read_only),
+    );
+    encoder.gauge(
+        "nsqlookup_registry_rebuilt",
+        "1 if the registry's tables were damaged when this member started, and were rebuilt",
+        u8::from(status.registry_rebuilt),
+    );
     encode_snapshots(encoder, &node_metrics.snapshots);
     encode_scrub(encoder, status);
 }
 
 /// Writes the I/O errors, which also occur before the registry has loaded.
 pub(super) fn encode_io_errors(encoder: &mut Encoder, errors: IoErrorCounts) {
-    encoder
-        .counter(
-            "nsqlookup_storage_errors_total",
-            "File operations that the system reported as failed, by kind: read, write, sync",
-        )
-        .by_label(
-            "op",
-            [
-                ("read", errors.read),
-                ("write", errors.write),
-                ("sync", errors.sync),
-            ],
-        );
+    encoder.counter_by_label(
+        "nsqlookup_storage_errors_total",
+        "File operations that the system reported as failed, by kind: read, write, sync",
+        "op",
+        [
+            ("read", errors.read),
+            ("write", errors.write),
+            ("sync", errors.sync),
+        ],
+    );
 }
 
 fn encode_snapshots(encoder: &mut Encoder, snapshots: &SnapshotCounts) {
-    encoder
-        .counter(
-            "nsqlookup_snapshots_total",
-            "Snapshots by result: taken, failed, installed (received from another member)",
-        )
-        .by_label(
-            "result",
-            [
-                ("taken", snapshots.write_times.total()),
-                ("failed", snapshots.failed),
-                ("installed", snapshots.installed),
-            ],
-        );
-    encoder
-        .histogram(
-            "nsqlookup_snapshot_duration_seconds",
-            "Time to write a snapshot, which delays neither reads nor writes",
-        )
-        .duration_histogram(&[], &snapshots.write_times);
+    encoder.counter_by_label(
+        "nsqlookup_snapshots_total",
+        "Snapshots by result: taken, failed, installed (received from another member)",
+        "result",
+        [
+            ("taken", snapshots.write_times.total()),
+            ("failed", snapshots.failed),
+            ("installed", snapshots.installed),
+        ],
+    );
+    encoder.duration_histogram(
+        "nsqlookup_snapshot_duration_seconds",
+        "Time to write a snapshot, which delays neither reads nor writes",
+        &snapshots.write_times,
+    );
 }
 
 fn encode_scrub(encoder: &mut Encoder, status: &Status) {
     let scrubbed = status.scrub_counts;
-    encoder
-        .gauge(
-            "nsqlookup_scrub_finished_timestamp_seconds",
-            "Unix time of the last complete check of log and snapshot files; 0 if none",
-        )
-        .write_value(scrubbed.last_finished_at);
-    encoder
-        .counter(
-            "nsqlookup_scrub_read_bytes_total",
-            "Bytes checked for damage",
-        )
-        .write_value(scrubbed.bytes_read);
-    encoder
-        .counter(
-            "nsqlookup_scrub_damage_total",
-            "Damage found on disk and repaired, by part: snapshot, log, tables",
-        )
-        .by_label(
-            "part",
-            [
-                ("snapshot", scrubbed.damaged_snapshots),
-                ("log", scrubbed.log_damage),
-                ("tables", scrubbed.table_damage),
-            ],
-        );
+    encoder.gauge(
+        "nsqlookup_scrub_finished_timestamp_seconds",
+        "Unix time of the last complete check of log and snapshot files; 0 if none",
+        scrubbed.last_finished_at,
+    );
+    encoder.counter(
+        "nsqlookup_scrub_read_bytes_total",
+        "Bytes checked for damage",
+        scrubbed.bytes_read,
+    );
+    encoder.counter_by_label(
+        "nsqlookup_scrub_damage_total",
+        "Damage found on disk and repaired, by part: snapshot, log, tables",
+        "part",
+        [
+            ("snapshot", scrubbed.damaged_snapshots),
+            ("log", scrubbed.log_damage),
+            ("tables", scrubbed.table_damage),
+        ],
+    );
 }
 
 #[derive(Debug, Default)]
@@ -237,11 +217,12 @@ impl CertificateMetrics {
 
     pub(super) fn encode(&self, encoder: &mut Encoder) {
         let expiries = self.expiries.lock();
-        encoder.gauge(
+        encoder.gauge_by_label(
             "nsqlookup_certificate_expiry_timestamp_seconds",
             "Unix time at which a certificate expires, in seconds, by the flag that names its file",
-        )
-        .by_label("file", expiries.iter());
+            "file",
+            expiries.iter(),
+        );
     }
 }
 
@@ -266,13 +247,12 @@ impl BackupMetrics {
             "nsqlookup_backup_last_success_timestamp_seconds",
             "Unix time of the newest scheduled backup in this member's backup directory, in seconds; 0 if there \
              is none",
-        )
-        .write_value(self.last_success.load(Ordering::Relaxed));
-        encoder
-            .counter(
-                "nsqlookup_backup_failures_total",
-                "Scheduled backups that failed at this member",
-            )
-            .write_value(self.failures.load(Ordering::Relaxed));
+            self.last_success.load(Ordering::Relaxed),
+        );
+        encoder.counter(
+            "nsqlookup_backup_failures_total",
+            "Scheduled backups that failed at this member",
+            self.failures.load(Ordering::Relaxed),
+        );
     }
 }

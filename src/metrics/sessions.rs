@@ -72,60 +72,51 @@ impl SessionMetrics {
     }
 
     pub(super) fn encode(&self, encoder: &mut Encoder, counts: SessionCounts) {
-        encoder
-            .counter(
-                "nsqlookup_nsqd_session_events_total",
-                "Session events of nsqds at this member",
-            )
-            .by_label(
-                "event",
-                EVENT_LABELS.into_iter().zip(
-                    self.events
-                        .iter()
-                        .map(|count| count.load(Ordering::Relaxed)),
-                ),
-            );
-        encoder
-            .gauge(
-                "nsqlookup_nsqd_sessions",
-                "nsqd sessions open at this member",
-            )
-            .write_value(counts.open);
-        encoder
-            .gauge(
-                "nsqlookup_nsqd_sessions_surplus",
-                "Sessions of nsqds that have another session at this member",
-            )
-            .write_value(counts.surplus_sessions);
-        encoder
-            .gauge(
-                "nsqlookup_nsqd_undecided_bytes",
-                "Memory used by registrations waiting to be committed, in bytes",
-            )
-            .write_value(counts.undecided_bytes);
+        encoder.counter_by_label(
+            "nsqlookup_nsqd_session_events_total",
+            "Session events of nsqds at this member",
+            "event",
+            EVENT_LABELS.into_iter().zip(
+                self.events
+                    .iter()
+                    .map(|count| count.load(Ordering::Relaxed)),
+            ),
+        );
+        encoder.gauge(
+            "nsqlookup_nsqd_sessions",
+            "nsqd sessions open at this member",
+            counts.open,
+        );
+        encoder.gauge(
+            "nsqlookup_nsqd_sessions_surplus",
+            "Sessions of nsqds that have another session at this member",
+            counts.surplus_sessions,
+        );
+        encoder.gauge(
+            "nsqlookup_nsqd_undecided_bytes",
+            "Memory used by registrations waiting to be committed, in bytes",
+            counts.undecided_bytes,
+        );
         encoder.gauge(
             "nsqlookup_pending_registrations",
             "nsqds, topics and channels that this member serves although it could not commit them",
-        )
-        .write_value(counts.pending);
-        encoder
-            .gauge(
-                "nsqlookup_pending_cache_entries",
-                "Kinds of responses for which the search for pending registrations is cached",
-            )
-            .write_value(counts.cached_scans);
-        encoder
-            .gauge(
-                "nsqlookup_inherited_attachments",
-                "nsqds registered before this member's restart that have not reconnected",
-            )
-            .write_value(counts.inherited);
-        encoder
-            .counter(
-                "nsqlookup_reconciler_repairs_total",
-                "Differences between sessions and registry that a periodic check repaired",
-            )
-            .write_value(counts.repairs);
+            counts.pending,
+        );
+        encoder.gauge(
+            "nsqlookup_pending_cache_entries",
+            "Kinds of responses for which the search for pending registrations is cached",
+            counts.cached_scans,
+        );
+        encoder.gauge(
+            "nsqlookup_inherited_attachments",
+            "nsqds registered before this member's restart that have not reconnected",
+            counts.inherited,
+        );
+        encoder.counter(
+            "nsqlookup_reconciler_repairs_total",
+            "Differences between sessions and registry that a periodic check repaired",
+            counts.repairs,
+        );
     }
 }
 
@@ -185,7 +176,7 @@ impl CommandMetrics {
 
     pub(super) fn encode(&self, encoder: &mut Encoder) {
         let commands = || COMMAND_LABELS.into_iter().zip(&self.0);
-        let mut counts = encoder.counter(
+        let mut counts = encoder.counter_family(
             "nsqlookup_nsqd_commands_total",
             "nsqd commands by result: ok, unavailable (recorded later), deferred (by --fast-nsqd-start)",
         );
@@ -195,7 +186,7 @@ impl CommandMetrics {
                 counts.sample(&labels, count.load(Ordering::Relaxed));
             }
         }
-        let mut durations = encoder.histogram(
+        let mut durations = encoder.histogram_family(
             "nsqlookup_nsqd_command_duration_seconds",
             "Time from an nsqd command to its response; nsqd times out after one second",
         );
