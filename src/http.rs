@@ -139,7 +139,7 @@ struct HttpInterface {
 impl HttpInterface {
     fn new(state: Arc<AppState>) -> HttpInterface {
         let (router, paths) = router::router(state.clone());
-        state.metrics.register_paths(paths.paths());
+        state.metrics.http.register_paths(paths.paths());
         HttpInterface { state, router }
     }
 
@@ -177,9 +177,8 @@ impl HttpInterface {
         let processing_time = waited.map_or(elapsed, |LongPollWait(waited)| {
             elapsed.saturating_sub(*waited)
         });
-        self.state
-            .metrics
-            .record_request(path, status, processing_time);
+        let metrics = &self.state.metrics.http;
+        metrics.record_request(path, status, processing_time);
         let is_debug = is_rate_limited || POLLED_PATHS.contains(&path);
         upstream::http_request(is_debug, &method, &uri, status, remote, elapsed);
         response

@@ -14,17 +14,18 @@ mod sessions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use crate::net::accept::ConnectionLimiter;
+use parking_lot::Mutex;
 use raftlookupd_raft::storage::error::IoErrorCounts;
 use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
 use raftlookupd_raft::{NodeHandle, NodeMetrics};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::net::accept::ConnectionLimiter;
 use encode::Encoder;
 use http::HttpMetrics;
-use process::{BackupMetrics, CertificateMetrics, ProcessMetrics};
+use process::BackupMetrics;
 use sessions::{CommandMetrics, SessionMetrics};
 
 pub(crate) use encode::MetricsFormat;
@@ -37,12 +38,13 @@ const SCRAPE_QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The counters of one member.
 #[derive(Debug)]
 pub(crate) struct Metrics {
-    http: HttpMetrics,
+    pub(crate) http: HttpMetrics,
+    pub(crate) backups: BackupMetrics,
     sessions: SessionMetrics,
     commands: CommandMetrics,
-    process: ProcessMetrics,
-    backups: BackupMetrics,
-    certificates: CertificateMetrics,
+    started_at: SystemTime,
+    /// By the flag that names the file, in seconds.
+    certificate_expiries: Mutex<BTreeMap<&'static str, u64>>,
     /// Held by the scrape in progress.
     scrape_permit: Arc<Semaphore>,
 }
@@ -74,29 +76,11 @@ impl Metrics {
             http: HttpMetrics::default(),
             sessions: SessionMetrics::default(),
             commands: CommandMetrics::default(),
-            process: ProcessMetrics::new(),
+            started_at: SystemTime::now(),
             backups: BackupMetrics::default(),
-            certificates: CertificateMetrics::default(),
+            certificate_expiries: Mutex::default(),
             scrape_permit: Arc::new(Semaphore::new(1)),
         }
-    }
-
-    /// Sets the paths whose requests are counted separately.
-    pub(crate) fn register_paths(&self, paths: impl Iterator<Item = &'static str>) {
-        self.http.register_paths(paths);
-    }
-
-    pub(crate) fn record_request(&self, path: &str, code: u16, elapsed: Duration) {
-        self.http.record_request(path, code, elapsed);
-    }
-
-    /// Counts a client that was disconnected because it did not read.
-    pub(crate) fn record_stalled_client(&self) {
-        self.http.record_stalled_client();
-    }
-
-    pub(crate) fn record_read(&self, read: ReadKind) {
-        self.http.record_read(read);
     }
 
     pub(crate) fn record_session_event(&self, event: SessionEvent) {
@@ -113,24 +97,14 @@ impl Metrics {
         self.commands.record(command, result, elapsed);
     }
 
-    /// Records the time of the newest scheduled backup, in seconds.
-    pub(crate) fn record_backup(&self, seconds: u64) {
-        self.backups.record_success(seconds);
-    }
-
-    /// Counts a failed scheduled backup.
-    pub(crate) fn record_backup_failure(&self) {
-        self.backups.record_failure();
-    }
-
     /// Records when the certificate in a file expires, in seconds. The flag names the file.
     pub(crate) fn set_certificate_expiry(&self, flag: &'static str, seconds: u64) {
-        self.certificates.set_expiry(flag, seconds);
+        self.certificate_expiries.lock().insert(flag, seconds);
     }
 
     /// The recorded expiries of certificates, by flag.
     pub(crate) fn certificate_expiries(&self) -> BTreeMap<&'static str, u64> {
-        self.certificates.expiries()
+        self.certificate_expiries.lock().clone()
     }
 
     /// Waits until no other scrape is in progress. Returns `None` if that takes too long.
@@ -145,7 +119,7 @@ impl Metrics {
     /// Returns all metrics. Those of the registry are missing until it has loaded.
     pub(crate) fn encode(&self, format: MetricsFormat, input: &ScrapeInput<'_>) -> String {
         let mut encoder = Encoder::new(format);
-        self.process.encode(&mut encoder);
+        process::encode_process(&mut encoder, self.started_at);
         let node_metrics = input.node.map(|(node, _)| node.metrics());
         encode_connections(&mut encoder, input, node_metrics.as_ref());
         let status = input.node.map(|(node, _)| node.status());
@@ -164,11 +138,9 @@ impl Metrics {
         process::encode_io_errors(&mut encoder, IoErrorCounts::current());
         self.sessions.encode(&mut encoder, input.sessions);
         self.commands.encode(&mut encoder);
-        let (building, bytes) = (input.responses_in_progress, input.response_bytes);
-        self.http
-            .encode(&mut encoder, building, bytes, input.cache_bytes);
+        self.http.encode(&mut encoder, input);
         self.backups.encode(&mut encoder);
-        self.certificates.encode(&mut encoder);
+        process::encode_certificates(&mut encoder, self.certificate_expiries());
         encoder.finish()
     }
 }

@@ -113,7 +113,7 @@ pub(super) async fn serve(
 
 fn log_connection_error(remote: SocketAddr, error: &hyper::Error, metrics: &Metrics) {
     if is_write_timeout(error) {
-        metrics.record_stalled_client();
+        metrics.http.record_stalled_client();
         tracing::info!(%remote, "disconnected an HTTP client that does not read its response");
     } else {
         tracing::debug!(%remote, %error, "HTTP connection");

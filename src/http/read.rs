@@ -53,13 +53,14 @@ impl Consistency {
         }
     }
 
-    /// How the metrics count a read with this consistency.
-    fn read_kind(self, is_stale: bool) -> ReadKind {
-        match (is_stale, self) {
+    /// Counts a read with this consistency in the metrics.
+    fn record_read(self, state: &AppState, is_stale: bool) {
+        let kind = match (is_stale, self) {
             (false, _) => ReadKind::Linearizable,
             (true, Consistency::Stale) => ReadKind::Stale,
             (true, _) => ReadKind::Degraded,
-        }
+        };
+        state.metrics.http.record_read(kind);
     }
 }
 
@@ -108,7 +109,7 @@ pub(super) async fn begin_read(
             false
         }
     };
-    state.metrics.record_read(consistency.read_kind(is_stale));
+    consistency.record_read(state, is_stale);
     Ok(RegistryRead::new(state, node, consistency, is_stale))
 }
 
@@ -132,7 +133,7 @@ pub(super) fn begin_read_without_registry(
     }
     let waited = state.startup.elapsed();
     (waited >= NO_REGISTRY_DELAY).then(|| {
-        state.metrics.record_read(consistency.read_kind(true));
+        consistency.record_read(state, true);
         RegistryRead {
             source: NoRegistry,
             registry_state: RegistryState::Missing,

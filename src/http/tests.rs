@@ -429,18 +429,20 @@ async fn web_ui_serves_every_file_that_it_references() {
 #[tokio::test]
 async fn requests_are_counted_by_endpoint() {
     let member = TestMember::new().await;
-    for target in ["/ping", "/ping", "/lookup", "/ping/", "/secret"] {
+    for target in ["/ping", "/ping", "/lookup", "/ping/", "/secret", "/b"] {
         member.request("GET", target, Body::empty()).await;
     }
     let text = member.request("GET", "/metrics", Body::empty()).await.body;
-    for line in [
-        r#"nsqlookup_http_requests_total{path="/ping",code="200"} 2"#,
-        r#"nsqlookup_http_requests_total{path="/lookup",code="400"} 1"#,
-        r#"nsqlookup_http_requests_total{path="other",code="301"} 1"#,
-        r#"nsqlookup_http_requests_total{path="other",code="404"} 1"#,
-    ] {
-        assert!(text.lines().any(|shown| shown == line), "{line} in\n{text}");
-    }
+    let prefix = "nsqlookup_http_requests_total";
+    let counts = text.lines().filter_map(|line| line.strip_prefix(prefix));
+    let expected = [
+        r#"{path="/lookup",code="400"} 1"#,
+        r#"{path="/ping",code="200"} 2"#,
+        r#"{path="other",code="301"} 1"#,
+        r#"{path="other",code="404"} 2"#,
+    ];
+    assert_eq!(counts.collect::<Vec<_>>(), expected);
+    assert!(!text.contains(r#"{path="/topics""#), "{text}");
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 
+use super::ScrapeInput;
 use super::encode::Encoder;
 
 /// The label of unknown paths. Clients must not be able to create labels.
@@ -23,7 +24,7 @@ pub(crate) enum ReadKind {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct HttpMetrics {
+pub(crate) struct HttpMetrics {
     /// By path. Set when the router is built.
     endpoints: OnceLock<BTreeMap<&'static str, EndpointMetrics>>,
     linearizable: AtomicU64,
@@ -60,7 +61,7 @@ impl StatusCounts {
 
 impl HttpMetrics {
     /// Sets the paths whose requests are counted separately.
-    pub(super) fn register_paths(&self, paths: impl Iterator<Item = &'static str>) {
+    pub(crate) fn register_paths(&self, paths: impl Iterator<Item = &'static str>) {
         let endpoint = || EndpointMetrics {
             status_counts: StatusCounts::default(),
             durations: Histogram::new(LATENCY_BUCKETS_MICROS),
@@ -72,7 +73,7 @@ impl HttpMetrics {
         let _ = self.endpoints.set(endpoints.collect());
     }
 
-    pub(super) fn record_request(&self, path: &str, code: u16, elapsed: Duration) {
+    pub(crate) fn record_request(&self, path: &str, code: u16, elapsed: Duration) {
         let Some(endpoints) = self.endpoints.get() else {
             return;
         };
@@ -85,7 +86,7 @@ impl HttpMetrics {
         }
     }
 
-    pub(super) fn record_read(&self, kind: ReadKind) {
+    pub(crate) fn record_read(&self, kind: ReadKind) {
         let count = match kind {
             ReadKind::Linearizable => &self.linearizable,
             ReadKind::Stale => &self.stale,
@@ -94,18 +95,11 @@ impl HttpMetrics {
         count.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn record_stalled_client(&self) {
+    pub(crate) fn record_stalled_client(&self) {
         self.stalled_clients.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Encodes the metrics. `builds_in_progress` and `pool_bytes` are the number and the memory of large responses.
-    pub(super) fn encode(
-        &self,
-        encoder: &mut Encoder,
-        builds_in_progress: usize,
-        pool_bytes: usize,
-        cache_bytes: usize,
-    ) {
+    pub(super) fn encode(&self, encoder: &mut Encoder, input: &ScrapeInput<'_>) {
         self.encode_requests(encoder);
         encoder.counter_by_label(
             "nsqlookup_reads_total",
@@ -125,17 +119,17 @@ impl HttpMetrics {
         encoder.gauge(
             "nsqlookup_http_long_answers_building",
             "Large HTTP responses being built",
-            builds_in_progress,
+            input.responses_in_progress,
         );
         encoder.gauge(
             "nsqlookup_http_long_answer_bytes",
             "Memory used by large HTTP responses being built, sent or cached, in bytes",
-            pool_bytes,
+            input.response_bytes,
         );
         encoder.gauge(
             "nsqlookup_http_cache_bytes",
             "Memory used by cached HTTP responses, small and large, in bytes",
-            cache_bytes,
+            input.cache_bytes,
         );
     }
 
@@ -163,37 +157,5 @@ impl HttpMetrics {
                 durations.duration_histogram(&[("path", path)], &counts);
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::metrics::encode::MetricsFormat;
-
-    #[test]
-    fn unknown_paths_are_counted_under_one_label() {
-        let metrics = HttpMetrics::default();
-        metrics.register_paths(["/lookup", "/topics"].into_iter());
-        for (path, code) in [("/lookup", 200), ("/lookup", 404), ("/lookup", 200)] {
-            metrics.record_request(path, code, Duration::from_millis(1));
-        }
-        for path in ["/a", "/b"] {
-            metrics.record_request(path, 404, Duration::from_millis(1));
-        }
-        let mut encoder = Encoder::new(MetricsFormat::Text);
-        metrics.encode(&mut encoder, 0, 0, 0);
-        let encoder = encoder.finish();
-        let is_count = |line: &&str| line.starts_with("nsqlookup_http_requests_total{");
-        let counts: Vec<&str> = encoder.lines().filter(is_count).collect();
-        assert_eq!(
-            counts,
-            [
-                r#"nsqlookup_http_requests_total{path="/lookup",code="200"} 2"#,
-                r#"nsqlookup_http_requests_total{path="/lookup",code="404"} 1"#,
-                r#"nsqlookup_http_requests_total{path="other",code="404"} 2"#,
-            ]
-        );
-        assert!(!encoder.contains(r#"{path="/topics""#), "{encoder}");
     }
 }

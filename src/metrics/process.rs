@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use parking_lot::Mutex;
 use raftlookupd_raft::storage::error::IoErrorCounts;
 use raftlookupd_raft::storage::memory::parse_proc_size;
 use raftlookupd_raft::storage::snapshot::SnapshotCounts;
@@ -16,46 +15,30 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::metrics::encode::Encoder;
 use crate::version;
 
-#[derive(Debug)]
-pub(super) struct ProcessMetrics {
-    started: SystemTime,
-}
-
-impl ProcessMetrics {
-    /// Records the current time as the start of the process.
-    pub(super) fn new() -> Self {
-        ProcessMetrics {
-            started: SystemTime::now(),
-        }
-    }
-
-    pub(super) fn encode(&self, encoder: &mut Encoder) {
-        encoder.gauge_family(
-            "nsqlookup_build_info",
-            "Always 1; labels are raftlookupd's version and commit, and the nsqlookupd version spoken",
-        )
-        .sample(
-            &[
-                ("version", version::RAFTLOOKUPD_VERSION),
-                ("commit", version::COMMIT),
-                ("nsqlookupd", version::NSQLOOKUPD_VERSION),
-            ],
-            1,
-        );
-        let started = self.started.duration_since(UNIX_EPOCH);
-        encoder.gauge(
-            "process_start_time_seconds",
-            "Start time of the process since the Unix epoch, in seconds",
-            started.unwrap_or_default().as_secs_f64(),
-        );
-        encoder.counter(
-            "process_cpu_seconds_total",
-            "User and system processor time spent, in seconds",
-            cpu_time().as_secs_f64(),
-        );
-        encode_open_files(encoder);
-        encode_memory(encoder);
-    }
+pub(super) fn encode_process(encoder: &mut Encoder, started_at: SystemTime) {
+    let mut build_info = encoder.gauge_family(
+        "nsqlookup_build_info",
+        "Always 1; labels are raftlookupd's version and commit, and the nsqlookupd version spoken",
+    );
+    let versions = [
+        ("version", version::RAFTLOOKUPD_VERSION),
+        ("commit", version::COMMIT),
+        ("nsqlookupd", version::NSQLOOKUPD_VERSION),
+    ];
+    build_info.sample(&versions, 1);
+    let started = started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    encoder.gauge(
+        "process_start_time_seconds",
+        "Start time of the process since the Unix epoch, in seconds",
+        started.as_secs_f64(),
+    );
+    encoder.counter(
+        "process_cpu_seconds_total",
+        "User and system processor time spent, in seconds",
+        cpu_time().as_secs_f64(),
+    );
+    encode_open_files(encoder);
+    encode_memory(encoder);
 }
 
 fn cpu_time() -> Duration {
@@ -200,45 +183,28 @@ fn encode_scrub(encoder: &mut Encoder, status: &Status) {
     );
 }
 
-#[derive(Debug, Default)]
-pub(super) struct CertificateMetrics {
-    /// By the flag that names the file, in seconds.
-    expiries: Mutex<BTreeMap<&'static str, u64>>,
-}
-
-impl CertificateMetrics {
-    pub(super) fn set_expiry(&self, flag: &'static str, seconds: u64) {
-        self.expiries.lock().insert(flag, seconds);
-    }
-
-    pub(super) fn expiries(&self) -> BTreeMap<&'static str, u64> {
-        self.expiries.lock().clone()
-    }
-
-    pub(super) fn encode(&self, encoder: &mut Encoder) {
-        let expiries = self.expiries.lock();
-        encoder.gauge_by_label(
-            "nsqlookup_certificate_expiry_timestamp_seconds",
-            "Unix time at which a certificate expires, in seconds, by the flag that names its file",
-            "file",
-            expiries.iter(),
-        );
-    }
+pub(super) fn encode_certificates(encoder: &mut Encoder, expiries: BTreeMap<&str, u64>) {
+    encoder.gauge_by_label(
+        "nsqlookup_certificate_expiry_timestamp_seconds",
+        "Unix time at which a certificate expires, in seconds, by the flag that names its file",
+        "file",
+        expiries,
+    );
 }
 
 #[derive(Debug, Default)]
-pub(super) struct BackupMetrics {
+pub(crate) struct BackupMetrics {
     /// In seconds.
     last_success: AtomicU64,
     failures: AtomicU64,
 }
 
 impl BackupMetrics {
-    pub(super) fn record_success(&self, seconds: u64) {
+    pub(crate) fn record_success(&self, seconds: u64) {
         self.last_success.store(seconds, Ordering::Relaxed);
     }
 
-    pub(super) fn record_failure(&self) {
+    pub(crate) fn record_failure(&self) {
         self.failures.fetch_add(1, Ordering::Relaxed);
     }
 

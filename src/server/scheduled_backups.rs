@@ -65,7 +65,7 @@ impl ScheduledBackups {
             if let Err(reason) = &done {
                 let dir = self.schedule.dir.display().to_string();
                 if is_leader {
-                    self.metrics.record_backup_failure();
+                    self.metrics.backups.record_failure();
                     tracing::warn!(folder = dir, reason, "a scheduled backup failed; retrying");
                 } else {
                     tracing::warn!(
@@ -113,7 +113,7 @@ impl ScheduledBackups {
         let wall_time = cluster_time
             .saturating_add(unix_millis())
             .saturating_sub(self.node.now());
-        self.metrics.record_backup(wall_time / 1000);
+        self.metrics.backups.record_success(wall_time / 1000);
     }
 
     async fn take_if_due(&self, prefix: &str, newest: Option<u64>) -> Result<(), String> {

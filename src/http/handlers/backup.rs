@@ -44,14 +44,13 @@ async fn take_backup(
         .map_err(|_| HttpError::Busy)?;
     let node = state.node().await?;
     let stale = consistency == Consistency::Stale;
-    if !stale {
-        node.barrier(BARRIER_TIMEOUT).await?;
-    }
-    state.metrics.record_read(if stale {
+    let kind = if stale {
         ReadKind::Stale
     } else {
+        node.barrier(BARRIER_TIMEOUT).await?;
         ReadKind::Linearizable
-    });
+    };
+    state.metrics.http.record_read(kind);
     let staleness = stale.then(|| node.staleness());
     let backup = node
         .backup(version::RAFTLOOKUPD_VERSION, stale)
