@@ -12,9 +12,9 @@ use crate::auth::AuthError;
 pub(crate) enum HttpError {
     /// A malformed request: a bad percent escape, a `;` or bytes that are not UTF-8 in the query, or a truncated body.
     InvalidRequest,
-    /// A required argument is absent; its name in upper case.
+    /// The required argument with this name is absent.
     MissingArg(&'static str),
-    /// The value of an argument is not valid; its name in upper case.
+    /// The value of the argument with this name is not valid.
     InvalidArg(&'static str),
     /// The topic is not listed.
     TopicNotFound,
@@ -107,8 +107,8 @@ impl HttpError {
     pub(crate) fn status_and_message(&self) -> (u16, String) {
         match self {
             HttpError::InvalidRequest => (400, "INVALID_REQUEST".into()),
-            HttpError::MissingArg(name) => (400, format!("MISSING_ARG_{name}")),
-            HttpError::InvalidArg(name) => (400, format!("INVALID_ARG_{name}")),
+            HttpError::MissingArg(name) => (400, format!("MISSING_ARG_{}", name.to_uppercase())),
+            HttpError::InvalidArg(name) => (400, format!("INVALID_ARG_{}", name.to_uppercase())),
             HttpError::TopicNotFound | HttpError::TopicDeleted(_) => {
                 (404, "TOPIC_NOT_FOUND".into())
             }

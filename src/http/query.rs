@@ -50,47 +50,39 @@ impl QueryParams {
         })
     }
 
-    pub(super) fn require(
+    /// Parses a parameter with `parse`, which returns `None` for an invalid value.
+    pub(super) fn optional<T>(
         &self,
-        name: &str,
-        error_name: &'static str,
-    ) -> Result<String, HttpError> {
-        Ok(self
-            .get(name)
-            .ok_or(HttpError::MissingArg(error_name))?
-            .into_owned())
+        name: &'static str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>, HttpError> {
+        self.get(name)
+            .map(|text| parse(&text).ok_or(HttpError::InvalidArg(name)))
+            .transpose()
     }
 
-    pub(super) fn require_name(
-        &self,
-        name: &str,
-        error_name: &'static str,
-    ) -> Result<String, HttpError> {
-        let value = self.require(name, error_name)?;
-        if !is_valid_name(value.as_bytes()) {
-            return Err(HttpError::InvalidArg(error_name));
-        }
-        Ok(value)
+    pub(super) fn require(&self, name: &'static str) -> Result<String, HttpError> {
+        let value = self.get(name).map(Cow::into_owned);
+        value.ok_or(HttpError::MissingArg(name))
     }
 
     /// Returns a valid topic, channel or set name; `None` if the parameter is absent.
-    pub(super) fn optional_name(
-        &self,
-        name: &str,
-        error_name: &'static str,
-    ) -> Result<Option<String>, HttpError> {
-        match self.find(name) {
-            None => Ok(None),
-            Some(_) => self.require_name(name, error_name).map(Some),
-        }
+    pub(super) fn optional_name(&self, name: &'static str) -> Result<Option<String>, HttpError> {
+        self.optional(name, |text| {
+            is_valid_name(text.as_bytes()).then(|| text.into())
+        })
+    }
+
+    pub(super) fn require_name(&self, name: &'static str) -> Result<String, HttpError> {
+        self.optional_name(name)?.ok_or(HttpError::MissingArg(name))
     }
 
     /// Returns whether a parameter is `true`, or has no value.
-    pub(super) fn switch(&self, name: &str, error_name: &'static str) -> Result<bool, HttpError> {
+    pub(super) fn switch(&self, name: &'static str) -> Result<bool, HttpError> {
         match self.get(name).as_deref() {
             None | Some("false") => Ok(false),
             Some("true" | "") => Ok(true),
-            Some(_) => Err(HttpError::InvalidArg(error_name)),
+            Some(_) => Err(HttpError::InvalidArg(name)),
         }
     }
 
@@ -177,16 +169,13 @@ mod tests {
         ] {
             assert_eq!(params.get(name).as_deref(), value, "{name}");
         }
+        assert_eq!(params.require("none"), Err(HttpError::MissingArg("none")));
+        assert_eq!(params.require("bad"), Ok("\u{fffd}".into()));
         assert_eq!(
-            params.require("none", "NONE"),
-            Err(HttpError::MissingArg("NONE"))
+            params.require_name("empty"),
+            Err(HttpError::InvalidArg("empty"))
         );
-        assert_eq!(params.require("bad", "BAD"), Ok("\u{fffd}".into()));
-        assert_eq!(
-            params.require_name("empty", "E"),
-            Err(HttpError::InvalidArg("E"))
-        );
-        assert_eq!(params.require_name("topic", "T"), Ok("orders".into()));
+        assert_eq!(params.require_name("topic"), Ok("orders".into()));
     }
 
     #[test]
@@ -202,11 +191,8 @@ mod tests {
             "topic=a&x=%4",
             "topic=%é",
         ] {
-            assert_eq!(
-                QueryParams::parse(query),
-                Err(HttpError::InvalidRequest),
-                "{query}"
-            );
+            let parsed = QueryParams::parse(query);
+            assert_eq!(parsed, Err(HttpError::InvalidRequest), "{query}");
         }
     }
 

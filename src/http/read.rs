@@ -49,7 +49,7 @@ impl Consistency {
             None => Ok(Consistency::Default),
             Some("linearizable") => Ok(Consistency::Linearizable),
             Some("stale") => Ok(Consistency::Stale),
-            Some(_) => Err(HttpError::InvalidArg("CONSISTENCY")),
+            Some(_) => Err(HttpError::InvalidArg("consistency")),
         }
     }
 

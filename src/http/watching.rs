@@ -60,11 +60,7 @@ impl<S: Sync> FromRequestParts<S> for LongPoll {
 
 impl LongPoll {
     fn from_params(params: &QueryParams) -> Result<LongPoll, HttpError> {
-        let wait = params
-            .get("wait")
-            .map(|wait| parse_duration(&wait))
-            .transpose()
-            .map_err(|_| HttpError::InvalidArg("WAIT"))?;
+        let wait = params.optional("wait", |text| parse_duration(text).ok())?;
         Ok(LongPoll {
             wait: wait.map(|wait| wait.min(MAX_WAIT_TIMEOUT)),
             client_hash: params.get("index").and_then(|text| BodyHash::parse(&text)),

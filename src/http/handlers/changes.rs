@@ -26,13 +26,13 @@ pub(in crate::http) type RequestedEvent = Result<Option<Event>, HttpError>;
 
 /// POST /topic/create.
 pub(in crate::http) fn create_topic(query: &QueryParams) -> RequestedEvent {
-    let topic = query.require_name("topic", "TOPIC")?;
+    let topic = query.require_name("topic")?;
     Ok(Some(Event::CreateTopic { topic }))
 }
 
 /// POST /topic/delete. As in nsqlookupd, it succeeds for any name, even unknown ones.
 pub(in crate::http) fn delete_topic(query: &QueryParams) -> RequestedEvent {
-    let topic = query.require("topic", "TOPIC")?;
+    let topic = query.require("topic")?;
     // No topic can have an invalid name, and one of arbitrary length must not enter the log.
     Ok(is_valid_name(topic.as_bytes()).then_some(Event::DeleteTopic { topic }))
 }
@@ -51,8 +51,8 @@ pub(in crate::http) fn delete_channel(query: &QueryParams) -> RequestedEvent {
 
 /// POST /topic/tombstone. Succeeds even if nothing matches.
 pub(in crate::http) fn tombstone(query: &QueryParams) -> RequestedEvent {
-    let topic = query.require("topic", "TOPIC")?;
-    let node = query.require("node", "NODE")?;
+    let topic = query.require("topic")?;
+    let node = query.require("node")?;
     // As in `delete_topic`.
     let can_match = is_valid_name(topic.as_bytes()) && node.len() <= MAX_NODE_LEN;
     Ok(can_match.then_some(Event::Tombstone { topic, node, at: 0 }))
@@ -60,7 +60,7 @@ pub(in crate::http) fn tombstone(query: &QueryParams) -> RequestedEvent {
 
 /// POST /topic/pin, and /topic/unpin.
 pub(in crate::http) fn set_topic_pinned<const PINNED: bool>(query: &QueryParams) -> RequestedEvent {
-    pin(query.require_name("topic", "TOPIC")?, None, PINNED)
+    pin(query.require_name("topic")?, None, PINNED)
 }
 
 /// POST /channel/pin, and /channel/unpin.
@@ -84,9 +84,9 @@ fn pin(topic: String, channel: Option<String>, pinned: bool) -> RequestedEvent {
 
 /// POST /declare, and /withdraw.
 pub(in crate::http) fn set_declared<const DECLARED: bool>(query: &QueryParams) -> RequestedEvent {
-    let set = query.require_name("set", "SET")?;
-    let topic = query.require_name("topic", "TOPIC")?;
-    let channel = query.optional_name("channel", "CHANNEL")?;
+    let set = query.require_name("set")?;
+    let topic = query.require_name("topic")?;
+    let channel = query.optional_name("channel")?;
     if DECLARED {
         reject_ephemeral(&topic, channel.as_deref())?;
     }
@@ -101,17 +101,17 @@ pub(in crate::http) fn set_declared<const DECLARED: bool>(query: &QueryParams) -
 /// An ephemeral name disappears with its last nsqd, so neither a pin nor a declaration could keep it.
 fn reject_ephemeral(topic: &str, channel: Option<&str>) -> Result<(), HttpError> {
     if is_ephemeral(topic) {
-        Err(HttpError::InvalidArg("TOPIC"))
+        Err(HttpError::InvalidArg("topic"))
     } else if channel.is_some_and(is_ephemeral) {
-        Err(HttpError::InvalidArg("CHANNEL"))
+        Err(HttpError::InvalidArg("channel"))
     } else {
         Ok(())
     }
 }
 
 fn topic_and_channel(query: &QueryParams) -> Result<(String, String), HttpError> {
-    let topic = query.require_name("topic", "TOPIC")?;
-    let channel = query.require_name("channel", "CHANNEL")?;
+    let topic = query.require_name("topic")?;
+    let channel = query.require_name("channel")?;
     Ok((topic, channel))
 }
 

@@ -74,24 +74,24 @@ pub(in crate::http) type RequestedChange = Result<MembershipChange, HttpError>;
 
 /// POST /cluster/add?name=NAME&address=HOST:PORT.
 pub(in crate::http) fn add(query: &QueryParams) -> RequestedChange {
-    let name = query.require("name", "NAME")?;
+    let name = query.require("name")?;
     let address = require_address(query)?;
     if parse_member_name(&name).is_err() || name.len() > MAX_MEMBER_NAME_LEN {
-        return Err(HttpError::InvalidArg("NAME"));
+        return Err(HttpError::InvalidArg("name"));
     }
     Ok(MembershipChange::Add { name, address })
 }
 
 /// POST /cluster/remove?name=NAME_OR_ID[&force=true].
 pub(in crate::http) fn remove(query: &QueryParams) -> RequestedChange {
-    let member = query.require("name", "NAME")?;
-    let force = query.switch("force", "FORCE")?;
+    let member = query.require("name")?;
+    let force = query.switch("force")?;
     Ok(MembershipChange::Remove { member, force })
 }
 
 /// POST /cluster/move?name=NAME_OR_ID&address=HOST:PORT.
 pub(in crate::http) fn move_member(query: &QueryParams) -> RequestedChange {
-    let member = query.require("name", "NAME")?;
+    let member = query.require("name")?;
     let address = require_address(query)?;
     Ok(MembershipChange::Move { member, address })
 }
@@ -103,9 +103,9 @@ pub(in crate::http) fn transfer_leader(query: &QueryParams) -> RequestedChange {
 }
 
 fn require_address(query: &QueryParams) -> Result<String, HttpError> {
-    let address = query.require("address", "ADDRESS")?;
+    let address = query.require("address")?;
     if check_host_port(&address).is_err() || address.len() > MAX_ADDRESS_LEN {
-        return Err(HttpError::InvalidArg("ADDRESS"));
+        return Err(HttpError::InvalidArg("address"));
     }
     Ok(address)
 }

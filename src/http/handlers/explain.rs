@@ -34,11 +34,8 @@ pub(in crate::http) async fn explain(
     client: ClientSocket,
     query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
-    let topic = query.require("topic", "TOPIC")?;
-    let producer = query
-        .get("producer")
-        .map(|text| parse_producer(&text))
-        .transpose()?;
+    let topic = query.require("topic")?;
+    let producer = query.optional("producer", parse_producer)?;
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
     let owner = state.owner.clone();
     let long = read.respond_large_with_pending(
@@ -167,17 +164,14 @@ pub(super) fn explain_context(node: &NodeHandle, query_context: QueryContext) ->
     }
 }
 
-pub(super) fn parse_producer(text: &str) -> Result<ProducerId, HttpError> {
-    let parts = text.rsplit_once(':').and_then(|(address, port)| {
-        let tcp_port = port.parse().ok()?;
-        let unbracketed = address
-            .strip_prefix('[')
-            .and_then(|rest| rest.strip_suffix(']'));
-        let address = unbracketed.unwrap_or(address);
-        (!address.is_empty()).then_some((address, tcp_port))
-    });
-    let (address, tcp_port) = parts.ok_or(HttpError::InvalidArg("PRODUCER"))?;
-    Ok(ProducerId {
+pub(super) fn parse_producer(text: &str) -> Option<ProducerId> {
+    let (address, port) = text.rsplit_once(':')?;
+    let tcp_port = port.parse().ok()?;
+    let unbracketed = address
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    let address = unbracketed.unwrap_or(address);
+    (!address.is_empty()).then(|| ProducerId {
         broadcast_address: address.into(),
         tcp_port,
     })
@@ -193,18 +187,9 @@ pub(in crate::http) async fn events(
     State(state): State<SharedState>,
     query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
-    let producer = query
-        .get("producer")
-        .map(|text| parse_producer(&text))
-        .transpose()?;
-    let since = query
-        .get("since")
-        .map(|text| parse_since(&text))
-        .transpose()?;
-    let limit = query
-        .get("limit")
-        .map(|text| parse_limit(&text))
-        .transpose()?;
+    let producer = query.optional("producer", parse_producer)?;
+    let since = query.optional("since", parse_since)?;
+    let limit = query.optional("limit", parse_limit)?;
     let topic = query.get("topic").map(Into::into);
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
     let is_stale = read.is_stale();
@@ -253,19 +238,20 @@ enum Since {
     Ago(UnixMillis),
 }
 
-fn parse_since(text: &str) -> Result<Since, HttpError> {
-    if let Ok(id) = text.parse() {
-        return Ok(Since::Entry(id));
+fn parse_since(text: &str) -> Option<Since> {
+    match text.parse() {
+        Ok(id) => Some(Since::Entry(id)),
+        Err(_) => parse_millis(text).map(Since::Ago),
     }
-    let ago = parse_duration_with_days(text).map_err(|_| HttpError::InvalidArg("SINCE"))?;
-    Ok(Since::Ago(to_millis(ago)))
 }
 
-fn parse_limit(text: &str) -> Result<usize, HttpError> {
-    text.parse()
-        .ok()
-        .filter(|limit| (1..=MAX_EVENTS_LIMIT).contains(limit))
-        .ok_or(HttpError::InvalidArg("LIMIT"))
+fn parse_millis(text: &str) -> Option<u64> {
+    parse_duration_with_days(text).ok().map(to_millis)
+}
+
+fn parse_limit(text: &str) -> Option<usize> {
+    let limit = text.parse().ok()?;
+    (1..=MAX_EVENTS_LIMIT).contains(&limit).then_some(limit)
 }
 
 /// Limit of names in each list of the response.
@@ -277,15 +263,9 @@ pub(in crate::http) async fn idle(
     State(state): State<SharedState>,
     query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
-    let dry_run = query
-        .get("dry_run")
-        .map(|text| parse_duration_with_days(&text))
-        .transpose()
-        .map_err(|_| HttpError::InvalidArg("DRY_RUN"))?;
+    let dry_run = query.optional("dry_run", parse_millis)?;
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
-    Ok(read.respond_small(|node, _| {
-        ApiResponse::json(&node.read(|db| idle_names(db, dry_run.map(to_millis))))
-    }))
+    Ok(read.respond_small(|node, _| ApiResponse::json(&node.read(|db| idle_names(db, dry_run)))))
 }
 
 fn idle_names(db: &RegistrationDb, dry_run: Option<u64>) -> IdleNames {

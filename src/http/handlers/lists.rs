@@ -58,7 +58,7 @@ pub(in crate::http) async fn lookup(
     query: QueryParams,
     poll: LongPoll,
 ) -> Result<ApiResponse, HttpError> {
-    let topic = query.require("topic", "TOPIC")?;
+    let topic = query.require("topic")?;
     let consistency = Consistency::from_params(&query)?;
     serve(&state, &client, Listing::Lookup(topic), consistency, poll).await
 }
@@ -80,7 +80,7 @@ pub(in crate::http) async fn channels(
     query: QueryParams,
     poll: LongPoll,
 ) -> Result<ApiResponse, HttpError> {
-    let topic = query.require("topic", "TOPIC")?;
+    let topic = query.require("topic")?;
     let consistency = Consistency::from_params(&query)?;
     serve(&state, &client, Listing::Channels(topic), consistency, poll).await
 }
@@ -102,11 +102,8 @@ pub(in crate::http) async fn nsqds(
     query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
     let consistency = Consistency::from_params(&query)?;
-    let only = query
-        .get("producer")
-        .map(|text| parse_producer(&text))
-        .transpose()?;
-    let with_hidden = query.switch("hidden", "HIDDEN")?;
+    let only = query.optional("producer", parse_producer)?;
+    let with_hidden = query.switch("hidden")?;
     let is_requested = move |nsqd: &OwnedProducer, is_hidden: bool| {
         let is_match = |only: &ProducerId| {
             only.broadcast_address == nsqd.id.broadcast_address
@@ -168,13 +165,7 @@ pub(in crate::http) async fn scrape_targets(
     client: ClientSocket,
     query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
-    let port = query
-        .get("port")
-        .map(|port| match port.parse() {
-            Ok(0) | Err(_) => Err(HttpError::InvalidArg("PORT")),
-            Ok(port) => Ok(port),
-        })
-        .transpose()?;
+    let port = query.optional("port", |text| text.parse().ok().filter(|port| *port > 0))?;
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
     let future = read.respond_large(
         &state,
@@ -200,7 +191,7 @@ pub(in crate::http) async fn pinned(
     client: ClientSocket,
     query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
-    let set = query.optional_name("set", "SET")?;
+    let set = query.optional_name("set")?;
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
     let future = read.respond_large(
         &state,
@@ -235,7 +226,7 @@ pub(in crate::http) async fn watch(
     query: QueryParams,
     headers: HeaderMap,
 ) -> Result<ApiResponse, HttpError> {
-    let topic = query.require("topic", "TOPIC")?;
+    let topic = query.require("topic")?;
     let consistency = match Consistency::from_params(&query)? {
         Consistency::Default => Consistency::Linearizable,
         other => other,

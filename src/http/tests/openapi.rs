@@ -57,7 +57,7 @@ impl Operation {
     fn errors(&self) -> Vec<HttpError> {
         let mut errors = Vec::new();
         for argument in &self.arguments {
-            let name: &'static str = argument.name.to_uppercase().leak();
+            let name = argument.name;
             errors.extend(argument.is_required.then_some(HttpError::MissingArg(name)));
             let invalid = argument.invalid.iter();
             errors.extend(invalid.map(|_| HttpError::InvalidArg(name)));
