@@ -120,52 +120,36 @@ impl Listing {
         query_context: QueryContext,
     ) -> Option<(Vec<u8>, Option<Validity>)> {
         let mut body = Vec::new();
-        let validity = self
-            .write(
-                db,
-                pending,
-                None,
-                PageSizes::default(),
-                query_context,
-                &mut body,
-            )
-            .ok()?;
+        let registry = RegistryView::new(db, pending, query_context);
+        let validity = self.write(&registry, None, &mut body).ok()?;
         Some((body, validity))
     }
 
     /// Writes the body. Returns the conditions for reusing it, or `None` if it must not be cached.
     pub(super) fn write(
         &self,
-        source: &impl RegistrySource,
-        pending: &PendingRegistrations,
+        registry: &RegistryView<'_, impl RegistrySource>,
         previous: Option<&PreviousResponse>,
-        sizes: PageSizes,
-        query_context: QueryContext,
         writer: &mut impl BodyWriter,
     ) -> Result<Option<Validity>, HttpError> {
         // Determined before the first page, because later changes may appear in some pages only.
-        let validity = source.read(|db| self.validity(db, query_context));
+        let validity = registry.read(|db| self.validity(db, registry.query_context));
         match self {
             Listing::Lookup(topic) => {
-                let pages = write_lookup(
-                    source,
-                    pending,
-                    previous,
-                    sizes,
-                    topic,
-                    query_context,
-                    writer,
-                )?
-                .into();
+                let pages = registry.write_lookup(topic, previous, writer)?.into();
                 return Ok(validity.map(|validity| Validity { pages, ..validity }));
             }
-            Listing::Channels(topic) => write_channels(source, pending, sizes, topic, writer)?,
-            Listing::Topics => write_topics(source, pending, sizes, writer)?,
+            Listing::Channels(topic) => {
+                writer.write_raw(b"{");
+                registry.write_channels_field(topic, writer)?;
+                writer.write_raw(b"}");
+            }
+            Listing::Topics => registry.write_topics(writer)?,
             Listing::Nodes => {
-                let has_tombstones = write_nodes(source, pending, sizes, query_context, writer)?;
+                let has_tombstones = registry.write_nodes(writer)?;
                 return Ok(validity.filter(|_| !has_tombstones));
             }
-            Listing::Debug => write_debug(source, sizes, writer)?,
+            Listing::Debug => registry.write_debug(writer)?,
         }
         Ok(validity)
     }
@@ -215,168 +199,500 @@ impl RegistrySource for RegistrationDb {
     }
 }
 
-/// The number of items per page.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct PageSizes {
-    names: usize,
-    producers: usize,
+/// The registry as one response sees it: with some pending registrations, at one time.
+pub(super) struct RegistryView<'a, S> {
+    pub(super) source: &'a S,
+    pub(super) pending: &'a PendingRegistrations,
+    pub(super) query_context: QueryContext,
+    names_per_page: usize,
+    producers_per_page: usize,
 }
 
-impl Default for PageSizes {
-    fn default() -> Self {
-        PageSizes {
-            names: NAMES_PER_PAGE,
-            producers: PRODUCERS_PER_PAGE,
+impl<'a, S: RegistrySource> RegistryView<'a, S> {
+    pub(super) fn new(
+        source: &'a S,
+        pending: &'a PendingRegistrations,
+        query_context: QueryContext,
+    ) -> Self {
+        RegistryView {
+            source,
+            pending,
+            query_context,
+            names_per_page: NAMES_PER_PAGE,
+            producers_per_page: PRODUCERS_PER_PAGE,
         }
     }
-}
 
-/// Writes the items of all pages. `read_page` returns the page after a cursor, and the next cursor if there are more
-/// pages.
-fn write_all_pages<T, P, W: BodyWriter>(
-    source: &impl RegistrySource,
-    read_page: impl Fn(&RegistrationDb, Option<P>) -> (Vec<T>, Option<P>),
-    writer: &mut W,
-    mut write: impl FnMut(T, &mut W) -> Result<(), BuildError>,
-) -> Result<(), BuildError> {
-    let mut cursor = None;
-    loop {
-        let (items, next) = source.read(|db| read_page(db, cursor));
-        for item in items {
-            write(item, writer)?;
-        }
-        writer.end_page()?;
-        if next.is_none() {
-            return Ok(());
-        }
-        cursor = next;
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
+        self.source.read(query)
     }
-}
 
-/// Collects the items of all pages, sorted and without duplicates; `None` if the topic is not listed. `read_page` is as
-/// for [`write_all_pages`].
-fn collect_all_pages<T: Ord, P>(
-    source: &impl RegistrySource,
-    read_page: impl Fn(&RegistrationDb, Option<P>) -> Option<(Vec<T>, Option<P>)>,
-    writer: &mut impl BodyWriter,
-) -> Result<Option<Vec<T>>, BuildError> {
-    let mut items = Vec::new();
-    let mut cursor = None;
-    loop {
-        let Some((page_items, next)) = source.read(|db| read_page(db, cursor)) else {
-            return Ok(None);
-        };
-        items.extend(page_items);
-        writer.end_page()?;
-        if next.is_none() {
-            // Each page is already sorted or nearly sorted, which makes the stable sort fast.
-            items.sort();
-            items.dedup();
-            return Ok(Some(items));
-        }
-        cursor = next;
-    }
-}
-
-/// GET /topics.
-fn write_topics(
-    source: &impl RegistrySource,
-    pending: &PendingRegistrations,
-    sizes: PageSizes,
-    writer: &mut impl BodyWriter,
-) -> Result<(), BuildError> {
-    writer.write_raw(b"{\"topics\":");
-    let read_page = |last: Option<&str>| Some(source.read(|db| db.topics_after(last, sizes.names)));
-    write_names(read_page, &pending.topics, writer)?;
-    writer.write_raw(b"}");
-    Ok(())
-}
-
-/// GET /channels.
-fn write_channels(
-    source: &impl RegistrySource,
-    pending: &PendingRegistrations,
-    sizes: PageSizes,
-    topic: &str,
-    writer: &mut impl BodyWriter,
-) -> Result<(), BuildError> {
-    writer.write_raw(b"{\"channels\":");
-    write_names(
-        channel_page_reader(source, sizes, topic),
-        &pending.channels,
-        writer,
-    )?;
-    writer.write_raw(b"}");
-    Ok(())
-}
-
-/// GET /lookup. Returns the pages that a later response may copy.
-fn write_lookup(
-    source: &impl RegistrySource,
-    pending: &PendingRegistrations,
-    previous: Option<&PreviousResponse>,
-    sizes: PageSizes,
-    topic: &str,
-    query_context: QueryContext,
-    writer: &mut impl BodyWriter,
-) -> Result<Vec<WrittenPage>, HttpError> {
-    let listed = |db: &RegistrationDb, cursor| {
-        db.listed_producers_after(topic, cursor, query_context, sizes.names)
-    };
-    let listed = collect_all_pages(source, listed, writer)?;
-    if listed.is_none() && pending.additions() == 0 {
-        return Err(HttpError::TopicNotFound);
-    }
-    writer.write_raw(b"{\"channels\":");
-    write_names(
-        channel_page_reader(source, sizes, topic),
-        &pending.channels,
-        writer,
-    )?;
-    writer.write_raw(b",\"producers\":[");
-    // Pending registrations must be compared with each producer.
-    let previous = previous.filter(|_| pending.is_empty());
-    let mut merger = PendingMerger::new(pending);
-    let (mut is_first, mut pages) = (true, Vec::new());
-    // The writer may wait for memory, which it must not do while the registry is locked.
-    let mut json = Vec::new();
-    let numbers = Vec::from_iter(listed.into_iter().flatten().map(|listed| listed.number));
-    for producers in split_into_pages(&numbers, sizes.producers) {
-        json.clear();
-        let count = source.read(|db| {
-            if let Some(slices) = previous.and_then(|old| old.unchanged_page(producers, db)) {
-                slices.for_each(|slice| json.extend_from_slice(slice));
-                return producers.len();
+    /// Writes the items of all pages. `read_page` returns the page after a cursor, and the next cursor if there are
+    /// more pages.
+    fn write_all_pages<T, P, W: BodyWriter>(
+        &self,
+        read_page: impl Fn(&RegistrationDb, Option<P>) -> (Vec<T>, Option<P>),
+        writer: &mut W,
+        mut write: impl FnMut(T, &mut W) -> Result<(), BuildError>,
+    ) -> Result<(), BuildError> {
+        let mut cursor = None;
+        loop {
+            let (items, next) = self.read(|db| read_page(db, cursor));
+            for item in items {
+                write(item, writer)?;
             }
-            let views = db.listed_producers_among(topic, producers, query_context);
-            merger.write_page(views, &mut json)
-        });
-        if count > 0 {
-            write_separator(&mut is_first, writer);
+            writer.end_page()?;
+            if next.is_none() {
+                return Ok(());
+            }
+            cursor = next;
         }
-        let start = writer.position();
-        writer.write_raw(&json);
-        writer.end_page()?;
-        if count == producers.len() {
-            pages.push(WrittenPage {
-                producers: producers.into(),
-                bytes: start..writer.position(),
+    }
+
+    /// Collects the items of all pages, sorted and without duplicates; `None` if the topic is not listed. `read_page`
+    /// is as for [`Self::write_all_pages`].
+    fn collect_all_pages<T: Ord, P>(
+        &self,
+        read_page: impl Fn(&RegistrationDb, Option<P>) -> Option<(Vec<T>, Option<P>)>,
+        writer: &mut impl BodyWriter,
+    ) -> Result<Option<Vec<T>>, BuildError> {
+        let mut items = Vec::new();
+        let mut cursor = None;
+        loop {
+            let Some((page_items, next)) = self.read(|db| read_page(db, cursor)) else {
+                return Ok(None);
+            };
+            items.extend(page_items);
+            writer.end_page()?;
+            if next.is_none() {
+                // Each page is already sorted or nearly sorted, which makes the stable sort fast.
+                items.sort();
+                items.dedup();
+                return Ok(Some(items));
+            }
+            cursor = next;
+        }
+    }
+
+    /// GET /topics.
+    fn write_topics(&self, writer: &mut impl BodyWriter) -> Result<(), BuildError> {
+        writer.write_raw(b"{\"topics\":");
+        let read_page =
+            |last: Option<&str>| self.read(|db| db.topics_after(last, self.names_per_page));
+        write_names(read_page, &self.pending.topics, writer)?;
+        writer.write_raw(b"}");
+        Ok(())
+    }
+
+    /// The field `channels` of GET /channels and GET /lookup.
+    fn write_channels_field(
+        &self,
+        topic: &str,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        writer.write_raw(b"\"channels\":");
+        let read_page = |last: Option<&str>| self.channels_after(topic, last);
+        write_names(read_page, &self.pending.channels, writer)
+    }
+
+    /// The next page of a topic's channels, which is empty at the end.
+    fn channels_after(&self, topic: &str, last: Option<&str>) -> Vec<Arc<str>> {
+        let page = self.read(|db| db.channels_after(topic, last, self.names_per_page));
+        page.unwrap_or_default()
+    }
+
+    /// GET /lookup. Returns the pages that a later response may copy.
+    fn write_lookup(
+        &self,
+        topic: &str,
+        previous: Option<&PreviousResponse>,
+        writer: &mut impl BodyWriter,
+    ) -> Result<Vec<WrittenPage>, HttpError> {
+        let listed = |db: &RegistrationDb, cursor| {
+            db.listed_producers_after(topic, cursor, self.query_context, self.names_per_page)
+        };
+        let listed = self.collect_all_pages(listed, writer)?;
+        if listed.is_none() && self.pending.additions() == 0 {
+            return Err(HttpError::TopicNotFound);
+        }
+        writer.write_raw(b"{");
+        self.write_channels_field(topic, writer)?;
+        writer.write_raw(b",\"producers\":[");
+        // Pending registrations must be compared with each producer.
+        let previous = previous.filter(|_| self.pending.is_empty());
+        let mut merger = PendingMerger::new(self.pending);
+        let (mut is_first, mut pages) = (true, Vec::new());
+        // The writer may wait for memory, which it must not do while the registry is locked.
+        let mut json = Vec::new();
+        let numbers = Vec::from_iter(listed.into_iter().flatten().map(|listed| listed.number));
+        for producers in split_into_pages(&numbers, self.producers_per_page) {
+            json.clear();
+            let count = self.read(|db| {
+                if let Some(slices) = previous.and_then(|old| old.unchanged_page(producers, db)) {
+                    slices.for_each(|slice| json.extend_from_slice(slice));
+                    return producers.len();
+                }
+                let views = db.listed_producers_among(topic, producers, self.query_context);
+                merger.write_page(views, &mut json)
             });
+            if count > 0 {
+                write_separator(&mut is_first, writer);
+            }
+            let start = writer.position();
+            writer.write_raw(&json);
+            writer.end_page()?;
+            if count == producers.len() {
+                pages.push(WrittenPage {
+                    producers: producers.into(),
+                    bytes: start..writer.position(),
+                });
+            }
         }
+        for nsqd in merger.remaining() {
+            write_separator(&mut is_first, writer);
+            write_producer(nsqd.view(), writer);
+        }
+        writer.write_raw(b"]}");
+        // Absent nsqds come last in the body, whatever their numbers.
+        pages.sort_by(|one, other| one.producers.cmp(&other.producers));
+        Ok(pages)
     }
-    for nsqd in merger.remaining() {
-        write_separator(&mut is_first, writer);
-        write_producer(nsqd.view(), writer);
+
+    /// GET /nodes. Returns whether the response shows a tombstone, because tombstones expire without an event.
+    fn write_nodes(&self, writer: &mut impl BodyWriter) -> Result<bool, BuildError> {
+        writer.write_raw(b"{\"producers\":[");
+        let mut is_first = true;
+        let mut has_tombstones = false;
+        // The pending nsqds that the registry turns out not to have are appended.
+        let mut unlisted = BTreeMap::from_iter(&self.pending.nsqds);
+        let read_page = |db: &RegistrationDb, cursor| {
+            db.nodes_after(cursor, self.query_context, self.producers_per_page)
+        };
+        self.write_all_pages(read_page, writer, |mut node, writer| {
+            self.read_remaining_topics(&mut node, writer)?;
+            let mut topics = node.topics_with_tombstones;
+            has_tombstones |= topics.iter().any(|(_, tombstoned)| *tombstoned);
+            if let Some(hidden) = self.pending.hidden.get(&node.producer.id) {
+                topics.retain(|(topic, _)| !hidden.contains(topic));
+            }
+            if let Some(nsqd) = unlisted.remove(&node.producer.id) {
+                let mut merged = nsqd.topics.clone();
+                merged.extend(topics);
+                topics = merged.into_iter().collect();
+            }
+            write_separator(&mut is_first, writer);
+            write_node(&node.producer, &topics, writer);
+            writer.end_page()
+        })?;
+        for nsqd in unlisted.values() {
+            write_separator(&mut is_first, writer);
+            write_node(&nsqd.producer, &Vec::from_iter(nsqd.topics.clone()), writer);
+        }
+        writer.write_raw(b"]}");
+        Ok(has_tombstones)
     }
-    writer.write_raw(b"]}");
-    // Absent nsqds come last in the body, whatever their numbers.
-    pages.sort_by(|one, other| one.producers.cmp(&other.producers));
-    Ok(pages)
+
+    /// Adds the topics that did not fit into the node's page. All topics are needed before the node is written, because
+    /// its tombstones come before its topics.
+    fn read_remaining_topics(
+        &self,
+        node: &mut NodePage,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        while node.has_more {
+            let topics = &mut node.topics_with_tombstones;
+            let last = topics.last().map(|(name, _)| &**name);
+            let (context, limit) = (self.query_context, self.producers_per_page);
+            let next = self.read(|db| db.node_topics_after(node.number, last, context, limit));
+            // The number may have been reassigned to another producer.
+            let next = next.filter(|next| next.producer.id == node.producer.id);
+            node.has_more = next.as_ref().is_some_and(|next| next.has_more);
+            if let Some(next) = next {
+                topics.extend(next.topics_with_tombstones);
+            }
+            writer.end_page()?;
+        }
+        Ok(())
+    }
+
+    /// GET /nsqds. `connections` receives each nsqd with whether it is hidden, and returns `None` if it was not
+    /// requested.
+    pub(super) fn write_nsqds(
+        &self,
+        explain_context: &ExplainContext,
+        connections: impl Fn(&OwnedProducer, bool) -> Option<Vec<String>>,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        writer.write_raw(b"{\"nsqds\":[");
+        let mut is_first = true;
+        let mut write = |nsqd: &OwnedProducer,
+                         mut members: BTreeMap<MemberId, bool>,
+                         is_listed: bool,
+                         writer: &mut _| {
+            let pending = self.pending.nsqds.get(&nsqd.id);
+            let hidden = !is_listed && pending.is_none();
+            let Some(connections) = connections(nsqd, hidden) else {
+                return;
+            };
+            write_separator(&mut is_first, writer);
+            members.extend(pending.map(|_| (explain_context.local_member, true)));
+            let names = |is_present: bool| {
+                let ids = members.iter().filter(|(_, it)| **it == is_present);
+                let names = ids.filter_map(|(id, _)| explain_context.names.get(id));
+                names.map(String::as_str).collect()
+            };
+            let pending_topics = pending.iter().flat_map(|pending| pending.topics.keys());
+            let registered = RegisteredNsqd {
+                producer: Producer::from(nsqd.view()),
+                members: names(true),
+                absent_members: names(false),
+                hidden,
+                connections,
+                pending: pending.is_some(),
+                pending_topics: pending_topics.map(|topic| &**topic).collect(),
+            };
+            BodyWriter::write_json(writer, &registered);
+        };
+        // The pending nsqds that the registry turns out not to have are appended.
+        let mut unlisted = BTreeMap::from_iter(&self.pending.nsqds);
+        let read_page = |db: &RegistrationDb, cursor| {
+            let (nsqds, next) = db.producers_after(cursor, None, self.producers_per_page);
+            let with_state = |nsqd: OwnedProducer| {
+                let mut present = db.members_of(&nsqd.id);
+                present.retain(|id| !explain_context.unreachable.contains_key(id));
+                let ids = explain_context.names.keys().copied();
+                // Each member that has a record of the nsqd, with whether the nsqd is connected to it.
+                let members: BTreeMap<MemberId, bool> = ids
+                    .filter(|id| db.recorded_attachment(*id, &nsqd.id).is_some())
+                    .map(|id| (id, present.contains(&id)))
+                    .collect();
+                (
+                    members,
+                    db.lists_producer(&nsqd.id, self.query_context),
+                    nsqd,
+                )
+            };
+            (nsqds.into_iter().map(with_state).collect(), next)
+        };
+        self.write_all_pages(read_page, writer, |(members, is_listed, nsqd), writer| {
+            // A pending session is newer than a hidden one.
+            let newer = unlisted.remove(&nsqd.id).filter(|_| !is_listed);
+            let nsqd = newer.map_or(&nsqd, |newer| &newer.producer);
+            write(nsqd, members, is_listed, writer);
+            Ok(())
+        })?;
+        for nsqd in unlisted.values() {
+            write(&nsqd.producer, BTreeMap::new(), false, writer);
+        }
+        writer.write_raw(b"]}");
+        Ok(())
+    }
+
+    /// GET /prometheus/targets. `port` is the port of an exporter; without it, each nsqd's HTTP port is used.
+    pub(super) fn write_scrape_targets(
+        &self,
+        port: Option<u16>,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        writer.write_raw(b"[");
+        let mut is_first = true;
+        let read_page = |db: &RegistrationDb, cursor| {
+            db.producers_after(cursor, Some(self.query_context), self.producers_per_page)
+        };
+        self.write_all_pages(read_page, writer, |nsqd, writer| {
+            if let Some(target) = ScrapeTarget::new(&nsqd, port) {
+                write_separator(&mut is_first, writer);
+                writer.write_json(&target);
+            }
+            Ok(())
+        })?;
+        writer.write_raw(b"]");
+        Ok(())
+    }
+
+    /// GET /pinned. With a `set`, lists only the names that the set declares.
+    pub(super) fn write_pinned(
+        &self,
+        set: Option<&str>,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        writer.write_raw(b"{\"pinned\":[");
+        let (mut is_first, mut cursor) = (true, None);
+        loop {
+            let pins = self.read(|db| db.pins_after(cursor.as_ref(), self.names_per_page));
+            let is_last = pins.len() < self.names_per_page;
+            cursor = pins.last().map(|(pin, _)| pin.clone());
+            let is_in_set = |pin: &Pin| set.is_none() || pin.set.as_deref() == set;
+            for pin in pins.into_iter().filter(|(pin, _)| is_in_set(pin)) {
+                write_separator(&mut is_first, writer);
+                writer.write_json(&PinnedName::from(pin));
+            }
+            writer.end_page()?;
+            if is_last {
+                break;
+            }
+        }
+        writer.write_raw(b"]}");
+        Ok(())
+    }
+
+    /// GET /explain for all producers of a topic. Returns `None` if the topic is not listed. `since_last_ping` returns
+    /// the time since a producer last sent a PING to this member.
+    pub(super) fn write_explanation(
+        &self,
+        topic: &str,
+        since_last_ping: impl Fn(&ProducerId) -> Option<Duration>,
+        explain_context: &ExplainContext,
+        writer: &mut impl BodyWriter,
+    ) -> Result<Option<()>, BuildError> {
+        let pending = self.pending;
+        let claims = |db: &RegistrationDb, cursor| {
+            db.claimants_after(topic, None, cursor, self.names_per_page)
+        };
+        let numbers = self.collect_all_pages(claims, writer)?;
+        if numbers.is_none() && pending.topics.is_empty() && pending.nsqds.is_empty() {
+            return Ok(None);
+        }
+        let explanation = self.read(|db| db.explain_topic(topic));
+        let retention = explanation.retention;
+        writer.write_raw(b"{\"topic\":");
+        writer.write_json(&ExplainedTopic::new(topic, explanation, explain_context));
+        writer.write_raw(b",\"producers\":[");
+        let (mut listed, mut registered, mut is_first) = (0, 0, true);
+        let mut write = |explained: ExplainedProducer, writer: &mut _| {
+            listed += usize::from(explained.listed);
+            registered += 1;
+            write_separator(&mut is_first, writer);
+            BodyWriter::write_json(writer, &explained);
+        };
+        for items in numbers.unwrap_or_default().chunks(self.producers_per_page) {
+            for explanation in
+                self.read(|db| db.explain_claimants(topic, items, self.query_context))
+            {
+                if !pending.nsqds.contains_key(&explanation.producer) {
+                    let since_last_ping = since_last_ping(&explanation.producer);
+                    let is_hidden = pending.hidden.contains_key(&explanation.producer);
+                    let explained = ExplainedProducer::new(
+                        topic,
+                        explanation,
+                        since_last_ping,
+                        explain_context,
+                    );
+                    write(explained.hide_if(is_hidden, topic, explain_context), writer);
+                }
+            }
+            writer.end_page()?;
+        }
+        for (id, nsqd) in &pending.nsqds {
+            let explained = ExplainedProducer::pending(
+                topic,
+                &nsqd.producer,
+                since_last_ping(id),
+                explain_context,
+            );
+            write(explained, writer);
+        }
+        writer.write_raw(b"],\"summary\":");
+        writer.write_json(&topic_summary(topic, listed, registered, retention));
+        writer.write_raw(b"}");
+        Ok(Some(()))
+    }
+
+    /// GET /debug. Keys are sorted as strings: channels, clients, topics.
+    fn write_debug(&self, writer: &mut impl BodyWriter) -> Result<(), BuildError> {
+        let mut topics: Vec<Arc<str>> = Vec::new();
+        loop {
+            let last = topics.last().map(|name| &**name);
+            let items = self.read(|db| db.topics_after(last, self.names_per_page));
+            writer.end_page()?;
+            if items.is_empty() {
+                break;
+            }
+            topics.extend(items);
+        }
+        topics.sort_unstable_by(|a, b| cmp_with_trailing_colon(a, b));
+        let mut is_first = true;
+        writer.write_raw(b"{");
+        for topic in &topics {
+            let mut channels = self.channels_after(topic, None);
+            while let Some(last) = channels.last() {
+                for channel in &channels {
+                    self.write_debug_entry(topic, Some(channel), &mut is_first, writer)?;
+                }
+                channels = self.channels_after(topic, Some(last));
+            }
+        }
+        self.write_debug_clients(&mut is_first, writer)?;
+        for topic in &topics {
+            self.write_debug_entry(topic, None, &mut is_first, writer)?;
+        }
+        writer.write_raw(b"}");
+        Ok(())
+    }
+
+    fn write_debug_clients(
+        &self,
+        is_first: &mut bool,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        let mut is_empty = true;
+        let read_page =
+            |db: &RegistrationDb, cursor| db.producers_after(cursor, None, self.producers_per_page);
+        self.write_all_pages(read_page, writer, |copy, writer| {
+            if is_empty {
+                write_separator(is_first, writer);
+                writer.write_raw(b"\"client::\":[");
+            }
+            write_separator(&mut is_empty, writer);
+            writer.write_json(&DebugProducer::from((copy.view(), None)));
+            Ok(())
+        })?;
+        if !is_empty {
+            writer.write_raw(b"]");
+        }
+        Ok(())
+    }
+
+    fn write_debug_entry(
+        &self,
+        topic: &str,
+        channel: Option<&str>,
+        is_first: &mut bool,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        let claims = |db: &RegistrationDb, cursor| {
+            db.claimants_after(topic, channel, cursor, self.names_per_page)
+        };
+        let numbers = self.collect_all_pages(claims, writer)?.unwrap_or_default();
+        let mut is_empty = true;
+        for items in numbers.chunks(self.producers_per_page) {
+            let copies = |db: &RegistrationDb| db.claimants_with_tombstones(topic, channel, items);
+            for (copy, tombstoned_at) in self.read(copies) {
+                if is_empty {
+                    let key = match channel {
+                        Some(channel) => format!("channel:{topic}:{channel}"),
+                        None => format!("topic:{topic}:"),
+                    };
+                    write_separator(is_first, writer);
+                    writer.write_json(&key);
+                    writer.write_raw(b":[");
+                }
+                write_separator(&mut is_empty, writer);
+                writer.write_json(&DebugProducer::from((copy.view(), tombstoned_at)));
+            }
+            writer.end_page()?;
+        }
+        if !is_empty {
+            writer.write_raw(b"]");
+        }
+        writer.end_page()
+    }
 }
 
 /// Applies pending registrations to the producers of a lookup.
 struct PendingMerger<'a> {
     pending: &'a PendingRegistrations,
+    /// The pending nsqds that no page has listed so far.
     unlisted: BTreeMap<&'a ProducerId, &'a PendingNsqd>,
     doubtful: BTreeMap<Doubt, Vec<OwnedProducer>>,
 }
@@ -385,7 +701,7 @@ impl<'a> PendingMerger<'a> {
     fn new(pending: &'a PendingRegistrations) -> Self {
         PendingMerger {
             pending,
-            unlisted: unlisted_nsqds(pending),
+            unlisted: pending.nsqds.iter().collect(),
             doubtful: BTreeMap::new(),
         }
     }
@@ -460,184 +776,6 @@ fn write_string(text: &str, writer: &mut impl BodyWriter) {
     }
 }
 
-/// The pending nsqds. The caller removes those that it finds in the registry, and appends the rest.
-fn unlisted_nsqds(pending: &PendingRegistrations) -> BTreeMap<&ProducerId, &PendingNsqd> {
-    pending.nsqds.iter().collect()
-}
-
-/// GET /nodes. Returns whether the response shows a tombstone, because tombstones expire without an event.
-fn write_nodes(
-    source: &impl RegistrySource,
-    pending: &PendingRegistrations,
-    sizes: PageSizes,
-    query_context: QueryContext,
-    writer: &mut impl BodyWriter,
-) -> Result<bool, BuildError> {
-    writer.write_raw(b"{\"producers\":[");
-    let mut is_first = true;
-    let mut has_tombstones = false;
-    let mut unlisted = unlisted_nsqds(pending);
-    let read_page =
-        |db: &RegistrationDb, cursor| db.nodes_after(cursor, query_context, sizes.producers);
-    write_all_pages(source, read_page, writer, |mut node, writer| {
-        read_remaining_topics(source, sizes, query_context, &mut node, writer)?;
-        has_tombstones |= node
-            .topics_with_tombstones
-            .iter()
-            .any(|(_, tombstoned)| *tombstoned);
-        if let Some(hidden) = pending.hidden.get(&node.producer.id) {
-            node.topics_with_tombstones
-                .retain(|(topic, _)| !hidden.contains(topic));
-        }
-        if let Some(nsqd) = unlisted.remove(&node.producer.id) {
-            let mut topics = nsqd.topics.clone();
-            topics.extend(node.topics_with_tombstones);
-            node.topics_with_tombstones = topics.into_iter().collect();
-        }
-        write_separator(&mut is_first, writer);
-        write_node(&node.producer, &node.topics_with_tombstones, writer);
-        writer.end_page()
-    })?;
-    for nsqd in unlisted.values() {
-        write_separator(&mut is_first, writer);
-        write_node(&nsqd.producer, &Vec::from_iter(nsqd.topics.clone()), writer);
-    }
-    writer.write_raw(b"]}");
-    Ok(has_tombstones)
-}
-
-/// GET /nsqds. `connections` receives each nsqd with whether it is hidden, and returns `None` if it was not requested.
-pub(super) fn write_nsqds(
-    source: &impl RegistrySource,
-    pending: &PendingRegistrations,
-    sizes: PageSizes,
-    query_context: QueryContext,
-    explain_context: &ExplainContext,
-    connections: impl Fn(&OwnedProducer, bool) -> Option<Vec<String>>,
-    writer: &mut impl BodyWriter,
-) -> Result<(), BuildError> {
-    writer.write_raw(b"{\"nsqds\":[");
-    let mut is_first = true;
-    let mut write = |nsqd: &OwnedProducer,
-                     mut members: BTreeMap<MemberId, bool>,
-                     is_listed: bool,
-                     writer: &mut _| {
-        let pending = pending.nsqds.get(&nsqd.id);
-        let hidden = !is_listed && pending.is_none();
-        let Some(connections) = connections(nsqd, hidden) else {
-            return;
-        };
-        write_separator(&mut is_first, writer);
-        members.extend(pending.map(|_| (explain_context.local_member, true)));
-        let names = |is_present: bool| {
-            let ids = members.iter().filter(|(_, it)| **it == is_present);
-            let names = ids.filter_map(|(id, _)| explain_context.names.get(id));
-            names.map(String::as_str).collect()
-        };
-        let pending_topics = pending.iter().flat_map(|pending| pending.topics.keys());
-        BodyWriter::write_json(
-            writer,
-            &RegisteredNsqd {
-                producer: Producer::from(nsqd.view()),
-                members: names(true),
-                absent_members: names(false),
-                hidden,
-                connections,
-                pending: pending.is_some(),
-                pending_topics: pending_topics.map(|topic| &**topic).collect(),
-            },
-        );
-    };
-    let mut unlisted = unlisted_nsqds(pending);
-    let read_page = |db: &RegistrationDb, cursor| {
-        let (nsqds, next) = db.producers_after(cursor, None, sizes.producers);
-        let with_state = |nsqd: OwnedProducer| {
-            let mut present = db.members_of(&nsqd.id);
-            present.retain(|id| !explain_context.unreachable.contains_key(id));
-            let ids = explain_context.names.keys().copied();
-            // Each member that has a record of the nsqd, with whether the nsqd is connected to it.
-            let members: BTreeMap<MemberId, bool> = ids
-                .filter(|id| db.recorded_attachment(*id, &nsqd.id).is_some())
-                .map(|id| (id, present.contains(&id)))
-                .collect();
-            (members, db.lists_producer(&nsqd.id, query_context), nsqd)
-        };
-        (nsqds.into_iter().map(with_state).collect(), next)
-    };
-    write_all_pages(
-        source,
-        read_page,
-        writer,
-        |(members, is_listed, nsqd), writer| {
-            // A pending session is newer than a hidden one.
-            let newer = unlisted.remove(&nsqd.id).filter(|_| !is_listed);
-            write(
-                newer.map_or(&nsqd, |newer| &newer.producer),
-                members,
-                is_listed,
-                writer,
-            );
-            Ok(())
-        },
-    )?;
-    for nsqd in unlisted.values() {
-        write(&nsqd.producer, BTreeMap::new(), false, writer);
-    }
-    writer.write_raw(b"]}");
-    Ok(())
-}
-
-/// GET /prometheus/targets. `port` is the port of an exporter; without it, each nsqd's HTTP port is used.
-pub(super) fn write_scrape_targets(
-    source: &impl RegistrySource,
-    sizes: PageSizes,
-    query_context: QueryContext,
-    port: Option<u16>,
-    writer: &mut impl BodyWriter,
-) -> Result<(), BuildError> {
-    writer.write_raw(b"[");
-    let mut is_first = true;
-    let read_page = |db: &RegistrationDb, cursor| {
-        db.producers_after(cursor, Some(query_context), sizes.producers)
-    };
-    write_all_pages(source, read_page, writer, |nsqd, writer| {
-        if let Some(target) = ScrapeTarget::new(&nsqd, port) {
-            write_separator(&mut is_first, writer);
-            writer.write_json(&target);
-        }
-        Ok(())
-    })?;
-    writer.write_raw(b"]");
-    Ok(())
-}
-
-/// GET /pinned. With a `set`, lists only the names that the set declares.
-pub(super) fn write_pinned(
-    source: &impl RegistrySource,
-    sizes: PageSizes,
-    set: Option<&str>,
-    writer: &mut impl BodyWriter,
-) -> Result<(), BuildError> {
-    writer.write_raw(b"{\"pinned\":[");
-    let (mut is_first, mut cursor) = (true, None);
-    loop {
-        let pins = source.read(|db| db.pins_after(cursor.as_ref(), sizes.names));
-        let is_last = pins.len() < sizes.names;
-        cursor = pins.last().map(|(pin, _)| pin.clone());
-        let is_in_set = |pin: &Pin| set.is_none() || pin.set.as_deref() == set;
-        for pin in pins.into_iter().filter(|(pin, _)| is_in_set(pin)) {
-            write_separator(&mut is_first, writer);
-            writer.write_json(&PinnedName::from(pin));
-        }
-        writer.end_page()?;
-        if is_last {
-            break;
-        }
-    }
-    writer.write_raw(b"]}");
-    Ok(())
-}
-
 impl From<(Pin, bool)> for PinnedName {
     fn from((pin, listed): (Pin, bool)) -> Self {
         PinnedName {
@@ -649,137 +787,6 @@ impl From<(Pin, bool)> for PinnedName {
     }
 }
 
-/// GET /debug. Keys are sorted as strings: channels, clients, topics.
-fn write_debug(
-    source: &impl RegistrySource,
-    sizes: PageSizes,
-    writer: &mut impl BodyWriter,
-) -> Result<(), BuildError> {
-    let mut topics: Vec<Arc<str>> = Vec::new();
-    loop {
-        let last = topics.last().map(|name| &**name);
-        let items = source.read(|db| db.topics_after(last, sizes.names));
-        writer.end_page()?;
-        if items.is_empty() {
-            break;
-        }
-        topics.extend(items);
-    }
-    topics.sort_unstable_by(|a, b| cmp_with_trailing_colon(a, b));
-    let mut is_first = true;
-    writer.write_raw(b"{");
-    for topic in &topics {
-        let mut last: Option<Arc<str>> = None;
-        loop {
-            let read_page =
-                |db: &RegistrationDb| db.channels_after(topic, last.as_deref(), sizes.names);
-            let Some(channels) = source.read(read_page).filter(|items| !items.is_empty()) else {
-                break;
-            };
-            for channel in &channels {
-                write_debug_entry(source, sizes, topic, Some(channel), &mut is_first, writer)?;
-            }
-            last = channels.last().cloned();
-        }
-    }
-    write_debug_clients(source, sizes, &mut is_first, writer)?;
-    for topic in &topics {
-        write_debug_entry(source, sizes, topic, None, &mut is_first, writer)?;
-    }
-    writer.write_raw(b"}");
-    Ok(())
-}
-
-fn write_debug_clients(
-    source: &impl RegistrySource,
-    sizes: PageSizes,
-    is_first: &mut bool,
-    writer: &mut impl BodyWriter,
-) -> Result<(), BuildError> {
-    let mut is_empty = true;
-    let read_page = |db: &RegistrationDb, cursor| db.producers_after(cursor, None, sizes.producers);
-    write_all_pages(source, read_page, writer, |copy, writer| {
-        if is_empty {
-            write_separator(is_first, writer);
-            writer.write_raw(b"\"client::\":[");
-        }
-        write_separator(&mut is_empty, writer);
-        writer.write_json(&DebugProducer::from((copy.view(), None)));
-        Ok(())
-    })?;
-    if !is_empty {
-        writer.write_raw(b"]");
-    }
-    Ok(())
-}
-
-fn write_debug_entry(
-    source: &impl RegistrySource,
-    sizes: PageSizes,
-    topic: &str,
-    channel: Option<&Arc<str>>,
-    is_first: &mut bool,
-    writer: &mut impl BodyWriter,
-) -> Result<(), BuildError> {
-    let channel = channel.map(|channel| &**channel);
-    let claims =
-        |db: &RegistrationDb, cursor| db.claimants_after(topic, channel, cursor, sizes.names);
-    let numbers = collect_all_pages(source, claims, writer)?.unwrap_or_default();
-    let mut is_empty = true;
-    for items in numbers.chunks(sizes.producers) {
-        let copies = |db: &RegistrationDb| db.claimants_with_tombstones(topic, channel, items);
-        for (copy, tombstoned_at) in source.read(copies) {
-            if is_empty {
-                let category = if channel.is_some() {
-                    "channel"
-                } else {
-                    "topic"
-                };
-                let subkey = channel.unwrap_or_default();
-                write_separator(is_first, writer);
-                writer.write_json(&format!("{category}:{topic}:{subkey}"));
-                writer.write_raw(b":[");
-            }
-            write_separator(&mut is_empty, writer);
-            writer.write_json(&DebugProducer::from((copy.view(), tombstoned_at)));
-        }
-        writer.end_page()?;
-    }
-    if !is_empty {
-        writer.write_raw(b"]");
-    }
-    writer.end_page()
-}
-
-/// Adds the topics that did not fit into the node's page. All topics are needed before the node is written, because its
-/// tombstones come before its topics.
-fn read_remaining_topics(
-    source: &impl RegistrySource,
-    sizes: PageSizes,
-    query_context: QueryContext,
-    node: &mut NodePage,
-    writer: &mut impl BodyWriter,
-) -> Result<(), BuildError> {
-    while node.has_more {
-        let last = node
-            .topics_with_tombstones
-            .last()
-            .map(|(name, _)| name.clone());
-        let (number, limit) = (node.number, sizes.producers);
-        let next =
-            source.read(|db| db.node_topics_after(number, last.as_deref(), query_context, limit));
-        // The number may have been reassigned to another producer.
-        let next = next.filter(|next| next.producer.id == node.producer.id);
-        node.has_more = next.as_ref().is_some_and(|next| next.has_more);
-        node.topics_with_tombstones.extend(
-            next.into_iter()
-                .flat_map(|next| next.topics_with_tombstones),
-        );
-        writer.end_page()?;
-    }
-    Ok(())
-}
-
 fn write_node(producer: &OwnedProducer, topics: &[(Arc<str>, bool)], writer: &mut impl BodyWriter) {
     writer.write_json(&ListedNsqd {
         producer: Producer::from(producer.view()),
@@ -788,25 +795,17 @@ fn write_node(producer: &OwnedProducer, topics: &[(Arc<str>, bool)], writer: &mu
     });
 }
 
-fn channel_page_reader<'a, S: RegistrySource>(
-    source: &'a S,
-    sizes: PageSizes,
-    topic: &'a str,
-) -> impl Fn(Option<&str>) -> Option<Vec<Arc<str>>> + use<'a, S> {
-    move |last: Option<&str>| source.read(|db| db.channels_after(topic, last, sizes.names))
-}
-
 /// Writes a sorted list of names, reading pages until one is empty, and merges the pending names into it.
 fn write_names(
-    read_page: impl Fn(Option<&str>) -> Option<Vec<Arc<str>>>,
+    read_page: impl Fn(Option<&str>) -> Vec<Arc<str>>,
     pending: &BTreeSet<Arc<str>>,
     writer: &mut impl BodyWriter,
 ) -> Result<(), BuildError> {
     writer.write_raw(b"[");
     let mut is_first = true;
-    let mut last: Option<Arc<str>> = None;
     let mut pending = pending.iter().peekable();
-    while let Some(items) = read_page(last.as_deref()).filter(|items| !items.is_empty()) {
+    let mut items = read_page(None);
+    while let Some(last) = items.last() {
         for name in &items {
             while let Some(earlier) = pending.next_if(|pending| *pending < name) {
                 write_separator(&mut is_first, writer);
@@ -816,8 +815,8 @@ fn write_names(
             write_separator(&mut is_first, writer);
             writer.write_json(&**name);
         }
-        last = items.last().cloned();
         writer.end_page()?;
+        items = read_page(Some(last));
     }
     for name in pending {
         write_separator(&mut is_first, writer);
@@ -897,59 +896,6 @@ impl<'a> From<(ProducerView<'a>, Option<u64>)> for DebugProducer<&'a str> {
             version: &view.info.version,
         }
     }
-}
-
-/// GET /explain for all producers of a topic. Returns `None` if the topic is not listed. `since_last_ping` returns the
-/// time since a producer last sent a PING to this member.
-pub(in crate::http) fn write_explanation(
-    source: &impl RegistrySource,
-    pending: &PendingRegistrations,
-    topic: &str,
-    query_context: QueryContext,
-    since_last_ping: impl Fn(&ProducerId) -> Option<Duration>,
-    explain_context: &ExplainContext,
-    writer: &mut impl BodyWriter,
-) -> Result<Option<()>, BuildError> {
-    let sizes = PageSizes::default();
-    let claims = |db: &RegistrationDb, cursor| db.claimants_after(topic, None, cursor, sizes.names);
-    let numbers = collect_all_pages(source, claims, writer)?;
-    if numbers.is_none() && pending.topics.is_empty() && pending.nsqds.is_empty() {
-        return Ok(None);
-    }
-    let explanation = source.read(|db| db.explain_topic(topic));
-    let retention = explanation.retention;
-    writer.write_raw(b"{\"topic\":");
-    writer.write_json(&ExplainedTopic::new(topic, explanation, explain_context));
-    writer.write_raw(b",\"producers\":[");
-    let (mut listed, mut registered, mut is_first) = (0, 0, true);
-    let mut write = |explained: ExplainedProducer, writer: &mut _| {
-        listed += usize::from(explained.listed);
-        registered += 1;
-        write_separator(&mut is_first, writer);
-        BodyWriter::write_json(writer, &explained);
-    };
-    for items in numbers.unwrap_or_default().chunks(sizes.producers) {
-        for explanation in source.read(|db| db.explain_claimants(topic, items, query_context)) {
-            if !pending.nsqds.contains_key(&explanation.producer) {
-                let since_last_ping = since_last_ping(&explanation.producer);
-                let is_hidden = pending.hidden.contains_key(&explanation.producer);
-                let explained =
-                    ExplainedProducer::new(topic, explanation, since_last_ping, explain_context);
-                write(explained.hide_if(is_hidden, topic, explain_context), writer);
-            }
-        }
-        writer.end_page()?;
-    }
-    for (id, nsqd) in &pending.nsqds {
-        write(
-            ExplainedProducer::pending(topic, &nsqd.producer, since_last_ping(id), explain_context),
-            writer,
-        );
-    }
-    writer.write_raw(b"],\"summary\":");
-    writer.write_json(&topic_summary(topic, listed, registered, retention));
-    writer.write_raw(b"}");
-    Ok(Some(()))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::http::AppState;
 use crate::http::cache::CacheQuery;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::listing::{Listing, PageSizes, RegistrySource};
+use crate::http::listing::{Listing, RegistrySource, RegistryView};
 use crate::http::query::QueryParams;
 use crate::http::response::{ApiResponse, StaleReason};
 use crate::http::response_pool::{BuiltBody, PoolKind, PooledWriter};
@@ -68,13 +68,10 @@ impl<S: Sync> FromRequestParts<S> for Consistency {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
-        let Some(query) = parts.uri.query() else {
-            return Ok(Consistency::Default);
-        };
-        let params = QueryParams::parse(query).ok();
-        params.map_or(Ok(Consistency::Default), |params| {
-            Consistency::from_params(&params)
-        })
+        match parts.uri.query().map(QueryParams::parse) {
+            Some(Ok(params)) => Consistency::from_params(&params),
+            Some(Err(_)) | None => Ok(Consistency::Default),
+        }
     }
 }
 
@@ -218,8 +215,8 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         let (source, query_context) = (self.source.clone(), self.query_context);
         let previous = state.cache.previous(&listing);
         let build = move |writer: &mut PooledWriter| {
-            let (previous, sizes) = (previous.as_ref(), PageSizes::default());
-            listing.write(&source, &pending, previous, sizes, query_context, writer)
+            let registry = RegistryView::new(&source, &pending, query_context);
+            listing.write(&registry, previous.as_ref(), writer)
         };
         let (validity, body) = permit.build(build).await?;
         // Insert before the permit is released, so that the next request finds the response.
@@ -263,18 +260,13 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
 
     /// Builds a large response from many short reads of the registry, with the pending registrations in a scope.
     /// `build` returns whether they have changed the response.
-    pub(super) async fn respond_large_with_pending(
+    pub(super) async fn respond_large(
         self,
         state: &AppState,
         client: &ClientSocket,
         pool: PoolKind,
         scope: Option<PendingScope>,
-        build: impl FnOnce(
-            &S,
-            &PendingRegistrations,
-            &mut PooledWriter,
-            QueryContext,
-        ) -> Result<bool, HttpError>
+        build: impl FnOnce(&RegistryView<'_, S>, &mut PooledWriter) -> Result<bool, HttpError>
         + Send
         + 'static,
     ) -> ApiResponse {
@@ -282,9 +274,10 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         let built = async {
             let permit = state.response_pools.acquire(pool, client).await?;
             let pending = self.find_pending(state, || scope).await?;
-            permit
-                .build(move |writer| build(&source, &pending, writer, query_context))
-                .await
+            let built = permit.build(move |writer| {
+                build(&RegistryView::new(&source, &pending, query_context), writer)
+            });
+            built.await
         };
         match built.await {
             Ok((has_pending, body)) => {
@@ -373,27 +366,5 @@ impl RegistryRead {
     pub(super) fn is_current(&self, max_staleness: Duration) -> bool {
         self.is_stale()
             || (self.source.matches_cluster() && self.source.staleness() <= max_staleness)
-    }
-
-    /// Builds a large response from many short reads of the registry, with committed state only.
-    pub(super) async fn respond_large(
-        self,
-        state: &AppState,
-        client: &ClientSocket,
-        pool: PoolKind,
-        build: impl FnOnce(&NodeHandle, &mut PooledWriter, QueryContext) -> Result<(), HttpError>
-        + Send
-        + 'static,
-    ) -> ApiResponse {
-        self.respond_large_with_pending(
-            state,
-            client,
-            pool,
-            None,
-            move |node, _, writer, query_context| {
-                build(node, writer, query_context).map(|()| false)
-            },
-        )
-        .await
     }
 }

@@ -14,7 +14,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::http::listing::PageSizes;
+use crate::http::listing::RegistryView;
 use crate::nsqd::owner::{PendingNsqd, PendingRegistrations};
 
 const TOPICS: [&str; 3] = ["a", "b", "c#ephemeral"];
@@ -238,14 +238,8 @@ fn build_while_changing(
     let (query, query_context) = (registry.query(listing, pending), registry.query_context());
     let source = ChangingSource(RefCell::new((registry, rng)));
     let mut body = Vec::new();
-    let written = listing.write(
-        &source,
-        pending,
-        cache.previous(listing).as_ref(),
-        PageSizes::default(),
-        query_context,
-        &mut body,
-    );
+    let view = RegistryView::new(&source, pending, query_context);
+    let written = listing.write(&view, cache.previous(listing).as_ref(), &mut body);
     if let Ok(Some(validity)) = written {
         cache.insert_large(&query, validity, &vec![body.into()].into());
     }
@@ -306,14 +300,8 @@ fn registry_with_three_pages() -> TestRegistry {
 /// Builds a large response with the pages of the previous one, and caches it in chunks that split the pages.
 fn rebuild(registry: &TestRegistry, cache: &ResponseCache, listing: &Listing) -> Option<Vec<u8>> {
     let (pending, mut body) = (SharedPending::default(), Vec::new());
-    let validity = listing.write(
-        &registry.db,
-        &pending,
-        cache.previous(listing).as_ref(),
-        PageSizes::default(),
-        registry.query_context(),
-        &mut body,
-    );
+    let view = RegistryView::new(&registry.db, &pending, registry.query_context());
+    let validity = listing.write(&view, cache.previous(listing).as_ref(), &mut body);
     let chunks: Vec<_> = body
         .chunks(100)
         .map(|chunk| chunk.to_vec().into())

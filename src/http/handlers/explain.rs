@@ -18,13 +18,13 @@ use crate::http::SharedState;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::explanation::{ExplainContext, event_summary};
-use crate::http::listing;
+use crate::http::listing::RegistryView;
 use crate::http::query::QueryParams;
 use crate::http::read::{BARRIER_TIMEOUT, Consistency, begin_read};
 use crate::http::response::ApiResponse;
 use crate::http::response_pool::{BodyWriter, PoolKind};
 use crate::nsqd::handle::OwnerHandle;
-use crate::nsqd::owner::{PendingRegistrations, PendingScope};
+use crate::nsqd::owner::PendingScope;
 use crate::text::durations::{format_duration, parse_duration_with_days, to_millis};
 
 /// GET /explain?topic=TOPIC[&producer=ADDRESS:PORT]. Without a producer, it explains all producers that have registered
@@ -38,92 +38,60 @@ pub(in crate::http) async fn explain(
     let producer = query.optional("producer", parse_producer)?;
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
     let owner = state.owner.clone();
-    let long = read.respond_large_with_pending(
-        &state,
-        &client,
-        PoolKind::Topic,
-        Some(PendingScope::Lookup(topic.as_str().into())),
-        move |node, pending, writer, query_context| {
-            let explain_context = explain_context(node, query_context);
-            // An explanation lists no channels, and its order has no meaning.
-            let mut has_pending = !pending.topics.is_empty();
-            let found = if let Some(producer) = producer {
-                explain_one(
-                    node,
-                    &owner,
-                    pending,
-                    &topic,
-                    &producer,
-                    &explain_context,
-                    query_context,
-                )
-                .map(|explained| {
-                    has_pending |= explained.producers.iter().any(|nsqd| nsqd.pending);
-                    writer.write_json(&explained);
-                })
-            } else {
-                has_pending |= !pending.nsqds.is_empty() || !pending.hidden.is_empty();
-                let since_last_ping = |producer: &ProducerId| owner.since_last_ping(producer);
-                listing::write_explanation(
-                    node,
-                    pending,
-                    &topic,
-                    query_context,
-                    since_last_ping,
-                    &explain_context,
-                    writer,
-                )?
-            };
-            found
-                .map(|()| has_pending)
-                .ok_or_else(|| not_found(node, &topic, &explain_context))
-        },
-    );
-    Ok(long.await)
+    let scope = Some(PendingScope::Lookup(topic.as_str().into()));
+    let pool = PoolKind::Topic;
+    let response = read.respond_large(&state, &client, pool, scope, move |registry, writer| {
+        let pending = registry.pending;
+        let context = explain_context(registry.source, registry.query_context);
+        // An explanation lists no channels, and its order has no meaning.
+        let mut has_pending = !pending.topics.is_empty();
+        let found = if let Some(producer) = producer {
+            explain_one(registry, &owner, &topic, &producer, &context).map(|explained| {
+                has_pending |= explained.producers.iter().any(|nsqd| nsqd.pending);
+                writer.write_json(&explained);
+            })
+        } else {
+            has_pending |= !pending.nsqds.is_empty() || !pending.hidden.is_empty();
+            let since_last_ping = |producer: &ProducerId| owner.since_last_ping(producer);
+            registry.write_explanation(&topic, since_last_ping, &context, writer)?
+        };
+        found.ok_or_else(|| not_found(registry.source, &topic, &context))?;
+        Ok(has_pending)
+    });
+    Ok(response.await)
 }
 
 /// Returns `None` if the topic is not listed.
 fn explain_one(
-    node: &NodeHandle,
+    registry: &RegistryView<'_, NodeHandle>,
     owner: &OwnerHandle,
-    pending: &PendingRegistrations,
     topic: &str,
     requested: &ProducerId,
-    explain_context: &ExplainContext,
-    query_context: QueryContext,
+    context: &ExplainContext,
 ) -> Option<Explained> {
+    let pending = registry.pending;
     let pending_nsqd = pending.nsqds.iter().find(|(id, nsqd)| {
         id.broadcast_address == requested.broadcast_address
             && [id.tcp_port, nsqd.producer.info.http_port].contains(&requested.tcp_port)
     });
-    let (explanation, of_topic) = node.read(|db| {
+    let (explanation, of_topic) = registry.source.read(|db| {
         let known = db.find_producer(&requested.broadcast_address, requested.tcp_port);
-        (
-            db.explain(topic, known.unwrap_or(requested), query_context),
-            db.explain_topic(topic),
-        )
+        let explanation = db.explain(topic, known.unwrap_or(requested), registry.query_context);
+        (explanation, db.explain_topic(topic))
     });
-    let producer =
-        match pending_nsqd {
-            Some((id, nsqd)) => ExplainedProducer::pending(
-                topic,
-                &nsqd.producer,
-                owner.since_last_ping(id),
-                explain_context,
-            ),
-            None => {
-                let is_topic_pending = !pending.topics.is_empty();
-                let explanation = explanation.or_else(|| {
-                    is_topic_pending.then(|| ProducerExplanation::unknown(requested))
-                })?;
-                let since_last_ping = owner.since_last_ping(&explanation.producer);
-                let is_hidden = pending.hidden.contains_key(&explanation.producer);
-                ExplainedProducer::new(topic, explanation, since_last_ping, explain_context)
-                    .hide_if(is_hidden, topic, explain_context)
-            }
-        };
+    let producer = if let Some((id, nsqd)) = pending_nsqd {
+        ExplainedProducer::pending(topic, &nsqd.producer, owner.since_last_ping(id), context)
+    } else {
+        let is_topic_pending = !pending.topics.is_empty();
+        let explanation = explanation
+            .or_else(|| is_topic_pending.then(|| ProducerExplanation::unknown(requested)))?;
+        let since_last_ping = owner.since_last_ping(&explanation.producer);
+        let is_hidden = pending.hidden.contains_key(&explanation.producer);
+        ExplainedProducer::new(topic, explanation, since_last_ping, context)
+            .hide_if(is_hidden, topic, context)
+    };
     Some(Explained {
-        topic: ExplainedTopic::new(topic, of_topic, explain_context),
+        topic: ExplainedTopic::new(topic, of_topic, context),
         summary: producer.summary.clone(),
         producers: vec![producer],
     })
@@ -214,10 +182,8 @@ pub(in crate::http) async fn events(
             };
             let (entries, next) = db.history(&filter, limit.unwrap_or(DEFAULT_EVENTS_LIMIT));
             // A lagging member must not move the client's cursor back to entries that the client has seen elsewhere.
-            (
-                entries,
-                next.max(filter.after.filter(|_| is_stale).unwrap_or(0)),
-            )
+            let cursor = filter.after.filter(|_| is_stale).unwrap_or(0);
+            (entries, next.max(cursor))
         });
         let events = entries.into_iter().map(|(id, entry)| {
             HistoryEvent::new(id, entry, |member| explain_context.member_name(member))

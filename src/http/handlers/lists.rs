@@ -13,7 +13,7 @@ use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::explanation::ExplainContext;
 use crate::http::handlers::explain::{explain_context, parse_producer};
-use crate::http::listing::{self, Listing, PageSizes, RegistrySource};
+use crate::http::listing::{Listing, RegistrySource};
 use crate::http::query::QueryParams;
 use crate::http::read::{
     BARRIER_TIMEOUT, Consistency, RegistryRead, begin_read, begin_read_without_registry,
@@ -138,25 +138,13 @@ async fn serve_nsqds<S: RegistrySource + Clone + Send + Sync + 'static>(
     let connections = move |nsqd: &OwnedProducer, is_hidden| {
         is_requested(nsqd, is_hidden).then(|| owner.remote_addresses(&nsqd.id))
     };
-    read.respond_large_with_pending(
-        state,
-        client,
-        PoolKind::Registry,
-        Some(PendingScope::Connections),
-        move |node, pending, writer, query_context| {
-            listing::write_nsqds(
-                node,
-                pending,
-                PageSizes::default(),
-                query_context,
-                &explain_context(node, query_context),
-                connections,
-                writer,
-            )?;
-            Ok(!pending.is_empty())
-        },
-    )
-    .await
+    let (pool, scope) = (PoolKind::Registry, Some(PendingScope::Connections));
+    let response = read.respond_large(state, client, pool, scope, move |registry, writer| {
+        let context = explain_context(registry.source, registry.query_context);
+        registry.write_nsqds(&context, connections, writer)?;
+        Ok(!registry.pending.is_empty())
+    });
+    response.await
 }
 
 /// GET /prometheus/targets[?port=PORT].
@@ -167,22 +155,12 @@ pub(in crate::http) async fn scrape_targets(
 ) -> Result<ApiResponse, HttpError> {
     let port = query.optional("port", |text| text.parse().ok().filter(|port| *port > 0))?;
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
-    let future = read.respond_large(
-        &state,
-        &client,
-        PoolKind::Registry,
-        move |node, writer, query_context| {
-            let sizes = PageSizes::default();
-            Ok(listing::write_scrape_targets(
-                node,
-                sizes,
-                query_context,
-                port,
-                writer,
-            )?)
-        },
-    );
-    Ok(future.await)
+    let pool = PoolKind::Registry;
+    let response = read.respond_large(&state, &client, pool, None, move |registry, writer| {
+        registry.write_scrape_targets(port, writer)?;
+        Ok(false)
+    });
+    Ok(response.await)
 }
 
 /// GET /pinned[?set=SET].
@@ -193,16 +171,12 @@ pub(in crate::http) async fn pinned(
 ) -> Result<ApiResponse, HttpError> {
     let set = query.optional_name("set")?;
     let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
-    let future = read.respond_large(
-        &state,
-        &client,
-        PoolKind::Registry,
-        move |node, writer, _| {
-            let sizes = PageSizes::default();
-            Ok(listing::write_pinned(node, sizes, set.as_deref(), writer)?)
-        },
-    );
-    Ok(future.await)
+    let pool = PoolKind::Registry;
+    let response = read.respond_large(&state, &client, pool, None, move |registry, writer| {
+        registry.write_pinned(set.as_deref(), writer)?;
+        Ok(false)
+    });
+    Ok(response.await)
 }
 
 /// GET /debug.
@@ -237,12 +211,8 @@ pub(in crate::http) async fn watch(
         .get(LAST_EVENT_ID)
         .and_then(|index| BodyHash::parse(index.to_str().ok()?));
     let client_hash = last_event_id.or_else(|| BodyHash::parse(&query.get("index")?));
-    let watcher = Watcher::new(
-        &state,
-        &client,
-        Listing::Lookup(topic),
-        read.without_new_barrier(&state),
-    );
+    let listing = Listing::Lookup(topic);
+    let watcher = Watcher::new(&state, &client, listing, read.without_new_barrier(&state));
     let events = EventStream::new(state, watcher, client_hash)?;
     Ok(read.mark_if_stale(Ok(ApiResponse::event_stream(Body::new(events))), false))
 }

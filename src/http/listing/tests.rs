@@ -164,21 +164,11 @@ fn write_with_page_size(
     source: &impl RegistrySource,
     size: usize,
 ) -> Option<String> {
-    let sizes = PageSizes {
-        names: size,
-        producers: size,
-    };
+    let no_pending = PendingRegistrations::default();
+    let mut registry = RegistryView::new(source, &no_pending, QUERY_CONTEXT);
+    (registry.names_per_page, registry.producers_per_page) = (size, size);
     let mut body = Vec::new();
-    listing
-        .write(
-            source,
-            &PendingRegistrations::default(),
-            None,
-            sizes,
-            QUERY_CONTEXT,
-            &mut body,
-        )
-        .ok()?;
+    listing.write(&registry, None, &mut body).ok()?;
     Some(String::from_utf8(body).unwrap())
 }
 
