@@ -20,11 +20,12 @@ use crate::nsqd::owner::{PendingNsqd, PendingRegistrations};
 const TOPICS: [&str; 3] = ["a", "b", "c#ephemeral"];
 const CHANNELS: [&str; 2] = ["x", "y#ephemeral"];
 
-/// A registry with two members, and its clock.
+/// A registry with two members, its clock, and the cache of its responses.
 #[derive(Default)]
 struct TestRegistry {
     db: RegistrationDb,
     now: UnixMillis,
+    cache: ResponseCache,
 }
 
 impl TestRegistry {
@@ -37,25 +38,17 @@ impl TestRegistry {
     }
 
     fn apply(&mut self, member: MemberId, events: Vec<Event>) {
-        let last = self
-            .db
-            .member(member)
-            .map(|row| (row.incarnation, row.sequence));
-        let (incarnation, sequence) = last.unwrap_or((1, 0));
-        self.apply_as(member, (incarnation, sequence + 1), events);
+        let row = self.db.member(member);
+        let (incarnation, sequence) = row.map_or((1, 0), |row| (row.incarnation, row.sequence));
+        self.apply_as(member, incarnation, sequence + 1, events);
     }
 
     fn restart(&mut self, member: MemberId) {
         let incarnation = self.db.member(member).map_or(0, |row| row.incarnation);
-        self.apply_as(member, (incarnation + 1, 1), Vec::new());
+        self.apply_as(member, incarnation + 1, 1, Vec::new());
     }
 
-    fn apply_as(
-        &mut self,
-        member: MemberId,
-        (incarnation, sequence): (u64, u64),
-        events: Vec<Event>,
-    ) {
+    fn apply_as(&mut self, member: MemberId, incarnation: u64, sequence: u64, events: Vec<Event>) {
         let batch = MemberBatch {
             member,
             incarnation,
@@ -83,18 +76,17 @@ impl TestRegistry {
                     last_heard: self.now,
                     at: self.now,
                 }];
-                let batches = Vec::new();
-                self.db
-                    .apply(&Proposal {
-                        batches,
-                        leader_events,
-                    })
-                    .unwrap();
+                let proposal = Proposal {
+                    batches: Vec::new(),
+                    leader_events,
+                };
+                self.db.apply(&proposal).unwrap();
             }
             10 => {
                 let mut ahead = TestRegistry {
                     db: self.db.reloaded().unwrap(),
                     now: self.now,
+                    ..TestRegistry::default()
                 };
                 ahead.apply(member, vec![random_event(rng, self.now)]);
                 self.db.replace(ahead.db.reloaded().unwrap());
@@ -108,16 +100,17 @@ impl TestRegistry {
         CacheQuery::new(listing, &self.db, pending, self.now)
     }
 
-    fn build_and_cache(
-        &self,
-        cache: &ResponseCache,
-        listing: &Listing,
-        pending: &SharedPending,
-    ) -> Option<Vec<u8>> {
+    /// The cached response for a request that begins now.
+    fn cached(&self, listing: &Listing, pending: &SharedPending) -> Option<BuiltBody> {
+        self.cache.get(&self.query(listing, pending))
+    }
+
+    fn build_and_cache(&self, listing: &Listing, pending: &SharedPending) -> Option<Vec<u8>> {
         let (body, validity) = listing.to_bytes(&self.db, pending, self.query_context())?;
         if let Some(validity) = validity {
             let query = self.query(listing, pending);
-            cache.insert_small(&query, validity, &vec![body.clone().into()].into());
+            let body = vec![body.clone().into()].into();
+            self.cache.insert_small(&query, validity, &body);
         }
         Some(body)
     }
@@ -189,14 +182,10 @@ fn random_event(rng: &mut StdRng, at: UnixMillis) -> Event {
 fn random_pending(rng: &mut StdRng) -> PendingRegistrations {
     let mut pending = PendingRegistrations::default();
     if rng.random_bool(0.3) {
-        pending
-            .channels
-            .insert(Arc::from(*CHANNELS.choose(rng).unwrap()));
+        pending.channels = [Arc::from(*CHANNELS.choose(rng).unwrap())].into();
     }
     if rng.random_bool(0.3) {
-        pending
-            .topics
-            .insert(Arc::from(*TOPICS.choose(rng).unwrap()));
+        pending.topics = [Arc::from(*TOPICS.choose(rng).unwrap())].into();
     }
     if rng.random_bool(0.4) {
         let nsqd = PendingNsqd {
@@ -231,17 +220,17 @@ impl RegistrySource for ChangingSource<'_> {
 fn build_while_changing(
     registry: &mut TestRegistry,
     rng: &mut StdRng,
-    cache: &ResponseCache,
     listing: &Listing,
     pending: &SharedPending,
 ) {
     let (query, query_context) = (registry.query(listing, pending), registry.query_context());
-    let source = ChangingSource(RefCell::new((registry, rng)));
+    let previous = registry.cache.previous(listing);
+    let source = ChangingSource(RefCell::new((&mut *registry, rng)));
     let mut body = Vec::new();
     let view = RegistryView::new(&source, pending, query_context);
-    let written = listing.write(&view, cache.previous(listing).as_ref(), &mut body);
-    if let Ok(Some(validity)) = written {
-        cache.insert_large(&query, validity, &vec![body.into()].into());
+    if let Ok(Some(validity)) = listing.write(&view, previous.as_ref(), &mut body) {
+        let body = vec![body.into()].into();
+        registry.cache.insert_large(&query, validity, &body);
     }
 }
 
@@ -257,7 +246,7 @@ async fn a_cached_response_equals_a_fresh_one() {
     let (mut hits, mut hits_with_pending) = (0, 0);
     for seed in 0..20 {
         let rng = &mut StdRng::seed_from_u64(seed);
-        let (mut registry, cache) = (TestRegistry::default(), ResponseCache::default());
+        let mut registry = TestRegistry::default();
         let mut pending = SharedPending::default();
         for step in 0..200 {
             registry.apply_random_change(rng);
@@ -266,11 +255,11 @@ async fn a_cached_response_equals_a_fresh_one() {
             }
             if rng.random_bool(0.2) {
                 let listing = listings.choose(rng).unwrap();
-                build_while_changing(&mut registry, rng, &cache, listing, &pending);
+                build_while_changing(&mut registry, rng, listing, &pending);
             }
             for listing in &listings {
-                let cached = cache.get(&registry.query(listing, &pending));
-                let fresh = registry.build_and_cache(&cache, listing, &pending);
+                let cached = registry.cached(listing, &pending);
+                let fresh = registry.build_and_cache(listing, &pending);
                 if let Some(cached) = cached {
                     let cached = cached.collect().await.unwrap().to_bytes();
                     let fresh = fresh.unwrap_or_default();
@@ -298,8 +287,8 @@ fn registry_with_three_pages() -> TestRegistry {
 }
 
 /// Builds a large response with the pages of the previous one, and caches it in chunks that split the pages.
-fn rebuild(registry: &TestRegistry, cache: &ResponseCache, listing: &Listing) -> Option<Vec<u8>> {
-    let (pending, mut body) = (SharedPending::default(), Vec::new());
+fn rebuild(registry: &TestRegistry, listing: &Listing) -> Option<Vec<u8>> {
+    let (cache, pending, mut body) = (&registry.cache, SharedPending::default(), Vec::new());
     let view = RegistryView::new(&registry.db, &pending, registry.query_context());
     let validity = listing.write(&view, cache.previous(listing).as_ref(), &mut body);
     let chunks: Vec<_> = body
@@ -316,51 +305,38 @@ fn a_response_with_copied_pages_equals_a_fresh_one() {
     let listing = lookup("a");
     for seed in 0..10 {
         let rng = &mut StdRng::seed_from_u64(seed);
-        let (mut registry, cache) = (registry_with_three_pages(), ResponseCache::default());
+        let mut registry = registry_with_three_pages();
         for step in 0..100 {
             registry.apply_random_change(rng);
             if rng.random_bool(0.3) {
                 let pending = SharedPending::new(random_pending(rng), step);
-                build_while_changing(&mut registry, rng, &cache, &listing, &pending);
+                build_while_changing(&mut registry, rng, &listing, &pending);
             }
             let no_pending = PendingRegistrations::new();
             let fresh = listing.to_bytes(&registry.db, &no_pending, registry.query_context());
-            let rebuilt = rebuild(&registry, &cache, &listing);
-            assert_eq!(
-                rebuilt,
-                fresh.map(|(body, _)| body),
-                "seed {seed}, step {step}"
-            );
+            let rebuilt = rebuild(&registry, &listing);
+            let fresh = fresh.map(|(body, _)| body);
+            assert_eq!(rebuilt, fresh, "seed {seed}, step {step}");
         }
     }
 }
 
 #[test]
 fn only_the_page_of_a_changed_producer_is_written_again() {
-    let (mut registry, cache) = (registry_with_three_pages(), ResponseCache::default());
+    let mut registry = registry_with_three_pages();
     let listing = lookup("a");
     // The first producer is absent, and comes last.
-    let (first, at) = (producer(0), 0);
-    registry.apply(
-        1,
-        vec![Event::Vacate {
-            producer: first,
-            at,
-        }],
-    );
+    let vacate = Event::Vacate {
+        producer: producer(0),
+        at: 0,
+    };
+    registry.apply(1, vec![vacate]);
     // In upper case, the copied pages can be told from those that are written again.
-    let marked = rebuild(&registry, &cache, &listing)
-        .unwrap()
-        .to_ascii_uppercase();
-    cache
-        .large
-        .lock()
-        .by_listing
-        .get_mut(&listing)
-        .unwrap()
-        .body = vec![marked.into()].into();
+    let marked = rebuild(&registry, &listing).unwrap().to_ascii_uppercase();
+    let entries = &mut registry.cache.large.get_mut().by_listing;
+    entries.get_mut(&listing).unwrap().body = vec![marked.into()].into();
     registry.apply(1, vec![attach(producer(1), 1)]);
-    let body = String::from_utf8(rebuild(&registry, &cache, &listing).unwrap()).unwrap();
+    let body = String::from_utf8(rebuild(&registry, &listing).unwrap()).unwrap();
     for host in ["H0", "H1000", "h1", "h1001", "H2", "H1002"] {
         assert!(body.contains(&format!("\"{host}\"")), "{host}: {body}");
     }
@@ -380,63 +356,55 @@ fn registry_with_two_topics() -> TestRegistry {
 
 #[test]
 fn changes_to_other_topics_do_not_invalidate_a_response() {
-    let (mut registry, cache, no_pending) = (
-        registry_with_two_topics(),
-        ResponseCache::default(),
-        SharedPending::default(),
-    );
+    let (mut registry, no_pending) = (registry_with_two_topics(), SharedPending::default());
     let listing = lookup("a");
-    registry.build_and_cache(&cache, &listing, &no_pending);
+    registry.build_and_cache(&listing, &no_pending);
     registry.apply(2, vec![attach(producer(1), 1), claim(producer(1), "b")]);
-    assert!(cache.get(&registry.query(&listing, &no_pending)).is_some());
+    assert!(registry.cached(&listing, &no_pending).is_some());
     registry.apply(2, vec![attach(producer(0), 1)]);
-    assert!(cache.get(&registry.query(&listing, &no_pending)).is_none());
+    assert!(registry.cached(&listing, &no_pending).is_none());
 }
 
 #[test]
 fn a_change_of_an_nsqd_with_very_many_topics_invalidates_all_of_them() {
-    let (mut registry, cache, no_pending) = (
-        registry_with_two_topics(),
-        ResponseCache::default(),
-        SharedPending::default(),
-    );
+    let (mut registry, no_pending) = (registry_with_two_topics(), SharedPending::default());
     let claims = (0..1_500).map(|number| claim(producer(0), &format!("t{number:04}")));
     registry.apply(1, claims.collect());
     let listing = lookup("t1499");
-    registry.build_and_cache(&cache, &listing, &no_pending);
+    registry.build_and_cache(&listing, &no_pending);
     registry.apply(1, vec![attach(producer(0), 1)]);
-    assert!(cache.get(&registry.query(&listing, &no_pending)).is_none());
+    assert!(registry.cached(&listing, &no_pending).is_none());
 }
 
 #[test]
 fn a_waiting_request_shares_a_response_whose_build_started_later() {
-    let (mut registry, cache, no_pending) = (
-        registry_with_two_topics(),
-        ResponseCache::default(),
-        SharedPending::default(),
-    );
+    let (mut registry, no_pending) = (registry_with_two_topics(), SharedPending::default());
     let listing = lookup("a");
     let waiting = registry.query(&listing, &no_pending);
     registry.apply(1, vec![claim(producer(1), "a")]);
-    registry.build_and_cache(&cache, &listing, &no_pending);
+    registry.build_and_cache(&listing, &no_pending);
     registry.apply(1, vec![attach(producer(0), 1)]);
-    assert!(cache.get(&waiting).is_some());
-    assert!(cache.get(&registry.query(&listing, &no_pending)).is_none());
+    assert!(registry.cache.get(&waiting).is_some());
+    assert!(registry.cached(&listing, &no_pending).is_none());
+}
+
+/// Valid for a new registry.
+fn validity() -> Validity {
+    Validity {
+        revision: 0,
+        time_range: 0..1,
+        pages: Arc::default(),
+    }
+}
+
+fn body(length: usize) -> BuiltBody {
+    BuiltBody::from(vec![vec![b'x'; length].into()])
 }
 
 #[test]
 fn small_and_large_responses_have_separate_limits() {
-    let (registry, cache, no_pending) = (
-        TestRegistry::default(),
-        ResponseCache::default(),
-        SharedPending::default(),
-    );
-    let validity = || Validity {
-        revision: 0,
-        time_range: 0..1,
-        pages: Arc::default(),
-    };
-    let body = |length| BuiltBody::from(vec![vec![b'x'; length].into()]);
+    let (registry, no_pending) = (TestRegistry::default(), SharedPending::default());
+    let cache = &registry.cache;
     let nodes = registry.query(&Listing::Nodes, &no_pending);
     for _ in 0..2 {
         cache.insert_large(&nodes, validity(), &body(1));
@@ -457,7 +425,7 @@ fn small_and_large_responses_have_separate_limits() {
 
 #[test]
 fn a_waiting_request_shares_a_response_with_newer_pending_registrations() {
-    let (registry, cache) = (registry_with_two_topics(), ResponseCache::default());
+    let registry = registry_with_two_topics();
     let listing = lookup("a");
     let pending = |generation| {
         let found = PendingRegistrations {
@@ -466,30 +434,25 @@ fn a_waiting_request_shares_a_response_with_newer_pending_registrations() {
         };
         SharedPending::new(found, generation)
     };
-    registry.build_and_cache(&cache, &listing, &pending(2));
-    let is_hit = |pending| cache.get(&registry.query(&listing, &pending)).is_some();
+    registry.build_and_cache(&listing, &pending(2));
+    let is_hit = |pending| registry.cached(&listing, &pending).is_some();
     assert!(is_hit(pending(1)) && is_hit(pending(2)));
     assert!(!is_hit(pending(3)) && !is_hit(SharedPending::default()));
 }
 
 #[test]
 fn polling_slightly_more_topics_than_fit_still_mostly_hits() {
-    let (registry, cache) = (TestRegistry::default(), ResponseCache::default());
-    let body = BuiltBody::from(vec![vec![b'x'; MAX_SMALL_CACHE_BYTES / 100].into()]);
+    let registry = TestRegistry::default();
+    let body = body(MAX_SMALL_CACHE_BYTES / 100);
     let mut hits = 0;
     for number in 0..11_000 {
         let listing = lookup(&format!("t{}", number % 110));
         let query = registry.query(&listing, &SharedPending::default());
-        if cache.get(&query).is_some() {
+        if registry.cache.get(&query).is_some() {
             hits += 1;
             continue;
         }
-        let validity = Validity {
-            revision: 0,
-            time_range: 0..1,
-            pages: Arc::default(),
-        };
-        cache.insert_small(&query, validity, &body);
+        registry.cache.insert_small(&query, validity(), &body);
     }
     assert!(hits > 5_500, "{hits} hits");
 }
