@@ -1,6 +1,6 @@
 //! Tests that responses do not depend on the page size, and stay valid while the registry changes.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
@@ -23,7 +23,6 @@ const TOPICS: [&str; 6] = ["a", "a-b", "a.b", "a#ephemeral", "ab", "b"];
 struct ChangingSource {
     db: RefCell<RegistrationDb>,
     rng: RefCell<StdRng>,
-    sequence: Cell<u64>,
     /// The producers that each topic has ever listed.
     ever_listed: RefCell<BTreeSet<(String, String)>>,
 }
@@ -33,7 +32,6 @@ impl ChangingSource {
         let source = ChangingSource {
             db: RefCell::default(),
             rng: RefCell::new(StdRng::seed_from_u64(seed)),
-            sequence: Cell::new(0),
             ever_listed: RefCell::default(),
         };
         for _ in 0..5 {
@@ -44,8 +42,8 @@ impl ChangingSource {
 
     fn apply_random_change(&self) {
         let rng = &mut *self.rng.borrow_mut();
-        let sequence = self.sequence.get() + 1;
-        self.sequence.set(sequence);
+        let mut db = self.db.borrow_mut();
+        let sequence = db.member(1).map_or(0, |row| row.sequence) + 1;
         let mut events = Vec::new();
         for _ in 0..rng.random_range(1..4) {
             let producer = producer(rng.random_range(0..5));
@@ -62,14 +60,10 @@ impl ChangingSource {
             let topic = TOPICS[rng.random_range(0..TOPICS.len())].into();
             events.push(Event::DeleteTopic { topic });
         }
-        let mut db = self.db.borrow_mut();
         apply(&mut db, 1, sequence, events);
         for topic in TOPICS {
-            let listed = db
-                .producers(topic, QUERY_CONTEXT)
-                .into_iter()
-                .flatten()
-                .map(|view| (topic.into(), view.id.broadcast_address.clone()));
+            let views = db.producers(topic, QUERY_CONTEXT).into_iter().flatten();
+            let listed = views.map(|view| (topic.into(), view.id.broadcast_address.clone()));
             self.ever_listed.borrow_mut().extend(listed);
         }
     }
@@ -87,6 +81,13 @@ fn producer(host: usize) -> ProducerId {
     ProducerId {
         broadcast_address: format!("h{host}"),
         tcp_port: 4150,
+    }
+}
+
+fn id_of(nsqd: &Producer) -> ProducerId {
+    ProducerId {
+        broadcast_address: nsqd.broadcast_address.clone(),
+        tcp_port: nsqd.tcp_port,
     }
 }
 
@@ -179,11 +180,8 @@ where
 {
     let whole = write_with_page_size(listing, db, 100)?;
     for size in [1, 2] {
-        assert_eq!(
-            write_with_page_size(listing, db, size).unwrap(),
-            whole,
-            "{listing:?}"
-        );
+        let paged = write_with_page_size(listing, db, size).unwrap();
+        assert_eq!(paged, whole, "{listing:?}");
     }
     let parsed = serde_json::from_str(&whole).unwrap();
     assert_eq!(serde_json::to_string(&parsed).unwrap(), whole);
@@ -209,18 +207,14 @@ fn responses_do_not_depend_on_the_page_size() {
 
             let hosts = || found.producers.iter().map(|nsqd| &nsqd.broadcast_address);
             let listed = db.producers(topic, QUERY_CONTEXT).into_iter().flatten();
-            assert!(
-                hosts().eq(listed.map(|view| &view.id.broadcast_address)),
-                "seed {seed}"
-            );
+            let listed = listed.map(|view| &view.id.broadcast_address);
+            assert!(hosts().eq(listed), "seed {seed}");
             let nodes = nodes.producers.iter().filter(|node| {
                 let mut topics = node.topics.iter().zip(&node.tombstones);
                 topics.any(|(name, tombstoned)| name == topic && !tombstoned)
             });
-            assert!(
-                hosts().eq(nodes.map(|node| &node.producer.broadcast_address)),
-                "seed {seed}"
-            );
+            let nodes = nodes.map(|node| &node.producer.broadcast_address);
+            assert!(hosts().eq(nodes), "seed {seed}");
         }
     }
 }
@@ -231,15 +225,11 @@ fn responses_stay_valid_if_the_registry_changes_between_pages() {
     for seed in 0..60 {
         let assert_was_listed = |source: &ChangingSource, topic: &str, nsqd: &Producer| {
             let pair = (topic.to_string(), nsqd.broadcast_address.clone());
-            assert!(
-                source.ever_listed.borrow().contains(&pair),
-                "seed {seed}, {pair:?}"
-            );
+            let ever_listed = source.ever_listed.borrow();
+            assert!(ever_listed.contains(&pair), "seed {seed}, {pair:?}");
         };
-        let (source, topic) = (
-            ChangingSource::new(seed),
-            TOPICS[seed as usize % TOPICS.len()],
-        );
+        let source = ChangingSource::new(seed);
+        let topic = TOPICS[seed as usize % TOPICS.len()];
         if let Some(response) = write_with_page_size(&Listing::Lookup(topic.into()), &source, 1) {
             for nsqd in serde_json::from_str::<Lookup>(&response).unwrap().producers {
                 assert_was_listed(&source, topic, &nsqd);
@@ -270,10 +260,7 @@ fn pending_registrations_are_merged_in_order_and_only_once() {
             info: PeerInfo::default(),
             attached_at: 0,
         };
-        let topics = TOPICS
-            .iter()
-            .map(|topic| (Arc::from(*topic), false))
-            .collect();
+        let topics = TOPICS.map(|topic| (Arc::from(topic), false)).into();
         (producer.id.clone(), PendingNsqd { producer, topics })
     };
     let pending = PendingRegistrations {
@@ -287,10 +274,7 @@ fn pending_registrations_are_merged_in_order_and_only_once() {
         let merged = |listing: Listing| listing.to_bytes(&db, &pending, QUERY_CONTEXT).unwrap().0;
         let union = |listed: Vec<&str>, pending: &BTreeSet<Arc<str>>| -> Vec<String> {
             let names = listed.into_iter().chain(pending.iter().map(|name| &**name));
-            BTreeSet::from_iter(names)
-                .into_iter()
-                .map(String::from)
-                .collect()
+            Vec::from_iter(BTreeSet::from_iter(names.map(String::from)))
         };
         let topics: Topics = serde_json::from_slice(&merged(Listing::Topics)).unwrap();
         assert_eq!(topics.topics, union(db.topics().collect(), &pending.topics));
@@ -300,28 +284,13 @@ fn pending_registrations_are_merged_in_order_and_only_once() {
         assert_eq!(lookup.channels, union(channels, &pending.channels));
         let nodes: Nodes = serde_json::from_slice(&merged(Listing::Nodes)).unwrap();
         for id in pending.nsqds.keys() {
-            let is_match = |nsqd: &Producer| {
-                (&nsqd.broadcast_address, nsqd.tcp_port) == (&id.broadcast_address, id.tcp_port)
-            };
-            assert_eq!(
-                lookup
-                    .producers
-                    .iter()
-                    .filter(|nsqd| is_match(nsqd))
-                    .count(),
-                1,
-                "seed {seed}"
-            );
-            let found: Vec<_> = nodes
-                .producers
-                .iter()
-                .filter(|node| is_match(&node.producer))
-                .collect();
+            let listed = lookup.producers.iter().filter(|nsqd| id_of(nsqd) == *id);
+            assert_eq!(listed.count(), 1, "seed {seed}");
+            let is_match = |node: &&ListedNsqd| id_of(&node.producer) == *id;
+            let found = Vec::from_iter(nodes.producers.iter().filter(is_match));
             assert_eq!(found.len(), 1, "seed {seed}");
-            assert!(
-                found[0].topics.iter().eq(BTreeSet::from(TOPICS)),
-                "seed {seed}"
-            );
+            let topics = found[0].topics.iter();
+            assert!(topics.eq(BTreeSet::from(TOPICS)), "seed {seed}");
         }
     }
 }
@@ -372,10 +341,6 @@ fn hidden_nsqds_are_omitted_and_doubtful_ones_come_last() {
             ..PendingRegistrations::new()
         };
         let body = |listing: Listing| listing.to_bytes(&db, &pending, QUERY_CONTEXT).unwrap().0;
-        let id_of = |nsqd: &Producer| ProducerId {
-            broadcast_address: nsqd.broadcast_address.clone(),
-            tcp_port: nsqd.tcp_port,
-        };
         let lookup: Lookup = serde_json::from_slice(&body(Listing::Lookup("a".into()))).unwrap();
         let expected = rest.iter().chain([unknown, ended]).cloned();
         assert!(lookup.producers.iter().map(id_of).eq(expected));
