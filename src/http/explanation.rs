@@ -552,6 +552,7 @@ pub(super) fn address_of(producer: &ProducerId) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::HiddenReason::{Inactive, MemberAway, MemberRemoved, NotRegistered};
     use super::*;
 
     fn attachment(member: MemberId, hidden: Option<HiddenReason>) -> ExplainedAttachment {
@@ -566,13 +567,6 @@ mod tests {
         }
     }
 
-    fn inherited(member: MemberId) -> ExplainedAttachment {
-        ExplainedAttachment {
-            inherited: true,
-            ..attachment(member, None)
-        }
-    }
-
     fn away(member: MemberId, hidden: Option<HiddenReason>) -> ExplainedAttachment {
         ExplainedAttachment {
             away_since: Some(80_000),
@@ -580,57 +574,31 @@ mod tests {
         }
     }
 
-    #[track_caller]
-    fn check(
-        attachments: Vec<ExplainedAttachment>,
-        tombstone_left: Option<u64>,
-        ended: Option<u64>,
-        expected: &str,
-    ) {
-        let producer = ProducerId {
-            broadcast_address: "h1".into(),
-            tcp_port: 4150,
-        };
-        let listing = attachments.iter().any(|one| one.hidden.is_none());
-        check_explanation(
-            &ProducerExplanation {
-                producer,
-                listed: tombstone_left.is_none() && listing,
-                http_port: None,
-                tombstone_remaining_ms: tombstone_left,
-                ended,
-                loss: None,
-                attachments,
-            },
-            expected,
-        );
+    fn connected(members: &[MemberId]) -> ProducerExplanation {
+        explanation(members.iter().map(|member| attachment(*member, None)))
     }
 
-    #[track_caller]
-    fn check_lost(attachments: Vec<ExplainedAttachment>, loss: TopicLoss, expected: &str) {
+    fn explanation(
+        attachments: impl IntoIterator<Item = ExplainedAttachment>,
+    ) -> ProducerExplanation {
         let producer = ProducerId {
             broadcast_address: "h1".into(),
             tcp_port: 4150,
         };
-        let explanation = ProducerExplanation {
-            producer,
-            listed: false,
-            http_port: None,
-            tombstone_remaining_ms: None,
-            ended: None,
-            loss: Some(loss),
+        let attachments = Vec::from_iter(attachments);
+        ProducerExplanation {
+            listed: attachments.iter().any(|one| one.hidden.is_none()),
             attachments,
-        };
-        check_explanation(&explanation, expected);
+            ..ProducerExplanation::unknown(&producer)
+        }
     }
 
     #[track_caller]
-    fn check_explanation(explanation: &ProducerExplanation, expected: &str) {
-        let names =
-            [(1, "a"), (2, "b"), (3, "c"), (4, "d")].map(|(id, name)| (id, name.to_string()));
+    fn check(explanation: &ProducerExplanation, expected: &str) {
+        let names = [(1, "a"), (2, "b"), (3, "c"), (4, "d")];
         let context = ExplainContext {
             local_member: 1,
-            names: names.into(),
+            names: names.map(|(id, name)| (id, name.to_string())).into(),
             unreachable: [(4, 92_000)].into(),
             now: 100_000,
             is_read_only: false,
@@ -641,61 +609,39 @@ mod tests {
 
     #[test]
     fn explains_why_a_producer_is_listed() {
-        let expected = "is listed for orders: it is connected to a";
-        check(vec![attachment(1, None)], None, None, expected);
+        let at_a = "is listed for orders: it is connected to a";
+        check(&connected(&[1]), at_a);
+        check(&connected(&[1, 2, 3]), &format!("{at_a}, b and c"));
         // It makes no difference that the topic is not registered at b.
-        let others = vec![
-            attachment(1, None),
-            attachment(2, Some(HiddenReason::NotRegistered)),
-        ];
-        check(others, None, None, expected);
+        let others = [attachment(1, None), attachment(2, Some(NotRegistered))];
+        check(&explanation(others), at_a);
+        let mut left = connected(&[1, 3]);
+        left.attachments[1].vacant_since = Some(93_000);
+        let why = "it disconnected from c 7s ago, soon after c had restarted, and may return";
+        check(&left, &format!("{at_a}; {why}"));
+        let mut absent = explanation([attachment(1, None), away(2, None)]);
+        absent.attachments[0].inherited = true;
+        absent.ended = Some(88_000);
         check(
-            vec![
-                attachment(1, None),
-                attachment(2, None),
-                attachment(3, None),
-            ],
-            None,
-            None,
-            "is listed for orders: it is connected to a, b and c",
-        );
-        let left = ExplainedAttachment {
-            vacant_since: Some(93_000),
-            ..attachment(3, None)
-        };
-        check(
-            vec![attachment(1, None), left],
-            None,
-            None,
-            "is listed for orders: it is connected to a; it disconnected from c 7s ago, soon after \
-         c had restarted, and may return",
-        );
-        check(
-            vec![inherited(1), away(2, None)],
-            None,
-            Some(88_000),
+            &absent,
             "is listed for orders: it was connected to a before a restarted; it was connected to \
-         b, which has been away for 20s; it disconnected from the other members 12s ago",
+             b, which has been away for 20s; it disconnected from the other members 12s ago",
         );
     }
 
     #[test]
     fn no_connection_to_an_unreachable_member_is_claimed() {
         check(
-            vec![attachment(1, None), attachment(4, None)],
-            None,
-            None,
+            &connected(&[1, 4]),
             "is listed for orders: it is connected to a; it was connected to d, which has been away for 8s",
         );
-        let hidden = Some(HiddenReason::NotRegistered);
+        let hidden = Some(NotRegistered);
         check(
-            vec![
+            &explanation([
                 attachment(1, hidden),
                 away(2, hidden),
                 attachment(4, hidden),
-            ],
-            None,
-            None,
+            ]),
             "is not listed for orders: it is connected to a, but has not registered the topic there; it was \
              connected to b and d, but had not registered the topic there",
         );
@@ -703,72 +649,67 @@ mod tests {
 
     #[test]
     fn explains_why_a_producer_is_hidden() {
+        let mut tombstoned = connected(&[1]);
+        tombstoned.listed = false;
+        tombstoned.tombstone_remaining_ms = Some(40_500);
+        let begin = "is not listed for orders: it";
         check(
-            vec![attachment(1, None)],
-            Some(40_500),
-            None,
-            "is not listed for orders: it is tombstoned for another 40s",
+            &tombstoned,
+            &format!("{begin} is tombstoned for another 40s"),
         );
         check(
-            vec![],
-            None,
-            None,
+            &connected(&[]),
             "is not listed for orders: it is connected to no member; it has no recent history at this port, which \
              must be its TCP port",
         );
         for (hidden, why) in [
             (
-                HiddenReason::NotRegistered,
+                NotRegistered,
                 "is connected to a and b, but has not registered the topic there",
             ),
             (
-                HiddenReason::Inactive,
+                Inactive,
                 "has sent no PING to a and b within --inactive-producer-timeout",
             ),
             (
-                HiddenReason::MemberAway,
+                MemberAway,
                 "was connected to a and b, which the leader has not heard from within --inactive-producer-timeout",
             ),
             (
-                HiddenReason::MemberRemoved,
+                MemberRemoved,
                 "was connected to a and b, which the cluster has removed",
             ),
         ] {
-            let attachments = vec![attachment(1, Some(hidden)), attachment(2, Some(hidden))];
-            check(
-                attachments,
-                None,
-                None,
-                &format!("is not listed for orders: it {why}"),
-            );
+            let attachments = [1, 2].map(|member| attachment(member, Some(hidden)));
+            check(&explanation(attachments), &format!("{begin} {why}"));
         }
+        tombstoned.tombstone_remaining_ms = Some(1_000);
+        tombstoned.attachments = vec![
+            attachment(1, Some(Inactive)),
+            attachment(2, Some(NotRegistered)),
+        ];
         check(
-            vec![
-                attachment(1, Some(HiddenReason::Inactive)),
-                attachment(2, Some(HiddenReason::NotRegistered)),
-            ],
-            Some(1_000),
-            None,
+            &tombstoned,
             "is not listed for orders: it is tombstoned for another 1s; it is connected to b, but has \
-         not registered the topic there; it has sent no PING to a within \
-         --inactive-producer-timeout",
+             not registered the topic there; it has sent no PING to a within --inactive-producer-timeout",
         );
     }
 
     #[test]
     fn explains_when_a_producer_left() {
-        let disconnected = TopicLoss::Disconnected(93_000);
-        let unregistered = TopicLoss::Unregistered(93_000);
-        let expected =
-            "is not listed for orders: it is connected to no member; it disconnected 7s ago";
-        check_lost(vec![], disconnected, expected);
-        let expected = "is not listed for orders: it is connected to no member; it unregistered the topic 7s ago";
-        check_lost(vec![], unregistered, expected);
-        let elsewhere = || vec![attachment(1, Some(HiddenReason::NotRegistered))];
-        let begin = "is not listed for orders: it is connected to a, but has not registered the topic there";
-        check_lost(elsewhere(), disconnected, begin);
-        let expected = format!("{begin}; it unregistered the topic 7s ago");
-        check_lost(elsewhere(), unregistered, &expected);
+        let mut gone = connected(&[]);
+        let mut elsewhere = explanation([attachment(1, Some(NotRegistered))]);
+        let nowhere = "is not listed for orders: it is connected to no member";
+        let at_a = "is not listed for orders: it is connected to a, but has not registered the topic there";
+        gone.loss = Some(TopicLoss::Disconnected(93_000));
+        elsewhere.loss = gone.loss;
+        check(&gone, &format!("{nowhere}; it disconnected 7s ago"));
+        check(&elsewhere, at_a);
+        gone.loss = Some(TopicLoss::Unregistered(93_000));
+        elsewhere.loss = gone.loss;
+        let why = "it unregistered the topic 7s ago";
+        check(&gone, &format!("{nowhere}; {why}"));
+        check(&elsewhere, &format!("{at_a}; {why}"));
     }
 
     #[test]
