@@ -62,6 +62,11 @@ impl ExplainContext {
         self.now.saturating_sub(at)
     }
 
+    /// The time since `at`, in whole seconds.
+    pub(super) fn elapsed_text(&self, at: UnixMillis) -> String {
+        format_seconds(self.elapsed_ms(at))
+    }
+
     /// The milliseconds since a producer unregistered the topic, and since it disconnected. At most one is set.
     fn since_loss(&self, loss: Option<TopicLoss>) -> (Option<u64>, Option<u64>) {
         match loss {
@@ -121,14 +126,25 @@ impl FormerProducer {
 }
 
 impl ExplainedProducer {
-    /// `since_last_ping` refers to the producer's sessions at this member.
+    /// `since_last_ping` refers to the producer's sessions at this member. `is_hidden` means that this member omits the
+    /// nsqd, although the registry lists it.
     pub(super) fn new(
         topic: &str,
         explanation: ProducerExplanation,
         since_last_ping: Option<Duration>,
+        is_hidden: bool,
         context: &ExplainContext,
     ) -> ExplainedProducer {
-        let summary = producer_summary(topic, &explanation, context);
+        let summary = if is_hidden {
+            let address = address_of(&explanation.producer);
+            let member = context.member_name(context.local_member);
+            format!(
+                "{address} is not listed for {topic}: {member} knows that it no longer has the topic, but the registry \
+                 does not show that yet, so other members may still list it"
+            )
+        } else {
+            producer_summary(topic, &explanation, context)
+        };
         let members = explanation.attachments.into_iter();
         let (unregistered_ms, disconnected_ms) = context.since_loss(explanation.loss);
         let ended = explanation.ended.map(|at| context.elapsed_ms(at));
@@ -136,8 +152,8 @@ impl ExplainedProducer {
             broadcast_address: explanation.producer.broadcast_address,
             tcp_port: explanation.producer.tcp_port,
             http_port: explanation.http_port,
-            listed: explanation.listed,
-            pending: false,
+            listed: explanation.listed && !is_hidden,
+            pending: is_hidden,
             summary,
             tombstone_left_ms: explanation.tombstone_remaining_ms,
             disconnected_ms: ended.or(disconnected_ms),
@@ -145,27 +161,6 @@ impl ExplainedProducer {
             members: members
                 .map(|one| explain_connection(one, since_last_ping, context))
                 .collect(),
-        }
-    }
-
-    /// Corrects the explanation if this member omits the nsqd, although the registry lists it.
-    pub(super) fn hide_if(self, is_hidden: bool, topic: &str, context: &ExplainContext) -> Self {
-        if !is_hidden {
-            return self;
-        }
-        let address = address_of(&ProducerId {
-            broadcast_address: self.broadcast_address.clone(),
-            tcp_port: self.tcp_port,
-        });
-        let member = context.member_name(context.local_member);
-        ExplainedProducer {
-            listed: false,
-            pending: true,
-            summary: format!(
-                "{address} is not listed for {topic}: {member} knows that it no longer has the topic, but the registry \
-                 does not show that yet, so other members may still list it"
-            ),
-            ..self
         }
     }
 
@@ -185,10 +180,8 @@ impl ExplainedProducer {
             away_since: None,
             hidden: None,
         };
-        let (address, member) = (
-            address_of(&nsqd.id),
-            context.member_name(context.local_member),
-        );
+        let address = address_of(&nsqd.id);
+        let member = context.member_name(context.local_member);
         let waiting_for = if context.is_read_only {
             "disk space or memory"
         } else {
@@ -256,15 +249,10 @@ pub(in crate::http) fn topic_summary(
                     remaining_ms: Some(left),
                     ..
                 } => {
-                    format!(
-                        "; it is removed in {} unless an nsqd registers it",
-                        format_seconds(left)
-                    )
+                    let left = format_seconds(left);
+                    format!("; it is removed in {left} unless an nsqd registers it")
                 }
-                RetentionStatus::Idle {
-                    remaining_ms: None, ..
-                }
-                | RetentionStatus::InUse => String::new(),
+                RetentionStatus::Idle { .. } | RetentionStatus::InUse => String::new(),
             };
             format!("{topic} has no nsqd{kept}")
         }
@@ -294,24 +282,20 @@ pub(super) fn producer_summary(
 fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -> Vec<String> {
     let mut clauses = Vec::new();
     if let Some(left) = explanation.tombstone_remaining_ms {
-        clauses.push(format!(
-            "is tombstoned for another {}",
-            format_seconds(left)
-        ));
+        let left = format_seconds(left);
+        clauses.push(format!("is tombstoned for another {left}"));
     }
     let attachments = &explanation.attachments;
     if attachments.iter().any(|one| one.hidden.is_none()) {
         if explanation.listed {
             clauses.extend(connection_clauses(attachments, context));
-            let ended = explanation
-                .ended
-                .map(|at| format_seconds(context.elapsed_ms(at)));
+            let ended = explanation.ended.map(|at| context.elapsed_text(at));
             clauses
                 .extend(ended.map(|ago| format!("disconnected from the other members {ago} ago")));
         }
         return clauses;
     }
-    let ago = |at| format_seconds(context.elapsed_ms(at));
+    let ago = |at| context.elapsed_text(at);
     if attachments.is_empty() {
         clauses.push("is connected to no member".into());
         match explanation.loss {
@@ -376,14 +360,14 @@ fn connection_clauses(
     let absent = listing().filter_map(|one| {
         let name = context.member_name(one.member);
         if let Some(since) = one.vacant_since {
-            let ago = format_seconds(context.elapsed_ms(since));
+            let ago = context.elapsed_text(since);
             return Some(format!(
                 "disconnected from {name} {ago} ago, soon after {name} had restarted, and may return"
             ));
         }
         match (context.away_since(one), one.inherited) {
             (Some(since), _) => {
-                let away = format_seconds(context.elapsed_ms(since));
+                let away = context.elapsed_text(since);
                 Some(format!(
                     "was connected to {name}, which has been away for {away}"
                 ))

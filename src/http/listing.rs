@@ -542,7 +542,7 @@ impl<'a, S: RegistrySource> RegistryView<'a, S> {
         &self,
         topic: &str,
         since_last_ping: impl Fn(&ProducerId) -> Option<Duration>,
-        explain_context: &ExplainContext,
+        context: &ExplainContext,
         writer: &mut impl BodyWriter,
     ) -> Result<Option<()>, BuildError> {
         let pending = self.pending;
@@ -556,7 +556,7 @@ impl<'a, S: RegistrySource> RegistryView<'a, S> {
         let explanation = self.read(|db| db.explain_topic(topic));
         let retention = explanation.retention;
         writer.write_raw(b"{\"topic\":");
-        writer.write_json(&ExplainedTopic::new(topic, explanation, explain_context));
+        writer.write_json(&ExplainedTopic::new(topic, explanation, context));
         writer.write_raw(b",\"producers\":[");
         let (mut listed, mut registered, mut is_first) = (0, 0, true);
         let mut write = |explained: ExplainedProducer, writer: &mut _| {
@@ -576,20 +576,17 @@ impl<'a, S: RegistrySource> RegistryView<'a, S> {
                         topic,
                         explanation,
                         since_last_ping,
-                        explain_context,
+                        is_hidden,
+                        context,
                     );
-                    write(explained.hide_if(is_hidden, topic, explain_context), writer);
+                    write(explained, writer);
                 }
             }
             writer.end_page()?;
         }
         for (id, nsqd) in &pending.nsqds {
-            let explained = ExplainedProducer::pending(
-                topic,
-                &nsqd.producer,
-                since_last_ping(id),
-                explain_context,
-            );
+            let explained =
+                ExplainedProducer::pending(topic, &nsqd.producer, since_last_ping(id), context);
             write(explained, writer);
         }
         writer.write_raw(b"],\"summary\":");

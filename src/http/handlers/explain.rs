@@ -1,8 +1,6 @@
 //! Serves GET /explain (why a topic lists a producer, or does not), /events (what changed, when, and who caused it),
 //! and /idle (the topics and channels without nsqds, and when they expire).
 
-use std::time::Duration;
-
 use axum::extract::State;
 use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::storage::registry::db::{
@@ -25,7 +23,7 @@ use crate::http::response::ApiResponse;
 use crate::http::response_pool::{BodyWriter, PoolKind};
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::PendingScope;
-use crate::text::durations::{format_duration, parse_duration_with_days, to_millis};
+use crate::text::durations::{parse_duration_with_days, to_millis};
 
 /// GET /explain?topic=TOPIC[&producer=ADDRESS:PORT]. Without a producer, it explains all producers that have registered
 /// the topic. It runs on the thread for large responses, because a topic may have thousands of producers.
@@ -87,8 +85,7 @@ fn explain_one(
             .or_else(|| is_topic_pending.then(|| ProducerExplanation::unknown(requested)))?;
         let since_last_ping = owner.since_last_ping(&explanation.producer);
         let is_hidden = pending.hidden.contains_key(&explanation.producer);
-        ExplainedProducer::new(topic, explanation, since_last_ping, context)
-            .hide_if(is_hidden, topic, context)
+        ExplainedProducer::new(topic, explanation, since_last_ping, is_hidden, context)
     };
     Some(Explained {
         topic: ExplainedTopic::new(topic, of_topic, context),
@@ -103,8 +100,8 @@ fn not_found(node: &NodeHandle, topic: &str, context: &ExplainContext) -> HttpEr
     deletion.map_or(HttpError::TopicNotFound, |deletion| {
         let member = deletion.member.map(|member| context.member_name(member));
         let what = event_summary(&deletion, member.as_deref().unwrap_or_default());
-        let ago = Duration::from_secs(context.now.saturating_sub(deletion.at) / 1_000);
-        HttpError::TopicDeleted(format!("{what}, {} ago", format_duration(ago)))
+        let ago = context.elapsed_text(deletion.at);
+        HttpError::TopicDeleted(format!("{what}, {ago} ago"))
     })
 }
 
