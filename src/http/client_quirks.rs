@@ -57,34 +57,17 @@ mod tests {
         let events = "text/event-stream";
         let nsq = "application/vnd.nsq; version=1.0";
         let browser = "text/html,application/xhtml+xml,*/*;q=0.8";
+        let json = "application/json";
         for (accept, path, error, status, header) in [
             (events, "/watch", HttpError::Loading(None), 200, events),
             (events, "/watch", HttpError::TooManyRequests, 200, events),
-            (
-                events,
-                "/watch",
-                HttpError::NotFound,
-                404,
-                "application/json",
-            ),
-            (
-                "*/*",
-                "/watch",
-                HttpError::Loading(None),
-                503,
-                "application/json",
-            ),
-            (
-                events,
-                "/readyz",
-                HttpError::NoQuorum,
-                503,
-                "application/json",
-            ),
+            (events, "/watch", HttpError::NotFound, 404, json),
+            ("*/*", "/watch", HttpError::Loading(None), 503, json),
+            (events, "/readyz", HttpError::NoQuorum, 503, json),
             (browser, "/", HttpError::NotFound, 302, "/ui"),
-            (browser, "/x", HttpError::NotFound, 404, "application/json"),
-            (nsq, "/", HttpError::NotFound, 404, "application/json"),
-            ("", "/", HttpError::NotFound, 404, "application/json"),
+            (browser, "/x", HttpError::NotFound, 404, json),
+            (nsq, "/", HttpError::NotFound, 404, json),
+            ("", "/", HttpError::NotFound, 404, json),
         ] {
             let (uri, accept) = (Uri::from_static(path), HeaderValue::from_static(accept));
             let response = adapt_response(&Method::GET, &uri, Some(&accept), error.into_response());

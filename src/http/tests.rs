@@ -5,25 +5,17 @@ mod openapi;
 use std::io::Read;
 use std::pin::Pin;
 use std::task::{Context as TaskContext, Poll};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::HeaderMap;
 use flate2::read::GzDecoder;
 use http_body_util::BodyExt;
 use hyper::body::Frame;
-use raftlookupd_raft::{NodeHandle, StartupStatus};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 
 use super::*;
-use crate::auth::{AccessRules, AuthFile};
-use crate::http::cache::ResponseCache;
-use crate::http::response_pool::ResponsePools;
+use crate::auth::AccessRules;
 use crate::logging::{LogLevel, LogSettings};
-use crate::metrics::Metrics;
-use crate::net::accept::ConnectionLimiter;
-use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
 
 /// A member that never loads, and a client.
@@ -87,18 +79,27 @@ impl TestMember {
     async fn routes(&self) -> Vec<(String, &'static str)> {
         let mut routes = Vec::new();
         for path in self.paths() {
-            let options = self.request("OPTIONS", path, Body::empty()).await;
+            let options = self.request("OPTIONS", path).await;
             let methods = options.header("allow").split(", ");
-            routes.extend(
-                methods
-                    .filter(|method| *method != "OPTIONS")
-                    .map(|method| (method.into(), path)),
-            );
+            let methods = methods.filter(|method| *method != "OPTIONS");
+            routes.extend(methods.map(|method| (method.into(), path)));
         }
         routes
     }
 
-    async fn request(&self, method: &str, target: &str, body: Body) -> TestResponse {
+    /// Sends a request of the form `METHOD TARGET`.
+    async fn assert_response(&self, request: &str, status: u16, body: &str) {
+        let (method, target) = request.split_once(' ').unwrap();
+        let response = self.request(method, target).await;
+        assert_eq!(response.status, status, "{request}");
+        assert_eq!(response.body, body, "{request}");
+    }
+
+    async fn request(&self, method: &str, target: &str) -> TestResponse {
+        self.request_with_body(method, target, Body::empty()).await
+    }
+
+    async fn request_with_body(&self, method: &str, target: &str, body: Body) -> TestResponse {
         let request = Request::builder().method(method).uri(target);
         self.send(request.body(body).unwrap()).await
     }
@@ -146,7 +147,7 @@ async fn each_path_has_its_methods() {
         for method in [
             "GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "TRACE", "OPTIONS", "CONNECT", "X",
         ] {
-            let response = member.request(method, path, Body::empty());
+            let response = member.request(method, path);
             if method == "OPTIONS" {
                 let response = response.await;
                 assert_eq!((response.status, &*response.body), (200, ""), "{path}");
@@ -180,12 +181,12 @@ async fn probes_do_not_wait() {
         ("/readyz?sync", 503),
         ("/cluster/health", 503),
     ] {
-        let response = member.request("GET", probe, Body::empty()).await;
+        let response = member.request("GET", probe).await;
         assert_eq!(response.status, status, "{probe}");
     }
     // Virtual time advances only when all tasks wait.
     assert_eq!(started.elapsed(), Duration::ZERO);
-    let response = member.request("GET", "/readyz?sync", Body::empty()).await;
+    let response = member.request("GET", "/readyz?sync").await;
     assert_eq!(
         response.body,
         "[-]loaded failed: the member is reading its data\n\
@@ -200,128 +201,78 @@ async fn probes_do_not_wait() {
 #[tokio::test(start_paused = true)]
 async fn requests_reach_their_handlers() {
     let member = TestMember::new().await;
-    let invalid = r#"{"message":"INVALID_REQUEST"}"#;
-    let missing = r#"{"message":"MISSING_ARG_TOPIC"}"#;
-    let loading = r#"{"message":"LOADING"}"#;
-    for (method, target, status, body) in [
-        ("GET", "/ping", 200, "OK"),
-        ("GET", "http://elsewhere:1/ping?x=y", 200, "OK"),
-        ("GET", "/ping?topic=%zz;", 200, "OK"),
-        ("GET", "/p%69ng", 200, "OK"),
-        ("GET", "/info", 200, r#"{"version":"1.3.0"}"#),
-        ("GET", "/topics", 503, loading),
-        ("GET", "/nodes?%zz", 503, loading),
+    let seconds = "seconds must be a whole number from 1 to 300\n";
+    for (request, status, body) in [
+        ("GET /ping", 200, "OK"),
+        ("GET http://elsewhere:1/ping?x=y", 200, "OK"),
+        ("GET /ping?topic=%zz;", 200, "OK"),
+        ("GET /p%69ng", 200, "OK"),
+        ("GET /info", 200, r#"{"version":"1.3.0"}"#),
+        ("POST /topic/delete?topic=bad!", 200, ""),
+        ("GET /livez", 200, "ok"),
         (
-            "GET",
-            "/debug?consistency=soon",
-            400,
-            r#"{"message":"INVALID_ARG_CONSISTENCY"}"#,
-        ),
-        ("GET", "/lookup", 400, missing),
-        ("GET", "/lookup?topic=a;", 400, invalid),
-        ("GET", "/lookup?topic=%6frders", 503, loading),
-        ("GET", "/%6c%6Fokup?topic=%zz", 400, invalid),
-        ("GET", "/channels?channel=a", 400, missing),
-        ("GET", "/watch", 400, missing),
-        ("GET", "/watch?topic=a", 503, loading),
-        (
-            "GET",
-            "/topics?wait=long",
-            400,
-            r#"{"message":"INVALID_ARG_WAIT"}"#,
-        ),
-        (
-            "POST",
-            "/topic/create?topic=bad!",
-            400,
-            r#"{"message":"INVALID_ARG_TOPIC"}"#,
-        ),
-        ("POST", "/topic%2Fcreate?topic=a", 503, loading),
-        ("POST", "/topic/delete?topic=bad!", 200, ""),
-        (
-            "POST",
-            "/topic/tombstone?topic=a",
-            400,
-            r#"{"message":"MISSING_ARG_NODE"}"#,
-        ),
-        (
-            "POST",
-            "/channel/create?topic=a",
-            400,
-            r#"{"message":"MISSING_ARG_CHANNEL"}"#,
-        ),
-        ("POST", "/channel/delete?topic=a&channel=b", 503, loading),
-        ("GET", "/cluster/status", 503, loading),
-        ("GET", "/cluster/members", 503, loading),
-        ("GET", "/cluster/health", 503, loading),
-        ("GET", "/livez", 200, "ok"),
-        (
-            "GET",
-            "/livez?verbose",
+            "GET /livez?verbose",
             200,
             "[+]http ok\nlivez check passed\n",
         ),
-        ("GET", "/readyz", 503, NOT_LOADED),
-        ("GET", "/readyz?sync=false&verbose=0", 503, NOT_LOADED),
-        ("GET", "/readyz?sync;", 400, invalid),
+        ("GET /readyz", 503, NOT_LOADED),
+        ("GET /readyz?sync=false&verbose=0", 503, NOT_LOADED),
+        ("GET /config/log_level", 200, "5"),
+        ("GET /debug/pprof/profile?seconds=0", 400, seconds),
+    ] {
+        member.assert_response(request, status, body).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn valid_requests_need_the_registry() {
+    let member = TestMember::new().await;
+    let loading = r#"{"message":"LOADING"}"#;
+    for request in [
+        "GET /topics",
+        "GET /nodes?%zz",
+        "GET /lookup?topic=%6frders",
+        "GET /watch?topic=a",
+        "POST /topic%2Fcreate?topic=a",
+        "POST /channel/delete?topic=a&channel=b",
+        "GET /cluster/status",
+        "GET /cluster/members",
+        "GET /cluster/health",
+        "POST /cluster/add?name=d&address=host:4162",
+        "POST /cluster/remove?name=d&force",
+        "POST /cluster/move?name=d&address=host:4162",
+        "POST /cluster/transfer-leader",
+    ] {
+        member.assert_response(request, 503, loading).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_requests_are_rejected_without_the_registry() {
+    let member = TestMember::new().await;
+    for (request, message) in [
+        ("GET /lookup?topic=a;", "INVALID_REQUEST"),
+        ("GET /%6c%6Fokup?topic=%zz", "INVALID_REQUEST"),
+        ("GET /readyz?sync;", "INVALID_REQUEST"),
+        ("GET /lookup", "MISSING_ARG_TOPIC"),
+        ("GET /channels?channel=a", "MISSING_ARG_TOPIC"),
+        ("GET /watch", "MISSING_ARG_TOPIC"),
+        ("GET /debug?consistency=soon", "INVALID_ARG_CONSISTENCY"),
+        ("GET /topics?wait=long", "INVALID_ARG_WAIT"),
+        ("POST /topic/create?topic=bad!", "INVALID_ARG_TOPIC"),
+        ("POST /topic/tombstone?topic=a", "MISSING_ARG_NODE"),
+        ("POST /channel/create?topic=a", "MISSING_ARG_CHANNEL"),
+        ("POST /cluster/add?name=d", "MISSING_ARG_ADDRESS"),
+        ("POST /cluster/add?name=d&address=h", "INVALID_ARG_ADDRESS"),
+        ("POST /cluster/add?name=d,e&address=h:1", "INVALID_ARG_NAME"),
+        ("POST /cluster/remove?name=d&force=x", "INVALID_ARG_FORCE"),
         (
-            "POST",
-            "/cluster/add?name=d&address=host:4162",
-            503,
-            loading,
-        ),
-        (
-            "POST",
-            "/cluster/add?name=d",
-            400,
-            r#"{"message":"MISSING_ARG_ADDRESS"}"#,
-        ),
-        (
-            "POST",
-            "/cluster/add?name=d&address=host",
-            400,
-            r#"{"message":"INVALID_ARG_ADDRESS"}"#,
-        ),
-        (
-            "POST",
-            "/cluster/add?name=d,e&address=host:1",
-            400,
-            r#"{"message":"INVALID_ARG_NAME"}"#,
-        ),
-        ("POST", "/cluster/remove?name=d&force", 503, loading),
-        (
-            "POST",
-            "/cluster/remove?name=d&force=maybe",
-            400,
-            r#"{"message":"INVALID_ARG_FORCE"}"#,
-        ),
-        (
-            "POST",
-            "/cluster/move?name=d&address=host:4162",
-            503,
-            loading,
-        ),
-        (
-            "POST",
-            "/cluster/move?name=d&address=:1",
-            400,
-            r#"{"message":"INVALID_ARG_ADDRESS"}"#,
-        ),
-        ("POST", "/cluster/transfer-leader", 503, loading),
-        ("GET", "/config/log_level", 200, "5"),
-        (
-            "GET",
-            "/debug/pprof/profile?seconds=0",
-            400,
-            "seconds must be a whole number from 1 to 300\n",
+            "POST /cluster/move?name=d&address=:1",
+            "INVALID_ARG_ADDRESS",
         ),
     ] {
-        let response = member.request(method, target, Body::empty()).await;
-        assert_eq!(
-            (response.status, &*response.body),
-            (status, body),
-            "{target}"
-        );
+        let body = format!(r#"{{"message":"{message}"}}"#);
+        member.assert_response(request, 400, &body).await;
     }
 }
 
@@ -363,7 +314,7 @@ async fn other_paths_are_redirected_or_not_found() {
         ("GET", "/debug/pprof/goroutine", 404, ""),
         ("GET", "/ping%zz", 400, ""),
     ] {
-        let response = member.request(method, target, Body::empty()).await;
+        let response = member.request(method, target).await;
         assert_eq!(response.status, status, "{method} {target}");
         assert_eq!(response.header("location"), location, "{method} {target}");
         match status {
@@ -377,9 +328,9 @@ async fn other_paths_are_redirected_or_not_found() {
 #[tokio::test]
 async fn asterisk_target_allows_only_options() {
     let member = TestMember::new().await;
-    let options = member.request("OPTIONS", "*", Body::empty()).await;
+    let options = member.request("OPTIONS", "*").await;
     assert_eq!((options.status, options.header("allow")), (200, ""));
-    let get = member.request("GET", "*", Body::empty()).await;
+    let get = member.request("GET", "*").await;
     assert_eq!(get.status, 405);
     assert_eq!(get.header("allow"), "GET, OPTIONS, POST");
 }
@@ -395,7 +346,7 @@ async fn headers_are_those_of_nsqlookupd() {
         ("/nothing", json, "nsq; version=1.0"),
         ("/ping/", "text/html; charset=utf-8", ""),
     ] {
-        let response = member.request("GET", target, Body::empty()).await;
+        let response = member.request("GET", target).await;
         assert_eq!(response.header("content-type"), content_type, "{target}");
         assert_eq!(response.header("x-nsq-content-type"), nsq, "{target}");
     }
@@ -409,7 +360,7 @@ async fn web_ui_serves_every_file_that_it_references() {
     let mut read = 0;
     while let Some(path) = paths.get(read).cloned() {
         read += 1;
-        let response = member.request("GET", &path, Body::empty()).await;
+        let response = member.request("GET", &path).await;
         assert_eq!(response.status, 200, "{path}");
         let policy = response.header("content-security-policy");
         assert!(policy.starts_with("default-src 'none';"), "{path}");
@@ -430,9 +381,9 @@ async fn web_ui_serves_every_file_that_it_references() {
 async fn requests_are_counted_by_endpoint() {
     let member = TestMember::new().await;
     for target in ["/ping", "/ping", "/lookup", "/ping/", "/secret", "/b"] {
-        member.request("GET", target, Body::empty()).await;
+        member.request("GET", target).await;
     }
-    let text = member.request("GET", "/metrics", Body::empty()).await.body;
+    let text = member.request("GET", "/metrics").await.body;
     let prefix = "nsqlookup_http_requests_total";
     let counts = text.lines().filter_map(|line| line.strip_prefix(prefix));
     let expected = [
@@ -494,6 +445,7 @@ impl HttpBody for ChunkedBody {
 #[tokio::test(start_paused = true)]
 async fn bodies_are_bounded_in_size_and_time() {
     let member = TestMember::new().await;
+    let post = |body| member.request_with_body("POST", "/topic/delete?topic=bad!", body);
     let mib = 1024 * 1024;
     for (remaining, ends, status, message) in [
         (mib, true, 200, ""),
@@ -503,15 +455,12 @@ async fn bodies_are_bounded_in_size_and_time() {
         (mib, false, 408, "BODY_TOO_SLOW"),
     ] {
         let body = Body::new(ChunkedBody { remaining, ends });
-        let response = member
-            .request("POST", "/topic/delete?topic=bad!", body)
-            .await;
+        let response = post(body).await;
         assert_eq!(response.status, status, "{remaining}");
         assert!(response.body.contains(message), "{}", response.body);
     }
     let announced = Body::from(vec![0; mib + 1]);
-    let response = member.request("POST", "/topic/delete?topic=bad!", announced);
-    assert_eq!(response.await.status, 413);
+    assert_eq!(post(announced).await.status, 413);
 }
 
 #[tokio::test]
@@ -519,7 +468,7 @@ async fn only_the_log_level_endpoint_uses_the_body() {
     let member = TestMember::new().await;
     let put = |body: &str| {
         let body = Body::from(body.to_string());
-        member.request("PUT", "/config/log_level", body)
+        member.request_with_body("PUT", "/config/log_level", body)
     };
     assert_eq!(put("Error").await.body, "4");
     assert_eq!(put("fatal").await.body, "5");
@@ -528,7 +477,9 @@ async fn only_the_log_level_endpoint_uses_the_body() {
     assert_eq!(put(&"x".repeat(17)).await.status, 413);
     assert_eq!(put(&"x".repeat(1000)).await.status, 413);
     let ignored = Body::from("topic=orders");
-    let response = member.request("POST", "/topic/create", ignored).await;
+    let response = member
+        .request_with_body("POST", "/topic/create", ignored)
+        .await;
     assert_eq!(response.body, r#"{"message":"MISSING_ARG_TOPIC"}"#);
 }
 

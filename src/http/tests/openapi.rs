@@ -10,7 +10,6 @@ mod table;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use axum::body::Body;
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use serde_json::{Value, json};
 
@@ -258,7 +257,7 @@ async fn route_scopes() -> BTreeMap<String, Option<String>> {
     let member = member_with_tokens("").await;
     let mut routes = BTreeMap::new();
     for (method, path) in member.routes().await {
-        let refused = member.request(&method, path, Body::empty()).await;
+        let refused = member.request(&method, path).await;
         let challenge = refused.header("www-authenticate");
         let scope = challenge
             .split_once("scope=\"")
@@ -470,7 +469,7 @@ async fn enums_and_ranges_are_those_that_the_member_accepts() {
                 for other in &operation.arguments {
                     target += &format!("&{}={}", other.name, other.example);
                 }
-                let reply = member.request(method, &target, Body::empty()).await;
+                let reply = member.request(method, &target).await;
                 assert_eq!(reply.status != 400, is_valid, "{target}: {}", reply.body);
             }
         }
@@ -511,7 +510,7 @@ async fn arguments_are_checked_as_described() {
                 (with(Some(tested.example)), false, format!("_ARG_{name}")),
             ];
             for (target, is_refused, message) in cases {
-                let reply = member.request(method, &target, Body::empty()).await;
+                let reply = member.request(method, &target).await;
                 assert_eq!(
                     reply.body.contains(&message),
                     is_refused,
