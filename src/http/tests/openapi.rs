@@ -18,6 +18,7 @@ use crate::auth::{AuthError, InvalidToken, Principal, Scope};
 use crate::http::PROBE_PATHS;
 use crate::http::error::HttpError;
 use crate::http::tests::{TestMember, member_with_tokens};
+use markdown::fields;
 use table::{
     ArgumentKind, Content, GO_PPROF_HEADER, GROUPS, HEADERS, INDEX_HEADER, NO_SNIFF_HEADER,
     NSQ_CONTENT_TYPE_HEADER, Operation, STALE_HEADERS, error_meaning, operations,
@@ -114,20 +115,12 @@ impl Operation {
         });
         let mut responses = json!({ "200": self.success_response(schemas) });
         let mut by_status: BTreeMap<u16, Vec<HttpError>> = BTreeMap::new();
-        for error in self
-            .errors()
-            .into_iter()
-            .chain(common_errors(self.route, scope))
-        {
+        for error in [self.errors(), common_errors(self.route, scope)].concat() {
             let (status, _) = error.status_and_message();
             by_status.entry(status).or_default().push(error);
         }
         for (status, errors) in by_status {
-            let name = errors
-                .iter()
-                .map(error_name)
-                .collect::<Vec<_>>()
-                .join("-or-");
+            let name = Vec::from_iter(errors.iter().map(error_name)).join("-or-");
             responses[status.to_string()] =
                 json!({ "$ref": format!("#/components/responses/{name}") });
             shared[name] = error_response(&errors, schemas);
@@ -137,10 +130,8 @@ impl Operation {
             let mut description =
                 String::from("The check failed. The response body describes the problem.");
             if let Some(schema) = unhealthy.pointer_mut("/content/application~1json/schema") {
-                description = format!(
-                    "{description}\n\n{}",
-                    describe_error(&HttpError::Loading(None))
-                );
+                let loading = describe_error(&HttpError::Loading(None));
+                description = format!("{description}\n\n{loading}");
                 let error = json!(schemas.subschema_for::<ErrorMessage>());
                 *schema = json!({ "anyOf": [schema.take(), error] });
             }
@@ -214,21 +205,11 @@ fn error_response(errors: &[HttpError], schemas: &mut SchemaGenerator) -> Value 
             }
             _ => {}
         }
-        content.push((
-            "application/json",
-            json!(schemas.subschema_for::<ErrorMessage>()),
-        ));
+        let schema = schemas.subschema_for::<ErrorMessage>();
+        content.push(("application/json", json!(schema)));
     }
-    let description = errors
-        .iter()
-        .map(describe_error)
-        .collect::<Vec<_>>()
-        .join("\n\n");
-    response(
-        &description,
-        &headers.into_iter().collect::<Vec<_>>(),
-        content,
-    )
+    let description = Vec::from_iter(errors.iter().map(describe_error)).join("\n\n");
+    response(&description, &Vec::from_iter(headers), content)
 }
 
 fn response(
@@ -236,20 +217,14 @@ fn response(
     headers: &[&str],
     content: impl IntoIterator<Item = (&'static str, Value)>,
 ) -> Value {
-    let headers = headers.iter().map(|name| {
-        (
-            *name,
-            json!({ "$ref": format!("#/components/headers/{name}") }),
-        )
-    });
-    let content = content
-        .into_iter()
-        .map(|(media_type, schema)| (media_type, json!({ "schema": schema })));
-    json!({
-        "description": description,
-        "headers": headers.collect::<BTreeMap<_, _>>(),
-        "content": content.collect::<BTreeMap<_, _>>(),
-    })
+    let mut response = json!({ "description": description, "headers": {}, "content": {} });
+    for name in headers {
+        response["headers"][*name] = json!({ "$ref": format!("#/components/headers/{name}") });
+    }
+    for (media_type, schema) in content {
+        response["content"][media_type] = json!({ "schema": schema });
+    }
+    response
 }
 
 /// The methods and paths of the router, with the scope that each needs.
@@ -290,20 +265,13 @@ async fn describe() -> Value {
         paths[path][method.to_lowercase()] =
             operation.describe(scope.as_deref(), &mut schemas, &mut responses);
     }
-    assert!(
-        scopes.is_empty(),
-        "{} does not describe {:?}",
-        file!(),
-        scopes.keys()
-    );
+    assert!(scopes.is_empty(), "the table lacks {:?}", scopes.keys());
     let files = json!({ "name": "file", "in": "path", "required": true, "description": "The file's name.",
         "example": "page.js", "schema": { "type": "string" } });
     paths["/ui/{file}"]["parameters"] = json!([files]);
     let headers = HEADERS.map(|(name, description)| {
-        (
-            name,
-            json!({ "description": description, "schema": { "type": "string" } }),
-        )
+        let header = json!({ "description": description, "schema": { "type": "string" } });
+        (name, header)
     });
     let groups =
         GROUPS.map(|(name, description)| json!({ "name": name, "description": description }));
@@ -360,23 +328,11 @@ fn simplify(value: &mut Value) {
 fn stable_pointers(description: &Value) -> Vec<String> {
     let mut pointers = Vec::new();
     let mut add = |parent: &str, within: &str| {
-        for (name, children) in description
-            .pointer(parent)
-            .and_then(Value::as_object)
-            .into_iter()
-            .flatten()
-        {
+        for (name, value) in description.pointer(parent).into_iter().flat_map(fields) {
             let of = format!("{parent}/{}{within}", name.replace('/', "~1"));
-            let children = children
-                .pointer(within)
-                .and_then(Value::as_object)
-                .into_iter()
-                .flatten();
-            pointers.extend(
-                children
-                    .filter(|(_, child)| child.is_object())
-                    .map(|(name, _)| format!("{of}/{name}")),
-            );
+            let children = value.pointer(within).into_iter().flat_map(fields);
+            let objects = children.filter(|(_, child)| child.is_object());
+            pointers.extend(objects.map(|(name, _)| format!("{of}/{name}")));
         }
     };
     add("/components/schemas", "/properties");
@@ -445,16 +401,12 @@ async fn enums_and_ranges_are_those_that_the_member_accepts() {
     for operation in operations() {
         let (method, path) = operation.route.split_once(' ').unwrap();
         // The other arguments accept any value, or take long with a valid one.
-        for argument in operation
-            .arguments
-            .iter()
-            .filter(|one| !one.invalid.is_empty())
-        {
+        let arguments = operation.arguments.iter();
+        for argument in arguments.filter(|one| !one.invalid.is_empty()) {
             let values: Vec<(String, bool)> = match argument.kind {
-                ArgumentKind::OneOf(values) => values
-                    .iter()
-                    .map(|value| (value.to_string(), true))
-                    .collect(),
+                ArgumentKind::OneOf(values) => {
+                    Vec::from_iter(values.iter().map(|value| (value.to_string(), true)))
+                }
                 ArgumentKind::Boolean => vec![("true".into(), true), ("false".into(), true)],
                 ArgumentKind::UpTo(maximum) => vec![
                     (maximum.to_string(), true),
@@ -496,27 +448,16 @@ async fn arguments_are_checked_as_described() {
                 format!("{path}?{}", arguments.collect::<Vec<_>>().join("&"))
             };
             let name = tested.name.to_uppercase();
-            let cases = [
-                (
-                    with(None),
-                    tested.is_required,
-                    format!("MISSING_ARG_{name}"),
-                ),
-                (
-                    with(tested.invalid.first().copied()),
-                    !tested.invalid.is_empty(),
-                    format!("INVALID_ARG_{name}"),
-                ),
-                (with(Some(tested.example)), false, format!("_ARG_{name}")),
-            ];
-            for (target, is_refused, message) in cases {
-                let reply = member.request(method, &target).await;
-                assert_eq!(
-                    reply.body.contains(&message),
-                    is_refused,
-                    "{target}: {}",
-                    reply.body
-                );
+            let invalid = tested.invalid.first().copied();
+            for (value, is_refused, prefix) in [
+                (None, tested.is_required, "MISSING_ARG_"),
+                (invalid, invalid.is_some(), "INVALID_ARG_"),
+                (Some(tested.example), false, "_ARG_"),
+            ] {
+                let target = with(value);
+                let body = member.request(method, &target).await.body;
+                let has_error = body.contains(&format!("{prefix}{name}"));
+                assert_eq!(has_error, is_refused, "{target}: {body}");
             }
         }
     }
