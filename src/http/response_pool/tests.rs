@@ -38,6 +38,11 @@ impl TestConnection {
             peer,
         }
     }
+
+    fn close_sending_side(&self) {
+        let peer = SockRef::from(&self.peer);
+        peer.shutdown(std::net::Shutdown::Write).unwrap();
+    }
 }
 
 impl Pool {
@@ -46,7 +51,7 @@ impl Pool {
         client: &ClientSocket,
         build: impl FnOnce(&mut PooledWriter) -> Result<T, BuildError> + Send + 'static,
     ) -> Result<(T, BuiltBody), BuildError> {
-        self.acquire(client).await?.build(build).await
+        with_timeout(async { self.acquire(client).await?.build(build).await }).await
     }
 }
 
@@ -64,44 +69,52 @@ async fn build_body(pool: &Pool, bytes: usize) -> Result<BuiltBody, BuildError> 
         }
         Ok::<(), BuildError>(())
     };
-    let built = with_timeout(pool.build(&connection.client, build)).await;
+    let built = pool.build(&connection.client, build).await;
     built.map(|((), body)| body)
 }
 
-/// The result at the end of each page.
-type PageResults = mpsc::UnboundedReceiver<Result<(), BuildError>>;
+/// A build that writes pages until it is cancelled.
+struct EndlessBuild {
+    task: JoinHandle<Result<(), BuildError>>,
+    /// The result at the end of each page.
+    results: mpsc::UnboundedReceiver<Result<(), BuildError>>,
+}
 
-/// Builds pages until the build is cancelled.
-fn spawn_endless_build(
-    pool: &Arc<Pool>,
-    connection: &TestConnection,
-) -> (JoinHandle<Result<(), BuildError>>, PageResults) {
-    let (sender, results) = mpsc::unbounded_channel();
-    let (pool, client) = (pool.clone(), connection.client.clone());
-    let task = tokio::spawn(async move {
+impl EndlessBuild {
+    /// Returns after the first page.
+    async fn start(pool: &Arc<Pool>, connection: &TestConnection) -> EndlessBuild {
+        let (sender, mut results) = mpsc::unbounded_channel();
+        let (pool, client) = (pool.clone(), connection.client.clone());
         let build = move |writer: &mut PooledWriter| -> Result<(), BuildError> {
             loop {
-                let writer = writer.end_page();
-                let _ = sender.send(writer);
-                writer?;
+                let result = writer.end_page();
+                let _ = sender.send(result);
+                result?;
                 std::thread::yield_now();
             }
         };
-        pool.build(&client, build).await.map(|((), _)| ())
-    });
-    (task, results)
-}
+        let task = tokio::spawn(async move { pool.build(&client, build).await.map(drop) });
+        with_timeout(results.recv()).await.unwrap().unwrap();
+        EndlessBuild { task, results }
+    }
 
-/// Returns the error that has ended a build.
-async fn wait_for_build_error(results: &mut PageResults) -> BuildError {
-    with_timeout(async {
-        loop {
-            if let Some(Err(reason)) = results.recv().await {
-                return reason;
+    /// Waits for the error that ends the build.
+    async fn error(&mut self) -> BuildError {
+        with_timeout(async {
+            loop {
+                if let Some(Err(reason)) = self.results.recv().await {
+                    return reason;
+                }
             }
-        }
-    })
-    .await
+        })
+        .await
+    }
+
+    /// Drops the request, which must end the build.
+    async fn cancel(mut self) {
+        self.task.abort();
+        assert_eq!(self.error().await, BuildError::Abandoned);
+    }
 }
 
 #[tokio::test]
@@ -113,11 +126,7 @@ async fn memory_is_freed_chunk_by_chunk_as_it_is_sent() {
     let chunk = body.frame().await.unwrap().unwrap().into_data().unwrap();
     let half_sent = chunk.slice(CHUNK_BYTES / 2..);
     drop(chunk);
-    assert_eq!(
-        pool.allocated_chunks(),
-        3,
-        "a part of it is still to be sent"
-    );
+    assert_eq!(pool.allocated_chunks(), 3, "half a chunk is unsent");
     drop(half_sent);
     assert_eq!(pool.allocated_chunks(), 2);
     assert_eq!(body.size_hint().exact(), Some(CHUNK_BYTES as u64 + 5));
@@ -135,9 +144,7 @@ async fn bytes_arrive_as_they_were_written() {
         writer.write_json(&numbers);
         Ok::<(), BuildError>(())
     };
-    let ((), body) = with_timeout(pool.build(&connection.client, build))
-        .await
-        .unwrap();
+    let ((), body) = pool.build(&connection.client, build).await.unwrap();
     assert_eq!(body.collect().await.unwrap().to_bytes(), expected);
     let empty = build_body(&pool, 0).await.unwrap();
     assert!(empty.is_end_stream());
@@ -147,11 +154,8 @@ async fn bytes_arrive_as_they_were_written() {
 async fn a_build_without_memory_fails_and_frees_its_chunks() {
     let pool = Arc::new(Pool::new(3, Duration::from_millis(50)));
     let unread = build_body(&pool, 2 * CHUNK_BYTES).await.unwrap();
-    assert_eq!(
-        build_body(&pool, 2 * CHUNK_BYTES).await.unwrap_err(),
-        BuildError::Busy,
-        "one chunk is left"
-    );
+    let refused = build_body(&pool, 2 * CHUNK_BYTES).await.unwrap_err();
+    assert_eq!(refused, BuildError::Busy, "one chunk is left");
     assert_eq!((pool.allocated_chunks(), pool.builds_in_progress()), (2, 0));
     drop(unread);
     build_body(&pool, 2 * CHUNK_BYTES).await.unwrap();
@@ -217,14 +221,9 @@ async fn a_full_cache_leaves_room_for_the_largest_response() {
 async fn waiting_for_the_build_permit_times_out() {
     let pool = Arc::new(Pool::new(3, Duration::from_millis(50)));
     let connection = TestConnection::new().await;
-    let (task, mut results) = spawn_endless_build(&pool, &connection);
-    with_timeout(results.recv()).await.unwrap().unwrap();
+    let endless = EndlessBuild::start(&pool, &connection).await;
     assert_eq!(build_body(&pool, 1).await.unwrap_err(), BuildError::Busy);
-    task.abort();
-    assert_eq!(
-        wait_for_build_error(&mut results).await,
-        BuildError::Abandoned
-    );
+    endless.cancel().await;
 }
 
 #[tokio::test]
@@ -233,6 +232,7 @@ async fn the_pools_do_not_wait_for_each_other() {
         registry: Pool::new(1, TEST_TIMEOUT),
         topic: Pool::new(1, TEST_TIMEOUT),
     };
+    let usage = || (pools.builds_in_progress(), pools.allocated_bytes());
     let connection = TestConnection::new().await;
     let (started, has_started) = tokio::sync::oneshot::channel();
     let (finish, may_finish) = std::sync::mpsc::channel::<()>();
@@ -250,33 +250,13 @@ async fn the_pools_do_not_wait_for_each_other() {
         };
         let turn = pools.acquire(PoolKind::Topic, &connection.client).await;
         let topic = turn.unwrap().build(build).await;
-        assert_eq!(
-            (pools.builds_in_progress(), pools.allocated_bytes()),
-            (1, 2 * CHUNK_BYTES)
-        );
+        assert_eq!(usage(), (1, 2 * CHUNK_BYTES));
         finish.send(()).unwrap();
         topic
     };
     let (registry, topic) = with_timeout(async { tokio::join!(registry, topic) }).await;
     drop((registry.unwrap(), topic.unwrap()));
-    assert_eq!(
-        (pools.builds_in_progress(), pools.allocated_bytes()),
-        (0, 0)
-    );
-}
-
-#[tokio::test]
-async fn a_dropped_request_cancels_its_build() {
-    let pool = pool(3);
-    let connection = TestConnection::new().await;
-    let (task, mut results) = spawn_endless_build(&pool, &connection);
-    with_timeout(results.recv()).await.unwrap().unwrap();
-    task.abort();
-    assert_eq!(
-        wait_for_build_error(&mut results).await,
-        BuildError::Abandoned
-    );
-    build_body(&pool, 1).await.unwrap();
+    assert_eq!(usage(), (0, 0));
 }
 
 #[tokio::test]
@@ -298,65 +278,49 @@ async fn a_dropped_request_does_not_wait_for_memory() {
 async fn a_connection_reset_cancels_the_build() {
     let pool = pool(3);
     let connection = TestConnection::new().await;
-    let (task, mut results) = spawn_endless_build(&pool, &connection);
-    with_timeout(results.recv()).await.unwrap().unwrap();
+    let mut endless = EndlessBuild::start(&pool, &connection).await;
     // Closing resets the connection.
     SockRef::from(&connection.peer)
         .set_linger(Some(Duration::ZERO))
         .unwrap();
     drop(connection.peer);
-    assert_eq!(
-        wait_for_build_error(&mut results).await,
-        BuildError::Abandoned
-    );
-    assert_eq!(
-        with_timeout(task).await.unwrap().unwrap_err(),
-        BuildError::Abandoned
-    );
+    assert_eq!(endless.error().await, BuildError::Abandoned);
+    let result = with_timeout(endless.task).await.unwrap();
+    assert_eq!(result, Err(BuildError::Abandoned));
 }
 
 #[tokio::test]
 async fn a_half_closed_client_is_served_unless_others_wait() {
     let pool = pool(3);
     let connection = TestConnection::new().await;
-    SockRef::from(&connection.peer)
-        .shutdown(std::net::Shutdown::Write)
-        .unwrap();
+    connection.close_sending_side();
     with_timeout(connection.client.read_closed()).await;
     let build = |writer: &mut PooledWriter| {
         writer.write_raw(b"all of it");
         writer.end_page()
     };
-    let ((), body) = with_timeout(pool.build(&connection.client, build))
-        .await
-        .unwrap();
+    let ((), body) = pool.build(&connection.client, build).await.unwrap();
     let sent = body.collect().await.unwrap().to_bytes();
     assert_eq!(sent.as_ref(), b"all of it");
 
-    let (_task, mut results) = spawn_endless_build(&pool, &connection);
-    with_timeout(results.recv()).await.unwrap().unwrap();
+    let mut endless = EndlessBuild::start(&pool, &connection).await;
     build_body(&pool, 1).await.unwrap();
-    assert_eq!(wait_for_build_error(&mut results).await, BuildError::Busy);
+    assert_eq!(endless.error().await, BuildError::Busy);
 }
 
 #[tokio::test]
 async fn a_half_closed_client_does_not_queue() {
     let pool = pool(3);
     let first = TestConnection::new().await;
-    let (task, mut results) = spawn_endless_build(&pool, &first);
-    with_timeout(results.recv()).await.unwrap().unwrap();
+    let endless = EndlessBuild::start(&pool, &first).await;
     let connection = TestConnection::new().await;
-    SockRef::from(&connection.peer)
-        .shutdown(std::net::Shutdown::Write)
-        .unwrap();
+    connection.close_sending_side();
     let build = |writer: &mut PooledWriter| writer.end_page();
-    let refused = with_timeout(pool.build(&connection.client, build)).await;
+    let refused = pool.build(&connection.client, build).await;
     assert_eq!(refused.unwrap_err(), BuildError::Busy);
-    task.abort();
-    assert_eq!(
-        wait_for_build_error(&mut results).await,
-        BuildError::Abandoned
-    );
+    endless.cancel().await;
+    // The dropped request has released the build permit.
+    build_body(&pool, 1).await.unwrap();
 }
 
 #[tokio::test]
