@@ -285,72 +285,43 @@ mod tests {
         clients.iter().map(|client| (*client, true)).collect()
     }
 
+    /// The eviction of a client's connection at this position, when the client has this many of its kind.
+    fn evict(client: u8, position: usize, connections: usize) -> AdmitDecision<(u8, usize)> {
+        AdmitDecision::Evict((client, position), usage_of(client, connections))
+    }
+
+    fn refuse<T>(client: u8, connections: usize) -> AdmitDecision<T> {
+        AdmitDecision::Refused(usage_of(client, connections))
+    }
+
+    fn admit_at_limit(connections: &[(u8, bool)], newcomer: u8) -> AdmitDecision<(u8, usize)> {
+        let now = Instant::now();
+        full_fair_share(connections, now).admit(ip(newcomer), (newcomer, 99), now)
+    }
+
     #[test]
     fn evicts_from_the_heaviest_client_at_the_limit() {
-        let now = Instant::now();
-        for (connections, newcomer, expected) in [
-            (
-                used(&[1, 1, 1, 2]),
-                3,
-                AdmitDecision::Evict((1, 0), usage_of(1, 3)),
-            ),
-            (
-                used(&[2, 1, 1, 1]),
-                2,
-                AdmitDecision::Evict((1, 1), usage_of(1, 3)),
-            ),
-            (
-                used(&[1, 1, 1, 2]),
-                1,
-                AdmitDecision::Refused(usage_of(1, 3)),
-            ),
-            // Moving one would only swap the roles.
-            (
-                used(&[1, 2, 2, 1]),
-                2,
-                AdmitDecision::Refused(usage_of(2, 2)),
-            ),
-            (used(&[1, 2]), 3, AdmitDecision::Full),
-            (used(&[1, 2]), 2, AdmitDecision::Refused(usage_of(2, 1))),
-        ] {
-            let decision =
-                full_fair_share(&connections, now).admit(ip(newcomer), (newcomer, 99), now);
-            assert_eq!(decision, expected, "{connections:?} and {newcomer}");
-        }
+        assert_eq!(admit_at_limit(&used(&[1, 1, 1, 2]), 3), evict(1, 0, 3));
+        assert_eq!(admit_at_limit(&used(&[2, 1, 1, 1]), 2), evict(1, 1, 3));
+        assert_eq!(admit_at_limit(&used(&[1, 1, 1, 2]), 1), refuse(1, 3));
+        // Moving one would only swap the roles.
+        assert_eq!(admit_at_limit(&used(&[1, 2, 2, 1]), 2), refuse(2, 2));
+        assert_eq!(admit_at_limit(&used(&[1, 2]), 3), AdmitDecision::Full);
+        assert_eq!(admit_at_limit(&used(&[1, 2]), 2), refuse(2, 1));
     }
 
     #[test]
     fn evicts_unused_connections_first() {
-        let (yes, no, now) = (true, false, Instant::now());
-        for (connections, newcomer, expected) in [
-            // The oldest unused connection, even if another client has more connections.
-            (
-                &[(1, yes), (1, yes), (2, no), (3, no)][..],
-                4,
-                AdmitDecision::Evict((2, 2), usage_of(2, 1)),
-            ),
-            // A client with several unused connections comes first.
-            (
-                &[(2, no), (3, no), (3, no)],
-                4,
-                AdmitDecision::Evict((3, 1), usage_of(3, 2)),
-            ),
-            // The client's own unused connections may be about to be used.
-            (
-                &[(1, yes), (2, no), (2, no)],
-                2,
-                AdmitDecision::Refused(usage_of(2, 2)),
-            ),
-            (
-                &[(2, no), (2, no)],
-                2,
-                AdmitDecision::Refused(usage_of(2, 2)),
-            ),
-        ] {
-            let decision =
-                full_fair_share(connections, now).admit(ip(newcomer), (newcomer, 99), now);
-            assert_eq!(decision, expected, "{connections:?} and {newcomer}");
-        }
+        // The oldest unused connection, even if another client has more connections.
+        let connections = [(1, true), (1, true), (2, false), (3, false)];
+        assert_eq!(admit_at_limit(&connections, 4), evict(2, 2, 1));
+        // A client with several unused connections comes first.
+        let connections = [(2, false), (3, false), (3, false)];
+        assert_eq!(admit_at_limit(&connections, 4), evict(3, 1, 2));
+        // The client's own unused connections may be about to be used.
+        let connections = [(1, true), (2, false), (2, false)];
+        assert_eq!(admit_at_limit(&connections, 2), refuse(2, 2));
+        assert_eq!(admit_at_limit(&connections[1..], 2), refuse(2, 2));
     }
 
     #[test]
@@ -359,25 +330,21 @@ mod tests {
         let mut fair_share = full_fair_share(&[(1, true), (1, true), (2, false)], now);
         let mut admit = |now| fair_share.admit(ip(1), (1, 99), now);
         let almost = now + FIRST_REQUEST_GRACE_PERIOD - Duration::from_millis(1);
-        assert_eq!(admit(almost), AdmitDecision::Refused(usage_of(1, 2)));
-        let displaces = AdmitDecision::Evict((2, 2), usage_of(2, 1));
-        assert_eq!(admit(now + FIRST_REQUEST_GRACE_PERIOD), displaces);
+        assert_eq!(admit(almost), refuse(1, 2));
+        assert_eq!(admit(now + FIRST_REQUEST_GRACE_PERIOD), evict(2, 2, 1));
     }
 
     #[test]
     fn evicted_connection_counts_until_it_has_closed() {
         let now = Instant::now();
         let mut fair_share = full_fair_share(&used(&[1, 1, 1, 1]), now);
-        let displaces = |connection, connections| {
-            AdmitDecision::Evict((1, connection), usage_of(1, connections))
-        };
-        assert_eq!(fair_share.admit(ip(2), (2, 0), now), displaces(0, 4));
+        assert_eq!(fair_share.admit(ip(2), (2, 0), now), evict(1, 0, 4));
         assert_eq!(
             fair_share.admit(ip(2), (2, 0), now),
             AdmitDecision::WaitForEviction
         );
         // A slow eviction does not block callers that do not wait for it.
-        assert_eq!(fair_share.evict_for(ip(2), now), displaces(1, 3));
+        assert_eq!(fair_share.evict_for(ip(2), now), evict(1, 1, 3));
         assert_eq!(fair_share.open_count(), 4);
         fair_share.remove(ip(1), 0);
         fair_share.remove(ip(1), 1);
@@ -397,20 +364,11 @@ mod tests {
     #[test]
     fn per_client_limit_applies_below_the_total_limit() {
         let (mut fair_share, now) = (FairShare::new(10, 2), Instant::now());
-        for _ in 0..2 {
-            assert!(matches!(
-                fair_share.admit(ip(1), (), now),
-                AdmitDecision::Admitted(_)
-            ));
-        }
-        assert_eq!(
-            fair_share.admit(ip(1), (), now),
-            AdmitDecision::Refused(usage_of(1, 2))
-        );
-        assert!(matches!(
-            fair_share.admit(ip(2), (), now),
-            AdmitDecision::Admitted(_)
-        ));
+        let mut admit = |client| fair_share.admit(ip(client), (), now);
+        assert_eq!(admit(1), AdmitDecision::Admitted(0));
+        assert_eq!(admit(1), AdmitDecision::Admitted(1));
+        assert_eq!(admit(1), refuse(1, 2));
+        assert_eq!(admit(2), AdmitDecision::Admitted(2));
     }
 
     #[test]
