@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use super::ScenarioContext;
 use super::workers::{EtcdGetWorker, EtcdPutWorker, LookupWorker, RegisterWorker, topic_name};
 use crate::clients::etcd::Client;
-use crate::clients::http::{post_request, send_once};
+use crate::clients::http::post_once;
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
 use crate::load::{self, Outcome, Worker};
@@ -63,7 +63,7 @@ impl LeaderFault {
             LeaderFault::Stopped => leader.process.signal(Signal::TERM),
             LeaderFault::Paused => leader.process.signal(Signal::STOP),
             LeaderFault::Transferred => {
-                match send_once(leader.http, &post_request("/cluster/transfer-leader")).await? {
+                match post_once(leader.http, "/cluster/transfer-leader").await? {
                     (200, _) => Ok(()),
                     (_, body) => Err(Error::UnexpectedResponse(
                         String::from_utf8_lossy(&body).into(),

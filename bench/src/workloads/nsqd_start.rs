@@ -11,7 +11,7 @@ use serde_json::json;
 use super::ScenarioContext;
 use super::registry::count_producers;
 use super::workers::{lookup_path, topic_name};
-use crate::clients::http::{fetch_once, post_request, send_once};
+use crate::clients::http::{fetch_once, post_once};
 use crate::error::Result;
 use crate::targets::wait_until;
 
@@ -49,11 +49,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, program: &Path) -> Re
     })
     .await?;
     context.record(START_WORKLOAD, "listed s", started.elapsed().as_secs_f64());
-    send_once(
-        nsqd,
-        &post_request(&format!("/topic/create?topic={}", topic_name(1))),
-    )
-    .await?;
+    post_once(nsqd, &format!("/topic/create?topic={}", topic_name(1))).await?;
     let path = lookup_path(&topic_name(1));
     wait_until("a new topic to be listed", || async {
         let response = fetch_once(address, &path).await;
@@ -91,8 +87,8 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, program: &Path) -> Re
 /// Returns whether the nsqd creates a new topic with the channel that its lookupds know.
 async fn probe(lookupd: SocketAddr, nsqd: SocketAddr, topic: &str) -> Result<bool> {
     let declare = format!("/channel/create?topic={topic}&channel=known");
-    send_once(lookupd, &post_request(&declare)).await?;
-    send_once(nsqd, &post_request(&format!("/topic/create?topic={topic}"))).await?;
+    post_once(lookupd, &declare).await?;
+    post_once(nsqd, &format!("/topic/create?topic={topic}")).await?;
     let (_, stats) = fetch_once(nsqd, &format!("/stats?format=json&topic={topic}")).await?;
     Ok(String::from_utf8_lossy(&stats).contains(r#""channel_name":"known""#))
 }

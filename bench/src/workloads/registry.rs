@@ -259,7 +259,7 @@ async fn measure_visibility(context: &mut ScenarioContext<'_>) -> Result<()> {
                     let what = format!("a lookup to show {topic}");
                     return Err(Error::Timeout { what, waited });
                 }
-                status = connection.send(&request).await?.status();
+                status = connection.send(&request).await?.status;
             }
             Ok(sent.elapsed())
         };

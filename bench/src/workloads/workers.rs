@@ -100,8 +100,8 @@ impl Worker for LookupWorker {
         let request = &self.requests[self.next];
         self.next = (self.next + 1) % self.requests.len();
         let response = self.connection.send(request).await?;
-        match (response.status(), response.body_length()) {
-            (200, 1..) if response.is_stale() && !self.accepts_stale => Ok(Outcome::Refused),
+        match (response.status, response.body_length) {
+            (200, 1..) if response.is_stale && !self.accepts_stale => Ok(Outcome::Refused),
             (200, 1..) => Ok(Outcome::Ok),
             (503, _) => Ok(Outcome::Refused),
             (status, length) => Err(Error::UnexpectedResponse(format!(
