@@ -7,17 +7,21 @@ mod registry;
 mod workers;
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::clients::v1::Session;
 use crate::error::Result;
 use crate::figures::Figures;
-use crate::load::{self, Worker};
+use crate::load::{self, Latencies, Worker};
 use crate::targets::{Target, TargetKind};
 use failover::LeaderFault;
 pub(crate) use registry::RegistrySize;
-use workers::{EtcdPutWorker, RegisterWorker, etcd_clients};
+use workers::{EtcdPutWorker, LookupWorker, RegisterWorker, etcd_clients};
+
+/// Number of connections that send lookups.
+const LOOKUP_CONNECTIONS: usize = 8;
 
 /// A group of workloads that share one start of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,10 +127,29 @@ impl ScenarioContext<'_> {
         let (workers, stats) = load::run(workers, self.duration).await?;
         let rate = stats.ok as f64 / self.duration.as_secs_f64();
         self.record(workload, "/s", rate);
-        self.record(workload, "p50 ms", stats.latencies.quantile_millis(0.5));
-        self.record(workload, "p99 ms", stats.latencies.quantile_millis(0.99));
+        self.record_latencies(workload, &stats.latencies);
         self.record(workload, "refused", stats.refused as f64);
         Ok(workers)
+    }
+
+    /// Measures lookups that cycle through these paths.
+    async fn measure_lookups(
+        &mut self,
+        workload: &str,
+        address: SocketAddr,
+        paths: &[String],
+    ) -> Result<()> {
+        let workers = LookupWorker::open(address, LOOKUP_CONNECTIONS, paths).await?;
+        self.measure(workload, workers).await.map(drop)
+    }
+
+    fn record_latencies(&mut self, workload: &str, latencies: &Latencies) {
+        self.record(workload, "p50 ms", latencies.quantile_millis(0.5));
+        self.record(workload, "p99 ms", latencies.quantile_millis(0.99));
+    }
+
+    fn record_elapsed(&mut self, workload: &str, unit: &str, started: Instant) {
+        self.record(workload, unit, started.elapsed().as_secs_f64());
     }
 
     /// Records a value, if its workload is selected.
@@ -178,8 +201,8 @@ async fn register_new_names(context: &mut ScenarioContext<'_>) -> Result<()> {
         };
         let name = |number| format!("{workload}-{number}");
         if context.target.kind == TargetKind::Etcd {
-            let workers = etcd_clients(&context.target, sessions, first)
-                .await?
+            let clients = etcd_clients(&context.target, sessions, first).await?;
+            let workers = clients
                 .into_iter()
                 .enumerate()
                 .map(|(number, client)| EtcdPutWorker::new(client, name(number)));

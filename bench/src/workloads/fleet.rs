@@ -4,13 +4,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::ScenarioContext;
-use super::registry::{RegistrySize, count_producers, register_commands};
-use super::workers::{LookupWorker, STALE_PARAM, lookup_path, topic_name};
-use crate::clients::http::fetch_once;
+use super::registry::{RegistrySize, register_commands, wait_for_lookup};
+use super::workers::{STALE_PARAM, lookup_path, lookup_paths, topic_name};
 use crate::clients::v1::Session;
 use crate::error::Result;
 use crate::load::{self, Outcome};
-use crate::targets::{Member, TargetKind, wait_until};
+use crate::targets::{Member, TargetKind};
 
 const CONNECT_WORKLOAD: &str = "fleet-connect";
 const MEMORY_WORKLOAD: &str = "fleet-memory";
@@ -19,9 +18,6 @@ const CHURN_WORKLOAD: &str = "fleet-churn";
 const CHURN_ALL_TOPICS_WORKLOAD: &str = "fleet-churn-every";
 const PENDING_WORKLOAD: &str = "fleet-pending";
 pub(super) const ALL_PENDING_WORKLOAD: &str = "fleet-all-pending";
-
-/// Number of connections that send lookups.
-const LOOKUP_CONNECTIONS: usize = 8;
 
 /// Each nsqd has the topics and channels of a small registry.
 const REGISTRY_SIZE: RegistrySize = RegistrySize::Small;
@@ -34,58 +30,46 @@ const NSQD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the workloads that are possible with a program, in the order in which they run.
 pub(super) fn workloads(kind: TargetKind) -> Vec<&'static str> {
-    match kind {
-        TargetKind::Raftlookupd => vec![
-            CONNECT_WORKLOAD,
-            LOOKUP_WORKLOAD,
-            CHURN_WORKLOAD,
-            MEMORY_WORKLOAD,
-            CHURN_ALL_TOPICS_WORKLOAD,
-            PENDING_WORKLOAD,
-        ],
-        TargetKind::Nsqlookupd => vec![
-            CONNECT_WORKLOAD,
-            LOOKUP_WORKLOAD,
-            CHURN_WORKLOAD,
-            MEMORY_WORKLOAD,
-            CHURN_ALL_TOPICS_WORKLOAD,
-        ],
-        TargetKind::Floor => vec![LOOKUP_WORKLOAD],
-        TargetKind::Etcd => Vec::new(),
-    }
+    let mut all = vec![
+        CONNECT_WORKLOAD,
+        LOOKUP_WORKLOAD,
+        CHURN_WORKLOAD,
+        MEMORY_WORKLOAD,
+        CHURN_ALL_TOPICS_WORKLOAD,
+        PENDING_WORKLOAD,
+    ];
+    all.retain(|workload| match *workload {
+        LOOKUP_WORKLOAD => kind != TargetKind::Etcd,
+        PENDING_WORKLOAD => kind == TargetKind::Raftlookupd,
+        _ => kind.is_lookupd(),
+    });
+    all
 }
 
 pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Result<()> {
     let follower = context.target.follower().await?;
     let http = context.target.members[follower].http;
     if context.target.kind == TargetKind::Floor {
-        let path = format!("/lookup?nsqds={nsqds}");
-        let workers =
-            LookupWorker::open(http, LOOKUP_CONNECTIONS, [path].into_iter(), false).await?;
-        return context.measure(LOOKUP_WORKLOAD, workers).await.map(drop);
+        let paths = [format!("/lookup?nsqds={nsqds}")];
+        return context.measure_lookups(LOOKUP_WORKLOAD, http, &paths).await;
     }
     // The sessions stay open until the end, or their registrations would be removed.
     let _sessions = connect_fleet(context, nsqds).await?;
     context.record(MEMORY_WORKLOAD, "MB", context.target.resident_megabytes()?);
     if context.is_selected(LOOKUP_WORKLOAD) {
-        measure_lookups(context, LOOKUP_WORKLOAD, http, 1).await?;
+        let paths = lookup_paths(1, "");
+        context
+            .measure_lookups(LOOKUP_WORKLOAD, http, &paths)
+            .await?;
     }
     if context.is_selected(CHURN_WORKLOAD) {
         measure_lookups_during_churn(context, CHURN_WORKLOAD, follower, 1).await?;
     }
-    context.record(
-        MEMORY_WORKLOAD,
-        "peak MB",
-        context.target.peak_resident_megabytes()?,
-    );
+    let peak = context.target.peak_resident_megabytes()?;
+    context.record(MEMORY_WORKLOAD, "peak MB", peak);
     if context.is_selected(CHURN_ALL_TOPICS_WORKLOAD) {
-        measure_lookups_during_churn(
-            context,
-            CHURN_ALL_TOPICS_WORKLOAD,
-            follower,
-            REGISTRY_SIZE.topic_count(),
-        )
-        .await?;
+        let topics = REGISTRY_SIZE.topic_count();
+        measure_lookups_during_churn(context, CHURN_ALL_TOPICS_WORKLOAD, follower, topics).await?;
     }
     if context.is_selected(PENDING_WORKLOAD) && context.target.members.len() > 1 {
         measure_pending_lookups(context, follower, nsqds).await?;
@@ -129,7 +113,7 @@ async fn connect_fleet(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resul
     for member in &context.target.members {
         wait_until_listed(member.http, &path, nsqds).await?;
     }
-    context.record(CONNECT_WORKLOAD, "s", started.elapsed().as_secs_f64());
+    context.record_elapsed(CONNECT_WORKLOAD, "s", started);
     let refused: u32 = failures.iter().map(|it| it.refused).sum();
     context.record(CONNECT_WORKLOAD, "refused", refused.into());
     let late: u32 = failures.iter().map(|it| it.late).sum();
@@ -138,11 +122,8 @@ async fn connect_fleet(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resul
 }
 
 async fn wait_until_listed(address: SocketAddr, path: &str, nsqds: usize) -> Result<()> {
-    wait_until(&format!("{address} to list {nsqds} nsqds"), || async {
-        let response = fetch_once(address, path).await;
-        response.is_ok_and(|(_, body)| count_producers(&body) >= nsqds)
-    })
-    .await
+    let what = format!("{address} to list {nsqds} nsqds");
+    wait_for_lookup(&what, address, path, |count| count >= nsqds).await
 }
 
 /// Repeatedly connects one nsqd that registers all topics and disconnects, until the future is dropped. Its commands
@@ -165,26 +146,15 @@ async fn measure_lookups_during_churn(
     topics: usize,
 ) -> Result<()> {
     let Member { tcp, http, .. } = context.target.members[member];
+    let paths = lookup_paths(topics, "");
     let (started, mut joins) = (Instant::now(), 0);
     tokio::select! {
-        measured = measure_lookups(context, workload, http, topics) => measured?,
+        measured = context.measure_lookups(workload, http, &paths) => measured?,
         failed = churn(tcp, &mut joins) => failed?,
     }
     let rate = f64::from(joins) / started.elapsed().as_secs_f64();
     context.record(workload, "joins/s", rate);
     Ok(())
-}
-
-/// Measures lookups of the first `topics` topics.
-async fn measure_lookups(
-    context: &mut ScenarioContext<'_>,
-    workload: &str,
-    address: SocketAddr,
-    topics: usize,
-) -> Result<()> {
-    let paths = (0..topics).map(|number| lookup_path(&topic_name(number)));
-    let workers = LookupWorker::open(address, LOOKUP_CONNECTIONS, paths, false).await?;
-    context.measure(workload, workers).await.map(drop)
 }
 
 /// Measures lookups at the only member left, which serves a new nsqd as pending.
@@ -194,14 +164,14 @@ async fn measure_pending_lookups(
     nsqds: usize,
 ) -> Result<()> {
     kill_others(context, survivor)?;
-    let member = &context.target.members[survivor];
-    let mut session = Session::open(member.tcp, "pending.example.org").await?;
+    let Member { tcp, http, .. } = context.target.members[survivor];
+    let mut session = Session::open(tcp, "pending.example.org").await?;
     session.pipeline(register_commands(REGISTRY_SIZE)).await?;
     let path = lookup_path(&topic_name(0)) + STALE_PARAM;
-    wait_until_listed(member.http, &path, nsqds + 1).await?;
-    let workers =
-        LookupWorker::open(member.http, LOOKUP_CONNECTIONS, [path].into_iter(), true).await?;
-    context.measure(PENDING_WORKLOAD, workers).await.map(drop)
+    wait_until_listed(http, &path, nsqds + 1).await?;
+    context
+        .measure_lookups(PENDING_WORKLOAD, http, &[path])
+        .await
 }
 
 /// Measures lookups at the only member left, to which the whole fleet has connected since.
@@ -213,11 +183,9 @@ pub(super) async fn run_all_pending(context: &mut ScenarioContext<'_>, nsqds: us
     let _sessions = load::try_join_all(joins).await?;
     let path = lookup_path(&topic_name(0)) + STALE_PARAM;
     wait_until_listed(http, &path, nsqds).await?;
-    let workers = LookupWorker::open(http, LOOKUP_CONNECTIONS, [path].into_iter(), true).await?;
     context
-        .measure(ALL_PENDING_WORKLOAD, workers)
+        .measure_lookups(ALL_PENDING_WORKLOAD, http, &[path])
         .await
-        .map(drop)
 }
 
 fn kill_others(context: &mut ScenarioContext<'_>, survivor: usize) -> Result<()> {

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::ScenarioContext;
-use super::registry::count_producers;
+use super::registry::wait_for_lookup;
 use super::workers::{lookup_path, topic_name};
 use crate::clients::http::{fetch_once, post_once};
 use crate::error::Result;
@@ -48,26 +48,16 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, program: &Path) -> Re
             .is_ok_and(|list| list.channels.len() == CHANNEL_COUNT)
     })
     .await?;
-    context.record(START_WORKLOAD, "listed s", started.elapsed().as_secs_f64());
+    context.record_elapsed(START_WORKLOAD, "listed s", started);
     post_once(nsqd, &format!("/topic/create?topic={}", topic_name(1))).await?;
     let path = lookup_path(&topic_name(1));
-    wait_until("a new topic to be listed", || async {
-        let response = fetch_once(address, &path).await;
-        response.is_ok_and(|(_, body)| count_producers(&body) == 1)
-    })
-    .await?;
-    context.record(
-        START_WORKLOAD,
-        "next topic s",
-        started.elapsed().as_secs_f64(),
-    );
+    let what = "a new topic to be listed";
+    wait_for_lookup(what, address, &path, |count| count == 1).await?;
+    context.record_elapsed(START_WORKLOAD, "next topic s", started);
     if context.is_selected(RESTART_WORKLOAD) {
         process.kill()?;
-        wait_until("the nsqd to be unlisted", || async {
-            let response = fetch_once(address, &path).await;
-            response.is_ok_and(|(_, body)| count_producers(&body) == 0)
-        })
-        .await?;
+        let what = "the nsqd to be unlisted";
+        wait_for_lookup(what, address, &path, |count| count == 0).await?;
         let started = Instant::now();
         let (_process, nsqd) = context.target.start_nsqd(program, &metadata.to_string())?;
         wait_until("a new topic to get its channel", || async {
@@ -79,7 +69,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, program: &Path) -> Re
             has_channel
         })
         .await?;
-        context.record(RESTART_WORKLOAD, "s", started.elapsed().as_secs_f64());
+        context.record_elapsed(RESTART_WORKLOAD, "s", started);
     }
     Ok(())
 }

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 
-use super::ScenarioContext;
 use super::workers::{
-    EtcdGetWorker, EtcdPutWorker, LookupWorker, STALE_PARAM, lookup_path, topic_name,
+    EtcdGetWorker, EtcdPutWorker, STALE_PARAM, lookup_path, lookup_paths, topic_name,
 };
+use super::{LOOKUP_CONNECTIONS, ScenarioContext};
 use crate::clients::etcd::Client;
 use crate::clients::http::{Connection, fetch_once, get_request};
 use crate::clients::v1::Session;
@@ -29,9 +29,6 @@ const COLD_START_WORKLOAD: &str = "cold-start";
 
 /// Number of nsqds. All have the same topics and channels.
 const NSQD_COUNT: usize = 10;
-
-/// Number of connections that send lookups.
-const LOOKUP_CONNECTIONS: usize = 8;
 
 /// Pause between two registrations whose visibility is measured.
 const VISIBILITY_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
@@ -105,19 +102,13 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, size: RegistrySize) -
         }
         TargetKind::Raftlookupd | TargetKind::Nsqlookupd => {}
     }
-    context.record(
-        MEMORY_EMPTY_WORKLOAD,
-        "MB",
-        context.target.resident_megabytes()?,
-    );
+    let memory = context.target.resident_megabytes()?;
+    context.record(MEMORY_EMPTY_WORKLOAD, "MB", memory);
     // The sessions stay open until the end, or their registrations would be removed.
     let mut nsqds = fill_registry(context, size).await?;
     ping_all(&mut nsqds).await?;
-    context.record(
-        MEMORY_REGISTERED_WORKLOAD,
-        "MB",
-        context.target.resident_megabytes()?,
-    );
+    let memory = context.target.resident_megabytes()?;
+    context.record(MEMORY_REGISTERED_WORKLOAD, "MB", memory);
     if context.is_selected(REGISTER_PRESENT_WORKLOAD) {
         nsqds = context.measure(REGISTER_PRESENT_WORKLOAD, nsqds).await?;
     }
@@ -194,16 +185,10 @@ async fn fill_registry(
         wait_until_complete(member.http, size).await?;
     }
     let total = NSQD_COUNT * size.registrations_per_nsqd();
-    context.record(
-        PIPELINED_WORKLOAD,
-        "/s",
-        total as f64 / started.elapsed().as_secs_f64(),
-    );
-    context.record(
-        PIPELINED_WORKLOAD,
-        "refused",
-        refused.iter().sum::<usize>() as f64,
-    );
+    let rate = total as f64 / started.elapsed().as_secs_f64();
+    context.record(PIPELINED_WORKLOAD, "/s", rate);
+    let refused: usize = refused.iter().sum();
+    context.record(PIPELINED_WORKLOAD, "refused", refused as f64);
     Ok(nsqds)
 }
 
@@ -218,15 +203,26 @@ async fn ping_all(nsqds: &mut [NsqdWorker]) -> Result<()> {
 /// in order.
 async fn wait_until_complete(address: SocketAddr, size: RegistrySize) -> Result<()> {
     let path = lookup_path(&topic_name(size.topic_count() - 1));
-    wait_until(&format!("{address} to list all nsqds"), || async {
-        let response = fetch_once(address, &path).await;
-        response.is_ok_and(|(_, body)| count_producers(&body) == NSQD_COUNT)
+    let what = format!("{address} to list all nsqds");
+    wait_for_lookup(&what, address, &path, |count| count == NSQD_COUNT).await
+}
+
+/// Waits until a lookup returns the expected number of nsqds.
+pub(super) async fn wait_for_lookup(
+    what: &str,
+    address: SocketAddr,
+    path: &str,
+    is_expected: impl Fn(usize) -> bool,
+) -> Result<()> {
+    wait_until(what, || async {
+        let response = fetch_once(address, path).await;
+        response.is_ok_and(|(_, body)| is_expected(count_producers(&body)))
     })
     .await
 }
 
 /// Counts the producers in a response.
-pub(super) fn count_producers(response: &[u8]) -> usize {
+fn count_producers(response: &[u8]) -> usize {
     let key = b"\"broadcast_address\"";
     response
         .windows(key.len())
@@ -267,16 +263,7 @@ async fn measure_visibility(context: &mut ScenarioContext<'_>) -> Result<()> {
         latencies.record(visible_after);
         tokio::time::sleep(VISIBILITY_SAMPLE_INTERVAL).await;
     }
-    context.record(
-        VISIBILITY_WORKLOAD,
-        "p50 ms",
-        latencies.quantile_millis(0.5),
-    );
-    context.record(
-        VISIBILITY_WORKLOAD,
-        "p99 ms",
-        latencies.quantile_millis(0.99),
-    );
+    context.record_latencies(VISIBILITY_WORKLOAD, &latencies);
     Ok(())
 }
 
@@ -288,15 +275,8 @@ async fn measure_lookups(
     consistency: &str,
 ) -> Result<()> {
     let address = context.target.members[context.target.follower().await?].http;
-    let paths = (0..topics).map(|number| lookup_path(&topic_name(number)) + consistency);
-    let workers = LookupWorker::open(
-        address,
-        LOOKUP_CONNECTIONS,
-        paths,
-        consistency == STALE_PARAM,
-    )
-    .await?;
-    context.measure(workload, workers).await.map(drop)
+    let paths = lookup_paths(topics, consistency);
+    context.measure_lookups(workload, address, &paths).await
 }
 
 /// Measures etcd's equivalent of a lookup.
@@ -322,7 +302,7 @@ async fn measure_cold_start(context: &mut ScenarioContext<'_>, size: RegistrySiz
     let started = Instant::now();
     member.process.start()?;
     wait_until_complete(member.http, size).await?;
-    context.record(COLD_START_WORKLOAD, "s", started.elapsed().as_secs_f64());
+    context.record_elapsed(COLD_START_WORKLOAD, "s", started);
     Ok(())
 }
 

@@ -23,6 +23,13 @@ pub(super) fn lookup_path(topic: &str) -> String {
     format!("/lookup?topic={topic}")
 }
 
+/// Returns the paths that look up the first `topics` topics. `consistency` is empty or [`STALE_PARAM`].
+pub(super) fn lookup_paths(topics: usize, consistency: &str) -> Vec<String> {
+    (0..topics)
+        .map(|number| lookup_path(&topic_name(number)) + consistency)
+        .collect()
+}
+
 /// Registers a new topic with a channel in each operation.
 #[derive(Debug)]
 pub(super) struct RegisterWorker {
@@ -33,11 +40,10 @@ pub(super) struct RegisterWorker {
 
 impl RegisterWorker {
     pub(super) fn new(session: Session, name: String) -> Self {
-        let next = 0;
         RegisterWorker {
             session,
             name,
-            next,
+            next: 0,
         }
     }
 }
@@ -62,14 +68,16 @@ pub(super) struct LookupWorker {
 }
 
 impl LookupWorker {
-    /// Opens connections that each cycle through the paths, starting at different ones.
+    /// Opens connections that each cycle through the paths, starting at different ones. Stale responses count as
+    /// successes if the paths request them.
     pub(super) async fn open(
         address: SocketAddr,
         connections: usize,
-        paths: impl Iterator<Item = String>,
-        accepts_stale: bool,
+        paths: &[String],
     ) -> Result<Vec<Self>> {
-        let requests: Arc<[Box<[u8]>]> = paths.map(|path| get_request(&path).into()).collect();
+        let requests: Arc<[Box<[u8]>]> =
+            paths.iter().map(|path| get_request(path).into()).collect();
+        let accepts_stale = paths.iter().all(|path| path.ends_with(STALE_PARAM));
         let mut workers = Vec::new();
         for number in 0..connections {
             workers.push(LookupWorker {
@@ -104,13 +112,12 @@ impl Worker for LookupWorker {
             (200, 1..) if response.is_stale && !self.accepts_stale => Ok(Outcome::Refused),
             (200, 1..) => Ok(Outcome::Ok),
             (503, _) => Ok(Outcome::Refused),
-            (status, length) => Err(Error::UnexpectedResponse(format!(
-                "status {status} with {length} bytes to {}",
-                String::from_utf8_lossy(request)
-                    .lines()
-                    .next()
-                    .unwrap_or_default()
-            ))),
+            (status, length) => {
+                let request = String::from_utf8_lossy(request);
+                let line = request.lines().next().unwrap_or_default();
+                let what = format!("status {status} with {length} bytes to {line}");
+                Err(Error::UnexpectedResponse(what))
+            }
         }
     }
 }
@@ -158,10 +165,8 @@ impl Worker for EtcdPutWorker {
     async fn run_operation(&mut self) -> Result<Outcome> {
         let key = self.key(self.next);
         self.next += 1;
-        self.client
-            .put(key, ETCD_VALUE.into())
-            .await
-            .map(|()| Outcome::Ok)
+        self.client.put(key, ETCD_VALUE.into()).await?;
+        Ok(Outcome::Ok)
     }
 }
 
