@@ -11,7 +11,7 @@ use crate::clients::http::post_once;
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
 use crate::load::{self, Outcome, Worker};
-use crate::targets::TargetKind;
+use crate::targets::{Target, TargetKind};
 
 /// What happens to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl LeaderFault {
         LeaderFault::Transferred,
     ];
 
-    /// The names of the workloads, in the order of [`ClientKind`].
+    /// The names of the workloads: writes, lookups, and lookups with `consistency=stale`.
     pub(crate) fn workloads(self) -> [&'static str; 3] {
         match self {
             LeaderFault::Killed => [
@@ -74,15 +74,6 @@ impl LeaderFault {
     }
 }
 
-/// What a client does, as an index of the workloads' names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ClientKind {
-    Write,
-    Read,
-    /// With `consistency=stale`.
-    ReadStale,
-}
-
 /// How long the clients run before the fault.
 const PRE_FAULT_PERIOD: Duration = Duration::from_secs(1);
 
@@ -97,7 +88,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, fault: LeaderFault) -
     let survivors = (0..context.target.members.len()).filter(|member| *member != leader);
     let mut gap_futures = Vec::new();
     for member in survivors {
-        gap_futures.extend(start_clients(context, member).await?);
+        gap_futures.extend(start_clients(&context.target, member, fault).await?);
     }
     if gap_futures.is_empty() {
         return Ok(());
@@ -108,26 +99,26 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, fault: LeaderFault) -
     let gaps = task
         .await
         .map_err(|error| Error::io("a task")(error.into()))??;
-    let kinds = [ClientKind::Write, ClientKind::Read, ClientKind::ReadStale];
-    for (name, client_kind) in fault.workloads().into_iter().zip(kinds) {
-        let longest = gaps
-            .iter()
-            .filter(|(kind, _)| *kind == client_kind)
-            .map(|(_, gap)| *gap)
-            .max();
-        if let Some(longest) = longest {
+    for name in fault.workloads() {
+        let of_workload = gaps.iter().filter(|(workload, _)| *workload == name);
+        if let Some(longest) = of_workload.map(|(_, gap)| gap).max() {
             context.record(name, "ms", longest.as_secs_f64() * 1e3);
         }
     }
     Ok(())
 }
 
-type Gap = (ClientKind, Duration);
+/// A workload, and the longest time without a success of one of its clients.
+type Gap = (&'static str, Duration);
 type GapFuture = std::pin::Pin<Box<dyn Future<Output = Result<Gap>> + Send>>;
 
 /// Starts clients of one member that record their longest time without a success.
-async fn start_clients(context: &ScenarioContext<'_>, member: usize) -> Result<Vec<GapFuture>> {
-    let target = &context.target;
+async fn start_clients(
+    target: &Target,
+    member: usize,
+    fault: LeaderFault,
+) -> Result<Vec<GapFuture>> {
+    let [writes, reads, stale_reads] = fault.workloads();
     let (tcp, http) = (target.members[member].tcp, target.members[member].http);
     let name = format!("failover-{member}");
     if target.kind == TargetKind::Etcd {
@@ -137,8 +128,8 @@ async fn start_clients(context: &ScenarioContext<'_>, member: usize) -> Result<V
         let key = putter.key(0);
         let getter = EtcdGetWorker { client, key };
         return Ok(vec![
-            Box::pin(longest_gap(ClientKind::Write, putter)),
-            Box::pin(longest_gap(ClientKind::Read, getter)),
+            Box::pin(longest_gap(writes, putter)),
+            Box::pin(longest_gap(reads, getter)),
         ]);
     }
     let mut session = Session::open(tcp, &name).await?;
@@ -147,17 +138,14 @@ async fn start_clients(context: &ScenarioContext<'_>, member: usize) -> Result<V
     let reader = LookupWorker::one_topic(http, &topic, false).await?;
     let stale_reader = LookupWorker::one_topic(http, &topic, true).await?;
     Ok(vec![
-        Box::pin(longest_gap(
-            ClientKind::Write,
-            RegisterWorker::new(session, name),
-        )),
-        Box::pin(longest_gap(ClientKind::Read, reader)),
-        Box::pin(longest_gap(ClientKind::ReadStale, stale_reader)),
+        Box::pin(longest_gap(writes, RegisterWorker::new(session, name))),
+        Box::pin(longest_gap(reads, reader)),
+        Box::pin(longest_gap(stale_reads, stale_reader)),
     ])
 }
 
 /// Runs until well after the election. Errors count as failures.
-async fn longest_gap(client_kind: ClientKind, mut worker: impl Worker) -> Result<Gap> {
+async fn longest_gap(workload: &'static str, mut worker: impl Worker) -> Result<Gap> {
     let started = Instant::now();
     let mut last_success = started;
     let mut longest = Duration::ZERO;
@@ -177,6 +165,6 @@ async fn longest_gap(client_kind: ClientKind, mut worker: impl Worker) -> Result
     match last_error {
         Some(error) if last_success.elapsed() > POST_FAULT_PERIOD / 2 => Err(error),
         // Includes a gap that is still open because the target keeps refusing.
-        _ => Ok((client_kind, longest.max(last_success.elapsed()))),
+        _ => Ok((workload, longest.max(last_success.elapsed()))),
     }
 }
