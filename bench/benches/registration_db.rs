@@ -8,21 +8,14 @@ use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::registry::db::QueryContext;
 
-use support::{CHANNELS_PER_TOPIC, claims, producer, registry, topic};
+use support::{CHANNELS_PER_TOPIC, QUERY_CONTEXT, claims, producer, registry, topic};
 
 /// The topics of a small, a medium and a large registry.
 const TOPIC_COUNTS: [usize; 3] = [10, 1_000, 20_000];
 
 /// The number of topics that one proposal claims.
 const TOPICS_PER_PROPOSAL: usize = 20;
-
-const CONTEXT: QueryContext = QueryContext {
-    now: 1_700_000_000_000,
-    tombstone_lifetime_ms: 45_000,
-    away_timeout_ms: 300_000,
-};
 
 fn apply(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("apply");
@@ -72,7 +65,7 @@ fn query(criterion: &mut Criterion) {
         let name = topic(topics / 2);
         group.bench_function(BenchmarkId::new("producers", topics), |bencher| {
             bencher.iter(|| {
-                let producers = db.producers(black_box(&name), CONTEXT);
+                let producers = db.producers(black_box(&name), QUERY_CONTEXT);
                 producers.map(Iterator::count)
             });
         });

@@ -3,7 +3,7 @@
 #![allow(dead_code, unreachable_pub)]
 
 use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_storage::registry::db::RegistrationDb;
+use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
 /// The number of nsqds, all attached to the only member.
@@ -11,6 +11,12 @@ pub const NSQD_COUNT: u64 = 10;
 
 /// The number of channels of each topic.
 pub const CHANNELS_PER_TOPIC: usize = 5;
+
+pub const QUERY_CONTEXT: QueryContext = QueryContext {
+    now: 1_700_000_000_000,
+    tombstone_lifetime_ms: 45_000,
+    away_timeout_ms: 300_000,
+};
 
 /// One member's proposals, numbered in sequence.
 #[derive(Default)]
