@@ -83,7 +83,7 @@ async fn run_with(
         data_path,
     } = Listeners::bind(&config)?;
     let (loaded, node) = watch::channel(None);
-    let connection_limits = raise_open_file_limit();
+    let limits = raise_open_file_limit();
     let timeout = config.inactive_producer_timeout;
     let (_, election_timeout) = config.raft_timing();
     let owner_settings = OwnerSettings {
@@ -94,41 +94,59 @@ async fn run_with(
     let owner = OwnerHandle::new(owner_settings, node.clone(), metrics.clone());
     tasks.spawn(owner.clone().run(timeout));
     let startup = StartupStatus::default();
-    let deps = ServerDeps {
-        metrics: metrics.clone(),
-        owner: owner.clone(),
-        tcp_limiter: connection_limiter("TCP", connection_limits.tcp, &config, &config.tcp_allow),
-        http_limiter: connection_limiter(
-            "HTTP",
-            connection_limits.http,
-            &config,
-            &config.http_allow,
-        ),
-        startup: startup.clone(),
-    };
+    let tcp_limiter = connection_limiter("TCP", limits.tcp, &config, &config.tcp_allow);
+    let http_limiter = connection_limiter("HTTP", limits.http, &config, &config.http_allow);
+    let (tcp_port, http_port) = (local_address(&tcp)?.port(), http.port()?);
     let tcp_state = TcpState {
-        limiter: deps.tcp_limiter.clone(),
+        limiter: tcp_limiter.clone(),
         announce_allow: config.announce_allow.clone(),
         metrics: metrics.clone(),
         owner: owner.clone(),
-        identify_response: identify_response(&config, &tcp, &http)?,
+        identify_response: IdentifyResponse {
+            broadcast_address: config.broadcast_address().into(),
+            hostname: config.hostname.clone(),
+            tcp_port,
+            http_port,
+        },
         tls: security.client_tls.clone(),
     };
-    let app_state =
-        deps.into_app_state(&config, &tcp_state.identify_response, log, &security, node);
+    let app_state = AppState {
+        member_name: config.name().into(),
+        announced_address: join_host_port(config.broadcast_address(), http_port),
+        inactive_producer_timeout: timeout,
+        tombstone_lifetime: config.tombstone_lifetime,
+        write_timeout: write_timeout(election_timeout.start),
+        request_limiter: config
+            .max_request_rate_per_client
+            .map(|limit| RequestLimiter::new(limit.try_into().unwrap_or(u32::MAX))),
+        auth: security.auth.clone(),
+        log,
+        metrics: metrics.clone(),
+        response_pools: ResponsePools::default(),
+        cache: ResponseCache::default(),
+        backup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
+        owner: owner.clone(),
+        watch_limiter: watch_limiter(limits.http),
+        tcp_limiter,
+        http_limiter,
+        node,
+        startup: startup.clone(),
+    };
     let schedule = config.backup_schedule();
     let peers = PeerInterface {
         listener: peers,
-        max_connections: connection_limits.peers,
+        max_connections: limits.peers,
         security: security.peers.clone(),
         unusable_files: security.unusable_files.clone(),
         startup,
-        tcp_address: join_host_port(config.broadcast_address(), local_address(&tcp)?.port()),
+        tcp_address: join_host_port(config.broadcast_address(), tcp_port),
     };
-    let peer_port = peers.log_and_get_port()?;
-    if let Some(listener) = &peers.listener {
-        tasks.spawn_finite(peer_address::check(&config, local_address(listener)?));
+    let peer_address = peers.listener.as_ref().map(local_address).transpose()?;
+    if let Some(address) = peer_address {
+        tracing::info!("PEERS: listening on {address}");
+        tasks.spawn_finite(peer_address::check(&config, address));
     }
+    let peer_port = peer_address.map_or(0, |address| address.port());
     let servers = Servers::start(tcp, tcp_state, http, app_state)?;
     if let Some(reload_task) = security.take_reload_task() {
         tasks.spawn(reload_task);
@@ -192,50 +210,6 @@ async fn run_with(
     ended
 }
 
-/// The dependencies that the V1 and HTTP servers share.
-struct ServerDeps {
-    metrics: Arc<Metrics>,
-    owner: OwnerHandle,
-    tcp_limiter: ConnectionLimiter,
-    http_limiter: ConnectionLimiter,
-    startup: StartupStatus,
-}
-
-impl ServerDeps {
-    fn into_app_state(
-        self,
-        config: &Config,
-        identity: &IdentifyResponse,
-        log: Log,
-        security: &InterfaceSecurity,
-        node: watch::Receiver<Option<NodeHandle>>,
-    ) -> AppState {
-        let (_, election_timeout) = config.raft_timing();
-        AppState {
-            member_name: config.name().into(),
-            announced_address: join_host_port(&identity.broadcast_address, identity.http_port),
-            inactive_producer_timeout: config.inactive_producer_timeout,
-            tombstone_lifetime: config.tombstone_lifetime,
-            write_timeout: write_timeout(election_timeout.start),
-            request_limiter: config
-                .max_request_rate_per_client
-                .map(|limit| RequestLimiter::new(limit.try_into().unwrap_or(u32::MAX))),
-            auth: security.auth.clone(),
-            log,
-            metrics: self.metrics,
-            response_pools: ResponsePools::default(),
-            cache: ResponseCache::default(),
-            backup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
-            owner: self.owner,
-            watch_limiter: watch_limiter(self.http_limiter.limit()),
-            tcp_limiter: self.tcp_limiter,
-            http_limiter: self.http_limiter,
-            node,
-            startup: self.startup,
-        }
-    }
-}
-
 fn connection_limiter(
     name: &'static str,
     limit: usize,
@@ -273,20 +247,6 @@ fn spawn_systemd_notifier(
         reporting.run(loaded, check).await;
     });
     notifier
-}
-
-/// What the member tells nsqd in its response to IDENTIFY.
-fn identify_response(
-    config: &Config,
-    tcp: &TcpListener,
-    http: &HttpListeners,
-) -> Result<IdentifyResponse> {
-    Ok(IdentifyResponse {
-        broadcast_address: config.broadcast_address().into(),
-        hostname: config.hostname.clone(),
-        tcp_port: local_address(tcp)?.port(),
-        http_port: http.port()?,
-    })
 }
 
 /// The parts of a member that run in the background. The member stops if one of them ends.
@@ -328,18 +288,6 @@ struct PeerInterface {
     startup: StartupStatus,
     /// Where nsqds reach this member. It is shared with the other members.
     tcp_address: String,
-}
-
-impl PeerInterface {
-    /// Logs where other members connect, and returns the port.
-    fn log_and_get_port(&self) -> Result<u16> {
-        let Some(listener) = &self.listener else {
-            return Ok(0);
-        };
-        let peer_address = local_address(listener)?;
-        tracing::info!("PEERS: listening on {peer_address}");
-        Ok(peer_address.port())
-    }
 }
 
 /// How long a data path may stay locked after its member has closed its ports: longer than a shutdown takes.
