@@ -87,11 +87,6 @@ impl ApiResponse {
         ApiResponse(Response::new(body.into())).with_header(header::CONTENT_TYPE, TEXT_CONTENT_TYPE)
     }
 
-    /// The response to a probe: 200 or 503, as plain text.
-    pub(super) fn probe(passed: bool, body: String) -> ApiResponse {
-        ApiResponse::text(body).with_health(passed)
-    }
-
     /// Changes the status to 503 unless `healthy` is set.
     pub(super) fn with_health(mut self, healthy: bool) -> ApiResponse {
         if !healthy {

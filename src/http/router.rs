@@ -60,7 +60,12 @@ struct RouterBuilder {
 
 /// All endpoints of a member, and their paths.
 pub(super) fn router(state: SharedState) -> (Router, Arc<AllowedMethods>) {
-    let routes = RouterBuilder::new(state.auth.clone())
+    let builder = RouterBuilder {
+        auth: state.auth.clone(),
+        ..RouterBuilder::default()
+    };
+    let log_level = routing::get(log_level::log_level).put(log_level::set_log_level);
+    let routes = builder
         .get("/ping", PUBLIC, status::ping)
         .get("/info", READ, status::info)
         .get("/lookup", READ, lists::lookup)
@@ -103,12 +108,7 @@ pub(super) fn router(state: SharedState) -> (Router, Arc<AllowedMethods>) {
         .post_membership_change("/cluster/move", cluster::move_member)
         .post_membership_change("/cluster/transfer-leader", cluster::transfer_leader)
         .get("/metrics", READ, metrics::metrics)
-        .get_put(
-            "/config/log_level",
-            DEBUG,
-            log_level::log_level,
-            log_level::set_log_level,
-        );
+        .route("/config/log_level", ALLOW_GET_PUT, DEBUG, log_level);
     let routes = ui::paths().fold(routes, |routes, path| routes.get(path, PUBLIC, ui::asset));
     let RouterBuilder { router, paths, .. } = routes;
     let (router, paths) = (router.with_state(state), Arc::new(paths));
@@ -118,13 +118,6 @@ pub(super) fn router(state: SharedState) -> (Router, Arc<AllowedMethods>) {
 }
 
 impl RouterBuilder {
-    fn new(auth: Option<Arc<AuthFile>>) -> Self {
-        RouterBuilder {
-            auth,
-            ..RouterBuilder::default()
-        }
-    }
-
     fn get<H, T>(self, path: &'static str, scope: Option<Scope>, handler: H) -> Self
     where
         H: Handler<T, SharedState>,
@@ -168,16 +161,6 @@ impl RouterBuilder {
             cluster::change_membership(&state, &requester, parse(&query)?).await
         };
         self.post(path, CLUSTER, change)
-    }
-
-    fn get_put<G, P, T, U>(self, path: &'static str, scope: Option<Scope>, get: G, put: P) -> Self
-    where
-        G: Handler<T, SharedState>,
-        P: Handler<U, SharedState>,
-        T: 'static,
-        U: 'static,
-    {
-        self.route(path, ALLOW_GET_PUT, scope, routing::get(get).put(put))
     }
 
     fn route(
@@ -250,12 +233,8 @@ impl AllowedMethods {
     }
 
     fn allows(&self, method: &Method, path: &str) -> bool {
-        let mut allowed = self
-            .0
-            .get(path)
-            .into_iter()
-            .flat_map(|allow| allow.split(", "));
-        method != Method::OPTIONS && allowed.any(|allowed| allowed == method.as_str())
+        let allow = self.0.get(path).copied().unwrap_or_default();
+        method != Method::OPTIONS && allow.split(", ").any(|allowed| allowed == method.as_str())
     }
 }
 

@@ -108,7 +108,8 @@ impl LongPoll {
             drop(response);
             wake_reason = watcher.wait(state, deadline).await?;
             waited = started.elapsed();
-            watcher.renew_barrier(state).await?;
+            // This member may have been partitioned while the watcher waited.
+            watcher.base_read = watcher.base_read.with_new_barrier(state).await?;
         }
     }
 }
@@ -169,17 +170,6 @@ impl Watcher {
             slot.mark_used();
             self.slot = Some(slot);
         }
-        Ok(())
-    }
-
-    /// Whether this member's staleness is within the limit, or the client accepts stale responses anyway.
-    fn is_current(&self, max_staleness: Duration) -> bool {
-        self.base_read.is_current(max_staleness)
-    }
-
-    /// Waits for a new barrier, because this member may have been partitioned while the watcher waited.
-    async fn renew_barrier(&mut self, state: &AppState) -> Result<(), HttpError> {
-        self.base_read = self.base_read.with_new_barrier(state).await?;
         Ok(())
     }
 
@@ -346,9 +336,11 @@ impl StreamState {
             let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
             match self.watcher.wait(&self.app_state, deadline).await.ok()? {
                 // The stream passed its barrier at the start, and the registry may have diverged since.
-                WakeReason::Changed if !self.watcher.is_current(Duration::MAX) => return None,
+                WakeReason::Changed if !self.watcher.base_read.is_current(Duration::MAX) => {
+                    return None;
+                }
                 WakeReason::Changed => self.needs_read = true,
-                WakeReason::TimedOut if self.watcher.is_current(MAX_STALENESS) => {
+                WakeReason::TimedOut if self.watcher.base_read.is_current(MAX_STALENESS) => {
                     return Some((vec![KEEP_ALIVE_COMMENT], self));
                 }
                 WakeReason::TimedOut | WakeReason::Cancelled => return None,

@@ -151,7 +151,7 @@ fn probe_response(probe: &str, checks: &[ProbeCheck], verbose: bool) -> ApiRespo
         .iter()
         .all(|check| check.failure.is_none() || !check.is_required);
     if passed && !verbose {
-        return ApiResponse::probe(true, "ok".into());
+        return ApiResponse::text("ok");
     }
     let mut text = String::new();
     for check in checks {
@@ -165,7 +165,7 @@ fn probe_response(probe: &str, checks: &[ProbeCheck], verbose: bool) -> ApiRespo
     }
     let outcome = if passed { "passed" } else { "failed" };
     let _ = writeln!(text, "{probe} check {outcome}");
-    ApiResponse::probe(passed, text)
+    ApiResponse::text(text).with_health(passed)
 }
 
 /// GET /cluster/health: 503 with a list of problems if there are any.
