@@ -104,9 +104,8 @@ impl Scenario {
 
     /// Purges the log as a member does: up to the second newest snapshot.
     fn purge(&mut self) {
-        let purged = self.store.log().purge_point().unwrap();
         if let Some(up_to) = self.store.snapshots().second_newest()
-            && purged.is_none_or(|(purged, _)| purged < up_to)
+            && self.store.log().purged_index() < Some(up_to)
         {
             self.store.log().purge(up_to, b"").unwrap();
             flush(&self.store.log());
@@ -173,12 +172,7 @@ impl Scenario {
                 copy_dir(older, &path.join("sled"));
             });
         }
-        let purged = self
-            .store
-            .log()
-            .purge_point()
-            .unwrap()
-            .map(|(index, _)| index);
+        let purged = self.store.log().purged_index();
         let snapshots = self.store.snapshots();
         if let Some(newest) = snapshots.newest()
             && snapshots.second_newest() >= purged

@@ -126,7 +126,7 @@ impl Acknowledged {
             .unwrap()
             .map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
         assert!(committed >= self.committed, "cycle {cycle}: {committed}");
-        let purged = log.purge_point().unwrap().map_or(0, |(index, _)| index + 1);
+        let purged = log.purged_index().map_or(0, |index| index + 1);
         assert!(purged >= self.purged, "cycle {cycle}: purged {purged}");
         let found = log.read(0, u64::MAX, usize::MAX).unwrap();
         for (position, (index, bytes)) in found.iter().enumerate() {
@@ -170,10 +170,7 @@ fn child() {
         Some(applied_state) => RegistryDriver::resume(loaded.db, &applied_state),
         None => RegistryDriver::default(),
     };
-    let mut next = match log.last_entry().unwrap() {
-        Some((last, _)) => last + 1,
-        None => log.purge_point().unwrap().map_or(0, |(index, _)| index + 1),
-    };
+    let mut next = log.last_or_purged_index().map_or(0, |last| last + 1);
     let mut term = log.vote().unwrap().map_or(0, |vote| vote.term);
     let mut rng = TestRng(next);
     let mut waiting = VecDeque::new();

@@ -223,11 +223,7 @@ fn reading_while_others_purge_and_truncate_finds_no_damage() {
         let log = log.clone();
         std::thread::spawn(move || {
             let mut reads = 0;
-            while log
-                .purge_point()
-                .unwrap()
-                .is_none_or(|(index, _)| index < 1900)
-            {
+            while log.purged_index() < Some(1900) {
                 let found = log.read(0, u64::MAX, usize::MAX).unwrap();
                 for (index, bytes) in &found {
                     assert_eq!(*bytes, entry(*index, bytes.len()).1);

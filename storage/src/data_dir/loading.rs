@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::{FORMAT_VERSION, Store, layout};
 use crate::checkpoint::expendable::{discard, set_aside};
-use crate::checkpoint::{Checkpoint, is_mostly_unused};
+use crate::checkpoint::is_mostly_unused;
 use crate::error::{Error, Result};
 use crate::registry::db::RegistrationDb;
 use crate::snapshot::SnapshotFiles;
@@ -90,7 +90,8 @@ impl Store {
         for index in &plan.damaged_snapshots {
             self.snapshots.set_aside(*index);
         }
-        let index = applied_index(&plan.registry, &index_of)?;
+        let applied_state = plan.registry.applied_state.as_deref();
+        let index = applied_state.map_or(Ok(None), &index_of)?;
         self.write_tables(&plan, index)?;
         self.ensure_snapshot_covers_log(&plan.registry, index)?;
         if self.format != FORMAT_VERSION {
@@ -143,45 +144,41 @@ impl Store {
             }
             loaded => loaded?,
         };
-        let Some(Checkpoint {
-            db,
-            applied_state,
-            size_bytes: bytes,
-        }) = loaded
-        else {
-            return Ok(match self.missing_entries_after(None)? {
+        let Some(loaded) = loaded else {
+            return Ok(match self.missing_entries_after(None) {
                 Some(missing) => Err(TablesDamaged(format!("it is empty, {missing}"))),
                 None => Ok((LoadedRegistry::default(), 0)),
             });
         };
-        let index = index_of(&applied_state)?;
-        if let Some(missing) = self.missing_entries_after(index)? {
+        let index = index_of(&loaded.applied_state)?;
+        if let Some(missing) = self.missing_entries_after(index) {
             let index = index.unwrap_or(0);
             let reason = format!("it ends at entry {index}, {missing}");
             return Ok(Err(TablesDamaged(reason)));
         }
         let registry = LoadedRegistry {
-            db,
-            applied_state: Some(applied_state),
+            db: loaded.db,
+            applied_state: Some(loaded.applied_state),
             rebuild_reason: None,
         };
-        Ok(Ok((registry, bytes)))
+        Ok(Ok((registry, loaded.size_bytes)))
     }
 
     /// Describes why a registry that ends at this index is incomplete; `None` if it is complete.
-    fn missing_entries_after(&self, index: Option<u64>) -> Result<Option<String>> {
-        if let Some(purged) = purged_index(&self.log)?.filter(|purged| index < Some(*purged)) {
-            return Ok(Some(format!("the log begins after entry {purged}")));
+    fn missing_entries_after(&self, index: Option<u64>) -> Option<String> {
+        let purged = self.log.purged_index();
+        if let Some(purged) = purged.filter(|purged| index < Some(*purged)) {
+            return Some(format!("the log begins after entry {purged}"));
         }
         let newer = self.snapshots.newest().filter(|newer| index < Some(*newer));
-        Ok(newer.map(|newer| format!("the newest snapshot at entry {newer}")))
+        newer.map(|newer| format!("the newest snapshot at entry {newer}"))
     }
 
     /// Loads the registry from the newest intact snapshot that reaches the log, ignoring the tables. The registry is
     /// empty if there is no snapshot and the log was never purged.
     fn plan_rebuild(&self, reason: String, tables: TablesAction) -> Result<RecoveryPlan> {
         check_rebuildable(&self.data_path, &self.log, &self.snapshots, &reason)?;
-        let purged = purged_index(&self.log)?;
+        let purged = self.log.purged_index();
         let mut plan = RecoveryPlan {
             registry: LoadedRegistry::default(),
             tables,
@@ -251,7 +248,7 @@ impl Store {
             return Ok(());
         };
         let bytes = self.checkpoint.disk_bytes()?;
-        if !is_mostly_unused(bytes, contents) || !self.can_rebuild_tables()? {
+        if !is_mostly_unused(bytes, contents) || !self.can_rebuild_tables() {
             return Ok(());
         }
         self.checkpoint.install(&registry.db, applied_state)?;
@@ -265,12 +262,12 @@ impl Store {
     }
 
     /// Whether the registry could be rebuilt without the tables.
-    fn can_rebuild_tables(&self) -> Result<bool> {
-        let Some(purged) = purged_index(&self.log)? else {
-            return Ok(true);
+    fn can_rebuild_tables(&self) -> bool {
+        let Some(purged) = self.log.purged_index() else {
+            return true;
         };
         let newest = self.snapshots.newest().filter(|newest| *newest >= purged);
-        Ok(newest.is_some_and(|newest| self.snapshots.open_verified(newest).is_ok()))
+        newest.is_some_and(|newest| self.snapshots.open_verified(newest).is_ok())
     }
 
     /// Takes a snapshot if no file includes the entries that the log lacks: purged ones at its
@@ -283,7 +280,7 @@ impl Store {
         let end = self.log.last_or_purged_index();
         let needed = match index {
             Some(index) if end < Some(index) => Some(index),
-            _ => purged_index(&self.log)?,
+            _ => self.log.purged_index(),
         };
         let (Some(needed), Some(index), Some(applied_state)) =
             (needed, index, &registry.applied_state)
@@ -303,19 +300,6 @@ impl Store {
         }
         Ok(())
     }
-}
-
-/// The index of the last entry that a registry has applied.
-fn applied_index(
-    registry: &LoadedRegistry,
-    index_of: impl Fn(&[u8]) -> Result<Option<u64>>,
-) -> Result<Option<u64>> {
-    let index = registry
-        .applied_state
-        .as_deref()
-        .map(index_of)
-        .transpose()?;
-    Ok(index.flatten())
 }
 
 /// Fails if a snapshot must replace the tables, and no intact snapshot reaches the log. Modifies nothing. Damage inside
@@ -346,7 +330,7 @@ pub(super) fn check_rebuildable(
     snapshots: &SnapshotFiles,
     reason: &str,
 ) -> Result<()> {
-    match purged_index(log)? {
+    match log.purged_index() {
         Some(purged) if !snapshots.covers(purged) => {
             Err(unrecoverable_error(data_path, reason, purged))
         }
@@ -375,8 +359,4 @@ fn unrecoverable_error(data_path: &Path, reason: &str, purged: u64) -> Error {
          log, which begins after entry {purged}"
     );
     Error::corrupt(data_path, what)
-}
-
-fn purged_index(log: &RaftLog) -> Result<Option<u64>> {
-    Ok(log.purge_point()?.map(|(index, _)| index))
 }

@@ -190,6 +190,11 @@ impl RaftLog {
         self.shared.state.lock().last_or_purged_index()
     }
 
+    /// The index up to which the log was purged.
+    pub fn purged_index(&self) -> Option<u64> {
+        self.shared.state.lock().purged_index()
+    }
+
     /// The index up to which the log was purged, and the `point` passed to [`purge`](Self::purge).
     ///
     /// # Errors
