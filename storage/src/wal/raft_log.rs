@@ -21,7 +21,7 @@ use crate::wal::disk::{Disk, JoinWorker};
 use crate::wal::hard_state::{HardState, HardStateFile, StoredVote};
 use crate::wal::record::{Position, Record};
 use crate::wal::recovery;
-use crate::wal::recovery::{FindCoveringSnapshot, RecoveredLog, ScannedLog};
+use crate::wal::recovery::{FindCoveringSnapshot, ScannedLog};
 use crate::wal::shared::SharedLog;
 use crate::wal::shared::damage::LogDamage;
 use crate::wal::state::{EntryLocation, QueuedWrite};
@@ -73,14 +73,9 @@ impl RaftLog {
         records: RecordCopies,
         log: ScannedLog,
     ) -> Result<(RaftLog, bool)> {
-        let recovered = recovery::open(gate, log)?;
-        let purged = recovered.state.purged.clone();
-        let RecoveredLog {
-            state,
-            segments,
-            writer,
-            damage,
-        } = recovered;
+        let (segments, writer) = recovery::open(gate, &log)?;
+        let ScannedLog { state, damage, .. } = log;
+        let purged = state.purged.clone();
         let shared = Arc::new(SharedLog::new(
             gate, clock, hard_state, records, state, segments, writer,
         ));

@@ -15,8 +15,7 @@ use std::sync::Arc;
 
 use super::hard_state::HardState;
 use super::record::Record;
-use super::replay::Repair;
-use super::replay::{ReplayResult, replay};
+use super::replay::{Repair, ReplayResult, replay};
 use super::segments::{OlderSegment, Segments};
 use super::state::{EntryLocation, LogState, SegmentLocation};
 use crate::error::{Error, Result, is_out_of_space};
@@ -41,7 +40,7 @@ pub(crate) struct ScannedLog {
     /// The end of the last segment, which may be torn.
     tail: ReplayResult,
     /// A description of the damage, if there was any. No data was lost.
-    damage: Option<String>,
+    pub(super) damage: Option<String>,
 }
 
 /// A value in the log, which is opaque to this crate.
@@ -53,15 +52,6 @@ pub enum LogValue<'a> {
     PurgePoint(&'a [u8]),
     /// The position passed to [`save_committed`](super::RaftLog::save_committed).
     CommitPoint(&'a [u8]),
-}
-
-/// A log that was opened. Everything in it is durable.
-pub(super) struct RecoveredLog {
-    pub(super) state: LogState,
-    pub(super) segments: Segments,
-    pub(super) writer: Writer,
-    /// A description of the damage, if there was any. No data was lost.
-    pub(super) damage: Option<String>,
 }
 
 /// Reads and checks all segments, one at a time, without modifying them. A damaged log is accepted only if a snapshot
@@ -139,18 +129,12 @@ impl ScannedLog {
     }
 }
 
-/// Opens the segments of a scanned log, and erases the torn tail of the last one.
-pub(super) fn open(gate: &WriteGate, log: ScannedLog) -> Result<RecoveredLog> {
+/// Opens the segments of a scanned log, and erases the torn tail of the last one. Everything is then durable.
+pub(super) fn open(gate: &WriteGate, log: &ScannedLog) -> Result<(Segments, Writer)> {
     let data_path = gate.data_path();
     let dir = segments::log_dir(data_path);
-    let ScannedLog {
-        state,
-        segments,
-        tail: replayed,
-        damage,
-    } = log;
     let mut files = BTreeMap::new();
-    for number in segments {
+    for &number in &log.segments {
         let path = segments::path(&dir, number);
         let file = File::options().read(true).write(true).open(&path);
         let file = Arc::new(file.map_err(Error::io("open", &path))?);
@@ -160,16 +144,12 @@ pub(super) fn open(gate: &WriteGate, log: ScannedLog) -> Result<RecoveredLog> {
     let Some((number, OlderSegment { file, .. })) = files.pop_last() else {
         return Err(Error::corrupt(data_path, "the log has no segments"));
     };
-    let tail = erase_tail(&dir, number, file, replayed)?;
+    let tail = erase_tail(&dir, number, file, &log.tail)?;
     let segments = Segments::new(gate, dir, files, number, tail.file.clone());
+    let state = &log.state;
     let (purged, committed) = (state.purged.clone(), state.committed.clone());
     let writer = Writer::new(tail, state.last_or_purged_index(), purged, committed);
-    Ok(RecoveredLog {
-        state,
-        segments,
-        writer,
-        damage,
-    })
+    Ok((segments, writer))
 }
 
 /// Replays all segments. Returns the end of the last one, which may be torn.
@@ -179,8 +159,8 @@ fn replay_all(
     hard_state: HardState,
 ) -> Result<(LogState, ReplayResult)> {
     let dir = segments::log_dir(data_path);
-    if let Some(missing) = first_missing(numbers) {
-        let what = format!("segment {missing} of the log is missing");
+    if let Some(gap) = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
+        let what = format!("segment {} of the log is missing", gap[0] + 1);
         return Err(Error::corrupt(data_path, what));
     }
     let mut state = LogState::default();
@@ -266,18 +246,14 @@ fn erase_tail(
     dir: &Path,
     number: u64,
     file: Arc<File>,
-    replayed: ReplayResult,
+    replayed: &ReplayResult,
 ) -> Result<ActiveSegment> {
     let path = segments::path(dir, number);
-    let ReplayResult {
-        end,
-        trailing_bytes,
-        ..
-    } = replayed;
-    if trailing_bytes > 0 {
+    let end = replayed.end;
+    if replayed.trailing_bytes > 0 {
         tracing::warn!(
             file = %path.display(),
-            bytes = trailing_bytes,
+            bytes = replayed.trailing_bytes,
             "the last write to the log was interrupted; its incomplete record was cut off"
         );
     }
@@ -316,14 +292,6 @@ fn erase_from(file: &File, offset: u64, release_space: bool) -> std::io::Result<
 
 fn segment_error(data_path: &Path, number: u64, what: &str) -> Error {
     Error::corrupt(data_path, format!("segment {number} of the log: {what}"))
-}
-
-/// The first gap in ascending numbers.
-fn first_missing(numbers: &[u64]) -> Option<u64> {
-    numbers
-        .iter()
-        .zip(numbers.iter().skip(1))
-        .find_map(|(number, next)| (number + 1 != *next).then_some(number + 1))
 }
 
 fn check_contiguous(state: &LogState) -> std::result::Result<(), String> {
