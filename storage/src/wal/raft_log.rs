@@ -148,7 +148,10 @@ impl RaftLog {
             let Some(first) = selected.first().map(|(first, _)| *first) else {
                 return Ok(Vec::new());
             };
-            let result = shared.read_entries(&selected);
+            let result = selected
+                .iter()
+                .map(|(index, location)| Ok((*index, shared.read_entry(*index, location)?)))
+                .collect();
             // A concurrent purge or truncation may have removed the selected entries: a missing one
             // is then not damage, and a found one may be obsolete.
             let state = shared.state.lock();
@@ -302,12 +305,12 @@ impl RaftLog {
 
     /// The size of all entries between the purge point and the end.
     pub fn live_bytes(&self) -> u64 {
-        self.shared.live_bytes()
+        self.shared.live_bytes.load(Ordering::Relaxed)
     }
 
     /// The number of entries between the purge point and the end.
     pub fn live_entries(&self) -> u64 {
-        self.shared.live_entries()
+        self.shared.live_entries.load(Ordering::Relaxed)
     }
 
     /// The distribution of sync durations.
@@ -339,9 +342,7 @@ impl RaftLog {
         self.shared.state.lock().is_closing = true;
         self.shared.wakeup.notify_one();
     }
-}
 
-impl RaftLog {
     /// Verifies all segments, at the rate that the throttle allows. Damage shows in [`damage`](Self::damage).
     ///
     /// # Errors
@@ -432,12 +433,11 @@ fn find_damage(number: u64, data: &[u8], is_last: bool) -> Option<String> {
         };
         match Record::decode(position, &data[end..]) {
             Ok(Some((_, length))) => end += length,
-            Ok(None) if is_last && end < data.len() => {
-                return Some(format!("the record at byte {end} is missing"));
-            }
             Ok(None) => {
-                let zeros = data[end..].iter().all(|byte| *byte == 0);
-                return (!zeros).then(|| format!("the record at byte {end} is missing"));
+                let rest = &data[end..];
+                let is_complete =
+                    rest.is_empty() || (!is_last && rest.iter().all(|byte| *byte == 0));
+                return (!is_complete).then(|| format!("the record at byte {end} is missing"));
             }
             Err(damage) => return Some(format!("the record at byte {end} {damage}")),
         }

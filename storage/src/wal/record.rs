@@ -21,8 +21,8 @@ const PREFIX_BYTES: usize = 8;
 /// The size of a number.
 const NUMBER_BYTES: usize = 8;
 
-/// The maximum size of kind and contents.
-const MAX_BODY_BYTES: usize = u32::MAX as usize;
+/// The maximum size of an entry: kind and contents must fit into the length field.
+pub(super) const MAX_ENTRY_BYTES: usize = u32::MAX as usize - 1 - 2 * NUMBER_BYTES;
 
 const KIND_HEADER: u8 = 1;
 /// An entry of format 8 or earlier, which has no synced offset.
@@ -104,15 +104,10 @@ impl<'a> Record<'a> {
         PREFIX_BYTES + 1 + numbers.iter().flatten().count() * NUMBER_BYTES + bytes.len()
     }
 
-    /// Whether the record is too long to be encoded.
-    pub(super) fn is_too_long(&self) -> bool {
-        self.encoded_len() - PREFIX_BYTES > MAX_BODY_BYTES
-    }
-
-    /// Appends the record, encoded for this position, to `buffer`. It must not be too long.
+    /// Appends the record, encoded for this position, to `buffer`. See [`MAX_ENTRY_BYTES`] for its size.
     pub(super) fn encode(&self, position: Position, buffer: &mut Vec<u8>) {
-        debug_assert!(!self.is_too_long(), "a record is too long");
         let (kind, numbers, bytes) = self.parts();
+        debug_assert!(bytes.len() <= MAX_ENTRY_BYTES, "a record is too long");
         let length = (self.encoded_len() - PREFIX_BYTES) as u32;
         buffer.extend_from_slice(&length.to_be_bytes());
         let begin = buffer.len();

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::fs::record_copies::RecordCopies;
 use crate::fs::write_gate::WriteGate;
 use crate::wal::hard_state::HardStateFile;
-use crate::wal::record::Record;
+use crate::wal::record::{MAX_ENTRY_BYTES, Record};
 use crate::wal::segments::Segments;
 use crate::wal::shared::damage::DamageReport;
 use crate::wal::shared::writer::Writer;
@@ -38,8 +38,8 @@ pub(super) struct SharedLog {
     /// Wakes the sync thread.
     pub(super) wakeup: Condvar,
     /// Copies of counters in `state`, for metrics.
-    live_bytes: AtomicU64,
-    live_entries: AtomicU64,
+    pub(super) live_bytes: AtomicU64,
+    pub(super) live_entries: AtomicU64,
 }
 
 impl SharedLog {
@@ -103,91 +103,49 @@ impl SharedLog {
         state: &LogState,
         entries: &[(u64, Vec<u8>)],
     ) -> Result<()> {
-        let io_error = Error::io("append to", self.gate.data_path());
-        let invalid = |reason: String| IoError::new(ErrorKind::InvalidInput, reason);
+        let refuse = |reason: String| {
+            let invalid = IoError::new(ErrorKind::InvalidInput, reason);
+            Err(Error::io("append to", self.gate.data_path())(invalid))
+        };
         if state.is_closing {
-            return Err(io_error(invalid("the store is closed".into())));
+            return refuse("the store is closed".into());
         }
         let mut end = state.last_or_purged_index();
         for (index, bytes) in entries {
             if let Some(end) = end.filter(|end| end >= index) {
-                return Err(io_error(invalid(format!(
-                    "entry {index} follows entry {end}"
-                ))));
+                return refuse(format!("entry {index} follows entry {end}"));
             }
-            if let Err(error) = check_length(bytes) {
-                return Err(io_error(error));
+            if bytes.len() > MAX_ENTRY_BYTES {
+                return refuse(format!("an entry of {} bytes is too long", bytes.len()));
             }
             end = Some(*index);
         }
         Ok(())
     }
 
-    pub(super) fn read_entries(
-        &self,
-        selected: &[(u64, EntryLocation)],
-    ) -> Result<Vec<(u64, Vec<u8>)>> {
-        selected
-            .iter()
-            .map(|(index, location)| {
-                let bytes = match location {
-                    EntryLocation::Memory(bytes) => bytes.to_vec(),
-                    EntryLocation::Segment(in_segment) => self
-                        .read_entry(*index, *in_segment)
-                        .inspect_err(|error| self.report_read_error(*index, *in_segment, error))?,
-                };
-                Ok((*index, bytes))
-            })
-            .collect()
-    }
-
-    fn read_entry(&self, index: u64, location: SegmentLocation) -> Result<Vec<u8>> {
-        let data = self.segments.read(location.position, location.record_len)?;
-        match Record::decode(location.position, &data) {
-            Ok(Some((
-                Record::Entry {
-                    index: found,
-                    bytes,
-                    ..
-                },
-                _,
-            ))) if found == index => Ok(bytes.to_vec()),
-            Ok(_) => Err(self.corruption_error(format!("log entry {index} is missing"))),
-            Err(damage) => Err(self.corruption_error(format!("log entry {index} {damage}"))),
-        }
-    }
-
-    fn report_read_error(&self, index: u64, location: SegmentLocation, error: &Error) {
-        if error.is_damage() {
+    /// Reads an entry, and reports its segment if that is damaged.
+    pub(super) fn read_entry(&self, index: u64, location: &EntryLocation) -> Result<Vec<u8>> {
+        let location = match location {
+            EntryLocation::Memory(bytes) => return Ok(bytes.to_vec()),
+            EntryLocation::Segment(in_segment) => *in_segment,
+        };
+        let entry = self.read_from_segment(index, location);
+        if entry.as_ref().is_err_and(Error::is_damage) {
             let what = format!("entry {index} cannot be read");
             self.report_damage(location.position.segment, &what);
         }
+        entry
     }
 
-    fn corruption_error(&self, what: String) -> Error {
-        Error::corrupt(self.gate.data_path(), what)
-    }
-
-    pub(super) fn live_bytes(&self) -> u64 {
-        self.live_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn live_entries(&self) -> u64 {
-        self.live_entries.load(Ordering::Relaxed)
-    }
-}
-
-/// Refuses an entry that cannot be encoded.
-fn check_length(bytes: &[u8]) -> std::result::Result<(), IoError> {
-    let record = Record::Entry {
-        index: 0,
-        synced_offset: 0,
-        bytes,
-    };
-    if record.is_too_long() {
-        let reason = format!("an entry of {} bytes is too long", bytes.len());
-        Err(IoError::new(ErrorKind::InvalidInput, reason))
-    } else {
-        Ok(())
+    fn read_from_segment(&self, wanted: u64, location: SegmentLocation) -> Result<Vec<u8>> {
+        let data = self.segments.read(location.position, location.record_len)?;
+        let what = match Record::decode(location.position, &data) {
+            Ok(Some((Record::Entry { index, bytes, .. }, _))) if index == wanted => {
+                return Ok(bytes.to_vec());
+            }
+            Ok(_) => format!("log entry {wanted} is missing"),
+            Err(damage) => format!("log entry {wanted} {damage}"),
+        };
+        Err(Error::corrupt(self.gate.data_path(), what))
     }
 }
