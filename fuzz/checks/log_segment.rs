@@ -21,11 +21,7 @@ pub fn log_segment(input: &[u8]) {
         && let Some((state, first)) = mending.finish()
     {
         check(&state, &stored);
-        let complete: Vec<u64> = state
-            .entries
-            .range(first..)
-            .map(|(index, _)| *index)
-            .collect();
+        let complete = state.entries.range(first..).map(|(index, _)| *index);
         assert!(complete.is_sorted_by(|one, next| one + 1 == *next));
     }
 }
@@ -33,7 +29,7 @@ pub fn log_segment(input: &[u8]) {
 /// Writes a header, and then a record for every two bytes of input: its kind and its index.
 fn segment(input: &[u8]) -> Vec<u8> {
     let mut stored = Vec::new();
-    Record::Header { number: SEGMENT }.encode(end_of(&stored), &mut stored);
+    Record::Header { number: SEGMENT }.encode(Position::new(SEGMENT, 0), &mut stored);
     for bytes in input.chunks_exact(2) {
         let index = match bytes[1] {
             u8::MAX => u64::MAX,
@@ -61,16 +57,9 @@ fn segment(input: &[u8]) -> Vec<u8> {
                 continue;
             }
         };
-        record.encode(end_of(&stored), &mut stored);
+        record.encode(Position::new(SEGMENT, stored.len()), &mut stored);
     }
     stored
-}
-
-fn end_of(stored: &[u8]) -> Position {
-    Position {
-        segment: SEGMENT,
-        offset: stored.len() as u64,
-    }
 }
 
 /// Checks that every entry can be read.

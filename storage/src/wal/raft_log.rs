@@ -427,11 +427,7 @@ fn read_segment(
 fn find_damage(number: u64, data: &[u8], is_last: bool) -> Option<String> {
     let mut end = 0;
     loop {
-        let position = Position {
-            segment: number,
-            offset: end as u64,
-        };
-        match Record::decode(position, &data[end..]) {
+        match Record::decode(Position::new(number, end), &data[end..]) {
             Ok(Some((_, length))) => end += length,
             Ok(None) => {
                 let rest = &data[end..];

@@ -39,39 +39,22 @@ pub(super) const SYNCED_RECORD_BYTES: usize = PREFIX_BYTES + 1 + NUMBER_BYTES;
 /// A record. Later records override earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Record<'a> {
-    /// The first record of every segment. It occurs nowhere else.
-    Header {
-        /// The segment's number.
-        number: u64,
-    },
-    /// A log entry.
+    /// The first record of every segment, with the segment's number. It occurs nowhere else.
+    Header { number: u64 },
     Entry {
-        /// Its index.
         index: u64,
         /// The segment was durable up to this offset when the entry was written.
         synced_offset: u64,
-        /// The entry's bytes.
         bytes: &'a [u8],
     },
     /// The entries from `from` on are removed.
-    Truncated {
-        /// The first removed index.
-        from: u64,
-    },
-    /// The entries up to `up_to` are purged.
-    Purged {
-        /// The last purged index.
-        up_to: u64,
-        /// The purge point.
-        point: &'a [u8],
-    },
+    Truncated { from: u64 },
+    /// The entries up to and including `up_to` are purged.
+    Purged { up_to: u64, point: &'a [u8] },
     /// How far the log is known to be committed.
     Committed(&'a [u8]),
     /// The segment is durable up to this offset. Written after each sync of entries, but not synced itself.
-    Synced {
-        /// The offset.
-        up_to: u64,
-    },
+    Synced { up_to: u64 },
 }
 
 /// The position of a record.
@@ -81,6 +64,13 @@ pub(super) struct Position {
     pub(super) segment: u64,
     /// The offset in bytes.
     pub(super) offset: u64,
+}
+
+impl Position {
+    pub(super) fn new(segment: u64, offset: usize) -> Position {
+        let offset = offset as u64;
+        Position { segment, offset }
+    }
 }
 
 /// The reason why bytes are not a valid record.
@@ -261,6 +251,12 @@ mod tests {
         buffer
     }
 
+    /// A record with this kind and contents, and a valid checksum.
+    fn with_prefix(body: &[u8]) -> Vec<u8> {
+        let length = (body.len() as u32).to_be_bytes();
+        [&length, &checksum(POSITION, body).to_be_bytes(), body].concat()
+    }
+
     #[test]
     fn records_round_trip() {
         for record in RECORDS {
@@ -277,20 +273,10 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_earlier_formats_are_read() {
-        let body = [&[KIND_LEGACY_ENTRY][..], &7_u64.to_be_bytes(), b"entry"].concat();
-        let mut data = (body.len() as u32).to_be_bytes().to_vec();
-        data.extend_from_slice(&checksum(POSITION, &body).to_be_bytes());
-        data.extend_from_slice(&body);
-        let entry = Record::Entry {
-            index: 7,
-            synced_offset: 0,
-            bytes: b"entry",
-        };
-        assert_eq!(
-            Record::decode(POSITION, &data),
-            Ok(Some((entry, data.len())))
-        );
+    fn entries_of_earlier_formats_have_no_synced_offset() {
+        let data = with_prefix(&[KIND_LEGACY_ENTRY, 0, 0, 0, 0, 0, 0, 0, 0]);
+        let decoded = Record::decode(POSITION, &data);
+        assert_eq!(decoded, Ok(Some((RECORDS[2], data.len()))));
     }
 
     #[test]
@@ -335,17 +321,7 @@ mod tests {
     #[test]
     fn a_record_at_another_position_fails_its_checksum() {
         let data = encoded(&RECORDS[1]);
-        let elsewhere = [
-            Position {
-                segment: 4,
-                ..POSITION
-            },
-            Position {
-                offset: 71,
-                ..POSITION
-            },
-        ];
-        for position in elsewhere {
+        for position in [Position::new(4, 70), Position::new(3, 71)] {
             assert_eq!(
                 Record::decode(position, &data),
                 Err(DecodeError::BadChecksum)
@@ -356,13 +332,9 @@ mod tests {
     #[test]
     fn an_unknown_record_is_not_a_torn_write() {
         for body in [&[9; 9][..], &[KIND_HEADER; 10], &[KIND_ENTRY; 3]] {
-            let mut data = (body.len() as u32).to_be_bytes().to_vec();
-            data.extend_from_slice(&checksum(POSITION, body).to_be_bytes());
-            data.extend_from_slice(body);
-            assert_eq!(
-                Record::decode(POSITION, &data),
-                Err(DecodeError::UnknownKind)
-            );
+            let data = with_prefix(body);
+            let decoded = Record::decode(POSITION, &data);
+            assert_eq!(decoded, Err(DecodeError::UnknownKind));
         }
     }
 }

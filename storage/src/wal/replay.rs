@@ -58,10 +58,7 @@ pub(super) fn replay_from(
     let mut min_index: Option<u64> = None;
     let mut synced_offset = 0;
     let tail_error = loop {
-        let position = Position {
-            segment: number,
-            offset: end as u64,
-        };
+        let position = Position::new(number, end);
         match Record::decode(position, &data[end..]) {
             Ok(Some((record, length))) => {
                 let is_head = record == Record::Header { number };
@@ -104,10 +101,7 @@ pub(super) fn replay_from(
 pub(super) fn next_record(segment: u64, data: &[u8], from: usize) -> Option<(usize, Record<'_>)> {
     (from..data.len()).find_map(|offset| {
         let data = &data[offset..];
-        let position = Position {
-            segment,
-            offset: offset as u64,
-        };
+        let position = Position::new(segment, offset);
         match Record::looks_like_record(data).then(|| Record::decode(position, data)) {
             Some(Ok(Some((record, _)))) => Some((offset, record)),
             _ => None,
@@ -210,10 +204,7 @@ impl Repair {
         let mut offset = 0;
         loop {
             let replayed = replay_from(&mut self.state, number, data, offset)?;
-            self.min_index = match (self.min_index, replayed.min_index) {
-                (Some(before), Some(now)) => Some(before.min(now)),
-                (before, now) => before.or(now),
-            };
+            self.min_index = self.min_index.into_iter().chain(replayed.min_index).min();
             // As in an undamaged log, a torn write is tolerated: none of it was acknowledged.
             let is_torn = is_last
                 && self.state.last_or_purged_index() >= self.durable_index
@@ -255,11 +246,7 @@ mod tests {
     fn segment(records: &[Record<'_>]) -> Vec<u8> {
         let mut data = Vec::new();
         for record in records {
-            let position = Position {
-                segment: 1,
-                offset: data.len() as u64,
-            };
-            record.encode(position, &mut data);
+            record.encode(Position::new(1, data.len()), &mut data);
         }
         data
     }
@@ -385,10 +372,7 @@ mod repair_tests {
                 let mut data = Vec::new();
                 for (record, is_damaged) in *records {
                     let offset = data.len();
-                    let position = Position {
-                        segment,
-                        offset: offset as u64,
-                    };
+                    let position = Position::new(segment, offset);
                     let record = match record {
                         Record::Header { .. } => &Record::Header { number: segment },
                         other => other,

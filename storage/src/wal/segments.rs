@@ -239,11 +239,7 @@ pub(super) fn list_numbers(dir: &Path) -> Result<Vec<u64>> {
 pub(super) fn create(dir: &Path, number: u64, records: &[Record<'_>]) -> Result<(File, u64)> {
     let mut initial_records = Vec::new();
     for record in [Record::Header { number }].iter().chain(records) {
-        let offset = initial_records.len() as u64;
-        let position = Position {
-            segment: number,
-            offset,
-        };
+        let position = Position::new(number, initial_records.len());
         record.encode(position, &mut initial_records);
     }
     let file = create_file(dir, number, |file| {

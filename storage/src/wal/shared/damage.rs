@@ -155,12 +155,8 @@ impl SharedLog {
     /// Reports a segment that was overwritten.
     fn check_header(&self, active: &ActiveSegment) {
         let number = active.number;
-        let position = Position {
-            segment: number,
-            offset: 0,
-        };
         let mut expected = Vec::new();
-        Record::Header { number }.encode(position, &mut expected);
+        Record::Header { number }.encode(Position::new(number, 0), &mut expected);
         let mut found = vec![0; expected.len()];
         if active.file.read_exact_at(&mut found, 0).is_ok() && found != expected {
             self.report_damage(number, "its beginning was overwritten");
