@@ -259,6 +259,10 @@ mod tests {
         }
     }
 
+    fn purged(up_to: u64) -> Record<'static> {
+        Record::Purged { up_to, point: b"" }
+    }
+
     const HEADER: Record<'_> = Record::Header { number: 1 };
 
     /// Otherwise a torn tail would be mistaken for the loss of durable data.
@@ -321,21 +325,19 @@ mod tests {
 
     #[test]
     fn inconsistent_records_are_rejected() {
-        let purge = |up_to| Record::Purged { up_to, point: b"" };
-        let purged = purge(8);
         for (records, expected) in [
             (vec![], "its head is missing"),
             (vec![entry(0)], "its head is misplaced"),
             (vec![HEADER, HEADER], "its head is misplaced"),
             (vec![Record::Header { number: 2 }], "its head is misplaced"),
             (vec![HEADER, entry(3), entry(3)], "entry 3 follows entry 3"),
-            (vec![HEADER, purged, entry(8)], "entry 8 follows entry 8"),
+            (vec![HEADER, purged(8), entry(8)], "entry 8 follows entry 8"),
             (
-                vec![HEADER, purged, Record::Truncated { from: 8 }],
+                vec![HEADER, purged(8), Record::Truncated { from: 8 }],
                 "entry 8 is truncated, but was purged",
             ),
             (
-                vec![HEADER, purged, purge(7)],
+                vec![HEADER, purged(8), purged(7)],
                 "a purge up to 7 follows one up to 8",
             ),
         ] {
@@ -343,49 +345,21 @@ mod tests {
             assert_eq!(result.unwrap_err(), expected);
         }
     }
-}
 
-#[cfg(test)]
-mod repair_tests {
-    use super::*;
-    use crate::wal::record::{Position, Record};
-
-    const HEADER: Record<'_> = Record::Header { number: 0 };
-
-    fn entry(index: u64) -> Record<'static> {
-        Record::Entry {
-            index,
-            synced_offset: 0,
-            bytes: b"some bytes",
+    /// Encodes a segment, of which each damaged record (`true`) has one bit flipped.
+    fn damaged_segment(number: u64, records: &[(Record<'static>, bool)]) -> Vec<u8> {
+        let mut data = Vec::new();
+        for &(record, is_damaged) in records {
+            let offset = data.len();
+            let record = match record {
+                Record::Header { .. } => Record::Header { number },
+                other => other,
+            };
+            record.encode(Position::new(number, offset), &mut data);
+            data[offset + 5] ^= u8::from(is_damaged);
         }
-    }
-
-    fn purged(up_to: u64) -> Record<'static> {
-        Record::Purged { up_to, point: b"" }
-    }
-
-    /// Writes segments, of which each damaged record (`true`) has one bit flipped.
-    fn segments(records: &[&[(Record<'static>, bool)]]) -> Vec<Vec<u8>> {
-        (1..)
-            .zip(records)
-            .map(|(segment, records)| {
-                let mut data = Vec::new();
-                for (record, is_damaged) in *records {
-                    let offset = data.len();
-                    let position = Position::new(segment, offset);
-                    let record = match record {
-                        Record::Header { .. } => &Record::Header { number: segment },
-                        other => other,
-                    };
-                    record.encode(position, &mut data);
-                    if *is_damaged {
-                        data[offset + 5] ^= 1;
-                    }
-                }
-                data.extend_from_slice(&[0; 50]);
-                data
-            })
-            .collect()
+        data.extend_from_slice(&[0; 50]);
+        data
     }
 
     /// Returns the first index from which the log is complete, and the indexes from there on.
@@ -394,15 +368,14 @@ mod repair_tests {
         records: &[&[(Record<'static>, bool)]],
     ) -> Option<(u64, Vec<u64>)> {
         let mut repair = Repair::new(Some(durable_index));
-        for (number, data) in (1..).zip(segments(records)) {
+        for (number, segment) in (1..).zip(records) {
+            let data = damaged_segment(number, segment);
             let is_last = number == records.len() as u64;
             repair.replay(number, &data, is_last).unwrap();
         }
         let (state, first) = repair.finish()?;
-        Some((
-            first,
-            state.entries.range(first..).map(|at| *at.0).collect(),
-        ))
+        let indexes = state.entries.range(first..).map(|(index, _)| *index);
+        Some((first, indexes.collect()))
     }
 
     #[test]
@@ -414,29 +387,14 @@ mod repair_tests {
         let one = [ok(HEADER), ok(entry(0)), bad(entry(1)), ok(entry(2))];
         assert_eq!(repair(2, &[&one]), Some((2, vec![2])));
         let first = [ok(HEADER), ok(entry(0)), bad(entry(1))];
-        assert_eq!(
-            repair(2, &[&first, &[ok(HEADER), ok(entry(2)), ok(entry(3))]]),
-            Some((2, vec![2, 3]))
-        );
+        let second = [ok(HEADER), ok(entry(2)), ok(entry(3))];
+        assert_eq!(repair(2, &[&first, &second]), Some((2, vec![2, 3])));
         // Only the header is damaged.
-        assert_eq!(
-            repair(
-                2,
-                &[&[bad(HEADER), ok(entry(0)), ok(entry(1)), ok(entry(2))]]
-            ),
-            Some((0, vec![0, 1, 2]))
-        );
+        let headless = [bad(HEADER), ok(entry(0)), ok(entry(1)), ok(entry(2))];
+        assert_eq!(repair(2, &[&headless]), Some((0, vec![0, 1, 2])));
         // An entry that was truncated after the damage is not mistaken for the start of the log.
-        assert_eq!(
-            repair(
-                4,
-                &[
-                    &first,
-                    &[ok(HEADER), ok(entry(5)), ok(truncated(3)), ok(entry(3))]
-                ]
-            ),
-            Some((3, vec![3]))
-        );
+        let second = [ok(HEADER), ok(entry(5)), ok(truncated(3)), ok(entry(3))];
+        assert_eq!(repair(4, &[&first, &second]), Some((3, vec![3])));
         // A lost truncation does not resurrect entry 2, which was replaced.
         let replaced = [
             ok(HEADER),
@@ -448,10 +406,8 @@ mod repair_tests {
         ];
         assert_eq!(repair(3, &[&replaced]), Some((3, vec![3])));
         // Everything after the damage was purged.
-        assert_eq!(
-            repair(2, &[&first, &[ok(HEADER), ok(entry(2)), ok(purged(2))]]),
-            Some((2, vec![]))
-        );
+        let second = [ok(HEADER), ok(entry(2)), ok(purged(2))];
+        assert_eq!(repair(2, &[&first, &second]), Some((2, vec![])));
     }
 
     #[test]
