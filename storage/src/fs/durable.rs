@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
@@ -38,11 +38,8 @@ pub(crate) fn create_private_dir(dir: &Path) -> Result<()> {
         return Ok(());
     }
     let missing: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
-    let mut builder = DirBuilder::new();
-    builder.recursive(true);
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(dir).map_err(Error::io("create", dir))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(Error::io("create", dir))?;
     for created in missing {
         sync_dir(parent_dir(created))?;
     }
@@ -117,11 +114,11 @@ impl AtomicFile {
         let mut temp_path = OsString::from(name);
         temp_path.push(TEMP_SUFFIX);
         let temp_path = path.with_file_name(temp_path);
-        let mut options = File::options();
-        options.create(true).write(true).truncate(true);
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let file = options
+        let file = File::options()
+            .create(true)
+            .write(true)
+            .truncate(true)
+            .mode(0o600)
             .open(&temp_path)
             .map_err(Error::io("create", &temp_path))?;
         Ok(AtomicFile {
@@ -325,11 +322,6 @@ mod tests {
             AtomicFile::create(&dir.path().join(nowhere).join("..")).unwrap_err();
         }
     }
-}
-
-#[cfg(test)]
-mod space_tests {
-    use super::*;
 
     #[test]
     fn free_space_is_measured() {

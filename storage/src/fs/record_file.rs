@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::fs::sync::{sync_all, sync_dir};
 
 /// The version written by [`seal`].
-pub(super) const VERSION: u8 = 1;
+const VERSION: u8 = 1;
 
 /// Size of the version byte and the checksum.
 const HEADER_BYTES: usize = 5;
@@ -47,26 +47,11 @@ impl RecordFile {
     /// [`Error::Corrupt`] if the contents fail their checksum, [`Error::NewerFormat`] if a newer
     /// version wrote them, [`Error::Io`] if the file cannot be read.
     pub fn load(&self) -> Result<Option<Vec<u8>>> {
-        let contents = match read_uncached(&self.path) {
-            Ok(contents) => contents,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(Error::io("read", &self.path)(error)),
+        let Some(contents) = read_if_exists(&self.path)? else {
+            return Ok(None);
         };
-        match unseal(&[], &contents) {
-            Ok(bytes) => Ok(Some(bytes.to_vec())),
-            Err(UnsealError::UnsupportedVersion(found)) => Err(Error::NewerFormat {
-                path: self.path.clone(),
-                found: found.into(),
-                supported: VERSION.into(),
-            }),
-            Err(damage) => {
-                let name = self.path.file_name().unwrap_or_default().to_string_lossy();
-                Err(Error::corrupt(
-                    parent_dir(&self.path),
-                    format!("`{name}` {damage}"),
-                ))
-            }
-        }
+        let bytes = unseal(&[], &contents).map_err(|error| error.in_file(&self.path))?;
+        Ok(Some(bytes.to_vec()))
     }
 
     /// Replaces the value. When this returns, the new value survives a power failure. An
@@ -105,6 +90,14 @@ impl RecordFile {
     }
 }
 
+/// Reads a file from the disk; `None` if there is no file.
+pub(super) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>> {
+    match read_uncached(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        contents => contents.map(Some).map_err(Error::io("read", path)),
+    }
+}
+
 /// The reason why sealed bytes were rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UnsealError {
@@ -117,6 +110,21 @@ pub(crate) enum UnsealError {
     /// Damaged contents.
     #[error("fails its checksum")]
     BadChecksum,
+}
+
+impl UnsealError {
+    /// The error for a file with these contents.
+    pub(super) fn in_file(self, path: &Path) -> Error {
+        if let UnsealError::UnsupportedVersion(found) = self {
+            return Error::NewerFormat {
+                path: path.to_path_buf(),
+                found: found.into(),
+                supported: VERSION.into(),
+            };
+        }
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        Error::corrupt(parent_dir(path), format!("`{name}` {self}"))
+    }
 }
 
 /// Prepends version and checksum. The checksum also covers `context`, such as the value's key, so that a misplaced
@@ -166,20 +174,11 @@ mod tests {
         assert_eq!(record.load().unwrap(), None);
         for value in [b"first".as_slice(), b"", b"third"] {
             record.save(value).unwrap();
+            assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+            // The remains of an interrupted save.
+            std::fs::write(dir.path().join("record.tmp"), b"half").unwrap();
             assert_eq!(record.load().unwrap().as_deref(), Some(value));
         }
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
-    }
-
-    #[test]
-    fn an_interrupted_save_leaves_the_old_value() {
-        let dir = tempfile::tempdir().unwrap();
-        let record = RecordFile::new(dir.path().join("record"));
-        record.save(b"old").unwrap();
-        std::fs::write(dir.path().join("record.tmp"), b"half").unwrap();
-        assert_eq!(record.load().unwrap().as_deref(), Some(b"old".as_slice()));
-        record.save(b"new").unwrap();
-        assert_eq!(record.load().unwrap().as_deref(), Some(b"new".as_slice()));
     }
 
     #[test]

@@ -5,13 +5,13 @@
 //! other slot, without a sync: if the disk later damages one slot, the other has the same value.
 
 use std::fs::File;
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
-use crate::fs::durable::{AtomicFile, is_file_at, parent_dir, read_uncached};
-use crate::fs::record_file::{UnsealError, VERSION, seal, unseal};
+use crate::fs::durable::{AtomicFile, is_file_at};
+use crate::fs::record_file::{UnsealError, read_if_exists, seal, unseal};
 use crate::fs::sync::sync_data;
 
 /// The length of a slot. Each slot has a sector of its own.
@@ -142,33 +142,21 @@ struct NewestValue {
 }
 
 fn read_newest(path: &Path) -> Result<Option<NewestValue>> {
-    let contents = match read_uncached(path) {
-        Ok(contents) => contents,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(Error::io("read", path)(error)),
+    let Some(contents) = read_if_exists(path)? else {
+        return Ok(None);
     };
     let [first, second] = [0, SLOT_BYTES].map(|at| {
         let slot = contents.get(at..contents.len().min(at + SLOT_BYTES));
         decode_slot(slot.unwrap_or_default())
     });
     let (only_in_slot, (sequence, value)) = match (first, second) {
-        (Err(UnsealError::UnsupportedVersion(found)), _)
-        | (_, Err(UnsealError::UnsupportedVersion(found))) => {
-            return Err(Error::NewerFormat {
-                path: path.to_path_buf(),
-                found: found.into(),
-                supported: VERSION.into(),
-            });
-        }
+        (Err(error @ UnsealError::UnsupportedVersion(_)), _)
+        | (_, Err(error @ UnsealError::UnsupportedVersion(_)))
+        | (Err(error), Err(_)) => return Err(error.in_file(path)),
         (Ok(first), Ok(second)) if first.1 == second.1 => (None, first.max(second)),
         (Ok(first), Ok(second)) if first > second => (Some(0), first),
         (Ok(first), Err(_)) => (Some(0), first),
         (_, Ok(second)) => (Some(1), second),
-        (Err(damage), Err(_)) => {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let what = format!("`{name}` {damage}");
-            return Err(Error::corrupt(parent_dir(path), what));
-        }
     };
     Ok(Some(NewestValue {
         sequence,
