@@ -79,7 +79,8 @@ struct Inner {
 struct CheckpointState {
     engine: Engine,
     table: RegistryTable,
-    dirty: DirtySet,
+    /// `None` if nothing was applied since the last write.
+    dirty: Option<DirtySet>,
     /// Whether the table is frozen: nothing is written.
     is_frozen: bool,
     /// Whether a batch write holds changes that are not in the table yet.
@@ -109,7 +110,7 @@ impl CheckpointState {
         Ok(CheckpointState {
             engine,
             table,
-            dirty: DirtySet::default(),
+            dirty: None,
             is_frozen: false,
             is_writing: false,
             shrinkable_since: None,
@@ -189,8 +190,10 @@ impl CheckpointStore {
         applied_state: &[u8],
     ) -> bool {
         let mut state = self.0.state.lock();
-        state.dirty.record(changes, applied_state);
-        !state.is_frozen && state.dirty.is_write_due(db)
+        let is_frozen = state.is_frozen;
+        let dirty = state.dirty.get_or_insert_default();
+        dirty.record(changes, applied_state);
+        !is_frozen && dirty.is_write_due(db)
     }
 
     /// Takes the collected changes and the last applied state for a [write](BatchWrite), during which further changes
@@ -211,7 +214,11 @@ impl CheckpointStore {
             return Ok(None);
         };
         state.is_writing = true;
-        Ok(Some(BatchWrite::new(self, state.table.rows.clone(), batch)))
+        Ok(Some(BatchWrite {
+            store: self.clone(),
+            rows: state.table.rows.clone(),
+            batch: Some(batch),
+        }))
     }
 
     /// Writes the collected changes, and freezes the tables for a snapshot; `None` if they are already frozen. `db` is
@@ -233,13 +240,19 @@ impl CheckpointStore {
         // The applied entries may have changed nothing.
         let head = catch_corruption(data_path, || state.table.read_head(data_path));
         if head.map_err(damaged)?.is_none() {
-            state.dirty.record(Vec::new(), applied_state);
+            let dirty = state.dirty.get_or_insert_default();
+            dirty.record(Vec::new(), applied_state);
         }
         self.0.write(&mut state, db)?;
         let view = catch_corruption(data_path, || state.table.view(data_path)).map_err(damaged)?;
-        let frozen = FrozenCheckpoint::new(self, &state.engine, view, db, applied_state);
         state.is_frozen = true;
-        Ok(Some(frozen))
+        Ok(Some(FrozenCheckpoint {
+            store: self.clone(),
+            engine: state.engine.clone(),
+            view,
+            state_hash: db.state_hash(),
+            applied_state: applied_state.to_vec(),
+        }))
     }
 
     /// Whether another program has removed the tables' files. Writes to them would then fail, or be lost.
@@ -279,8 +292,7 @@ impl CheckpointStore {
         if !is_due || !self.has_resources_to_shrink() {
             return Ok(());
         }
-        self.reset(expendable::discard)?;
-        self.write_all(db, applied_state)?;
+        self.install(db, applied_state)?;
         tracing::info!("rebuilt the registry's tables, which were mostly unused space");
         Ok(())
     }
@@ -401,14 +413,6 @@ pub struct BatchWrite {
 }
 
 impl BatchWrite {
-    fn new(store: &CheckpointStore, rows: Table, batch: Vec<KeyChange>) -> BatchWrite {
-        BatchWrite {
-            store: store.clone(),
-            rows,
-            batch: Some(batch),
-        }
-    }
-
     /// Writes the changes, which takes milliseconds. Not synced.
     ///
     /// # Errors
@@ -449,22 +453,6 @@ pub struct FrozenCheckpoint {
 }
 
 impl FrozenCheckpoint {
-    fn new(
-        store: &CheckpointStore,
-        engine: &Engine,
-        view: TableView,
-        db: &RegistrationDb,
-        applied_state: &[u8],
-    ) -> FrozenCheckpoint {
-        FrozenCheckpoint {
-            store: store.clone(),
-            engine: engine.clone(),
-            view,
-            state_hash: db.state_hash(),
-            applied_state: applied_state.to_vec(),
-        }
-    }
-
     /// Writes a snapshot file of the registry up to the entry at `index`, durably. Returns its
     /// length. The tables are durable up to there as well.
     ///

@@ -87,12 +87,10 @@ impl Engine {
 
     /// Opens the table with this name, creating it if necessary.
     pub(crate) fn table(&self, name: &str) -> Result<Table> {
-        let tree = self
-            .0
-            .db
-            .open_tree(name)
-            .map_err(|error| self.error("open", error))?;
-        Ok(Table::new(tree, self.clone()))
+        let tree = self.0.db.open_tree(name);
+        let tree = tree.map_err(|error| self.error("open", error))?;
+        let engine = self.clone();
+        Ok(Table { tree, engine })
     }
 
     /// Makes everything written so far survive a power failure.
@@ -176,11 +174,8 @@ fn into_error(action: &'static str, data_path: &Path, error: sled::Error) -> Err
         sled::Error::Corruption { .. } => Error::corrupt(data_path, "a page cannot be read"),
         // sled's messages can span several lines; ours are one.
         other => {
-            let reason = other
-                .to_string()
-                .split_whitespace()
-                .collect::<Vec<_>>()
-                .join(" ");
+            let reason = other.to_string();
+            let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");
             Error::corrupt(data_path, format!("sled reports: {reason}"))
         }
     }
@@ -328,14 +323,6 @@ fn run_flush_watchdog(engine: &Weak<Inner>) {
     }
 }
 
-#[cfg(test)]
-impl Syncer {
-    /// Makes every later sync fail: /dev/null cannot be synced.
-    pub(super) fn break_sync(&self) {
-        self.state.lock().file = File::open("/dev/null").unwrap();
-    }
-}
-
 /// One flush of crossbeam-epoch's collector frees the garbage of this many changes, with a margin.
 const CHANGES_PER_EPOCH_FLUSH: usize = 64;
 
@@ -353,10 +340,6 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(super) fn new(tree: sled::Tree, engine: Engine) -> Table {
-        Table { tree, engine }
-    }
-
     /// The value of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let value = self
@@ -433,10 +416,7 @@ fn free_replaced(changes: usize) {
 mod tests {
     //! Tests the guarantees that the checkpoint relies on: batches, failed syncs, blob files, panics.
 
-    use std::path::Path;
-
     use super::*;
-    use crate::checkpoint::sled_engine::KeyValue;
 
     fn open(data_path: &Path) -> Engine {
         Engine::open(&WriteGate::for_tests(data_path)).unwrap()
@@ -478,7 +458,8 @@ mod tests {
         let engine = open(dir.path());
         let table = engine.table("fruit").unwrap();
         table.insert(b"a", vec![1]).unwrap();
-        engine.0.syncer.break_sync();
+        // /dev/null cannot be synced.
+        engine.0.syncer.state.lock().file = File::open("/dev/null").unwrap();
         assert!(engine.sync().is_err());
         for result in [
             table.insert(b"b", vec![2]),
@@ -496,23 +477,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path());
         let table = engine.table("values").unwrap();
-        let blobs = || {
-            std::fs::read_dir(dir.path().join(DIR).join("blobs"))
-                .unwrap()
-                .count()
-        };
+        let blob_dir = dir.path().join(DIR).join("blobs");
+        let blobs = || std::fs::read_dir(&blob_dir).unwrap().count();
         for round in 0..4u8 {
+            let value = vec![round; MAX_INLINE_VALUE_BYTES];
             for n in 0..500u32 {
-                table
-                    .insert(&n.to_be_bytes(), vec![round; MAX_INLINE_VALUE_BYTES])
-                    .unwrap();
+                table.insert(&n.to_be_bytes(), value.clone()).unwrap();
             }
-            let batch = (500..900u32).map(|n| {
-                (
-                    n.to_be_bytes().to_vec(),
-                    Some(vec![round; MAX_INLINE_VALUE_BYTES]),
-                )
-            });
+            let batch = (500..900u32).map(|n| (n.to_be_bytes().to_vec(), Some(value.clone())));
             table.apply_batch(batch).unwrap();
             engine.sync().unwrap();
             assert_eq!(blobs(), 0);

@@ -97,7 +97,7 @@ impl RegistryTable {
     pub(super) fn build_batch(
         &mut self,
         data_path: &Path,
-        dirty: DirtyBatch,
+        dirty: DirtySet,
         db: &RegistrationDb,
     ) -> Result<Vec<KeyChange>> {
         self.ensure_topic_index(data_path)?;
@@ -244,8 +244,8 @@ const MAX_CHANGES_PER_WRITE: usize = 256 * 1024;
 /// The topics and other rows that have changed.
 #[derive(Default)]
 pub(super) struct DirtySet {
-    /// The log position of the last change; `None` if nothing has changed.
-    applied_state: Option<Vec<u8>>,
+    /// The log position of the last change.
+    applied_state: Vec<u8>,
     topics: HashSet<Arc<str>>,
     rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// The changed topics that existed before.
@@ -255,17 +255,10 @@ pub(super) struct DirtySet {
     write_threshold: Option<usize>,
 }
 
-/// The changes to write.
-pub(super) struct DirtyBatch {
-    pub(super) applied_state: Vec<u8>,
-    pub(super) topics: HashSet<Arc<str>>,
-    pub(super) rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-}
-
 impl DirtySet {
     /// Collects changes, and the log position that they lead to.
     pub(super) fn record(&mut self, changes: Vec<Change>, applied_state: &[u8]) {
-        self.applied_state = Some(applied_state.to_vec());
+        self.applied_state = applied_state.to_vec();
         self.change_count += changes.len();
         for change in changes {
             match change {
@@ -293,21 +286,6 @@ impl DirtySet {
             .clamp(MIN_CHANGES_PER_WRITE, MAX_CHANGES_PER_WRITE);
         self.write_threshold = Some(due);
         self.change_count >= due
-    }
-
-    /// Takes everything; `None` if nothing has changed.
-    pub(super) fn take(&mut self) -> Option<DirtyBatch> {
-        let DirtySet {
-            applied_state,
-            topics,
-            rows,
-            ..
-        } = std::mem::take(self);
-        Some(DirtyBatch {
-            applied_state: applied_state?,
-            topics,
-            rows,
-        })
     }
 }
 
@@ -368,9 +346,7 @@ mod tests {
             (MIN_CHANGES_PER_WRITE..MIN_CHANGES_PER_WRITE + 10).contains(&due),
             "{due}"
         );
-        let batch = dirty.take().unwrap();
-        assert!(batch.topics.len() > 1000 && batch.rows.len() == 1);
-        assert!(dirty.take().is_none());
+        assert!(dirty.topics.len() > 1000 && dirty.rows.len() == 1);
     }
 
     #[test]
@@ -381,7 +357,7 @@ mod tests {
         };
         let large = channels(0..80_000).collect();
         create(&mut db, &mut dirty, 1, large);
-        dirty.take();
+        dirty = DirtySet::default();
         let more = channels(80_000..100_000);
         let due = create_until_due(&mut db, &mut dirty, more).unwrap();
         assert!(due > 2 * MIN_CHANGES_PER_WRITE, "{due}");
