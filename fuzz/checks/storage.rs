@@ -71,13 +71,9 @@ fn number_batches(db: &RegistrationDb, proposal: &mut Proposal) {
 
 /// Reads a snapshot file, or one that another member sends.
 pub fn snapshot(input: &[u8]) {
-    if let Ok(DecodedSnapshot {
-        db,
-        applied_state: mark,
-    }) = read_snapshot(input)
-    {
-        let again = write_snapshot(&db, &mark);
-        assert_eq!(read_snapshot(&again).unwrap().applied_state, mark);
+    if let Ok(DecodedSnapshot { db, applied_state }) = read_snapshot(input) {
+        let again = write_snapshot(&db, &applied_state);
+        assert_eq!(read_snapshot(&again).unwrap().applied_state, applied_state);
     }
     if let Some(corrected) = with_trailer(input) {
         // The state hash is still wrong, but it is checked last.
@@ -94,7 +90,7 @@ fn read_snapshot(bytes: &[u8]) -> Result<DecodedSnapshot> {
     decoded
 }
 
-fn write_snapshot(db: &RegistrationDb, mark: &[u8]) -> Vec<u8> {
+pub(crate) fn write_snapshot(db: &RegistrationDb, mark: &[u8]) -> Vec<u8> {
     let path = Path::new("snapshot");
     let mut writer = SnapshotWriter::begin(Vec::new(), path, db.state_hash(), mark).unwrap();
     for row in db.rows() {

@@ -287,33 +287,13 @@ mod tests {
     //! line.
 
     use super::*;
+    use crate::fuzzing::write_snapshot;
     use crate::registry::db::RegistrationDb;
-    use crate::registry::event::{Event, MemberBatch, Proposal};
-    use crate::snapshot::format::SnapshotWriter;
+    use crate::registry::event::Event;
+    use crate::tests::apply;
 
     fn path() -> &'static Path {
         Path::new("a.backup")
-    }
-
-    fn registry() -> RegistrationDb {
-        let mut db = RegistrationDb::new();
-        let events = (0..50).map(|number| Event::CreateChannel {
-            topic: format!("topic-{}", number % 5),
-            channel: format!("channel-{number}"),
-        });
-        let batch = MemberBatch {
-            member: 1,
-            incarnation: 1,
-            sequence: 1,
-            at: 0,
-            events: events.collect(),
-        };
-        db.apply(&Proposal {
-            batches: vec![batch],
-            leader_events: Vec::new(),
-        })
-        .unwrap();
-        db
     }
 
     fn origin(db: &RegistrationDb) -> BackupOrigin {
@@ -329,20 +309,20 @@ mod tests {
     }
 
     fn backup() -> (RegistrationDb, Vec<u8>) {
-        let db = registry();
-        let mut writer =
-            SnapshotWriter::begin(Vec::new(), path(), db.state_hash(), b"mark").unwrap();
-        for row in db.rows() {
-            writer.write_row(&row.key(), &row.value().unwrap()).unwrap();
-        }
-        for topic in db.topics() {
-            let packed = db.encode_topic(topic).unwrap().unwrap();
-            writer.write_topic(topic, &packed).unwrap();
-        }
-        let (snapshot, length) = writer.finish().unwrap();
-        let mut bytes = encode_header("0.1.0", &origin(&db), length).unwrap();
-        bytes.extend(snapshot);
+        let mut db = RegistrationDb::new();
+        let events = (0..50).map(|number| Event::CreateChannel {
+            topic: format!("topic-{}", number % 5),
+            channel: format!("channel-{number}"),
+        });
+        apply(&mut db, events);
+        let bytes = encode_backup(&origin(&db), &db);
         (db, bytes)
+    }
+
+    fn encode_backup(origin: &BackupOrigin, db: &RegistrationDb) -> Vec<u8> {
+        let snapshot = write_snapshot(db, b"mark");
+        let header = encode_header("0.1.0", origin, snapshot.len() as u64).unwrap();
+        [header, snapshot].concat()
     }
 
     fn load(bytes: &[u8]) -> Result<DecodedSnapshot> {
@@ -406,16 +386,12 @@ mod tests {
 
     #[test]
     fn a_snapshot_that_does_not_match_its_header_is_refused() {
-        let (db, bytes) = backup();
-        let length = encode_header("0.1.0", &origin(&db), 0).unwrap().len();
+        let (db, _) = backup();
         let other = BackupOrigin {
             state_hash: 1,
             ..origin(&db)
         };
-        let snapshot = &bytes[length..];
-        let mut mixed = encode_header("0.1.0", &other, snapshot.len() as u64).unwrap();
-        // A hash of another length would also change the header's length.
-        mixed.extend_from_slice(snapshot);
+        let mixed = encode_backup(&other, &db);
         assert!(error_message(load(&mixed)).contains("does not match its header"));
     }
 }

@@ -6,3 +6,25 @@ pub(crate) mod copy;
 mod golden_bytes;
 #[path = "../../tests/support/skip.rs"]
 pub(crate) mod skip;
+
+use crate::registry::db::{Change, RegistrationDb};
+use crate::registry::event::{Event, MemberBatch, Proposal};
+
+/// Applies events as the next batch of member 1.
+pub(crate) fn apply(
+    db: &mut RegistrationDb,
+    events: impl IntoIterator<Item = Event>,
+) -> Vec<Change> {
+    let batch = MemberBatch {
+        member: 1,
+        incarnation: 1,
+        sequence: db.member(1).map_or(0, |member| member.sequence) + 1,
+        at: 0,
+        events: events.into_iter().collect(),
+    };
+    let proposal = Proposal {
+        batches: vec![batch],
+        leader_events: Vec::new(),
+    };
+    db.apply(&proposal).unwrap().changes
+}

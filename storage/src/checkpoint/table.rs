@@ -292,56 +292,29 @@ impl DirtySet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::event::{Event, MemberBatch, Proposal};
+    use crate::registry::event::Event;
+    use crate::tests::apply;
 
-    /// Creates channels, one event at a time, until writing is due. Returns the number of changes.
-    fn create_until_due(
-        db: &mut RegistrationDb,
-        dirty: &mut DirtySet,
-        channels: impl Iterator<Item = (String, String)>,
-    ) -> Option<usize> {
-        let mut changes = 0;
-        for (topic, channel) in channels {
-            let sequence = db.member(1).map_or(0, |member| member.sequence) + 1;
-            changes += create(db, dirty, sequence, vec![(topic, channel)]);
+    /// Applies events one at a time, until a write is due. Returns the changes.
+    fn apply_until_due(db: &mut RegistrationDb, events: impl Iterator<Item = Event>) -> DirtySet {
+        let mut dirty = DirtySet::default();
+        for event in events {
+            dirty.record(apply(db, [event]), b"");
             if dirty.is_write_due(db) {
-                return Some(changes);
+                return dirty;
             }
         }
-        None
-    }
-
-    fn create(
-        db: &mut RegistrationDb,
-        dirty: &mut DirtySet,
-        sequence: u64,
-        channels: Vec<(String, String)>,
-    ) -> usize {
-        let events = channels
-            .into_iter()
-            .map(|(topic, channel)| Event::CreateChannel { topic, channel });
-        let batch = MemberBatch {
-            member: 1,
-            incarnation: 1,
-            sequence,
-            at: 0,
-            events: events.collect(),
-        };
-        let proposal = Proposal {
-            batches: vec![batch],
-            ..Proposal::default()
-        };
-        let applied = db.apply(&proposal).unwrap();
-        let changes = applied.changes.len();
-        dirty.record(applied.changes, &sequence.to_be_bytes());
-        changes
+        panic!("no write is due");
     }
 
     #[test]
     fn small_topics_are_written_often() {
-        let (mut db, mut dirty) = (RegistrationDb::new(), DirtySet::default());
-        let topics = (0..10_000).map(|number| (format!("topic-{number}"), "channel".into()));
-        let due = create_until_due(&mut db, &mut dirty, topics).unwrap();
+        let topics = (0..10_000).map(|number| Event::CreateChannel {
+            topic: format!("topic-{number}"),
+            channel: "channel".into(),
+        });
+        let dirty = apply_until_due(&mut RegistrationDb::new(), topics);
+        let due = dirty.change_count;
         assert!(
             (MIN_CHANGES_PER_WRITE..MIN_CHANGES_PER_WRITE + 10).contains(&due),
             "{due}"
@@ -351,15 +324,13 @@ mod tests {
 
     #[test]
     fn large_topics_are_written_rarely() {
-        let (mut db, mut dirty) = (RegistrationDb::new(), DirtySet::default());
-        let channels = |numbers: std::ops::Range<u32>| {
-            numbers.map(|number| ("large".to_string(), format!("channel-{number}")))
+        let create = |number| Event::CreateChannel {
+            topic: "large".into(),
+            channel: format!("channel-{number}"),
         };
-        let large = channels(0..80_000).collect();
-        create(&mut db, &mut dirty, 1, large);
-        dirty = DirtySet::default();
-        let more = channels(80_000..100_000);
-        let due = create_until_due(&mut db, &mut dirty, more).unwrap();
+        let mut db = RegistrationDb::new();
+        apply(&mut db, (0..80_000).map(create));
+        let due = apply_until_due(&mut db, (80_000..100_000).map(create)).change_count;
         assert!(due > 2 * MIN_CHANGES_PER_WRITE, "{due}");
     }
 }

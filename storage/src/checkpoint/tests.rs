@@ -1,6 +1,8 @@
 //! Tests the checkpoint through its internals: installations, interruptions, legacy table names, and damage.
 
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use tempfile::TempDir;
 
 use super::table::HEAD_KEY;
 use super::topic_blocks::TopicBlock;
@@ -8,49 +10,74 @@ use super::*;
 use crate::data_dir::Store;
 use crate::encoding::encode;
 use crate::fs::record_file::seal;
-use crate::registry::event::{Event, MemberBatch, Proposal};
+use crate::registry::event::Event;
 use crate::registry::rows::Row;
+use crate::tests::apply;
+
+fn open() -> (TempDir, Store, CheckpointStore) {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    let store = data_dir.checkpoint();
+    (dir, data_dir, store)
+}
+
+fn create_topic(name: &str) -> Event {
+    Event::CreateTopic { topic: name.into() }
+}
+
+fn delete_topic(name: &str) -> Event {
+    Event::DeleteTopic { topic: name.into() }
+}
 
 /// A registry with this many topics.
 fn registry(topics: u64) -> RegistrationDb {
-    let events = (0..topics).map(|number| Event::CreateTopic {
-        topic: format!("topic-{number}"),
-    });
+    let events = (0..topics).map(|number| create_topic(&format!("topic-{number}")));
     let mut db = RegistrationDb::new();
-    db.apply(&proposal(1, events.collect())).unwrap();
+    apply(&mut db, events);
     db
 }
 
-fn install(store: &CheckpointStore, topics: u64) {
-    let db = registry(topics);
-    let applied_state = topics.to_be_bytes();
-    store.install(&db, &applied_state).unwrap();
+/// An applied state that differs after each batch.
+fn applied_state(db: &RegistrationDb) -> [u8; 16] {
+    db.state_hash().to_be_bytes()
 }
 
-fn assert_topic_count(store: &CheckpointStore, topics: u64) {
+fn install(store: &CheckpointStore, topics: u64) -> RegistrationDb {
+    let db = registry(topics);
+    store.install(&db, &applied_state(&db)).unwrap();
+    db
+}
+
+/// Applies events, and collects their changes. Returns whether a write is due.
+fn record(store: &CheckpointStore, db: &mut RegistrationDb, events: Vec<Event>) -> bool {
+    let changes = apply(db, events);
+    store.record_changes(db, changes, &applied_state(db))
+}
+
+fn write(store: &CheckpointStore, db: &RegistrationDb) -> Result<()> {
+    store.begin_write(db)?.map_or(Ok(()), BatchWrite::finish)
+}
+
+#[track_caller]
+fn assert_holds(store: &CheckpointStore, db: &RegistrationDb) {
     let loaded = store.load().unwrap().unwrap();
-    assert_eq!(loaded.applied_state, topics.to_be_bytes());
-    assert_eq!(loaded.db.state_hash(), registry(topics).state_hash());
+    assert_eq!(loaded.applied_state, applied_state(db));
+    assert_eq!(loaded.db.state_hash(), db.state_hash());
 }
 
 #[test]
 fn an_installation_replaces_everything() {
-    let dir = tempfile::tempdir().unwrap();
-    let data_dir = Store::open(dir.path()).unwrap();
-    let store = data_dir.checkpoint();
+    let (dir, data_dir, store) = open();
     for topics in [1000, 3] {
-        install(&store, topics);
-        assert_topic_count(&store, topics);
+        assert_holds(&store, &install(&store, topics));
     }
     drop((store, data_dir));
-    assert_topic_count(&Store::open(dir.path()).unwrap().checkpoint(), 3);
+    assert_holds(&Store::open(dir.path()).unwrap().checkpoint(), &registry(3));
 }
 
 #[test]
 fn an_unfinished_installation_is_damage() {
-    let dir = tempfile::tempdir().unwrap();
-    let data_dir = Store::open(dir.path()).unwrap();
-    let store = data_dir.checkpoint();
+    let (_dir, _data_dir, store) = open();
     install(&store, 3);
     store.reset(expendable::discard).unwrap();
     assert!(store.load().unwrap().is_none());
@@ -65,9 +92,7 @@ fn an_unfinished_installation_is_damage() {
 /// Format 8 gave each new table a number.
 #[test]
 fn a_table_with_a_number_is_found() {
-    let dir = tempfile::tempdir().unwrap();
-    let data_dir = Store::open(dir.path()).unwrap();
-    let store = data_dir.checkpoint();
+    let (dir, data_dir, store) = open();
     let engine = store.0.state.lock().engine.clone();
     let number = seal(
         LEGACY_TABLE_NUMBER_KEY,
@@ -76,116 +101,53 @@ fn a_table_with_a_number_is_found() {
     let numbers = engine.table(TABLE_NAME).unwrap();
     numbers.insert(LEGACY_TABLE_NUMBER_KEY, number).unwrap();
     let mut table = RegistryTable::open(&engine, dir.path()).unwrap();
-    table.write_all(&registry(5), &5_u64.to_be_bytes()).unwrap();
+    let db = registry(5);
+    table.write_all(&db, &applied_state(&db)).unwrap();
     drop((engine, numbers, table, store));
     data_dir.close().unwrap();
     let data_dir = Store::open(dir.path()).unwrap();
-    assert_topic_count(&data_dir.checkpoint(), 5);
-}
-
-fn proposal(sequence: u64, events: Vec<Event>) -> Proposal {
-    let batch = MemberBatch {
-        member: 1,
-        incarnation: 1,
-        sequence,
-        at: 0,
-        events,
-    };
-    Proposal {
-        batches: vec![batch],
-        ..Proposal::default()
-    }
-}
-
-fn write(store: &CheckpointStore, db: &RegistrationDb) {
-    if let Some(write) = store.begin_write(db).unwrap() {
-        write.finish().unwrap();
-    }
+    assert_holds(&data_dir.checkpoint(), &db);
 }
 
 /// Deletes a topic and creates it again while its first creation is still being written.
 #[test]
 fn changes_are_recorded_while_others_are_written() {
-    let dir = tempfile::tempdir().unwrap();
-    let data_dir = Store::open(dir.path()).unwrap();
-    let store = data_dir.checkpoint();
+    let (_dir, _data_dir, store) = open();
     let mut db = RegistrationDb::new();
-    let mut sequence = 0u64;
-    let mut apply = |db: &mut RegistrationDb, events: Vec<Event>| {
-        sequence += 1;
-        let applied = db.apply(&proposal(sequence, events)).unwrap();
-        let _is_due = store.record_changes(db, applied.changes, &sequence.to_be_bytes());
-    };
-    let topic = || "orders".to_string();
-    let create = || Event::CreateTopic { topic: topic() };
-    apply(
-        &mut db,
-        vec![Event::CreateTopic {
-            topic: "first".into(),
-        }],
-    );
-    write(&store, &db);
-    apply(&mut db, vec![create()]);
+    record(&store, &mut db, vec![create_topic("first")]);
+    write(&store, &db).unwrap();
+    record(&store, &mut db, vec![create_topic("orders")]);
     let first = store.begin_write(&db).unwrap().unwrap();
-    apply(&mut db, vec![Event::DeleteTopic { topic: topic() }]);
-    apply(&mut db, vec![create()]);
+    record(&store, &mut db, vec![delete_topic("orders")]);
+    record(&store, &mut db, vec![create_topic("orders")]);
     std::thread::scope(|threads| {
         // Waits until the first changes are written.
         let second = threads.spawn(|| write(&store, &db));
         drop(first);
-        second.join().unwrap();
+        second.join().unwrap().unwrap();
     });
-    let loaded = store.load().unwrap().unwrap();
-    assert_eq!(loaded.db.state_hash(), db.state_hash());
-    assert_eq!(loaded.applied_state, sequence.to_be_bytes());
+    assert_holds(&store, &db);
 }
 
 #[test]
 fn a_recreated_topic_leaves_no_stale_rows() {
-    let dir = tempfile::tempdir().unwrap();
-    let data_dir = Store::open(dir.path()).unwrap();
-    let store = data_dir.checkpoint();
-    let (mut db, mut sequence) = (RegistrationDb::new(), 0u64);
-    let mut apply = |events: Vec<Event>| {
-        sequence += 1;
-        let applied = db.apply(&proposal(sequence, events)).unwrap();
-        let applied_state = sequence.to_be_bytes();
-        if store.record_changes(&db, applied.changes, &applied_state) {
-            write(&store, &db);
-        }
-    };
-    let topic = || "orders".to_string();
+    let (_dir, _data_dir, store) = open();
+    let mut db = RegistrationDb::new();
     let channels = (0..500).map(|number| Event::CreateChannel {
-        topic: topic(),
+        topic: "orders".into(),
         channel: format!("channel-{number}"),
     });
-    apply(channels.collect());
-    // Enough changes to trigger a write of the topic.
-    apply(vec![
-        Event::CreateTopic {
-            topic: "more".into()
-        };
-        2
-    ]);
-    apply(
-        (0..600)
-            .map(|number| Event::CreateTopic {
-                topic: format!("t{number}"),
-            })
-            .collect(),
-    );
-    apply(vec![Event::DeleteTopic { topic: topic() }]);
-    apply(vec![Event::CreateTopic { topic: topic() }]);
-    write(&store, &db);
-    let loaded = store.load().unwrap().unwrap();
-    assert_eq!(loaded.db.state_hash(), db.state_hash());
+    record(&store, &mut db, channels.collect());
+    write(&store, &db).unwrap();
+    record(&store, &mut db, vec![delete_topic("orders")]);
+    record(&store, &mut db, vec![create_topic("orders")]);
+    write(&store, &db).unwrap();
+    assert_holds(&store, &db);
 }
 
 #[test]
 fn missing_changed_and_added_rows_are_detected() {
-    let dir = tempfile::tempdir().unwrap();
-    let data_dir = Store::open(dir.path()).unwrap();
-    let store = data_dir.checkpoint();
+    let (_dir, _data_dir, store) = open();
     let topics = topic_blocks::key_range(0).start;
     let member = Row::Member(1, Default::default());
     let mut more = TopicBlock::default();
@@ -220,11 +182,10 @@ fn no_row_uses_a_reserved_key() {
 
 #[test]
 fn damaged_tables_are_detected_by_a_snapshot_and_rewritten() {
-    let dir = tempfile::tempdir().unwrap();
-    let data_dir = Store::open(dir.path()).unwrap();
-    let (store, files) = (data_dir.checkpoint(), data_dir.snapshots());
-    install(&store, 1000);
-    let (db, applied_state) = (registry(1000), 1000_u64.to_be_bytes());
+    let (dir, data_dir, store) = open();
+    let files = data_dir.snapshots();
+    let db = install(&store, 1000);
+    let applied_state = applied_state(&db);
     let snapshot = |index| {
         let frozen = store.freeze(&db, &applied_state).unwrap().unwrap();
         frozen.write_snapshot(&files, index)
@@ -244,13 +205,13 @@ fn damaged_tables_are_detected_by_a_snapshot_and_rewritten() {
     assert_eq!(files.newest(), Some(2));
     drop((store, rows, files, data_dir));
     let data_dir = Store::open(dir.path()).unwrap();
-    assert_topic_count(&data_dir.checkpoint(), 1000);
+    assert_holds(&data_dir.checkpoint(), &db);
 }
 
 /// sled reads a page when a write first needs it, so damage may surface long after the start.
 #[test]
 fn damage_detected_by_a_write_affects_only_the_tables() {
-    type Damage = fn(&std::fs::File, u64) -> std::io::Result<()>;
+    type Damage = fn(&File, u64) -> std::io::Result<()>;
     let damages: [(&str, Damage); 3] = [
         ("zeros", |file, length| {
             file.write_all_at(&vec![0; length as usize], 0)
@@ -261,53 +222,41 @@ fn damage_detected_by_a_write_affects_only_the_tables() {
         ("cut", |file, _| file.set_len(0)),
     ];
     for (name, damage) in damages {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = Store::open(dir.path()).unwrap();
-        install(&data_dir.checkpoint(), 3000);
+        let (dir, data_dir, store) = open();
+        let mut db = install(&store, 3000);
+        drop(store);
         data_dir.close().unwrap();
 
         let data_dir = Store::open(dir.path()).unwrap();
         let store = data_dir.checkpoint();
-        let file = std::fs::File::options()
-            .write(true)
-            .open(dir.path().join("sled/db"))
-            .unwrap();
+        let path = dir.path().join("sled/db");
+        let file = File::options().write(true).open(path).unwrap();
         damage(&file, file.metadata().unwrap().len()).unwrap();
-        let mut db = registry(3000);
-        let mut change = |sequence| {
+        let mut change = |channel: &str| {
             let events = (0..3000).map(|number| Event::CreateChannel {
                 topic: format!("topic-{number}"),
-                channel: format!("channel-{sequence}"),
+                channel: channel.into(),
             });
-            let applied = db.apply(&proposal(sequence, events.collect())).unwrap();
-            let _is_due = store.record_changes(&db, applied.changes, b"mark");
-            let write = store.begin_write(&db);
-            let written = write.and_then(|write| write.map_or(Ok(()), BatchWrite::finish));
-            if let Err(error) = &written {
+            record(&store, &mut db, events.collect());
+            write(&store, &db).inspect_err(|error| {
                 assert!(matches!(error, Error::Corrupt { .. }), "{name}: {error:?}");
-                store.replace_damaged(&db, b"mark").unwrap();
-            }
-            (written.is_ok(), db.state_hash())
+                store.replace_damaged(&db, &applied_state(&db)).unwrap();
+            })
         };
-        assert!(!change(2).0, "{name}: the write needs no damaged page");
-        let (written, state_hash) = change(3);
-        assert!(written, "{name}: the new tables are damaged");
+        assert!(change("a").is_err(), "{name}: no damaged page is read");
+        assert!(change("b").is_ok(), "{name}: the new tables are damaged");
         assert_eq!(data_dir.log().write_failure(), None, "{name}");
         drop(store);
         data_dir.close().unwrap();
-        let data_dir = Store::open(dir.path()).unwrap();
-        let loaded = data_dir.checkpoint().load().unwrap().unwrap();
-        assert_eq!(loaded.db.state_hash(), state_hash, "{name}");
+        assert_holds(&Store::open(dir.path()).unwrap().checkpoint(), &db);
     }
 }
 
 #[test]
 fn tables_that_are_mostly_unused_are_rebuilt_after_a_snapshot() {
-    let dir = tempfile::tempdir().unwrap();
-    let data_dir = Store::open(dir.path()).unwrap();
-    let store = data_dir.checkpoint();
-    install(&store, 3);
-    let (db, applied_state) = (registry(3), 3_u64.to_be_bytes());
+    let (_dir, data_dir, store) = open();
+    let db = install(&store, 3);
+    let applied_state = applied_state(&db);
     let engine = store.0.state.lock().engine.clone();
     let garbage = engine.table("garbage").unwrap();
     for key in 0..MIN_SHRINKABLE_TABLES_BYTES / 4000 + 1 {
@@ -325,20 +274,12 @@ fn tables_that_are_mostly_unused_are_rebuilt_after_a_snapshot() {
     assert!(!is_small_after_shrinking(), "while they are frozen");
     drop(frozen);
     assert!(is_small_after_shrinking());
-    assert_topic_count(&store, 3);
+    assert_holds(&store, &db);
 }
 
 #[test]
 fn only_the_owner_can_read_the_tables() {
-    use std::os::unix::fs::PermissionsExt;
-    let dir = tempfile::tempdir().unwrap();
-    let _store = Store::open(dir.path()).unwrap();
-    let mode = dir
-        .path()
-        .join(DIR)
-        .metadata()
-        .unwrap()
-        .permissions()
-        .mode();
+    let (dir, _data_dir, _store) = open();
+    let mode = dir.path().join(DIR).metadata().unwrap().mode();
     assert_eq!(mode & 0o777, 0o700);
 }
