@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use tempfile::TempDir;
+
 use super::*;
 use crate::data_dir::Store;
 use crate::tests::copy::copy_dir;
@@ -14,11 +16,33 @@ use crate::wal::record::Record;
 use crate::wal::segments;
 use crate::wal::state::SegmentLocation;
 
-fn append_bytes(log: &RaftLog, entries: Vec<(u64, Vec<u8>)>) -> IoResult<()> {
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+fn open() -> (TempDir, Store, RaftLog) {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    (dir, store, log)
+}
+
+/// Opens a copy of what a kill would leave.
+fn open_after_kill(data_path: &Path) -> (TempDir, RaftLog) {
+    let copy = tempfile::tempdir().unwrap();
+    copy_dir(data_path, copy.path());
+    let log = Store::open(copy.path()).unwrap().log();
+    (copy, log)
+}
+
+/// Returns the channel on which the outcome arrives.
+fn start_append(log: &RaftLog, entries: Vec<(u64, Vec<u8>)>) -> mpsc::Receiver<IoResult<()>> {
     let (sender, receiver) = mpsc::channel();
     log.append(entries, move |result| sender.send(result).unwrap())
         .unwrap();
-    receiver.recv_timeout(Duration::from_secs(20)).unwrap()
+    receiver
+}
+
+fn append_bytes(log: &RaftLog, entries: Vec<(u64, Vec<u8>)>) -> IoResult<()> {
+    start_append(log, entries).recv_timeout(TIMEOUT).unwrap()
 }
 
 fn append(log: &RaftLog, index: u64) -> IoResult<()> {
@@ -26,7 +50,7 @@ fn append(log: &RaftLog, index: u64) -> IoResult<()> {
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
@@ -35,9 +59,7 @@ fn wait_until(condition: impl Fn() -> bool) {
 
 #[test]
 fn an_idle_log_detects_that_its_disk_has_recovered() {
-    let directory = tempfile::tempdir().unwrap();
-    let store = Store::open(directory.path()).unwrap();
-    let log = store.log();
+    let (_dir, _store, log) = open();
     for _ in 0..2 {
         log.shared.sync_timer.estimate.lock().record(Duration::MAX);
     }
@@ -47,21 +69,13 @@ fn an_idle_log_detects_that_its_disk_has_recovered() {
 
 #[test]
 fn the_sync_of_a_vote_counts_for_the_estimate() {
-    let directory = tempfile::tempdir().unwrap();
-    let store = Store::open(directory.path()).unwrap();
-    let log = store.log();
+    let (_dir, _store, log) = open();
     for term in 1..=2 {
-        let vote = StoredVote {
-            term,
-            node_id: 1,
-            committed: false,
-        };
-        log.save_vote(vote).unwrap();
+        log.save_vote(StoredVote { term, ..VOTE }).unwrap();
     }
     assert!(log.estimated_sync_time() > Duration::ZERO);
 }
 
-/// Modifies the first segment.
 fn modify_first_segment(data_path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let path = segments::log_dir(data_path).join("0000000000000001.log");
     let mut data = std::fs::read(&path).unwrap();
@@ -103,9 +117,7 @@ fn assert_writes_fail(log: &RaftLog) {
 
 #[test]
 fn after_a_failed_sync_nothing_is_reported_durable() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+    let (_dir, store, log) = open();
     append(&log, 0).unwrap();
     break_sync(&log);
     append(&log, 1).unwrap_err();
@@ -125,24 +137,18 @@ fn an_append_to_a_deleted_log_restores_it() {
     if deleted.metadata().unwrap().nlink() > 0 {
         return skip("set TMPDIR to a directory on a local file system, such as ext4 or tmpfs");
     }
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+    let (dir, _store, log) = open();
     append(&log, 0).unwrap();
     std::fs::remove_dir_all(segments::log_dir(dir.path())).unwrap();
     append(&log, 1).unwrap();
-    let after_crash = tempfile::tempdir().unwrap();
-    copy_dir(dir.path(), after_crash.path());
-    let restored = Store::open(after_crash.path()).unwrap().log();
+    let (_copy, restored) = open_after_kill(dir.path());
     assert_eq!(restored.read(0, 9, usize::MAX).unwrap().len(), 2);
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
 fn after_a_failed_write_nothing_is_written() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+    let (_dir, _store, log) = open();
     append(&log, 0).unwrap();
     let full = File::options().write(true).open("/dev/full").unwrap();
     log.shared.writer.lock().active.file = Arc::new(full);
@@ -157,9 +163,7 @@ fn a_segment_that_cannot_be_created_stops_all_writes() {
         |log: &RaftLog, _: &Path| break_sync(log),
         |_: &RaftLog, path: &Path| std::fs::create_dir(path.join("0000000000000002.tmp")).unwrap(),
     ] {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path()).unwrap();
-        let log = store.log();
+        let (dir, _store, log) = open();
         append(&log, 0).unwrap();
         damage(&log, &segments::log_dir(dir.path()));
         append_bytes(&log, vec![(1, vec![1; 5 << 20])]).unwrap_err();
@@ -169,9 +173,7 @@ fn a_segment_that_cannot_be_created_stops_all_writes() {
 
 #[test]
 fn a_vote_that_cannot_be_saved_stops_all_writes() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+    let (_dir, _store, log) = open();
     log.shared.hard_state.set_failing(true);
     log.save_vote(VOTE).unwrap_err();
     assert_eq!(log.vote().unwrap(), None);
@@ -180,9 +182,7 @@ fn a_vote_that_cannot_be_saved_stops_all_writes() {
 
 #[test]
 fn a_failing_hard_state_write_delays_no_append() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+    let (_dir, store, log) = open();
     log.shared.hard_state.set_failing(true);
     let started = Instant::now();
     let mut last = 0;
@@ -198,23 +198,12 @@ fn a_failing_hard_state_write_delays_no_append() {
 }
 
 #[test]
-fn the_hard_state_follows_the_durable_index() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
-    append(&log, 0).unwrap();
-    wait_until(|| log.shared.hard_state.get().durable_index == Some(0));
-}
-
-#[test]
-fn a_truncation_lowers_the_stored_durable_index_first() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+fn the_stored_durable_index_follows_appends_and_is_lowered_by_a_truncation() {
+    let (_dir, _store, log) = open();
     for index in 0..5 {
         append(&log, index).unwrap();
     }
-    log.shared.hard_state.raise_durable_index(Some(4)).unwrap();
+    wait_until(|| log.shared.hard_state.get().durable_index == Some(4));
     log.truncate(2).unwrap();
     wait_until(|| log.shared.hard_state.get().durable_index == Some(1));
     append(&log, 2).unwrap();
@@ -224,24 +213,16 @@ fn a_truncation_lowers_the_stored_durable_index_first() {
 /// A power failure can leave the last write incomplete. That is not damage, even if an append started the segment.
 #[test]
 fn a_torn_tail_is_truncated_after_an_append_rotated_the_segment() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+    let (dir, store, log) = open();
     for (index, length) in [(0, 4_000_000), (1, 300_000)] {
         append_bytes(&log, vec![(index, vec![1; length])]).unwrap();
     }
-    let shared = &log.shared;
     let end = {
-        let tail = &shared.writer.lock().active;
+        let tail = &log.shared.writer.lock().active;
         assert_eq!(tail.number, 2, "the second entry begins a segment");
         tail.end
     };
-    File::options()
-        .write(true)
-        .open(shared.segments.path(2))
-        .unwrap()
-        .write_all_at(&[7; 40], end + 100)
-        .unwrap();
+    overwrite(&log, 2, end + 100, &[7; 40]);
     drop((log, store));
     let log = Store::open(dir.path()).unwrap().log();
     assert_eq!(log.last_entry().unwrap().unwrap().0, 1);
@@ -249,11 +230,8 @@ fn a_torn_tail_is_truncated_after_an_append_rotated_the_segment() {
 
 #[test]
 fn an_interrupted_truncation_leaves_a_log_that_can_be_opened() {
-    let dir = tempfile::tempdir().unwrap();
     for (steps, expected) in [(0, 59), (1, 59), (2, 9), (3, 9)] {
-        let alive = dir.path().join(format!("{steps}-alive"));
-        let store = Store::open(&alive).unwrap();
-        let log = store.log();
+        let (dir, _store, log) = open();
         // Three segments.
         let entries = (0..60).map(|index| (index, vec![1; index as usize * 5000]));
         append_bytes(&log, entries.collect()).unwrap();
@@ -271,9 +249,7 @@ fn an_interrupted_truncation_leaves_a_log_that_can_be_opened() {
         if steps >= 3 {
             inner.writer.lock().rotate_segment(inner).unwrap();
         }
-        let killed = dir.path().join(format!("{steps}-killed"));
-        copy_dir(&alive, &killed);
-        let log = Store::open(&killed).unwrap().log();
+        let (_copy, log) = open_after_kill(dir.path());
         let end = log.last_entry().unwrap().unwrap().0;
         assert_eq!(end, expected, "after {steps} steps");
         let found = log.read(0, 100, usize::MAX).unwrap();
@@ -283,75 +259,49 @@ fn an_interrupted_truncation_leaves_a_log_that_can_be_opened() {
 
 #[test]
 fn changes_after_a_write_hold_are_visible_but_not_written() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(&dir.path().join("alive")).unwrap();
-    let log = store.log();
+    let (dir, store, log) = open();
     append(&log, 0).unwrap();
     // A snapshot is being installed.
     let hold = log.hold_writes();
     log.purge(7, b"seven").unwrap();
-    let (sender, receiver) = mpsc::channel();
-    log.append(vec![(8, vec![1])], move |result| {
-        sender.send(result).unwrap();
-    })
-    .unwrap();
+    let receiver = start_append(&log, vec![(8, vec![1])]);
     assert_eq!(log.read(0, 9, usize::MAX).unwrap(), [(8, vec![1])]);
     log.save_vote(VOTE).unwrap();
-    let killed = dir.path().join("killed");
-    copy_dir(store.data_path(), &killed);
-    let found = Store::open(&killed).unwrap().log();
+    let (_copy, found) = open_after_kill(dir.path());
     assert_eq!(
         (found.purge_point().unwrap(), found.last_index()),
         (None, Some(0))
     );
     assert!(receiver.try_recv().is_err());
     hold.release();
-    receiver
-        .recv_timeout(Duration::from_secs(20))
-        .unwrap()
-        .unwrap();
+    receiver.recv_timeout(TIMEOUT).unwrap().unwrap();
 
     // A hold that is never released does not prevent the store from closing.
     drop(log.hold_writes());
-    let (sender, receiver) = mpsc::channel();
-    log.append(vec![(9, vec![1])], move |result| {
-        sender.send(result).unwrap();
-    })
-    .unwrap();
-    let path = store.data_path().to_path_buf();
+    let receiver = start_append(&log, vec![(9, vec![1])]);
     store.close().unwrap();
     receiver.recv().unwrap().unwrap_err();
     drop(log);
-    let log = Store::open(&path).unwrap().log();
+    let log = Store::open(dir.path()).unwrap().log();
     assert_eq!(log.read(0, 10, usize::MAX).unwrap(), [(8, vec![1])]);
 }
 
 #[test]
 fn a_slow_disk_delays_no_change_in_memory() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+    let (_dir, _store, log) = open();
     append(&log, 0).unwrap();
     // As during a sync.
     let busy = log.shared.writer.lock();
-    let (sender, receiver) = mpsc::channel();
-    for index in 1..9 {
-        let sender = sender.clone();
-        log.append(vec![(index, vec![1; 1 << 20])], move |result| {
-            sender.send(result).unwrap();
-        })
-        .unwrap();
-    }
+    let appends: Vec<_> = (1..9)
+        .map(|index| start_append(&log, vec![(index, vec![1; 1 << 20])]))
+        .collect();
     log.truncate(5).unwrap();
     log.purge(2, b"two").unwrap();
     log.save_committed(b"four").unwrap();
     assert_eq!(log.read(0, 9, usize::MAX).unwrap().len(), 2);
     drop(busy);
-    for _ in 1..9 {
-        receiver
-            .recv_timeout(Duration::from_secs(20))
-            .unwrap()
-            .unwrap();
+    for receiver in appends {
+        receiver.recv_timeout(TIMEOUT).unwrap().unwrap();
     }
 }
 
@@ -374,9 +324,7 @@ fn a_hole_is_tolerated_until_the_log_is_opened() {
 
 #[test]
 fn a_damaged_entry_is_detected_when_read_and_when_opened() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+    let (dir, store, log) = open();
     for index in 0..4 {
         append(&log, index).unwrap();
     }
@@ -407,18 +355,15 @@ fn a_damaged_entry_is_detected_when_read_and_when_opened() {
 
 #[test]
 fn purged_segments_are_removed() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let log = store.log();
+    let (dir, _store, log) = open();
     for index in 0..100 {
         append_bytes(&log, vec![(index, vec![1; 200_000])]).unwrap();
     }
     assert_eq!(log.shared.segments.number_range(), (1, 5));
     let first_of = |segment| {
-        let state = log.shared.state.lock();
-        let mut entries = state.entries.iter();
-        let is_there = |location: &EntryLocation| matches!(location, EntryLocation::Segment(at) if at.position.segment == segment);
-        *entries.find(|(_, location)| is_there(location)).unwrap().0
+        (0..100)
+            .find(|index| segment_location(&log, *index).position.segment == segment)
+            .unwrap()
     };
     let (second, fourth) = (first_of(2), first_of(4));
     // All but the last entry of a segment.
@@ -434,4 +379,51 @@ fn purged_segments_are_removed() {
     // The last segment is never removed, even if none of its entries is needed.
     log.purge(99, b"").unwrap();
     wait_until(|| log.shared.segments.number_range() == (5, 5));
+}
+
+fn scrub(log: &RaftLog) -> Option<LogDamage> {
+    log.scrub(&mut Throttle::new(u64::MAX, &|| false)).unwrap();
+    log.damage()
+}
+
+fn append_range(log: &RaftLog, indexes: std::ops::Range<u64>) {
+    append_bytes(log, indexes.map(|index| (index, vec![7; 1000])).collect()).unwrap();
+}
+
+/// Overwrites bytes in place, because the sync thread may be writing elsewhere in the segment.
+fn overwrite(log: &RaftLog, segment: u64, offset: u64, bytes: &[u8]) {
+    let path = log.shared.segments.path(segment);
+    let file = File::options().write(true).open(path).unwrap();
+    file.write_all_at(bytes, offset).unwrap();
+}
+
+#[test]
+fn damage_is_found_by_a_scrub_and_removed_with_its_segment() {
+    let (dir, store, log) = open();
+    append_range(&log, 0..100);
+    assert_eq!(scrub(&log), None);
+    overwrite(&log, 1, 50_000, &[3]);
+    let found = scrub(&log).unwrap().description;
+    assert!(found.contains("fails its checksum"), "{found}");
+
+    log.check_files().unwrap();
+    append_range(&log, 100..150);
+    assert_eq!(scrub(&log).unwrap().purge_up_to, Some(99));
+    log.purge(99, b"point").unwrap();
+    wait_until(|| !log.shared.segments.path(1).exists());
+    assert_eq!(scrub(&log), None);
+    drop(log);
+    store.close().unwrap();
+    let log = Store::open(dir.path()).unwrap().log();
+    assert_eq!(log.purge_point().unwrap(), Some((99, b"point".to_vec())));
+    assert_eq!(log.read(0, 200, usize::MAX).unwrap().len(), 50);
+}
+
+#[test]
+fn a_zeroed_end_is_damage() {
+    let (_dir, _store, log) = open();
+    append_range(&log, 0..3);
+    let end = log.shared.writer.lock().active.end;
+    overwrite(&log, 1, end - 500, &[0; 500]);
+    assert!(scrub(&log).is_some());
 }
