@@ -110,29 +110,19 @@ impl Store {
     /// [`Error::OlderFormat`] if another version wrote it, [`Error::Corrupt`] if something is
     /// missing or damaged, [`Error::Io`] if it cannot be created, read or written.
     pub fn open(data_path: &Path) -> Result<Store> {
-        Store::open_with_repair(data_path, |_| Ok(None))
+        Store::open_checked(data_path, Arc::new(SystemDisk), |_| Ok(None), |_| Ok(()))
     }
 
     /// As [`open`](Self::open), but also opens a damaged log if an intact snapshot covers everything that may be
     /// missing. The log then begins after that snapshot. `purge_point_of` converts the snapshot's applied state to the
-    /// log's [purge point](RaftLog::purge), or returns `None` if nothing was applied.
+    /// log's [purge point](RaftLog::purge), or returns `None` if nothing was applied. `disk` runs the log's writes.
+    ///
+    /// The values in the log are first passed to `check`: all of them if the data path has an earlier format, otherwise
+    /// only the newest. Nothing is written until they have passed, so a data path that this version cannot use remains
+    /// unchanged for the version that wrote it.
     ///
     /// # Errors
-    /// As [`open`](Self::open), and those of `purge_point_of`.
-    pub fn open_with_repair(
-        data_path: &Path,
-        purge_point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
-    ) -> Result<Store> {
-        Store::open_checked(data_path, Arc::new(SystemDisk), purge_point_of, |_| Ok(()))
-    }
-
-    /// As [`open_with_repair`](Self::open_with_repair), but first passes the values in the log to `check`: all of them
-    /// if the data path has an earlier format, otherwise only the newest. Nothing is written until they have passed, so
-    /// a data path that this version cannot use remains unchanged for the version that wrote it. `disk` runs the
-    /// writes of the log.
-    ///
-    /// # Errors
-    /// As [`open_with_repair`](Self::open_with_repair), and those of `check`.
+    /// As [`open`](Self::open), and those of `purge_point_of` and `check`.
     pub fn open_checked(
         data_path: &Path,
         disk: Arc<dyn Disk>,

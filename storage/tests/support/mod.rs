@@ -5,7 +5,7 @@
 mod copy;
 
 use std::path::Path;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use raftlookupd_storage::Result;
 use raftlookupd_storage::checkpoint::CheckpointStore;
@@ -13,7 +13,7 @@ use raftlookupd_storage::data_dir::{LoadedRegistry, Store};
 use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
-use raftlookupd_storage::wal::RaftLog;
+use raftlookupd_storage::wal::{RaftLog, SystemDisk};
 
 #[allow(unused_imports)]
 pub(crate) use self::copy::copy_dir;
@@ -118,7 +118,8 @@ impl RegistryDriver {
 
 /// Opens a store, and repairs its log if a snapshot covers the damage.
 pub fn open_with_repair(path: &Path) -> Result<Store> {
-    Store::open_with_repair(path, |_| Ok(Some(PURGE_POINT.to_vec())))
+    let purge_point = |_: &[u8]| Ok(Some(PURGE_POINT.to_vec()));
+    Store::open_checked(path, Arc::new(SystemDisk), purge_point, |_| Ok(()))
 }
 
 /// The purge point at any snapshot.
