@@ -9,8 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    RegistryDriver, TestRng, append, attach, claim, copy_dir, flush, load, open_with_repair,
-    release,
+    RegistryDriver, TestRng, append, attach, changed_copy, claim, copy_dir, flush, load,
+    open_with_repair, release, remove, repetitions,
 };
 use raftlookupd_storage::Error;
 use raftlookupd_storage::data_dir::Store;
@@ -25,12 +25,6 @@ const STEPS_PER_CRASH: u64 = 6;
 
 /// The number of damaged logs at each crash.
 const DAMAGED_LOGS_PER_CRASH: u64 = 3;
-
-/// The seeds of the scenarios. Raise the number for a longer search.
-fn seeds() -> std::ops::Range<u64> {
-    let count = std::env::var("CRASH_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
-    0..count
-}
 
 struct Scenario {
     rng: TestRng,
@@ -154,14 +148,9 @@ impl Scenario {
         let as_is = copies.join("as-is");
         copy_dir(&self.dir.path().join("data"), &as_is);
         let copy = |name: &str, change: &dyn Fn(&Path)| {
-            let path = copies.join(name);
-            copy_dir(&as_is, &path);
-            change(&path);
-            self.check(name, &path);
+            self.check(name, changed_copy(&as_is, change).path());
         };
-        copy("without-tables", &|path| {
-            fs::remove_dir_all(path.join("sled")).unwrap();
-        });
+        copy("without-tables", &|path| remove(&path.join("sled")));
         copy("unfinished", &|path| {
             fs::write(path.join("snapshots/written.tmp"), b"half").unwrap();
             fs::write(path.join("sled/snap.00000000FF.generating"), b"").unwrap();
@@ -230,10 +219,7 @@ impl Scenario {
 
     fn check_opened(&self, name: &str, store: Store, path: &Path) {
         let loaded = load(&store).unwrap_or_else(|error| panic!("{name}: {error}"));
-        let mut driver = match &loaded.applied_state {
-            Some(applied_state) => RegistryDriver::resume(loaded.db, applied_state),
-            None => RegistryDriver::default(),
-        };
+        let mut driver = RegistryDriver::resume(loaded.db, loaded.applied_state);
         let entries = store.log().read(driver.applied, u64::MAX, usize::MAX);
         for (index, bytes) in entries.unwrap() {
             assert_eq!(index, driver.applied, "{name}: the log leaves a gap");
@@ -265,7 +251,7 @@ impl Scenario {
 
 #[test]
 fn nothing_acknowledged_depends_on_the_tables() {
-    for seed in seeds() {
+    for seed in 0..repetitions("CRASH_SEEDS", 1) {
         let mut scenario = Scenario::begin(seed);
         for _ in 0..STEPS {
             scenario.step();

@@ -7,11 +7,11 @@
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    PURGE_POINT, RegistryDriver, TestRng, append, attach, claim, copy_dir, entry, open_with_repair,
+    PURGE_POINT, RegistryDriver, TestRng, append, attach, changed_copy, claim, copy_dir, entry,
+    modify_file, number, open_with_repair, repetitions, vote,
 };
 use raftlookupd_storage::Result;
 use raftlookupd_storage::data_dir::Store;
-use raftlookupd_storage::wal::StoredVote;
 
 const LAST_INDEX: u64 = 299;
 const PURGED_INDEX: u64 = 199;
@@ -22,25 +22,13 @@ const SNAPSHOT_INDEX: u64 = 249;
 /// Large enough for three segments, of which the first is purged.
 const ENTRY_BYTES: usize = 30_000;
 
-const VOTE: StoredVote = StoredVote {
-    term: 5,
-    node_id: 3,
-    committed: true,
-};
-
-/// The seeds for each kind of damage. Raise the number for a longer search.
-fn seeds() -> std::ops::Range<u64> {
-    let count = std::env::var("DAMAGE_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
-    0..count
-}
-
 /// Writes a store and closes it. Returns the state hash of its registry.
 fn write_intact_store(path: &Path) -> u128 {
     let store = Store::open(path).unwrap();
     let log = store.log();
     let mut driver = RegistryDriver::default();
     // First, so that a lost suffix consists of entries.
-    log.save_vote(VOTE).unwrap();
+    log.save_vote(vote(5)).unwrap();
     for first in (0..=LAST_INDEX).step_by(10) {
         append(
             &log,
@@ -51,14 +39,7 @@ fn write_intact_store(path: &Path) -> u128 {
         driver.apply(&store.checkpoint(), events.collect());
         // A batch has ten entries here.
         if first + 9 == SNAPSHOT_INDEX {
-            let frozen = store
-                .checkpoint()
-                .freeze(&driver.db, &driver.applied_state())
-                .unwrap()
-                .unwrap();
-            frozen
-                .write_snapshot(&store.snapshots(), SNAPSHOT_INDEX)
-                .unwrap();
+            driver.snapshot_at(&store, SNAPSHOT_INDEX);
             log.purge(PURGED_INDEX, PURGE_POINT).unwrap();
         }
     }
@@ -76,7 +57,7 @@ fn check(store: Store, state_hash: u128) -> Result<()> {
     let log = store.log();
     let found = log.read(0, u64::MAX, usize::MAX)?;
     // A purge may be lost as long as nothing was deleted.
-    let purged = log.purge_point()?.map_or(0, |(index, _)| index + 1);
+    let purged = log.purged_index().map_or(0, |index| index + 1);
     let last = if store.log_was_repaired() {
         SNAPSHOT_INDEX
     } else {
@@ -87,14 +68,10 @@ fn check(store: Store, state_hash: u128) -> Result<()> {
         .map(|n| entry(n, ENTRY_BYTES))
         .collect();
     assert!(found == expected, "entries are missing");
-    assert_eq!(log.vote()?, Some(VOTE));
-    let number = |applied_state: &[u8]| u64::from_be_bytes(applied_state.try_into().unwrap());
+    assert_eq!(log.vote()?, Some(vote(5)));
     let loaded =
         store.load_registry(|applied_state| Ok((number(applied_state) * 10).checked_sub(1)))?;
-    let applied = loaded
-        .applied_state
-        .as_deref()
-        .map_or(0, |applied_state| number(applied_state) * 10);
+    let applied = 10 * loaded.applied_state.as_deref().map_or(0, number);
     assert!(applied >= purged, "the registry ends before the log begins");
     assert!(applied <= LAST_INDEX || loaded.db.state_hash() == state_hash);
     Ok(())
@@ -111,12 +88,13 @@ fn count_refused(name: &str, damage: impl Fn(&Path, &mut TestRng)) -> usize {
     copy_dir(&good, &other);
     read_all(&other, state_hash).unwrap();
     let (mut refused, mut repaired) = (0, 0);
-    for seed in seeds() {
-        let bad: PathBuf = dir.path().join(format!("bad-{seed}"));
-        copy_dir(if seed % 2 == 0 { &good } else { &other }, &bad);
-        damage(&bad, &mut TestRng(seed));
+    let seeds = repetitions("DAMAGE_SEEDS", 6);
+    for seed in 0..seeds {
+        let original = if seed % 2 == 0 { &good } else { &other };
+        let copy = changed_copy(original, |path| damage(path, &mut TestRng(seed)));
+        let bad = copy.path();
         // Twice: a failed attempt must not repair it.
-        let results = [read_all(&bad, state_hash), read_all(&bad, state_hash)];
+        let results = [read_all(bad, state_hash), read_all(bad, state_hash)];
         for result in &results {
             if let Err(error) = result {
                 println!("{name} {seed}: {error}");
@@ -128,17 +106,15 @@ fn count_refused(name: &str, damage: impl Fn(&Path, &mut TestRng)) -> usize {
         if results[0].is_err() {
             assert!(results[1].is_err(), "{name} {seed}: repaired by opening");
             refused += 1;
-            if let Ok(store) = open_with_repair(&bad) {
+            if let Ok(store) = open_with_repair(bad) {
                 check(store, state_hash).unwrap();
-                check(open_with_repair(&bad).unwrap(), state_hash).unwrap();
+                check(open_with_repair(bad).unwrap(), state_hash).unwrap();
                 repaired += 1;
             }
         }
-        std::fs::remove_dir_all(bad).unwrap();
     }
     println!(
-        "{name}: {refused} of {} refused, {repaired} of these opened behind the snapshot",
-        seeds().end
+        "{name}: {refused} of {seeds} refused, {repaired} of these opened behind the snapshot"
     );
     refused
 }
@@ -149,9 +125,7 @@ fn change_file(path: &Path, rng: &mut TestRng, change: impl FnOnce(&mut Vec<u8>,
     // As often as all of the log's files together.
     large.resize(2 * large.len(), path.join("sled/db"));
     let file = &large[rng.below(large.len() as u64) as usize];
-    let mut bytes = std::fs::read(file).unwrap();
-    change(&mut bytes, rng);
-    std::fs::write(file, bytes).unwrap();
+    modify_file(file, |bytes| change(bytes, rng));
 }
 
 /// The non-empty files in a directory, in order.
@@ -222,12 +196,10 @@ fn missing_and_damaged_small_files_lose_no_data_silently() {
         match rng.below(3) {
             0 => std::fs::remove_file(file).unwrap(),
             1 => std::fs::write(file, b"").unwrap(),
-            _ => {
-                let mut bytes = std::fs::read(file).unwrap();
+            _ => modify_file(file, |bytes| {
                 let position = rng.below(bytes.len() as u64) as usize;
                 bytes[position] ^= 0x10;
-                std::fs::write(file, bytes).unwrap();
-            }
+            }),
         }
     });
 }

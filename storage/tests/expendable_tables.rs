@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::support::{RegistryDriver, append, attach, claim, copy_dir, entry, load};
+use crate::support::{
+    Case, RegistryDriver, append, attach, claim, copy_dir, entry, load, modify_file, number,
+};
 use raftlookupd_storage::data_dir::{FORMAT_VERSION, MIN_FORMAT_VERSION, Store};
 use raftlookupd_storage::record_file::RecordFile;
 use tempfile::TempDir;
@@ -40,7 +42,7 @@ impl IntactStore {
             }
             if batch == SNAPSHOT_BATCHES[0] {
                 let older = dir.path().join("older");
-                crate::support::copy_dir(&path, &older);
+                copy_dir(&path, &older);
             }
         }
         driver.write(&checkpoint);
@@ -61,7 +63,7 @@ impl IntactStore {
         let [first, second] = [(), ()].map(|()| {
             let store = Store::open(path).unwrap();
             let loaded = load(&store).unwrap();
-            let batch = u64::from_be_bytes(loaded.applied_state.unwrap().try_into().unwrap());
+            let batch = number(&loaded.applied_state.unwrap());
             assert_eq!(loaded.db.state_hash(), self.hashes[batch as usize]);
             store.close().unwrap();
             (batch, loaded.rebuild_reason)
@@ -75,28 +77,16 @@ impl IntactStore {
     }
 }
 
-fn open_error(path: &Path) -> String {
-    let text = Store::open(path)
-        .and_then(|store| load(&store).map(drop))
-        .expect_err("it was loaded")
-        .to_string();
-    assert!(!text.contains('\n'), "{text}");
-    text
-}
-
 fn snapshot_path(path: &Path, batch: u64) -> PathBuf {
     path.join(format!("snapshots/{:016}.snapshot", batch - 1))
 }
 
-/// A name, and the damage done to sled's directory.
-type Case<'a> = (&'a str, &'a dyn Fn(&Path));
-
 /// Flips one bit in the middle.
 fn flip_bit(file: &Path) {
-    let mut bytes = fs::read(file).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    fs::write(file, bytes).unwrap();
+    modify_file(file, |bytes| {
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+    });
 }
 
 #[test]
@@ -124,28 +114,21 @@ fn leftovers_of_an_interruption_need_no_rebuild() {
 #[test]
 fn damaged_tables_are_rebuilt() {
     let intact = IntactStore::write();
-    let length = fs::metadata(intact.dir.path().join("good/sled/db"))
+    let length = fs::read(intact.dir.path().join("good/sled/db"))
         .unwrap()
         .len();
     let cases: [Case<'_>; 6] = [
         ("missing", &|sled| fs::remove_dir_all(sled).unwrap()),
         ("garbage", &|sled| {
-            fs::write(sled.join("db"), vec![0xA5; length as usize]).unwrap();
+            fs::write(sled.join("db"), vec![0xA5; length]).unwrap();
         }),
         ("empty", &|sled| fs::write(sled.join("db"), b"").unwrap()),
         ("cut", &|sled| {
-            fs::File::options()
-                .write(true)
-                .open(sled.join("db"))
-                .unwrap()
-                .set_len(length / 2)
-                .unwrap();
+            modify_file(&sled.join("db"), |bytes| bytes.truncate(length / 2));
         }),
         ("zeros", &|sled| {
-            let mut bytes = fs::read(sled.join("db")).unwrap();
-            let end = bytes.len() * 3 / 4;
-            bytes[20_000..end].fill(0);
-            fs::write(sled.join("db"), bytes).unwrap();
+            let end = length * 3 / 4;
+            modify_file(&sled.join("db"), |bytes| bytes[20_000..end].fill(0));
         }),
         ("a file", &|sled| {
             fs::remove_dir_all(sled).unwrap();
@@ -194,9 +177,10 @@ fn one_damaged_snapshot_file_loses_nothing() {
     assert_eq!(intact.open(&path), (BATCHES, None));
     fs::remove_dir_all(path.join("sled")).unwrap();
     for _ in 0..2 {
-        let text = open_error(&path);
+        let loaded = Store::open(&path).and_then(|store| load(&store));
+        let text = loaded.unwrap_err().to_string();
         let expected = "no intact snapshot file that reaches the log, which begins after entry 19";
-        assert!(text.contains(expected), "{text}");
+        assert!(text.contains(expected) && !text.contains('\n'), "{text}");
         assert!(text.contains("empty --data-path"), "{text}");
     }
 }

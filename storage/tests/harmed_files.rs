@@ -1,7 +1,7 @@
 //! Tests an open store whose files another program deletes, replaces or truncates.
 
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use raftlookupd_storage::Error;
 use raftlookupd_storage::data_dir::Store;
@@ -9,11 +9,7 @@ use raftlookupd_storage::encoding::encode;
 use raftlookupd_storage::own_files::IDENTITY_FILE;
 use raftlookupd_storage::record_file::RecordFile;
 
-use crate::support::{append, entry};
-
-fn segment(data_path: &Path, number: u64) -> PathBuf {
-    data_path.join(format!("log/{number:016}.log"))
-}
+use crate::support::{append, entry, segment_path};
 
 fn identity(data_path: &Path) -> RecordFile {
     RecordFile::new(data_path.join(IDENTITY_FILE))
@@ -39,11 +35,11 @@ fn open_with_two_segments(data_path: &Path) -> Store {
 #[test]
 fn lost_files_are_restored() {
     let harms: [fn(&Path); 7] = [
-        |path| fs::remove_file(segment(path, 1)).unwrap(),
+        |path| fs::remove_file(segment_path(path, 1)).unwrap(),
         // As logrotate does.
         |path| {
-            fs::rename(segment(path, 2), path.join("log/rotated")).unwrap();
-            File::create(segment(path, 2)).unwrap();
+            fs::rename(segment_path(path, 2), path.join("log/rotated")).unwrap();
+            File::create(segment_path(path, 2)).unwrap();
         },
         |path| truncate(&path.join("mark"), 0),
         |path| truncate(&path.join(IDENTITY_FILE), 3),
@@ -71,18 +67,14 @@ fn lost_files_are_restored() {
 fn damaged_contents_call_for_a_purge_of_their_entries() {
     type Harm = fn(&Path);
     let harms: [(Harm, u64); 4] = [
-        (|path| truncate(&segment(path, 1), 0), 0),
-        (|path| truncate(&segment(path, 2), 1000), 1),
+        (|path| truncate(&segment_path(path, 1), 0), 0),
+        (|path| truncate(&segment_path(path, 2), 1000), 1),
         (
-            |path| fs::write(segment(path, 2), vec![0; 4 << 20]).unwrap(),
+            |path| fs::write(segment_path(path, 2), vec![0; 4 << 20]).unwrap(),
             1,
         ),
         (
-            |path| {
-                [1, 2]
-                    .into_iter()
-                    .for_each(|number| truncate(&segment(path, number), 0));
-            },
+            |path| (1..=2).for_each(|number| truncate(&segment_path(path, number), 0)),
             1,
         ),
     ];
@@ -100,7 +92,7 @@ fn damaged_contents_call_for_a_purge_of_their_entries() {
 fn a_truncation_is_noticed_although_the_file_has_grown_since() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_two_segments(dir.path());
-    truncate(&segment(dir.path(), 2), 1000);
+    truncate(&segment_path(dir.path(), 2), 1000);
     append(&store.log(), vec![entry(2, 1 << 20)]);
     assert_eq!(store.log().damage().unwrap().purge_up_to, Some(2));
 }
@@ -152,7 +144,7 @@ fn an_unreadable_record_hides_no_other_harm() {
     for lost in [
         path.join(IDENTITY_FILE),
         path.join("mark"),
-        segment(path, 2),
+        segment_path(path, 2),
     ] {
         fs::remove_file(&lost).unwrap();
         let error = store.log().check_files().unwrap_err().to_string();
@@ -161,11 +153,11 @@ fn an_unreadable_record_hides_no_other_harm() {
             "{lost:?}: {error}"
         );
     }
-    truncate(&segment(path, 1), 0);
+    truncate(&segment_path(path, 1), 0);
     store.log().check_files().unwrap_err();
     assert_eq!(store.log().damage().unwrap().purge_up_to, Some(0));
     store.log().check_directory().unwrap();
-    fs::remove_file(segment(path, 2)).unwrap();
+    fs::remove_file(segment_path(path, 2)).unwrap();
     append(&store.log(), vec![entry(2, 10)]);
     assert_eq!(store.log().write_failure(), None);
 }

@@ -14,16 +14,13 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
 use raftlookupd_storage::data_dir::Store;
-use raftlookupd_storage::wal::StoredVote;
-use support::{RegistryDriver, TestRng, attach, claim, entry, flush, load, release};
+use support::{
+    RegistryDriver, TestRng, attach, claim, entry, flush, indexes, load, number, release,
+    repetitions, vote,
+};
 
 /// The child's data path; set only for the child.
 const DATA_PATH_ENV: &str = "RAFTLOOKUPD_KILL9_DATA_PATH";
-
-/// How often the child is killed; `KILLS` sets another number.
-fn cycles() -> u64 {
-    std::env::var("KILLS").map_or(20, |kills| kills.parse().unwrap())
-}
 
 /// The number of appends that the child has in flight.
 const MAX_IN_FLIGHT_APPENDS: usize = 4;
@@ -33,7 +30,7 @@ fn nothing_acknowledged_is_lost() {
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Acknowledged::default();
     let mut rng = TestRng(9);
-    for cycle in 0..cycles() {
+    for cycle in 0..repetitions("KILLS", 20) {
         let lines_before_kill = 1 + rng.below(400);
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "child", "--ignored", "--nocapture"])
@@ -121,19 +118,13 @@ impl Acknowledged {
         let vote = log.vote().unwrap().map_or(0, |vote| vote.term);
         assert!(vote >= self.vote, "cycle {cycle}: vote {vote}");
         // Not synced, so a power failure could lose it, but a kill does not.
-        let committed = log
-            .committed()
-            .unwrap()
-            .map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
+        let committed = log.committed().unwrap().map_or(0, |bytes| number(&bytes));
         assert!(committed >= self.committed, "cycle {cycle}: {committed}");
         let purged = log.purged_index().map_or(0, |index| index + 1);
         assert!(purged >= self.purged, "cycle {cycle}: purged {purged}");
-        let found = log.read(0, u64::MAX, usize::MAX).unwrap();
-        for (position, (index, bytes)) in found.iter().enumerate() {
-            assert_eq!(*index, purged + position as u64, "cycle {cycle}");
-            assert_eq!(*bytes, entry(*index, bytes.len()).1, "cycle {cycle}");
-        }
+        let found = indexes(&log);
         let end = purged + found.len() as u64;
+        assert_eq!(found, (purged..end).collect::<Vec<_>>(), "cycle {cycle}");
         assert!(
             end >= self.end,
             "cycle {cycle}: the log ends before {}",
@@ -141,9 +132,7 @@ impl Acknowledged {
         );
         // The registry may be older than printed, but not too old for the log to continue it.
         let loaded = load(&store).unwrap();
-        let applied = loaded.applied_state.map_or(0, |applied_state| {
-            u64::from_be_bytes(applied_state.try_into().unwrap())
-        });
+        let applied = loaded.applied_state.as_deref().map_or(0, number);
         assert_eq!(
             loaded.rebuild_reason, None,
             "cycle {cycle}: damaged by a kill"
@@ -166,10 +155,7 @@ fn child() {
     let log = store.log();
     let checkpoint = store.checkpoint();
     let loaded = load(&store).unwrap();
-    let mut driver = match loaded.applied_state {
-        Some(applied_state) => RegistryDriver::resume(loaded.db, &applied_state),
-        None => RegistryDriver::default(),
-    };
+    let mut driver = RegistryDriver::resume(loaded.db, loaded.applied_state);
     let mut next = log.last_or_purged_index().map_or(0, |last| last + 1);
     let mut term = log.vote().unwrap().map_or(0, |vote| vote.term);
     let mut rng = TestRng(next);
@@ -207,16 +193,11 @@ fn child() {
         match rng.below(40) {
             0 => {
                 term += 1;
-                let vote = StoredVote {
-                    term,
-                    node_id: 1,
-                    committed: false,
-                };
                 // Nothing is in flight: the vote must be durable by itself.
                 for receiver in waiting.drain(..) {
                     receiver.recv().unwrap();
                 }
-                log.save_vote(vote).unwrap();
+                log.save_vote(vote(term)).unwrap();
                 println!("> voted {term}");
                 std::io::stdin().read_line(&mut String::new()).unwrap();
             }

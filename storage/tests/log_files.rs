@@ -2,26 +2,18 @@
 //! and removed.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use crate::support::{TestRng, append, copy_dir, entry, flush};
-use raftlookupd_storage::Error;
-use raftlookupd_storage::data_dir::{DiskUsage, Store};
+use crate::support::{
+    TestRng, append, assert_refused, changed_copy, copy_dir, entry, flush, indexes, modify_file,
+    open, remove, reopen, repetitions, segment_path,
+};
+use raftlookupd_storage::data_dir::DiskUsage;
 use raftlookupd_storage::wal::RaftLog;
 
 /// One more entry than this would make a segment longer than 4 MiB.
 const LARGE_ENTRY_BYTES: usize = 1_000_000;
 const LARGE_ENTRIES_PER_SEGMENT: u64 = 4;
-
-fn open(path: &Path) -> (Store, RaftLog) {
-    let store = Store::open(path).unwrap();
-    let log = store.log();
-    (store, log)
-}
-
-fn segment_path(path: &Path, number: u64) -> PathBuf {
-    path.join(format!("log/{number:016}.log"))
-}
 
 fn segments(path: &Path) -> Vec<u64> {
     (0..100)
@@ -30,32 +22,13 @@ fn segments(path: &Path) -> Vec<u64> {
 }
 
 fn modify_segment(path: &Path, number: u64, change: impl FnOnce(&mut Vec<u8>)) {
-    let file = segment_path(path, number);
-    let mut data = std::fs::read(&file).unwrap();
-    change(&mut data);
-    std::fs::write(file, data).unwrap();
+    modify_file(&segment_path(path, number), change);
 }
 
 /// The end of the first segment's records. The last one must not end in zeros.
 fn end_of_records(path: &Path) -> usize {
     let data = std::fs::read(segment_path(path, 1)).unwrap();
     1 + data.iter().rposition(|byte| *byte != 0).unwrap()
-}
-
-fn indexes(log: &RaftLog) -> Vec<u64> {
-    let found = log.read(0, u64::MAX, usize::MAX).unwrap();
-    for (index, bytes) in &found {
-        assert_eq!(*bytes, entry(*index, bytes.len()).1);
-    }
-    found.into_iter().map(|(index, _)| index).collect()
-}
-
-fn open_error(path: &Path) -> String {
-    let error = Store::open(path).err().expect("it was opened");
-    assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
-    let text = error.to_string();
-    assert!(!text.contains('\n'), "{text}");
-    text
 }
 
 /// The length of a segment's header record.
@@ -96,24 +69,20 @@ fn a_torn_tail_is_truncated() {
     let ends = write_killed_store(&good, &entries);
     for torn in ends[2]..=ends[3] {
         for tail in ["zeros", "end", "garbage"] {
-            let path = dir.path().join(format!("{torn}-{tail}"));
-            copy_dir(&good, &path);
-            modify_segment(&path, 1, |data| match tail {
-                "zeros" => data[torn..].fill(0),
-                "end" => data.truncate(torn),
-                _ => data[torn..].fill(0xA5),
+            let copy = changed_copy(&good, |path| {
+                modify_segment(path, 1, |data| match tail {
+                    "zeros" => data[torn..].fill(0),
+                    "end" => data.truncate(torn),
+                    _ => data[torn..].fill(0xA5),
+                });
             });
             let kept = if torn == ends[3] { 3 } else { 2 };
-            let (store, log) = open(&path);
+            let (store, log) = open(copy.path());
             assert_eq!(indexes(&log), (0..kept).collect::<Vec<_>>());
             append(&log, vec![small_entry(kept)]);
             append(&log, vec![small_entry(kept + 1)]);
-            store.close().unwrap();
-            drop(log);
-            let (_store, log) = open(&path);
+            let (_store, log) = reopen(store, log);
             assert_eq!(indexes(&log), (0..kept + 2).collect::<Vec<_>>());
-            drop((_store, log));
-            std::fs::remove_dir_all(path).unwrap();
         }
     }
 }
@@ -132,14 +101,10 @@ fn records_after_a_lost_one_never_come_back() {
     assert!(segment[ends[2]..].iter().all(|byte| *byte == 0));
     // The same bytes at the same position.
     append(&log, vec![small_entry(2)]);
-    store.close().unwrap();
-    drop(log);
-    let (store, log) = open(&path);
+    let (store, log) = reopen(store, log);
     assert_eq!(indexes(&log), [0, 1, 2]);
     append(&log, vec![small_entry(3)]);
-    store.close().unwrap();
-    drop(log);
-    assert_eq!(indexes(&open(&path).1), [0, 1, 2, 3]);
+    assert_eq!(indexes(&reopen(store, log).1), [0, 1, 2, 3]);
 }
 
 #[test]
@@ -156,12 +121,8 @@ fn a_torn_tail_that_was_durable_is_refused_and_not_changed() {
         data[HEADER_RECORD_BYTES + 3 * SMALL_RECORD_BYTES - 1..end].fill(0xA5);
     });
     let damaged = std::fs::read(segment_path(&path, 1)).unwrap();
-    for _ in 0..2 {
-        let text = open_error(&path);
-        let expected = "entries up to 2 were durable, but the log ends at 1";
-        assert!(text.contains(expected), "{text}");
-        assert_eq!(std::fs::read(segment_path(&path, 1)).unwrap(), damaged);
-    }
+    assert_refused(&path, "entries up to 2 were durable, but the log ends at 1");
+    assert_eq!(std::fs::read(segment_path(&path, 1)).unwrap(), damaged);
 }
 
 /// The durable index in the hard state lags, but later records show what was durable.
@@ -176,18 +137,13 @@ fn damage_just_before_a_kill_is_refused_and_not_changed() {
     }
     let end = end_of_records(&alive);
     for at in (HEADER_RECORD_BYTES..end - HEADER_RECORD_BYTES).step_by(11) {
-        let path = dir.path().join(at.to_string());
-        copy_dir(&alive, &path);
-        std::fs::write(path.join("mark"), &hard_state).unwrap();
-        modify_segment(&path, 1, |data| data[at] ^= 0x10);
-        let damaged = std::fs::read(segment_path(&path, 1)).unwrap();
-        let text = open_error(&path);
-        assert!(
-            text.contains("segment 1 of the log: the record at"),
-            "{text}"
-        );
-        assert!(std::fs::read(segment_path(&path, 1)).unwrap() == damaged);
-        std::fs::remove_dir_all(path).unwrap();
+        let copy = changed_copy(&alive, |path| {
+            std::fs::write(path.join("mark"), &hard_state).unwrap();
+            modify_segment(path, 1, |data| data[at] ^= 0x10);
+        });
+        let damaged = std::fs::read(segment_path(copy.path(), 1)).unwrap();
+        assert_refused(copy.path(), "segment 1 of the log: the record at");
+        assert!(std::fs::read(segment_path(copy.path(), 1)).unwrap() == damaged);
     }
 }
 
@@ -206,20 +162,20 @@ fn missing_and_damaged_segments_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let good = dir.path().join("good");
     write_four_segments(&good);
-    let remove = |path: &Path, number| std::fs::remove_file(segment_path(path, number)).unwrap();
+    let lose = |path: &Path, number| remove(&segment_path(path, number));
     let flip = |path: &Path, number, byte: usize| {
         modify_segment(path, number, |data| data[byte] ^= 0x10);
     };
     type Damage<'a> = &'a dyn Fn(&Path);
     let cases: [(Damage<'_>, &str); 11] = [
-        (&|path| remove(path, 1), "log entry 0 is missing"),
-        (&|path| remove(path, 2), "segment 2 of the log is missing"),
+        (&|path| lose(path, 1), "log entry 0 is missing"),
+        (&|path| lose(path, 2), "segment 2 of the log is missing"),
         (
-            &|path| remove(path, 4),
+            &|path| lose(path, 4),
             "entries up to 12 were durable, but the log ends at 11",
         ),
         (
-            &|path| (1..5).for_each(|number| remove(path, number)),
+            &|path| (1..5).for_each(|number| lose(path, number)),
             "`log` is missing",
         ),
         (
@@ -243,11 +199,7 @@ fn missing_and_damaged_segments_are_refused() {
             "segment 2 of the log: the record at byte 3000143 is truncated",
         ),
         (
-            &|path| {
-                modify_segment(path, 2, |data| {
-                    *data.last_mut().unwrap() = 1;
-                });
-            },
+            &|path| modify_segment(path, 2, |data| *data.last_mut().unwrap() = 1),
             "segment 2 of the log: the record at byte 4000185 fails its checksum",
         ),
         (
@@ -260,15 +212,7 @@ fn missing_and_damaged_segments_are_refused() {
         ),
     ];
     for (damage, expected) in cases {
-        let bad = dir.path().join("bad");
-        copy_dir(&good, &bad);
-        damage(&bad);
-        // Twice: a failed attempt must not repair it.
-        for _ in 0..2 {
-            let text = open_error(&bad);
-            assert!(text.contains(expected), "{text}");
-        }
-        std::fs::remove_dir_all(bad).unwrap();
+        assert_refused(changed_copy(&good, damage).path(), expected);
     }
 }
 
@@ -283,10 +227,9 @@ fn an_interrupted_creation_of_a_segment_is_repeated() {
     for index in 3 * LARGE_ENTRIES_PER_SEGMENT + 1..=last {
         append(&log, vec![entry(index, LARGE_ENTRY_BYTES)]);
     }
-    store.close().unwrap();
-    drop(log);
+    let (_store, log) = reopen(store, log);
     assert!(segments(&path).len() > 8);
-    assert_eq!(indexes(&open(&path).1), (0..=last).collect::<Vec<_>>());
+    assert_eq!(indexes(&log), (0..=last).collect::<Vec<_>>());
 }
 
 #[test]
@@ -301,10 +244,7 @@ fn purge_point_and_commit_point_survive_segment_removal() {
     for index in 1001..1021 {
         append(&log, vec![entry(index, LARGE_ENTRY_BYTES)]);
     }
-    store.close().unwrap();
-    drop(log);
-
-    let (store, log) = open(&path);
+    let (store, log) = reopen(store, log);
     assert_eq!(indexes(&log), (1001..1021).collect::<Vec<_>>());
     assert_eq!(log.purge_point().unwrap(), Some((1000, b"point".to_vec())));
     assert_eq!(segments(&path)[0], 1);
@@ -313,17 +253,12 @@ fn purge_point_and_commit_point_survive_segment_removal() {
     log.purge(1020, b"all").unwrap();
     wait_until(|| segments(&path).len() == 1);
     assert!(DiskUsage::measure(&path).unwrap().total() + 10_000_000 < bytes);
-    store.close().unwrap();
-    drop(log);
-
-    let (store, log) = open(&path);
+    let (store, log) = reopen(store, log);
     assert_eq!((log.last_entry().unwrap(), log.live_entries()), (None, 0));
     assert_eq!(log.purge_point().unwrap(), Some((1020, b"all".to_vec())));
     assert_eq!(log.committed().unwrap(), Some(b"committed".to_vec()));
     append(&log, vec![entry(1021, 100)]);
-    store.close().unwrap();
-    drop(log);
-    assert_eq!(indexes(&open(&path).1), [1021]);
+    assert_eq!(indexes(&reopen(store, log).1), [1021]);
 }
 
 /// Truncated entries are in older segments than the truncation record. None of them may come back.
@@ -342,9 +277,7 @@ fn segments_of_truncated_entries_are_removed_with_the_others() {
     log.purge(8, b"").unwrap();
     let oldest = segments(&path)[0];
     wait_until(|| segments(&path)[0] > oldest + 4);
-    store.close().unwrap();
-    drop(log);
-    assert_eq!(indexes(&open(&path).1), [9, 10, 11]);
+    assert_eq!(indexes(&reopen(store, log).1), [9, 10, 11]);
 }
 
 /// Damage at the end of the log looks like an interrupted write, and the removed entries reach further than
@@ -361,7 +294,7 @@ fn damage_does_not_bring_truncated_entries_back() {
     store.close().unwrap();
     drop(log);
     modify_segment(&path, 1, |data| data[end..].fill(0xA5));
-    open_error(&path);
+    assert_refused(&path, "segment 1 of the log");
 }
 
 #[test]
@@ -375,9 +308,7 @@ fn entries_longer_than_a_segment_are_kept() {
             .map(|(index, length)| entry(index, length))
     };
     entries().for_each(|entry| append(&log, vec![entry]));
-    store.close().unwrap();
-    drop(log);
-    let (_store, log) = open(dir.path());
+    let (_store, log) = reopen(store, log);
     let expected: Vec<_> = entries().collect();
     assert!(log.read(0, 100, usize::MAX).unwrap() == expected);
 }
@@ -440,8 +371,7 @@ impl Model {
 
 #[test]
 fn random_changes_match_a_simple_model() {
-    let seeds = std::env::var("LOG_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    for seed in 0..repetitions("LOG_SEEDS", 6) {
         let dir = tempfile::tempdir().unwrap();
         let mut rng = TestRng(seed);
         let mut model = Model::default();
@@ -477,30 +407,19 @@ fn random_changes_match_a_simple_model() {
                     log.save_committed(&committed).unwrap();
                     model.committed = Some(committed);
                 }
+                _ if rng.below(2) == 0 => (store, log) = reopen(store, log),
                 _ => {
-                    drop(log);
-                    if rng.below(2) == 0 {
-                        store.close().unwrap();
-                        (store, log) = open(dir.path());
-                    } else {
-                        // As if the process had been killed.
-                        flush(&store.log());
-                        let copy = tempfile::tempdir().unwrap();
-                        copy_dir(dir.path(), &copy.path().join("data"));
-                        let (_killed, log_of_killed) = open(&copy.path().join("data"));
-                        assert!(
-                            Model::of(&log_of_killed) == model,
-                            "seed {seed}, step {step}"
-                        );
-                        log = store.log();
-                    }
+                    // As if the process had been killed.
+                    flush(&log);
+                    let copy = tempfile::tempdir().unwrap();
+                    copy_dir(dir.path(), copy.path());
+                    let (_store, killed) = open(copy.path());
+                    assert!(Model::of(&killed) == model, "seed {seed}, step {step}");
                 }
             }
             assert!(Model::of(&log) == model, "seed {seed}, step {step}");
         }
-        store.close().unwrap();
-        drop(log);
-        let (_store, log) = open(dir.path());
+        let (_store, log) = reopen(store, log);
         assert!(Model::of(&log) == model, "seed {seed}");
     }
 }

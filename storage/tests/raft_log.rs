@@ -1,17 +1,9 @@
 //! Tests the log through its public interface, across restarts.
 
-use std::path::Path;
 use std::sync::mpsc;
 
-use crate::support::{append, entry};
-use raftlookupd_storage::data_dir::Store;
-use raftlookupd_storage::wal::{RaftLog, StoredVote};
-
-fn open(path: &Path) -> (Store, RaftLog) {
-    let store = Store::open(path).unwrap();
-    let log = store.log();
-    (store, log)
-}
+use crate::support::{append, entry, open, reopen, vote};
+use raftlookupd_storage::wal::RaftLog;
 
 fn entries(indexes: std::ops::Range<u64>) -> Vec<(u64, Vec<u8>)> {
     indexes.map(|index| entry(index, 100)).collect()
@@ -40,21 +32,14 @@ fn a_new_log_is_empty() {
 fn everything_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (store, log) = open(dir.path());
-    let vote = StoredVote {
-        term: 3,
-        node_id: 2,
-        committed: true,
-    };
+    let vote = vote(3);
     append(&log, entries(0..5));
     append(&log, vec![entry(5, 300_000), entry(6, 8)]);
     log.save_vote(vote).unwrap();
     log.save_committed(b"4").unwrap();
     let bytes = log.live_bytes();
     assert_eq!(bytes, 5 * 100 + 300_000 + 8);
-    store.close().unwrap();
-    drop(log);
-
-    let (_store, log) = open(dir.path());
+    let (_store, log) = reopen(store, log);
     assert_eq!(indexes(&log, 0, 100, usize::MAX), [0, 1, 2, 3, 4, 5, 6]);
     assert_eq!(log.last_entry().unwrap(), Some(entry(6, 8)));
     assert_eq!(log.vote().unwrap(), Some(vote));
@@ -110,18 +95,12 @@ fn truncated_entries_can_be_replaced() {
     log.truncate(4).unwrap();
     assert_eq!(indexes(&log, 0, 100, usize::MAX), [0, 1, 2, 3]);
     append(&log, vec![entry(4, 5000)]);
-    store.close().unwrap();
-    drop(log);
-
-    let (store, log) = open(dir.path());
+    let (store, log) = reopen(store, log);
     assert_eq!(indexes(&log, 0, 100, usize::MAX), [0, 1, 2, 3, 4]);
     assert_eq!(log.last_entry().unwrap(), Some(entry(4, 5000)));
     log.truncate(0).unwrap();
     assert_eq!((log.last_entry().unwrap(), log.live_bytes()), (None, 0));
-    store.close().unwrap();
-    drop(log);
-
-    let (_store, log) = open(dir.path());
+    let (_store, log) = reopen(store, log);
     assert_eq!(log.last_entry().unwrap(), None);
 }
 
@@ -149,9 +128,7 @@ fn purged_entries_are_never_read_again() {
     log.truncate(20).unwrap();
     assert_eq!((log.last_entry().unwrap(), log.live_entries()), (None, 0));
     append(&log, entries(60..62));
-    store.close().unwrap();
-    drop(log);
-    let (_store, log) = open(dir.path());
+    let (_store, log) = reopen(store, log);
     assert_eq!(indexes(&log, 0, 100, usize::MAX), [60, 61]);
 }
 
@@ -162,16 +139,10 @@ fn a_purge_beyond_the_end_moves_the_log() {
     append(&log, entries(0..10));
     log.purge(1000, b"installed").unwrap();
     assert_eq!((log.last_entry().unwrap(), log.live_entries()), (None, 0));
-    store.close().unwrap();
-    drop(log);
-
-    let (store, log) = open(dir.path());
+    let (store, log) = reopen(store, log);
     assert_eq!(log.last_entry().unwrap(), None);
     append(&log, entries(1001..1003));
-    store.close().unwrap();
-    drop(log);
-
-    let (_store, log) = open(dir.path());
+    let (_store, log) = reopen(store, log);
     assert_eq!(indexes(&log, 0, 5000, usize::MAX), [1001, 1002]);
     let purged = log.purge_point().unwrap();
     assert_eq!(purged, Some((1000, b"installed".to_vec())));
@@ -196,15 +167,10 @@ fn a_closed_log_can_be_read_but_not_written() {
     let (store, log) = open(dir.path());
     append(&log, entries(0..3));
     store.close().unwrap();
-    let vote = StoredVote {
-        term: 1,
-        node_id: 1,
-        committed: false,
-    };
     for result in [
         log.append(entries(3..4), |_| panic!("not appended")),
         log.truncate(1),
-        log.save_vote(vote),
+        log.save_vote(vote(1)),
         log.save_committed(b"1"),
         log.purge(1, b""),
     ] {

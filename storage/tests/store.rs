@@ -1,36 +1,30 @@
 //! Tests opening a data path: what is refused, and with which message.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::support::{RegistryDriver, append, attach, claim, copy_dir, entry, load};
+use crate::support::{
+    Case, append, assert_refused, changed_copy, copy_dir, entry, load, open, remove, vote,
+};
 use raftlookupd_storage::Error;
 use raftlookupd_storage::data_dir::{DiskUsage, FORMAT_VERSION, MIN_FORMAT_VERSION, Store};
 use raftlookupd_storage::record_file::RecordFile;
-use raftlookupd_storage::wal::{LogValue, StoredVote, SystemDisk};
+use raftlookupd_storage::wal::{LogValue, SystemDisk};
 
-/// A store with entries up to `last` and a vote for `term`.
-fn write_store(path: &Path, last: u64, term: u64) {
-    let store = Store::open(path).unwrap();
-    let log = store.log();
-    let first = log.last_entry().unwrap().map_or(0, |(index, _)| index + 1);
+/// A store with entries up to `last` and a vote.
+fn write_store(path: &Path, last: u64) {
+    let (store, log) = open(path);
+    let first = log.last_index().map_or(0, |index| index + 1);
     append(&log, (first..=last).map(|index| entry(index, 50)).collect());
-    log.save_vote(StoredVote {
-        term,
-        node_id: 2,
-        committed: false,
-    })
-    .unwrap();
+    log.save_vote(vote(1)).unwrap();
     store.close().unwrap();
 }
 
-fn open_error(path: &Path) -> String {
-    let error = Store::open(path).err().expect("it was opened");
-    assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
-    let text = error.to_string();
-    assert!(!text.contains('\n'), "{text}");
-    text
+fn set_format(path: &Path, format: u32) {
+    let file = RecordFile::new(path.join("format"));
+    file.save(&format.to_be_bytes()).unwrap();
 }
 
 #[test]
@@ -41,12 +35,7 @@ fn a_new_path_is_created_for_its_owner_only() {
     assert_eq!(store.data_path(), path);
     assert!(store.checkpoint().load().unwrap().is_none());
     assert!(DiskUsage::measure(&path).unwrap().total() > 0);
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::PermissionsExt;
-        let mode = std::fs::metadata(&path).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o700);
-    }
+    assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o700);
 }
 
 #[test]
@@ -80,9 +69,8 @@ fn an_unusable_path_is_refused() {
 #[test]
 fn other_formats_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    write_store(dir.path(), 3, 1);
-    let format = RecordFile::new(dir.path().join("format"));
-    format.save(&(FORMAT_VERSION + 1).to_be_bytes()).unwrap();
+    write_store(dir.path(), 3);
+    set_format(dir.path(), FORMAT_VERSION + 1);
     let error = Store::open(dir.path()).err().unwrap();
     assert!(matches!(error, Error::NewerFormat { .. }), "{error:?}");
     let expected = format!(
@@ -90,12 +78,10 @@ fn other_formats_are_refused() {
         FORMAT_VERSION + 1
     );
     assert!(error.to_string().contains(&expected), "{error}");
-    format
-        .save(&(MIN_FORMAT_VERSION - 1).to_be_bytes())
-        .unwrap();
+    set_format(dir.path(), MIN_FORMAT_VERSION - 1);
     let error = Store::open(dir.path()).err().unwrap();
     assert!(error.to_string().contains("raftlookupd import"), "{error}");
-    format.save(&FORMAT_VERSION.to_be_bytes()).unwrap();
+    set_format(dir.path(), FORMAT_VERSION);
     Store::open(dir.path()).unwrap();
 }
 
@@ -113,32 +99,27 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// A name, and what is done to the data path.
-type Case<'a> = (&'a str, &'a dyn Fn(&Path));
-
 #[test]
 fn a_path_that_is_refused_is_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let good = dir.path().join("good");
-    write_store(&good, 3, 1);
+    write_store(&good, 3);
     std::fs::remove_file(good.join("LOCK")).unwrap();
     // Remains of a crash.
     std::fs::write(good.join("snapshots/written.tmp"), "x").unwrap();
     let segment = Path::new("log/0000000000000001.log");
-    let format = |path: &Path, format: u32| {
-        let file = RecordFile::new(path.join("format"));
-        file.save(&format.to_be_bytes()).unwrap();
-    };
     let cases: [Case<'_>; 5] = [
         ("an entry of another version", &|_| {}),
-        ("an older format", &|path| format(path, MIN_FORMAT_VERSION)),
-        ("a newer format", &|path| format(path, FORMAT_VERSION + 1)),
+        ("an older format", &|path| {
+            set_format(path, MIN_FORMAT_VERSION);
+        }),
+        ("a newer format", &|path| {
+            set_format(path, FORMAT_VERSION + 1);
+        }),
         ("a lost entry", &|path| {
             std::fs::write(path.join(segment), "").unwrap();
         }),
-        ("a lost mark", &|path| {
-            std::fs::remove_file(path.join("mark")).unwrap();
-        }),
+        ("a lost mark", &|path| remove(&path.join("mark"))),
     ];
     for (name, change) in cases {
         let path = dir.path().join(name);
@@ -168,8 +149,7 @@ fn the_whole_log_is_checked_only_before_its_format_is_raised() {
     (0..3).for_each(|index| append(&store.log(), vec![entry(index, 3 << 20)]));
     store.close().unwrap();
     for (format, expected) in [(FORMAT_VERSION, 1), (FORMAT_VERSION - 1, 3)] {
-        let file = RecordFile::new(dir.path().join("format"));
-        file.save(&format.to_be_bytes()).unwrap();
+        set_format(dir.path(), format);
         let checked = std::cell::Cell::new(0);
         let count = |value: LogValue<'_>| {
             checked.update(|count| count + usize::from(matches!(value, LogValue::Entry(_))));
@@ -188,12 +168,10 @@ fn a_path_without_a_usable_registry_is_left_unchanged() {
     let store = Store::open(dir.path()).unwrap();
     store.log().purge(7, b"").unwrap();
     store.close().unwrap();
-    let format = RecordFile::new(dir.path().join("format"));
-    format.save(&MIN_FORMAT_VERSION.to_be_bytes()).unwrap();
+    set_format(dir.path(), MIN_FORMAT_VERSION);
     for _ in 0..2 {
         let before = files(dir.path());
-        let text = open_error(dir.path());
-        assert!(text.contains("no intact snapshot file"), "{text}");
+        assert_refused(dir.path(), "no intact snapshot file");
         assert!(files(dir.path()) == before, "it was changed");
         let _ = std::fs::remove_dir_all(dir.path().join("sled"));
     }
@@ -202,58 +180,31 @@ fn a_path_without_a_usable_registry_is_left_unchanged() {
 #[test]
 fn reading_the_registry_keeps_the_format() {
     let dir = tempfile::tempdir().unwrap();
-    write_store(dir.path(), 3, 1);
-    let format = RecordFile::new(dir.path().join("format"));
-    format.save(&MIN_FORMAT_VERSION.to_be_bytes()).unwrap();
+    write_store(dir.path(), 3);
+    set_format(dir.path(), MIN_FORMAT_VERSION);
+    let file = RecordFile::new(dir.path().join("format"));
+    let format = || file.load().unwrap().unwrap();
     let store = Store::open(dir.path()).unwrap();
     store.read_registry(|_| Ok(None)).unwrap();
-    assert_eq!(
-        format.load().unwrap().unwrap(),
-        MIN_FORMAT_VERSION.to_be_bytes()
-    );
+    assert_eq!(format(), MIN_FORMAT_VERSION.to_be_bytes());
     store.upgrade_format(|_| Ok(None)).unwrap();
-    assert_eq!(
-        format.load().unwrap().unwrap(),
-        FORMAT_VERSION.to_be_bytes()
-    );
+    assert_eq!(format(), FORMAT_VERSION.to_be_bytes());
     load(&store).unwrap();
 }
 
 #[test]
 fn missing_files_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let good = dir.path().join("good");
-    write_store(&good, 3, 1);
-    for (name, expected) in [
-        ("mark", "`mark` is missing"),
-        ("format", "`format` is missing"),
-        ("log", "`log` is missing"),
-    ] {
-        let bad = dir.path().join(format!("without-{name}"));
-        copy_dir(&good, &bad);
-        let missing = bad.join(name);
-        std::fs::remove_file(&missing)
-            .or_else(|_| std::fs::remove_dir_all(&missing))
-            .unwrap();
-        // Twice: a failed attempt must not repair it.
-        for _ in 0..2 {
-            let text = open_error(&bad);
-            assert!(text.contains(expected), "{text}");
-        }
+    write_store(dir.path(), 3);
+    for name in ["mark", "format", "log"] {
+        let bad = changed_copy(dir.path(), |path| remove(&path.join(name)));
+        assert_refused(bad.path(), &format!("`{name}` is missing"));
     }
 }
 
 #[test]
 fn an_interrupted_creation_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
-    let remove = |names: &[&str]| {
-        for name in names {
-            let path = dir.path().join(name);
-            std::fs::remove_file(&path)
-                .or_else(|_| std::fs::remove_dir_all(&path))
-                .unwrap();
-        }
-    };
     drop(Store::open(dir.path()).unwrap());
     // In the order of creation, from the end.
     for interrupted in [
@@ -263,7 +214,9 @@ fn an_interrupted_creation_is_repeated() {
         &["sled", "log", "format"],
         &["sled", "log", "format", "mark"],
     ] {
-        remove(interrupted);
+        for name in interrupted {
+            remove(&dir.path().join(name));
+        }
         drop(Store::open(dir.path()).unwrap());
     }
 }
@@ -273,14 +226,15 @@ fn an_older_copy_of_the_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
     let older = dir.path().join("older");
-    write_store(&path, 10, 1);
+    write_store(&path, 10);
     copy_dir(&path.join("log"), &older);
-    write_store(&path, 20, 1);
+    write_store(&path, 20);
     std::fs::remove_dir_all(path.join("log")).unwrap();
     copy_dir(&older, &path.join("log"));
-    let text = open_error(&path);
-    let expected = "entries up to 20 were durable, but the log ends at 10";
-    assert!(text.contains(expected), "{text}");
+    assert_refused(
+        &path,
+        "entries up to 20 were durable, but the log ends at 10",
+    );
 }
 
 #[test]
@@ -297,20 +251,4 @@ fn a_purged_log_without_a_registry_is_refused() {
         assert!(text.contains(expected), "{text}");
         assert!(text.contains("no intact snapshot file"), "{text}");
     }
-}
-
-#[test]
-fn the_registry_survives_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path()).unwrap();
-    let mut driver = RegistryDriver::default();
-    driver.apply(&store.checkpoint(), vec![attach()]);
-    driver.apply(&store.checkpoint(), vec![claim("orders", Some("billing"))]);
-    driver.write(&store.checkpoint());
-    store.close().unwrap();
-
-    let store = Store::open(dir.path()).unwrap();
-    let loaded = store.checkpoint().load().unwrap().unwrap();
-    assert_eq!(loaded.db.state_hash(), driver.db.state_hash());
-    assert_eq!(loaded.applied_state, driver.applied_state());
 }

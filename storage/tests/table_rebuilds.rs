@@ -17,7 +17,7 @@ use raftlookupd_storage::event::Event;
 use raftlookupd_storage::{Error, Result};
 use skip::skip;
 use small_disk::SmallDisk;
-use support::{RegistryDriver, TestRng, append, attach, claim, copy_dir, entry, load};
+use support::{RegistryDriver, TestRng, append, attach, claim, copy_dir, entry, load, remove};
 use tempfile::TempDir;
 
 /// The tests take turns, because the `mount` process would briefly inherit the other test's file locks.
@@ -101,7 +101,7 @@ impl Fixture {
         let store = Store::open(path).unwrap();
         let checkpoint = store.checkpoint();
         let loaded = checkpoint.load().unwrap().unwrap();
-        let driver = RegistryDriver::resume(loaded.db, &loaded.applied_state);
+        let driver = RegistryDriver::resume(loaded.db, Some(loaded.applied_state));
         match rebuild {
             Rebuild::Install => receive(),
             Rebuild::Shrink | Rebuild::ShrinkAtStart => {
@@ -130,7 +130,7 @@ impl Fixture {
         };
         let store = Store::open(path).unwrap();
         let loaded = load(&store).unwrap();
-        let mut driver = RegistryDriver::resume(loaded.db, &loaded.applied_state.unwrap());
+        let mut driver = RegistryDriver::resume(loaded.db, loaded.applied_state);
         let entries = store.log().read(driver.applied, u64::MAX, usize::MAX);
         for (index, _) in entries.unwrap() {
             driver.apply(&store.checkpoint(), events(index));
@@ -152,8 +152,7 @@ fn remove_subset(dir: &Path, subset: u32) {
     files.sort();
     for (bit, file) in files.iter().enumerate() {
         if subset & (1 << bit) != 0 {
-            let removed = fs::remove_file(file).or_else(|_| fs::remove_dir_all(file));
-            removed.unwrap();
+            remove(file);
         }
     }
 }
@@ -200,9 +199,7 @@ fn a_crash_at_any_point_of_a_rebuild_loses_nothing() {
 
     let (before, after) = run(Rebuild::Install);
     crash("nothing is removed", Rebuild::Install, &before, &|_| {});
-    crash("all is removed", Rebuild::Install, &before, &|sled| {
-        fs::remove_dir_all(sled).unwrap();
-    });
+    crash("all is removed", Rebuild::Install, &before, &remove);
     let whole = fs::read(after.join("sled/db")).unwrap();
     let last = whole.iter().rposition(|byte| *byte != 0).unwrap();
     let mut rng = TestRng(1);

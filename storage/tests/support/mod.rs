@@ -1,22 +1,97 @@
-//! Provides entries, proposals and a small random generator for several test files.
+//! Provides entries, proposals, damaged files and a small random generator for several test files.
 // Each test file is a crate of its own that uses only a part of this.
 #![allow(dead_code, unreachable_pub)]
 
 mod copy;
 
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
-use raftlookupd_storage::Result;
 use raftlookupd_storage::checkpoint::CheckpointStore;
 use raftlookupd_storage::data_dir::{LoadedRegistry, Store};
 use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
-use raftlookupd_storage::wal::{RaftLog, SystemDisk};
+use raftlookupd_storage::wal::{RaftLog, StoredVote, SystemDisk};
+use raftlookupd_storage::{Error, Result};
+use tempfile::TempDir;
 
 #[allow(unused_imports)]
 pub(crate) use self::copy::copy_dir;
+
+/// How often a randomized test repeats: `default` times, unless this environment variable asks for a longer search.
+pub fn repetitions(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).map_or(default, |count| count.parse().unwrap())
+}
+
+pub fn open(path: &Path) -> (Store, RaftLog) {
+    let store = Store::open(path).unwrap();
+    let log = store.log();
+    (store, log)
+}
+
+pub fn reopen(store: Store, log: RaftLog) -> (Store, RaftLog) {
+    let path = store.data_path().to_path_buf();
+    store.close().unwrap();
+    drop(log);
+    open(&path)
+}
+
+/// Checks that a store is refused as damaged, in one line. Tries twice, because a failed attempt must not repair it.
+#[track_caller]
+pub fn assert_refused(path: &Path, reason: &str) {
+    for _ in 0..2 {
+        let error = Store::open(path).err().expect("it was opened");
+        assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
+        let text = error.to_string();
+        assert!(text.contains(reason) && !text.contains('\n'), "{text}");
+    }
+}
+
+/// A name, and what is done to a directory.
+pub type Case<'a> = (&'a str, &'a dyn Fn(&Path));
+
+/// Copies a directory, and changes the copy.
+pub fn changed_copy(original: &Path, change: impl FnOnce(&Path)) -> TempDir {
+    let copy = tempfile::tempdir().unwrap();
+    copy_dir(original, copy.path());
+    change(copy.path());
+    copy
+}
+
+pub fn segment_path(data_path: &Path, number: u64) -> PathBuf {
+    data_path.join(format!("log/{number:016}.log"))
+}
+
+pub fn modify_file(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut data = fs::read(path).unwrap();
+    change(&mut data);
+    fs::write(path, data).unwrap();
+}
+
+/// Removes a file, or a directory with its contents.
+pub fn remove(path: &Path) {
+    let removed = fs::remove_file(path).or_else(|_| fs::remove_dir_all(path));
+    removed.unwrap();
+}
+
+pub fn vote(term: u64) -> StoredVote {
+    StoredVote {
+        term,
+        node_id: 2,
+        committed: true,
+    }
+}
+
+/// The indexes of all entries, each of which must be an intact [`entry`].
+pub fn indexes(log: &RaftLog) -> Vec<u64> {
+    let found = log.read(0, u64::MAX, usize::MAX).unwrap();
+    for (index, bytes) in &found {
+        assert_eq!(*bytes, entry(*index, bytes.len()).1);
+    }
+    found.into_iter().map(|(index, _)| index).collect()
+}
 
 /// Appends, and waits until the entries are durable.
 pub fn append(log: &RaftLog, entries: Vec<(u64, Vec<u8>)>) {
@@ -68,8 +143,8 @@ pub struct RegistryDriver {
 
 impl RegistryDriver {
     /// Continues a loaded registry.
-    pub fn resume(db: RegistrationDb, applied_state: &[u8]) -> RegistryDriver {
-        let applied = u64::from_be_bytes(applied_state.try_into().unwrap());
+    pub fn resume(db: RegistrationDb, applied_state: Option<Vec<u8>>) -> RegistryDriver {
+        let applied = applied_state.as_deref().map_or(0, number);
         RegistryDriver { db, applied }
     }
 
@@ -88,27 +163,26 @@ impl RegistryDriver {
         };
         let applied = self.db.apply(&proposal).unwrap();
         if store.record_changes(&self.db, applied.changes, &self.applied_state()) {
-            write(store, &self.db);
+            self.write(store);
         }
     }
 
     /// Writes everything applied so far to the tables.
     pub fn write(&self, store: &CheckpointStore) {
-        write(store, &self.db);
+        if let Some(pending) = store.begin_write(&self.db).unwrap() {
+            pending.finish().unwrap();
+        }
     }
 
     /// Takes a snapshot file. Batch `n` of the registry belongs to entry `n - 1`.
     pub fn snapshot(&self, store: &Store) {
-        self.try_snapshot(store).unwrap();
+        self.snapshot_at(store, self.applied - 1);
     }
 
-    pub fn try_snapshot(&self, store: &Store) -> Result<()> {
-        let frozen = store
-            .checkpoint()
-            .freeze(&self.db, &self.applied_state())?
-            .expect("nothing else freezes the tables");
-        frozen.write_snapshot(&store.snapshots(), self.applied - 1)?;
-        Ok(())
+    pub fn snapshot_at(&self, store: &Store, index: u64) {
+        let frozen = store.checkpoint().freeze(&self.db, &self.applied_state());
+        let frozen = frozen.unwrap().expect("nothing else freezes the tables");
+        frozen.write_snapshot(&store.snapshots(), index).unwrap();
     }
 
     pub fn applied_state(&self) -> [u8; 8] {
@@ -127,10 +201,12 @@ pub const PURGE_POINT: &[u8] = b"point";
 
 /// Loads a registry whose batch `n` belongs to entry `n - 1`.
 pub fn load(store: &Store) -> Result<LoadedRegistry> {
-    store.load_registry(|applied_state| {
-        let applied = u64::from_be_bytes(applied_state.try_into().unwrap());
-        Ok(applied.checked_sub(1))
-    })
+    store.load_registry(|applied_state| Ok(number(applied_state).checked_sub(1)))
+}
+
+/// Decodes an applied state or a commit point.
+pub fn number(bytes: &[u8]) -> u64 {
+    u64::from_be_bytes(bytes.try_into().unwrap())
 }
 
 /// The only nsqd.
@@ -163,11 +239,5 @@ pub fn release(topic: &str) -> Event {
         producer: producer(),
         topic: topic.into(),
         channel: None,
-    }
-}
-
-fn write(store: &CheckpointStore, db: &RegistrationDb) {
-    if let Some(pending) = store.begin_write(db).unwrap() {
-        pending.finish().unwrap();
     }
 }
