@@ -343,8 +343,13 @@ struct Model {
 }
 
 impl Model {
+    /// Reads a log, and checks that its counters match its contents.
     fn of(log: &RaftLog) -> Model {
         let found = log.read(0, u64::MAX, usize::MAX).unwrap();
+        let bytes: usize = found.iter().map(|(_, bytes)| bytes.len()).sum();
+        assert_eq!(log.live_bytes(), bytes as u64);
+        assert_eq!(log.live_entries(), found.len() as u64);
+        assert!(log.last_entry().unwrap().as_ref() == found.last());
         Model {
             entries: found.into_iter().collect(),
             purged: log.purge_point().unwrap(),
@@ -378,6 +383,7 @@ fn random_changes_match_a_simple_model() {
         let (mut store, mut log) = open(dir.path());
         for step in 0..120 {
             let next = model.next();
+            assert_eq!(log.last_or_purged_index(), next.checked_sub(1));
             match rng.below(12) {
                 0..=5 => {
                     let max_len = [20, 5000, 900_000][rng.below(3) as usize];
@@ -391,7 +397,8 @@ fn random_changes_match_a_simple_model() {
                     append(&log, entries);
                 }
                 6 | 7 => {
-                    let from = next.saturating_sub(rng.below(12));
+                    // Sometimes beyond the end, or below the purge point.
+                    let from = (next + 1).saturating_sub(rng.below(12));
                     let _removed = model.entries.split_off(&from);
                     log.truncate(from).unwrap();
                 }

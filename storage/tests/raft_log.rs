@@ -1,4 +1,4 @@
-//! Tests the log through its public interface, across restarts.
+//! Tests the log through its public interface. `log_files` also compares it with a model.
 
 use std::sync::mpsc;
 
@@ -15,36 +15,6 @@ fn indexes(log: &RaftLog, start: u64, end: u64, max_bytes: usize) -> Vec<u64> {
         assert_eq!(*bytes, entry(*index, bytes.len()).1);
     }
     found.into_iter().map(|(index, _)| index).collect()
-}
-
-#[test]
-fn a_new_log_is_empty() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_store, log) = open(dir.path());
-    assert_eq!(log.last_entry().unwrap(), None);
-    assert_eq!(log.vote().unwrap(), None);
-    assert_eq!(log.committed().unwrap(), None);
-    assert_eq!(log.purge_point().unwrap(), None);
-    assert_eq!(log.read(0, u64::MAX, usize::MAX).unwrap(), []);
-}
-
-#[test]
-fn everything_survives_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, log) = open(dir.path());
-    let vote = vote(3);
-    append(&log, entries(0..5));
-    append(&log, vec![entry(5, 300_000), entry(6, 8)]);
-    log.save_vote(vote).unwrap();
-    log.save_committed(b"4").unwrap();
-    let bytes = log.live_bytes();
-    assert_eq!(bytes, 5 * 100 + 300_000 + 8);
-    let (_store, log) = reopen(store, log);
-    assert_eq!(indexes(&log, 0, 100, usize::MAX), [0, 1, 2, 3, 4, 5, 6]);
-    assert_eq!(log.last_entry().unwrap(), Some(entry(6, 8)));
-    assert_eq!(log.vote().unwrap(), Some(vote));
-    assert_eq!(log.committed().unwrap(), Some(b"4".to_vec()));
-    assert_eq!((log.live_bytes(), log.live_entries()), (bytes, 7));
 }
 
 #[test]
@@ -86,66 +56,15 @@ fn reading_respects_range_and_size_limit() {
 }
 
 #[test]
-fn truncated_entries_can_be_replaced() {
+fn a_log_can_be_truncated_completely() {
     let dir = tempfile::tempdir().unwrap();
     let (store, log) = open(dir.path());
-    append(&log, entries(0..40));
-    log.truncate(50).unwrap();
-    assert_eq!(log.live_entries(), 40);
-    log.truncate(4).unwrap();
-    assert_eq!(indexes(&log, 0, 100, usize::MAX), [0, 1, 2, 3]);
-    append(&log, vec![entry(4, 5000)]);
+    append(&log, entries(0..5));
     let (store, log) = reopen(store, log);
-    assert_eq!(indexes(&log, 0, 100, usize::MAX), [0, 1, 2, 3, 4]);
-    assert_eq!(log.last_entry().unwrap(), Some(entry(4, 5000)));
     log.truncate(0).unwrap();
     assert_eq!((log.last_entry().unwrap(), log.live_bytes()), (None, 0));
     let (_store, log) = reopen(store, log);
     assert_eq!(log.last_entry().unwrap(), None);
-}
-
-#[test]
-fn purged_entries_are_never_read_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, log) = open(dir.path());
-    append(&log, entries(0..100));
-    log.purge(59, b"point 59").unwrap();
-    for _ in 0..2 {
-        assert_eq!(indexes(&log, 0, 63, usize::MAX), [60, 61, 62]);
-        assert_eq!(log.read(10, 60, usize::MAX).unwrap(), []);
-        assert_eq!(log.purge_point().unwrap(), Some((59, b"point 59".to_vec())));
-        assert_eq!((log.live_entries(), log.live_bytes()), (40, 4000));
-        // Older purge points have no effect.
-        log.purge(12, b"point 12").unwrap();
-    }
-    store.close().unwrap();
-    drop(log);
-
-    // The removal was interrupted, and continues.
-    let (store, log) = open(dir.path());
-    assert_eq!(indexes(&log, 0, 63, usize::MAX), [60, 61, 62]);
-    assert_eq!(log.purge_point().unwrap(), Some((59, b"point 59".to_vec())));
-    log.truncate(20).unwrap();
-    assert_eq!((log.last_entry().unwrap(), log.live_entries()), (None, 0));
-    append(&log, entries(60..62));
-    let (_store, log) = reopen(store, log);
-    assert_eq!(indexes(&log, 0, 100, usize::MAX), [60, 61]);
-}
-
-#[test]
-fn a_purge_beyond_the_end_moves_the_log() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, log) = open(dir.path());
-    append(&log, entries(0..10));
-    log.purge(1000, b"installed").unwrap();
-    assert_eq!((log.last_entry().unwrap(), log.live_entries()), (None, 0));
-    let (store, log) = reopen(store, log);
-    assert_eq!(log.last_entry().unwrap(), None);
-    append(&log, entries(1001..1003));
-    let (_store, log) = reopen(store, log);
-    assert_eq!(indexes(&log, 0, 5000, usize::MAX), [1001, 1002]);
-    let purged = log.purge_point().unwrap();
-    assert_eq!(purged, Some((1000, b"installed".to_vec())));
 }
 
 #[test]

@@ -249,26 +249,9 @@ mod tests {
     #[test]
     fn reads_up_to_a_hole() {
         let state = with_entries([3, 4, 5, 8]);
-        for (start, end, max_bytes, expected) in [
-            (0, 9, 1000, vec![3, 4, 5]),
-            (4, 5, 1000, vec![4]),
-            (5, 5, 1000, vec![]),
-            (6, 3, 1000, vec![]),
-            (6, 9, 1000, vec![8]),
-            (9, u64::MAX, 1000, vec![]),
-            (3, 6, 20, vec![3, 4]),
-            (3, 6, 19, vec![3]),
-            (3, 6, 0, vec![3]),
-        ] {
-            let selected = state.select(start, end, max_bytes);
-            assert!(
-                selected
-                    .iter()
-                    .all(|(index, at)| *at == location_of(*index))
-            );
-            let indexes: Vec<u64> = selected.iter().map(|(index, _)| *index).collect();
-            assert_eq!(indexes, expected, "{start}..{end} in {max_bytes} bytes");
-        }
+        let located = |index| (index, location_of(index));
+        assert_eq!(state.select(0, 9, 1000), [3, 4, 5].map(located));
+        assert_eq!(state.select(6, 9, 1000), [located(8)]);
     }
 
     #[test]
@@ -327,33 +310,5 @@ mod tests {
         assert_eq!(state.entries[&0], EntryLocation::Memory(new.clone()));
         state.set_location(0, &new, in_segment);
         assert_eq!(state.entries[&0], location_of(0));
-    }
-
-    #[test]
-    fn truncating_moves_the_end() {
-        let mut state = with_entries(0..10);
-        state.truncate(4);
-        assert_eq!(
-            (state.last_or_purged_index(), state.live_bytes),
-            (Some(3), 40)
-        );
-        state.truncate(0);
-        assert_eq!((state.last_or_purged_index(), state.live_bytes), (None, 0));
-    }
-
-    #[test]
-    fn purging_beyond_the_end_moves_the_end() {
-        let mut state = with_entries(0..10);
-        state.purge(5, vec![5]);
-        assert_eq!(
-            (state.last_or_purged_index(), state.live_bytes),
-            (Some(9), 40)
-        );
-        state.purge(20, vec![20]);
-        assert_eq!(
-            (state.last_or_purged_index(), state.live_bytes),
-            (Some(20), 0)
-        );
-        assert_eq!((state.last_index(), state.first_index()), (None, 21));
     }
 }
