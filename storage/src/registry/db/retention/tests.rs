@@ -364,7 +364,7 @@ impl Fixture {
             Step::Delete((topic, channel)) => self.event(delete(topic, channel)),
             Step::Pin(name, pinned) => self.event(pin(name, pinned)),
             Step::Declare(set, name, declared) => self.event(declare(set, name, declared)),
-            Step::Tombstone(topic) => self.event(tombstone(topic, "h1:4150", self.now)),
+            Step::Tombstone(topic) => self.event(tombstone(topic, "h1:4151", self.now)),
             Step::Reconnect(member) => {
                 self.detach(member, "h1");
                 self.attach(member, "h1");
