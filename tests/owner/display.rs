@@ -52,30 +52,7 @@ pub fn format_event(event: &Event) -> String {
         }
         Event::RemoveMember { member } => format!("remove member {member}"),
         Event::Sweep => "sweep".to_string(),
-        Event::AdminAction { change } => format!("administered {change}"),
-        Event::RequestedBy { client } => format!("by {}", client.address),
-        Event::ClockTick { .. } => "time".to_string(),
-        Event::UpdateIdle { names } => format!("{} idle names", names.len()),
-        Event::Pin {
-            topic,
-            channel,
-            pinned,
-        } => {
-            let verb = if *pinned { "pin" } else { "unpin" };
-            format!("{verb} {}", format_name(topic, channel.as_deref()))
-        }
-        Event::Declare {
-            set,
-            topic,
-            channel,
-            declared,
-        } => {
-            let verb = if *declared { "declare" } else { "withdraw" };
-            format!(
-                "{verb} {} for {set}",
-                format_name(topic, channel.as_deref())
-            )
-        }
+        other => format!("{other:?}"),
     }
 }
 

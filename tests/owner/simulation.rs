@@ -143,7 +143,7 @@ fn shrink_and_print(seed: u64) {
     let (conditions, actions) = shrink::shrink(conditions, generate_actions(seed), &kind);
     println!("seed {seed} fails: {kind}: {text}\n{conditions:?}");
     for (at, action) in &actions {
-        println!("{:4}.{:03} {action}", at / 1000, at % 1000);
+        println!("{:4}.{:03} {action:?}", at / 1000, at % 1000);
     }
     if is_env_set("SIM_TRACE")
         && let Ok(world) = catch_panic(|| world::run(conditions, actions, true))

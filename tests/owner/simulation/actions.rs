@@ -1,6 +1,5 @@
 //! Generates the actions and their times from the seed before the world runs, so that a failing list can be shrunk.
 
-use std::fmt;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::OwnerSettings;
@@ -15,6 +14,7 @@ pub const NSQD_COUNT: usize = 4;
 /// Number of rogue clients, which do not behave like nsqd.
 pub const ROGUE_COUNT: usize = 2;
 
+/// Members, nsqds and rogue clients are given by their indexes, and times in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     /// Kills the process, and restarts it after this time.
@@ -248,157 +248,4 @@ fn random_name(rng: &mut Random) -> Name {
     let topic = rng.index(TOPICS.len());
     let channel = rng.percent_chance(50).then(|| rng.index(CHANNELS.len()));
     Name::new(topic, channel)
-}
-
-fn format_seconds(millis: u64) -> String {
-    format!("{}.{:03}s", millis / 1000, millis % 1000)
-}
-
-impl fmt::Display for Action {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let m = |member: usize| member + 1;
-        match *self {
-            Action::Crash(member, time) => {
-                write!(
-                    out,
-                    "m{} crashes, starts after {}",
-                    m(member),
-                    format_seconds(time)
-                )
-            }
-            Action::Terminate(member, time) => {
-                write!(
-                    out,
-                    "m{} stops, starts after {}",
-                    m(member),
-                    format_seconds(time)
-                )
-            }
-            Action::DropBatches(member, time) => {
-                write!(
-                    out,
-                    "m{} cannot commit for {}",
-                    m(member),
-                    format_seconds(time)
-                )
-            }
-            Action::MakeReadOnly(member, time) => {
-                write!(
-                    out,
-                    "m{} is read-only for {}",
-                    m(member),
-                    format_seconds(time)
-                )
-            }
-            Action::BlockOtherLookupds(nsqd, lookupd_index, time) => {
-                write!(
-                    out,
-                    "n{nsqd} reaches only lookupd {lookupd_index} for {}",
-                    format_seconds(time)
-                )
-            }
-            Action::Isolate(member, time) => {
-                write!(
-                    out,
-                    "m{} is cut off for {}",
-                    m(member),
-                    format_seconds(time)
-                )
-            }
-            Action::Pause(member, time) => {
-                write!(
-                    out,
-                    "m{} is stopped for {}",
-                    m(member),
-                    format_seconds(time)
-                )
-            }
-            Action::DelayApply(member, time) => {
-                write!(
-                    out,
-                    "m{} applies late for {}",
-                    m(member),
-                    format_seconds(time)
-                )
-            }
-            Action::Replace(member, time) => write!(
-                out,
-                "m{} is removed, replaced after {}",
-                m(member),
-                format_seconds(time)
-            ),
-            Action::RollingRestart(time) => {
-                write!(out, "all restart, {} apart", format_seconds(time))
-            }
-            Action::ChangeLeader => write!(out, "another leader"),
-            Action::BreakConnection(nsqd, lookupd_index) => {
-                write!(out, "n{nsqd}: connection {lookupd_index} breaks")
-            }
-            Action::HalfOpen(nsqd, lookupd_index, Some(time)) => write!(
-                out,
-                "n{nsqd}: connection {lookupd_index} breaks, the member notices after {}",
-                format_seconds(time)
-            ),
-            Action::HalfOpen(nsqd, lookupd_index, None) => write!(
-                out,
-                "n{nsqd}: connection {lookupd_index} breaks, the member does not notice"
-            ),
-            Action::DelayNextCommand(nsqd, lookupd_index, time) => write!(
-                out,
-                "n{nsqd}: the next command on connection {lookupd_index} takes {}",
-                format_seconds(time)
-            ),
-            Action::CreateName(nsqd, name) => write!(out, "n{nsqd} creates {name}"),
-            Action::DropName(nsqd, name) => write!(out, "n{nsqd} drops {name}"),
-            Action::StopNsqd(nsqd, clean, restart_delay) => {
-                let how = if clean { "stops" } else { "is lost" };
-                write!(out, "n{nsqd} {how}")?;
-                match restart_delay {
-                    Some(time) => write!(out, ", starts after {}", format_seconds(time)),
-                    None => Ok(()),
-                }
-            }
-            Action::Http(member, http, name) => match http {
-                HttpRequest::Create => write!(out, "HTTP at m{}: create {name}", m(member)),
-                HttpRequest::Delete => write!(out, "HTTP at m{}: delete {name}", m(member)),
-                HttpRequest::DeleteEverywhere => {
-                    write!(out, "HTTP at m{} and at nsqds: delete {name}", m(member))
-                }
-                HttpRequest::Tombstone(nsqd) => {
-                    write!(out, "HTTP at m{}: tombstone {name} n{nsqd}", m(member))
-                }
-            },
-            Action::RogueConnect(rogue, member) => {
-                write!(out, "r{rogue} connects to m{}", m(member))
-            }
-            Action::RogueSend(rogue, command) => match command {
-                RogueCommand::Register(name) => write!(out, "r{rogue}: REGISTER {name}"),
-                RogueCommand::Unregister(name) => write!(out, "r{rogue}: UNREGISTER {name}"),
-                RogueCommand::Ping => write!(out, "r{rogue}: PING"),
-                RogueCommand::StartPinging => write!(out, "r{rogue} keeps pinging"),
-                RogueCommand::StopPinging => write!(out, "r{rogue} falls silent"),
-            },
-            Action::BreakAfterNextCommand(nsqd, lookupd_index, time) => write!(
-                out,
-                "n{nsqd}: connection {lookupd_index} breaks {time} ms after its next command"
-            ),
-            Action::RogueBurst(rogue, name, unregisters, ends) => {
-                write!(out, "r{rogue}: REGISTER {name}, REGISTER {name}")?;
-                if unregisters {
-                    write!(out, ", UNREGISTER {name}")?;
-                }
-                if ends {
-                    write!(out, ", leaves")?;
-                }
-                Ok(())
-            }
-            Action::RogueDisconnect(rogue, time) => {
-                write!(
-                    out,
-                    "r{rogue} leaves, noticed after {}",
-                    format_seconds(time)
-                )
-            }
-        }
-    }
 }

@@ -383,7 +383,7 @@ impl World {
         }
         for (producer, name) in std::mem::take(&mut self.checker.protected_names) {
             if !self.is_held(producer, name) {
-                self.report_violation("unlisted", format!("h{producer} {name}, never given up"));
+                self.report_violation("unlisted", format!("h{producer} {name:?}, never given up"));
             }
         }
         self.check_ephemeral(entry);
@@ -410,7 +410,10 @@ impl World {
         } else if !recorded {
             self.report_violation(
                 "acknowledged",
-                format!("h{producer} {name} at m{} is not recorded", node_index + 1),
+                format!(
+                    "h{producer} {name:?} at m{} is not recorded",
+                    node_index + 1
+                ),
             );
         }
     }
@@ -435,7 +438,7 @@ impl World {
         }
         if let Some((id, producer, name, node_index)) = broken {
             let text = format!(
-                "h{producer} {name} at m{} is gone (connection {id})",
+                "h{producer} {name:?} at m{} is gone (connection {id})",
                 node_index + 1
             );
             self.report_violation("acknowledged", text);
@@ -456,7 +459,7 @@ impl World {
         if !wanted && self.is_recorded(node_index, producer, name) {
             self.report_violation(
                 "withdrawn",
-                format!("h{producer} {name} at m{} is recorded", node_index + 1),
+                format!("h{producer} {name:?} at m{} is recorded", node_index + 1),
             );
         }
     }
@@ -565,7 +568,7 @@ impl World {
             let was_claimed =
                 std::mem::replace(&mut self.checker.claimed_ephemeral[name.0], is_claimed);
             if was_claimed && is_listed && !is_claimed && !created {
-                self.report_violation("ephemeral", format!("{name} has no claims and is listed"));
+                self.report_violation("ephemeral", format!("{name:?} has no claims and is listed"));
             }
         }
     }
@@ -724,7 +727,7 @@ impl World {
             }
         }
         if let Some((kind, name)) = wrong {
-            self.report_violation(kind, format!("{who}: {name}"));
+            self.report_violation(kind, format!("{who}: {name:?}"));
         }
     }
 
@@ -826,7 +829,7 @@ impl World {
         if let Some((name, there)) = stale {
             self.report_violation(
                 "not its topic",
-                format!("h{producer} {name} at m{}", there + 1),
+                format!("h{producer} {name:?} at m{}", there + 1),
             );
         }
     }
@@ -899,7 +902,7 @@ impl World {
                 {
                     let node_index = node_index + 1;
                     violation = Some(format!(
-                        "h{producer} {name} at m{node_index}, given up at {released_at}"
+                        "h{producer} {name:?} at m{node_index}, given up at {released_at}"
                     ));
                 }
             }
@@ -988,7 +991,7 @@ impl World {
                         listed.any(|view| *view.id == *self.producers[producer])
                     });
                 if wanted != Wanted::Maybe && listed != (wanted == Wanted::Yes) {
-                    let text = format!("h{producer} {name}: said {wanted:?}, listed {listed}");
+                    let text = format!("h{producer} {name:?}: said {wanted:?}, listed {listed}");
                     self.report_violation("listed", text);
                     return;
                 }

@@ -30,18 +30,6 @@ pub enum Command {
     Close,
 }
 
-impl std::fmt::Display for Command {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Command::Identify => out.write_str("IDENTIFY"),
-            Command::Register(name) => write!(out, "REGISTER {name}"),
-            Command::Unregister(name) => write!(out, "UNREGISTER {name}"),
-            Command::Ping => out.write_str("PING"),
-            Command::Close => out.write_str("its end"),
-        }
-    }
-}
-
 #[derive(Debug, Clone, Copy)]
 pub struct Message {
     pub number: u32,
@@ -285,7 +273,7 @@ impl World {
         };
         if reply != CommandReply::Now(Verdict::Done) {
             let command = message.command;
-            trace!(self, "connection {connection}: {command} -> {reply:?}");
+            trace!(self, "connection {connection}: {command:?} -> {reply:?}");
         }
         self.apply_effects(node_index);
         self.handle_reply(node_index, waiting_command, reply);
@@ -311,13 +299,13 @@ impl World {
             let command = message.command;
             trace!(
                 self,
-                "connection {connection}: {command} is answered {verdict:?}"
+                "connection {connection}: {command:?} is answered {verdict:?}"
             );
         }
         let took = self.now - since;
         let resumed = self.nodes[self.connections[connection].node_index].resumed_at;
         if took > MAX_RESPONSE_TIME && resumed < since {
-            self.report_violation("slow", format!("{} took {took} ms", message.command));
+            self.report_violation("slow", format!("{:?} took {took} ms", message.command));
         }
         if let Command::Register(name) = message.command {
             let node_index = self.connections[connection].node_index;

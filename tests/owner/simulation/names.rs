@@ -1,6 +1,9 @@
 //! Defines the topics and channels of the simulated world.
 
+use std::fmt;
 use std::ops::Range;
+
+use crate::display::format_name;
 
 pub const TOPICS: [&str; 4] = ["a", "b", "c", "d#ephemeral"];
 pub const CHANNELS: [&str; 2] = ["x", "y#ephemeral"];
@@ -11,7 +14,7 @@ const NAMES_PER_TOPIC: usize = 1 + CHANNELS.len();
 pub const NAME_COUNT: usize = TOPICS.len() * NAMES_PER_TOPIC;
 
 /// The index of a topic or channel. Channels follow their topic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name(pub usize);
 
 impl Name {
@@ -64,12 +67,8 @@ impl Name {
     }
 }
 
-impl std::fmt::Display for Name {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(self.topic_text())?;
-        match self.channel_text() {
-            Some(channel) => write!(formatter, "/{channel}"),
-            None => Ok(()),
-        }
+impl fmt::Debug for Name {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&format_name(self.topic_text(), self.channel_text()))
     }
 }

@@ -107,7 +107,7 @@ impl World {
             } else if let Some(text) = unwanted {
                 self.report_violation("invented", format!("{text} at m{}", node_index + 1));
             } else if let Some(name) = self.find_forgotten(node_index) {
-                self.report_violation("forgotten", format!("{name} at m{}", node_index + 1));
+                self.report_violation("forgotten", format!("{name:?} at m{}", node_index + 1));
             }
         }
     }
@@ -170,7 +170,7 @@ impl World {
                     && since + DELETION_DELAY < self.now
         });
         if let Some(name) = deleted {
-            self.report_violation("returned", format!("{name} at m{}", node_index + 1));
+            self.report_violation("returned", format!("{name:?} at m{}", node_index + 1));
         }
     }
 
@@ -235,7 +235,7 @@ impl World {
         });
         missing
             .next()
-            .map(|name| format!("h{} {name}", session.producer))
+            .map(|name| format!("h{} {name:?}", session.producer))
     }
 
     /// Describes something that a member serves as pending although no open session wants it.

@@ -364,7 +364,7 @@ impl World {
         if self.is_healed {
             return;
         }
-        trace!(self, "--- {action}");
+        trace!(self, "--- {action:?}");
         match action {
             Action::Crash(node_index, time) => self.crash(node_index, Some(time)),
             Action::Terminate(node_index, time) => self.terminate(node_index, time),
