@@ -410,10 +410,7 @@ impl World {
         } else if !recorded {
             self.report_violation(
                 "acknowledged",
-                format!(
-                    "h{producer} {name:?} at m{} is not recorded",
-                    node_index + 1
-                ),
+                format!("h{producer} {name:?} at node {node_index} is not recorded"),
             );
         }
     }
@@ -437,10 +434,8 @@ impl World {
             }
         }
         if let Some((id, producer, name, node_index)) = broken {
-            let text = format!(
-                "h{producer} {name:?} at m{} is gone (connection {id})",
-                node_index + 1
-            );
+            let text =
+                format!("h{producer} {name:?} at node {node_index} is gone (connection {id})");
             self.report_violation("acknowledged", text);
         }
     }
@@ -459,7 +454,7 @@ impl World {
         if !wanted && self.is_recorded(node_index, producer, name) {
             self.report_violation(
                 "withdrawn",
-                format!("h{producer} {name:?} at m{} is recorded", node_index + 1),
+                format!("h{producer} {name:?} at node {node_index} is recorded"),
             );
         }
     }
@@ -661,7 +656,7 @@ impl World {
             .log
             .registry
             .recorded_attachment(member, &self.producers[producer]);
-        let who = format!("h{producer} at m{}", node_index + 1);
+        let who = format!("h{producer} at node {node_index}");
         let opened = self.checker.session_opened_at[node_index][producer];
         let inherits = self.checker.pinged_incarnation[node_index][producer] != incarnation
             && self.now < opened + self.conditions.inactive_timeout + settled;
@@ -778,10 +773,9 @@ impl World {
             last_unable_to_commit.max(self.checker.last_alive[producer])
         });
         if since.is_some_and(|since| since + UNLIST_TIMEOUT < self.time_with_leader()) {
-            let holders: Vec<usize> = holders.iter().map(|node_index| node_index + 1).collect();
             self.report_violation(
                 "unattended",
-                format!("h{producer} has stopped, held by {holders:?}"),
+                format!("h{producer} has stopped, held by nodes {holders:?}"),
             );
         }
     }
@@ -829,7 +823,7 @@ impl World {
         if let Some((name, there)) = stale {
             self.report_violation(
                 "not its topic",
-                format!("h{producer} {name:?} at m{}", there + 1),
+                format!("h{producer} {name:?} at node {there}"),
             );
         }
     }
@@ -870,8 +864,7 @@ impl World {
                 && ended + GRACE_PERIOD_MS + SETTLE_TIMEOUT < self.now
             {
                 violation = Some(format!(
-                    "h{producer} at m{} has ended at {ended}",
-                    node_index + 1
+                    "h{producer} at node {node_index} has ended at {ended}"
                 ));
             }
             for name in Name::all() {
@@ -900,9 +893,8 @@ impl World {
                     && released_or_ended + NAME_REMOVAL_TIMEOUT < self.now
                     && self.is_recorded(node_index, producer, name)
                 {
-                    let node_index = node_index + 1;
                     violation = Some(format!(
-                        "h{producer} {name:?} at m{node_index}, given up at {released_at}"
+                        "h{producer} {name:?} at node {node_index}, given up at {released_at}"
                     ));
                 }
             }
@@ -917,7 +909,7 @@ impl World {
     pub fn check_quiescent(&mut self) {
         for node_index in 0..MEMBER_COUNT {
             let node = &self.nodes[node_index];
-            let name = format!("m{}", node_index + 1);
+            let name = format!("node {node_index}");
             if !node.member.is_idle() {
                 self.report_violation("restless", format!("{name} has something to propose"));
                 return;

@@ -203,9 +203,8 @@ impl World {
                 .record_session_start(&self.connections[connection], time);
             trace!(
                 self,
-                "connection {connection} is a session of h{} at m{}",
-                self.connections[connection].producer,
-                node_index + 1
+                "connection {connection} is a session of h{} at node {node_index}",
+                self.connections[connection].producer
             );
             self.apply_effects(node_index);
             self.handle_reply(node_index, waiting_command, reply);

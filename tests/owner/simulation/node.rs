@@ -146,8 +146,7 @@ impl World {
             .restore_disconnects(node.uncommitted_disconnects.clone());
         trace!(
             self,
-            "m{} starts as incarnation {incarnation} of {id}",
-            node_index + 1
+            "node {node_index} starts as incarnation {incarnation} of m{id}"
         );
         self.checker
             .record_incarnation_start(node_index, self.time_with_leader());
@@ -358,8 +357,7 @@ impl World {
             let (incarnation, sequence) = (batch.incarnation, batch.sequence);
             trace!(
                 self,
-                "m{} proposes {incarnation}.{sequence}: {}",
-                node_index + 1,
+                "node {node_index} proposes {incarnation}.{sequence}: {}",
                 crate::display::format_events(
                     &self.nodes[node_index]
                         .member
@@ -406,10 +404,7 @@ impl World {
                 .as_ref()
                 .map(|db| db.state_hash());
             if hash != Some(self.log.hash_at(applied)) {
-                self.report_violation(
-                    "diverged",
-                    format!("m{} at entry {applied}", node_index + 1),
-                );
+                self.report_violation("diverged", format!("node {node_index} at entry {applied}"));
             }
         }
         let applied = self.nodes[node_index].member.applied;
@@ -434,7 +429,7 @@ impl World {
     }
 
     fn install_snapshot(&mut self, node_index: usize) {
-        trace!(self, "m{} installs a snapshot", node_index + 1);
+        trace!(self, "node {node_index} installs a snapshot");
         self.checker
             .record_incarnation_start(node_index, self.time_with_leader());
         let now = self.time_at(node_index);
@@ -492,7 +487,7 @@ impl World {
         node.member.is_woken |= node.member.owner.has_work();
         let repairs = node.member.owner.counts(None).repairs;
         if repairs > 0 {
-            self.report_violation("repaired", format!("m{}", node_index + 1));
+            self.report_violation("repaired", format!("node {node_index}"));
         }
         let node = &mut self.nodes[node_index];
         let can_propose = node.member.in_flight.is_none()
@@ -514,8 +509,7 @@ impl World {
         };
         trace!(
             self,
-            "m{} closes connection {connection}: {reason:?}",
-            node_index + 1
+            "node {node_index} closes connection {connection}: {reason:?}"
         );
         if matches!(
             reason,

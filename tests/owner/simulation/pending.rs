@@ -103,11 +103,11 @@ impl World {
                 .find_map(|session| self.find_missing(session));
             let unwanted = self.find_unwanted(node_index, &sessions);
             if let Some(text) = missing {
-                self.report_violation("not served", format!("{text} at m{}", node_index + 1));
+                self.report_violation("not served", format!("{text} at node {node_index}"));
             } else if let Some(text) = unwanted {
-                self.report_violation("invented", format!("{text} at m{}", node_index + 1));
+                self.report_violation("invented", format!("{text} at node {node_index}"));
             } else if let Some(name) = self.find_forgotten(node_index) {
-                self.report_violation("forgotten", format!("{name:?} at m{}", node_index + 1));
+                self.report_violation("forgotten", format!("{name:?} at node {node_index}"));
             }
         }
     }
@@ -170,7 +170,7 @@ impl World {
                     && since + DELETION_DELAY < self.now
         });
         if let Some(name) = deleted {
-            self.report_violation("returned", format!("{name:?} at m{}", node_index + 1));
+            self.report_violation("returned", format!("{name:?} at node {node_index}"));
         }
     }
 

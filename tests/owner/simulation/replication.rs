@@ -73,7 +73,7 @@ impl World {
         let Some(leader) = self.leader.take() else {
             return;
         };
-        trace!(self, "m{} leads no longer", leader.node_index + 1);
+        trace!(self, "node {} leads no longer", leader.node_index);
         self.earlier_leader_time += self.now - self.leader_since;
         self.epoch += 1;
         // The next leader may commit its last entry.
@@ -105,7 +105,7 @@ impl World {
             return;
         }
         let leader_index = self.rng.pick(&candidates);
-        trace!(self, "m{} leads", leader_index + 1);
+        trace!(self, "node {leader_index} leads");
         let last_leader_contact = Some(self.nodes[leader_index].last_contact).filter(|at| *at > 0);
         self.leader = Some(Leader {
             node_index: leader_index,
@@ -313,7 +313,7 @@ impl World {
         let member = &mut self.nodes[node_index].member;
         let outcome = member.handle_batch_result(now, batch, result);
         if member.stage == BatcherStage::Superseded {
-            self.report_violation("superseded", format!("m{}", node_index + 1));
+            self.report_violation("superseded", format!("node {node_index}"));
             return;
         }
         for (request, refusal) in outcome.into_iter().flat_map(|outcome| outcome.requests) {
