@@ -1,8 +1,7 @@
 //! Runs the simulated world: three members, their log, nsqds and time. All events are processed in
 //! order, in one thread.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -39,7 +38,7 @@ pub type ConnectionId = usize;
 
 /// An event in the world.
 pub enum SimEvent {
-    RunAction(usize),
+    RunAction(Action),
     Heal,
     Check,
     // One member.
@@ -82,7 +81,6 @@ pub struct Violation {
 pub struct World {
     pub now: Time,
     pub conditions: Conditions,
-    pub actions: Vec<TimedAction>,
     pub is_healed: bool,
     pub nodes: Vec<Node>,
     pub log: Log,
@@ -109,7 +107,8 @@ pub struct World {
     /// How many entries a member may lag behind before it gets a snapshot instead.
     pub max_lag_entries: usize,
     pub last_request_id: u32,
-    queue: BinaryHeap<Reverse<ScheduledEvent>>,
+    /// By time, and then in the order of scheduling.
+    queue: BTreeMap<(Time, u64), SimEvent>,
     last_sequence: u64,
 }
 
@@ -120,32 +119,6 @@ pub struct Leader {
     pub pending_batches: BTreeMap<MemberId, (ProcessId, MemberBatch)>,
     pub own_events: Vec<raftlookupd_storage::event::Event>,
     pub is_busy: bool,
-}
-
-struct ScheduledEvent {
-    at: Time,
-    sequence: u64,
-    event: SimEvent,
-}
-
-impl PartialEq for ScheduledEvent {
-    fn eq(&self, other: &Self) -> bool {
-        self.sequence == other.sequence
-    }
-}
-
-impl Eq for ScheduledEvent {}
-
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for ScheduledEvent {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.sequence).cmp(&(other.at, other.sequence))
-    }
 }
 
 /// Adds a line to the trace, if enabled.
@@ -190,7 +163,6 @@ impl World {
         let mut world = World {
             now: 0,
             conditions,
-            actions,
             is_healed: false,
             nodes: (0..MEMBER_COUNT)
                 .map(|node_index| Node::new(conditions, node_index))
@@ -218,7 +190,7 @@ impl World {
             budget,
             max_lag_entries,
             last_request_id: 0,
-            queue: BinaryHeap::new(),
+            queue: BTreeMap::new(),
             last_sequence: 0,
         };
         for node_index in 0..MEMBER_COUNT {
@@ -228,9 +200,8 @@ impl World {
         for number in 0..NSQD_COUNT {
             world.schedule(500, SimEvent::StartNsqd(number, 0));
         }
-        for number in 0..world.actions.len() {
-            let (at, _) = world.actions[number];
-            world.schedule(at, SimEvent::RunAction(number));
+        for (at, action) in actions {
+            world.schedule(at, SimEvent::RunAction(action));
         }
         world.schedule(conditions.heal_time(), SimEvent::Heal);
         world.schedule(1_000, SimEvent::Check);
@@ -242,7 +213,7 @@ impl World {
         // After this time nothing may change: half-open connections are detected, their producers have timed out, and
         // the grace period has passed.
         let quiescent_at = self.conditions.heal_time() + self.conditions.inactive_timeout + 70_000;
-        while let Some(Reverse(ScheduledEvent { at, event, .. })) = self.queue.pop() {
+        while let Some(((at, _), event)) = self.queue.pop_first() {
             if self.violation.is_some() || at > quiescent_at + QUIET_PERIOD {
                 break;
             }
@@ -265,11 +236,8 @@ impl World {
     /// Schedules an event after this time.
     pub fn schedule(&mut self, time: Time, event: SimEvent) {
         self.last_sequence += 1;
-        self.queue.push(Reverse(ScheduledEvent {
-            at: self.now + time,
-            sequence: self.last_sequence,
-            event,
-        }));
+        self.queue
+            .insert((self.now + time, self.last_sequence), event);
     }
 
     fn handle_event(&mut self, event: SimEvent) {
@@ -297,10 +265,7 @@ impl World {
             }
         }
         match event {
-            SimEvent::RunAction(number) => {
-                let (_, action) = self.actions[number];
-                self.run_action(action);
-            }
+            SimEvent::RunAction(action) => self.run_action(action),
             SimEvent::Heal => self.heal(),
             SimEvent::Check => {
                 self.check_periodically();
