@@ -11,7 +11,7 @@ use crate::member::register;
 use super::names::Name;
 use super::node::WaitingCommand;
 use super::oracle::{SessionOracle, Wanted};
-use super::world::{ConnectionId, ProcessId, SimEvent, Time, World, trace};
+use super::world::{ConnectionId, ProcessEvent, SimEvent, Time, World, trace};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Client {
@@ -40,8 +40,6 @@ pub struct Connection {
     pub client: Client,
     pub producer: usize,
     pub node_index: usize,
-    /// The process at the other end.
-    pub process: ProcessId,
     /// Whether it is open for the client.
     pub is_open_at_client: bool,
     /// Whether it is open for the member.
@@ -79,7 +77,6 @@ impl World {
             client,
             producer,
             node_index,
-            process: self.process_id(node_index),
             is_open_at_client: true,
             is_open_at_server: true,
             session: None,
@@ -119,8 +116,8 @@ impl World {
             return;
         }
         receiving.inbox.push_back(message);
-        let process = receiving.process;
-        self.schedule(0, SimEvent::Receive(process, connection));
+        let node_index = receiving.node_index;
+        self.schedule_in(node_index, 0, ProcessEvent::Receive(connection));
     }
 
     /// Closes the client's end. The member notices after this time, if at all.
@@ -302,12 +299,12 @@ impl World {
             );
         }
         let took = self.now - since;
-        let resumed = self.nodes[self.connections[connection].node_index].resumed_at;
+        let node_index = self.connections[connection].node_index;
+        let resumed = self.nodes[node_index].resumed_at;
         if took > MAX_RESPONSE_TIME && resumed < since {
             self.report_violation("slow", format!("{:?} took {took} ms", message.command));
         }
         if let Command::Register(name) = message.command {
-            let node_index = self.connections[connection].node_index;
             self.nodes[node_index]
                 .excuses
                 .record_register(name, since..self.now, verdict);
@@ -334,7 +331,6 @@ impl World {
             _ => {}
         }
         self.schedule(1, SimEvent::Response(connection, number, true));
-        let process = self.connections[connection].process;
-        self.schedule(0, SimEvent::Receive(process, connection));
+        self.schedule_in(node_index, 0, ProcessEvent::Receive(connection));
     }
 }

@@ -13,7 +13,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use super::actions::Conditions;
 use super::pending::Exemptions;
 use super::random::Random;
-use super::world::{ConnectionId, SimEvent, Time, World, trace};
+use super::world::{ConnectionId, ProcessEvent, SimEvent, Time, World, trace};
 use crate::log::reloaded;
 use crate::member::{BatcherStage, Member};
 
@@ -152,9 +152,8 @@ impl World {
             .record_incarnation_start(node_index, self.time_with_leader());
         let load_takes = self.nodes[node_index].rng.between(20, 300);
         let tick = self.nodes[node_index].rng.between(1, TICK_INTERVAL);
-        let process = self.process_id(node_index);
-        self.schedule(load_takes, SimEvent::Load(process));
-        self.schedule(tick, SimEvent::Tick(process));
+        self.schedule_in(node_index, load_takes, ProcessEvent::Load);
+        self.schedule_in(node_index, tick, ProcessEvent::Tick);
     }
 
     pub fn load(&mut self, node_index: usize) {
@@ -162,10 +161,9 @@ impl World {
         let node = &mut self.nodes[node_index];
         let (db, applied) = &node.checkpoint;
         node.member.load(now, reloaded(db), *applied);
-        let process = self.process_id(node_index);
         self.apply_effects(node_index);
-        self.schedule(1, SimEvent::Apply(process, 0));
-        self.schedule(1, SimEvent::BatcherBarrier(process));
+        self.schedule_in(node_index, 1, ProcessEvent::Apply(0));
+        self.schedule_in(node_index, 1, ProcessEvent::BatcherBarrier);
     }
 
     /// Kills the process, and restarts it after this time.
@@ -237,8 +235,7 @@ impl World {
 
     pub fn end_isolation(&mut self, node_index: usize) {
         self.nodes[node_index].is_isolated = false;
-        let process = self.process_id(node_index);
-        self.schedule(1, SimEvent::Apply(process, self.log.len()));
+        self.schedule_in(node_index, 1, ProcessEvent::Apply(self.log.len()));
         self.update_leader();
     }
 
@@ -259,8 +256,7 @@ impl World {
         for event in std::mem::take(&mut node.deferred_events) {
             self.schedule(0, event);
         }
-        let process = self.process_id(node_index);
-        self.schedule(1, SimEvent::Apply(process, self.log.len()));
+        self.schedule_in(node_index, 1, ProcessEvent::Apply(self.log.len()));
         self.update_leader();
     }
 
@@ -319,13 +315,11 @@ impl World {
         member.owner.tick(now, member.db.as_ref(), staleness);
         node.uncommitted_disconnects = member.owner.uncommitted_disconnects();
         self.apply_effects(node_index);
-        let process = self.process_id(node_index);
-        self.schedule(TICK_INTERVAL, SimEvent::Tick(process));
+        self.schedule_in(node_index, TICK_INTERVAL, ProcessEvent::Tick);
     }
 
     /// Completes the batcher's barriers.
     pub fn complete_batcher_barrier(&mut self, node_index: usize) {
-        let process = self.process_id(node_index);
         let member = &self.nodes[node_index].member;
         if !matches!(
             member.stage,
@@ -341,7 +335,7 @@ impl World {
             self.nodes[node_index].member.stage,
             BatcherStage::AwaitingClock | BatcherStage::CatchingUp
         ) {
-            self.schedule(30, SimEvent::BatcherBarrier(process));
+            self.schedule_in(node_index, 30, ProcessEvent::BatcherBarrier);
         }
     }
 
@@ -369,9 +363,8 @@ impl World {
                 )
             );
             self.check_orphans_were_not_deleted(node_index);
-            let process = self.process_id(node_index);
             let latency = self.nodes[node_index].rng.between(1, 10);
-            self.schedule(latency, SimEvent::DeliverBatch(process));
+            self.schedule_in(node_index, latency, ProcessEvent::DeliverBatch);
         }
         self.apply_effects(node_index);
     }
@@ -449,8 +442,7 @@ impl World {
         self.nodes[node_index].excuses.closed_until = self.now + 47_000;
         self.write_checkpoint(node_index);
         self.apply_effects(node_index);
-        let process = self.process_id(node_index);
-        self.schedule(1, SimEvent::BatcherBarrier(process));
+        self.schedule_in(node_index, 1, ProcessEvent::BatcherBarrier);
     }
 
     // The shell around the owner.
@@ -498,8 +490,7 @@ impl World {
             };
         if can_propose && !node.is_proposal_scheduled {
             node.is_proposal_scheduled = true;
-            let process = self.process_id(node_index);
-            self.schedule(0, SimEvent::Propose(process));
+            self.schedule_in(node_index, 0, ProcessEvent::Propose);
         }
     }
 
@@ -559,8 +550,7 @@ impl World {
                         ..waiting_command
                     },
                 );
-                let process = self.process_id(node_index);
-                self.schedule(timeout, SimEvent::Expire(process, ticket));
+                self.schedule_in(node_index, timeout, ProcessEvent::Expire(ticket));
                 if matches!(reply, CommandReply::WaitForBarrier(..)) {
                     self.begin_barrier(node_index, ticket);
                 }
@@ -569,9 +559,8 @@ impl World {
     }
 
     fn begin_barrier(&mut self, node_index: usize, ticket: Ticket) {
-        let process = self.process_id(node_index);
         let latency = self.nodes[node_index].rng.between(1, 8);
-        self.schedule(latency, SimEvent::Barrier(process, ticket));
+        self.schedule_in(node_index, latency, ProcessEvent::Barrier(ticket));
     }
 
     pub fn obtain_read_index(&mut self, node_index: usize, ticket: Ticket) {
@@ -579,8 +568,7 @@ impl World {
             return;
         }
         if !self.reaches_leader(node_index) {
-            let process = self.process_id(node_index);
-            self.schedule(20, SimEvent::Barrier(process, ticket));
+            self.schedule_in(node_index, 20, ProcessEvent::Barrier(ticket));
             return;
         }
         let index = self.log.len();

@@ -8,7 +8,7 @@ use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 
 use super::actions::HttpRequest;
 use super::names::Name;
-use super::world::{Leader, START_CLOCK_MS, SimEvent, Time, World, trace};
+use super::world::{Leader, ProcessEvent, START_CLOCK_MS, SimEvent, Time, World, trace};
 use crate::leader::{AWAY_TIMEOUT_MS, FailureDetector, expiry_events};
 use crate::member::{BatcherStage, RequestId};
 
@@ -57,8 +57,7 @@ impl World {
             match (reaches, node.healthy_since) {
                 (true, None) => {
                     node.healthy_since = Some(self.now);
-                    let process = self.process_id(node_index);
-                    self.schedule(1, SimEvent::Apply(process, 0));
+                    self.schedule_in(node_index, 1, ProcessEvent::Apply(0));
                 }
                 (false, Some(_)) => {
                     node.healthy_since = None;
@@ -208,7 +207,8 @@ impl World {
             if !lost {
                 let latency = self.rng.between(1, 10) + if lags { 1_000 } else { 0 };
                 let number = (batch.incarnation, batch.sequence);
-                self.schedule(latency, SimEvent::BatchResult(process, number, result));
+                let event = ProcessEvent::BatchResult(number, result);
+                self.schedule(latency, SimEvent::Process(process, event));
             }
         }
         if self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(10) {
@@ -271,8 +271,7 @@ impl World {
             } else {
                 self.rng.between(1, 12)
             };
-            let process = self.process_id(node_index);
-            self.schedule(latency, SimEvent::Apply(process, self.log.len()));
+            self.schedule_in(node_index, latency, ProcessEvent::Apply(self.log.len()));
         }
         results
     }
@@ -280,17 +279,16 @@ impl World {
     // The batches of members.
 
     pub fn deliver_batch(&mut self, node_index: usize) {
-        let process = self.process_id(node_index);
         let Some(in_flight) = &self.nodes[node_index].member.in_flight else {
             return;
         };
         if !self.reaches_leader(node_index) || self.nodes[node_index].drops_batches_until > self.now
         {
             self.nodes[node_index].member.prepare_retry();
-            self.schedule(30, SimEvent::DeliverBatch(process));
+            self.schedule_in(node_index, 30, ProcessEvent::DeliverBatch);
             return;
         }
-        let batch = in_flight.batch.clone();
+        let (process, batch) = (self.process_id(node_index), in_flight.batch.clone());
         let lost =
             self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(5);
         if !lost && let Some(leader) = &mut self.leader {
@@ -300,7 +298,7 @@ impl World {
             self.schedule_commit();
         }
         // Resent until its outcome is known.
-        self.schedule(1_000, SimEvent::DeliverBatch(process));
+        self.schedule_in(node_index, 1_000, ProcessEvent::DeliverBatch);
     }
 
     pub fn handle_batch_result(
@@ -321,8 +319,7 @@ impl World {
         }
         self.apply_effects(node_index);
         if self.nodes[node_index].member.stage == BatcherStage::CatchingUp {
-            let process = self.process_id(node_index);
-            self.schedule(1, SimEvent::BatcherBarrier(process));
+            self.schedule_in(node_index, 1, ProcessEvent::BatcherBarrier);
         }
     }
 

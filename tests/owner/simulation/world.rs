@@ -45,18 +45,7 @@ pub enum SimEvent {
     StartMember(usize),
     EndIsolation(usize),
     Resume(usize),
-    Load(ProcessId),
-    Tick(ProcessId),
-    /// The first barriers of an incarnation have passed.
-    BatcherBarrier(ProcessId),
-    Propose(ProcessId),
-    DeliverBatch(ProcessId),
-    BatchResult(ProcessId, (u64, u64), BatchResult),
-    Apply(ProcessId, usize),
-    /// A command's barrier has its read index.
-    Barrier(ProcessId, Ticket),
-    Expire(ProcessId, Ticket),
-    Receive(ProcessId, ConnectionId),
+    Process(ProcessId, ProcessEvent),
     // The leader.
     Elect,
     LeaderCheck(u32),
@@ -71,6 +60,22 @@ pub enum SimEvent {
     NsqdNextCommand(usize, u32),
     StartNsqd(usize, u32),
     RoguePingTimer(usize),
+}
+
+/// An event in a member's process. It waits while the process is paused, and is dropped if the process has ended.
+pub enum ProcessEvent {
+    Load,
+    Tick,
+    /// The first barriers of an incarnation have passed.
+    BatcherBarrier,
+    Propose,
+    DeliverBatch,
+    BatchResult((u64, u64), BatchResult),
+    Apply(usize),
+    /// A command's barrier has its read index.
+    Barrier(Ticket),
+    Expire(Ticket),
+    Receive(ConnectionId),
 }
 
 pub struct Violation {
@@ -240,30 +245,38 @@ impl World {
             .insert((self.now + time, self.last_sequence), event);
     }
 
-    fn handle_event(&mut self, event: SimEvent) {
-        let process = match &event {
-            SimEvent::Load(process)
-            | SimEvent::Tick(process)
-            | SimEvent::BatcherBarrier(process)
-            | SimEvent::Propose(process)
-            | SimEvent::DeliverBatch(process)
-            | SimEvent::BatchResult(process, ..)
-            | SimEvent::Apply(process, _)
-            | SimEvent::Barrier(process, _)
-            | SimEvent::Expire(process, _)
-            | SimEvent::Receive(process, _) => Some(*process),
-            _ => None,
-        };
-        if let Some((node_index, start)) = process {
-            let node = &mut self.nodes[node_index];
-            if !node.is_up || node.start_count != start {
-                return;
-            }
-            if node.is_paused {
-                node.deferred_events.push(event);
-                return;
-            }
+    /// Schedules an event in the member's current process.
+    pub fn schedule_in(&mut self, node_index: usize, time: Time, event: ProcessEvent) {
+        self.schedule(time, SimEvent::Process(self.process_id(node_index), event));
+    }
+
+    fn handle_process_event(&mut self, process: ProcessId, event: ProcessEvent) {
+        let (node_index, start) = process;
+        let node = &mut self.nodes[node_index];
+        if !node.is_up || node.start_count != start {
+            return;
         }
+        if node.is_paused {
+            node.deferred_events.push(SimEvent::Process(process, event));
+            return;
+        }
+        match event {
+            ProcessEvent::Load => self.load(node_index),
+            ProcessEvent::Tick => self.tick(node_index),
+            ProcessEvent::BatcherBarrier => self.complete_batcher_barrier(node_index),
+            ProcessEvent::Propose => self.propose(node_index),
+            ProcessEvent::DeliverBatch => self.deliver_batch(node_index),
+            ProcessEvent::BatchResult(batch, result) => {
+                self.handle_batch_result(node_index, batch, &result);
+            }
+            ProcessEvent::Apply(until) => self.apply(node_index, until),
+            ProcessEvent::Barrier(ticket) => self.obtain_read_index(node_index, ticket),
+            ProcessEvent::Expire(ticket) => self.expire(node_index, ticket),
+            ProcessEvent::Receive(connection) => self.process_inbox(node_index, connection),
+        }
+    }
+
+    fn handle_event(&mut self, event: SimEvent) {
         match event {
             SimEvent::RunAction(action) => self.run_action(action),
             SimEvent::Heal => self.heal(),
@@ -274,22 +287,7 @@ impl World {
             SimEvent::StartMember(node_index) => self.start(node_index),
             SimEvent::EndIsolation(node_index) => self.end_isolation(node_index),
             SimEvent::Resume(node_index) => self.resume(node_index),
-            SimEvent::Load((node_index, _)) => self.load(node_index),
-            SimEvent::Tick((node_index, _)) => self.tick(node_index),
-            SimEvent::BatcherBarrier((node_index, _)) => self.complete_batcher_barrier(node_index),
-            SimEvent::Propose((node_index, _)) => self.propose(node_index),
-            SimEvent::DeliverBatch((node_index, _)) => self.deliver_batch(node_index),
-            SimEvent::BatchResult((node_index, _), batch, result) => {
-                self.handle_batch_result(node_index, batch, &result);
-            }
-            SimEvent::Apply((node_index, _), until) => self.apply(node_index, until),
-            SimEvent::Barrier((node_index, _), ticket) => {
-                self.obtain_read_index(node_index, ticket);
-            }
-            SimEvent::Expire((node_index, _), ticket) => self.expire(node_index, ticket),
-            SimEvent::Receive((node_index, _), connection) => {
-                self.process_inbox(node_index, connection);
-            }
+            SimEvent::Process(process, event) => self.handle_process_event(process, event),
             SimEvent::Elect => self.elect(),
             SimEvent::LeaderCheck(epoch) => self.run_leader_checks(epoch),
             SimEvent::Commit(epoch) => self.commit(epoch),
