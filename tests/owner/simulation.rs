@@ -3,7 +3,7 @@
 //!
 //! A seed determines everything: [`actions`] generates the actions and their times, and [`world`] runs them for some
 //! minutes, heals all faults, and waits until nothing changes. [`checks`] verifies these properties against an oracle
-//! ([`words`]) that only sees the external behaviour:
+//! ([`oracle`]) that only sees the external behaviour:
 //!
 //! - An acknowledged REGISTER stays in the registry while its session is open and its member is
 //!   present, unless the name is unregistered or deleted.
@@ -43,35 +43,20 @@ use std::sync::Once;
 use std::time::Instant;
 
 use actions::{Conditions, TimedAction, generate_actions};
+use world::Violation;
 
 /// Default number of seeds, which take some seconds without optimization.
 const DEFAULT_SEED_COUNT: u64 = 200;
-
-/// The failure of a seed.
-pub struct Failure {
-    pub kind: String,
-    pub text: String,
-}
 
 thread_local! {
     static EXPECTS_PANIC: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs a world, and returns its failure, if any.
-fn failure_of(conditions: Conditions, actions: &[TimedAction]) -> Option<Failure> {
-    let run = || {
-        let world = world::run(conditions, actions.to_vec(), false);
-        world.violation.map(|violation| Failure {
-            kind: violation.kind.to_string(),
-            text: violation.text,
-        })
-    };
-    catch_panic(run).unwrap_or_else(|text| {
-        Some(Failure {
-            kind: "panic".into(),
-            text,
-        })
-    })
+fn failure_of(conditions: Conditions, actions: &[TimedAction]) -> Option<Violation> {
+    let kind = "panic";
+    catch_panic(|| world::run(conditions, actions.to_vec(), false).violation)
+        .unwrap_or_else(|text| Some(Violation { kind, text }))
 }
 
 /// Catches a panic and returns its message, without printing it.
@@ -115,7 +100,7 @@ fn the_registry_matches_the_open_sessions() {
     let started = Instant::now();
     let mut failed = Vec::new();
     for seed in first..first + seeds {
-        if let Some(Failure { kind, text }) =
+        if let Some(Violation { kind, text }) =
             failure_of(Conditions::from_seed(seed), &generate_actions(seed))
         {
             println!("seed {seed}: {kind}: {text}");
@@ -136,11 +121,11 @@ fn the_registry_matches_the_open_sessions() {
 /// Prints a minimal list of actions that fails like this seed.
 fn shrink_and_print(seed: u64) {
     let conditions = Conditions::from_seed(seed);
-    let Some(Failure { kind, text }) = failure_of(conditions, &generate_actions(seed)) else {
+    let Some(Violation { kind, text }) = failure_of(conditions, &generate_actions(seed)) else {
         println!("seed {seed} does not fail");
         return;
     };
-    let (conditions, actions) = shrink::shrink(conditions, generate_actions(seed), &kind);
+    let (conditions, actions) = shrink::shrink(conditions, generate_actions(seed), kind);
     println!("seed {seed} fails: {kind}: {text}\n{conditions:?}");
     for (at, action) in &actions {
         println!("{:4}.{:03} {action:?}", at / 1000, at % 1000);
