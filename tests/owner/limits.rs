@@ -4,21 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{
-    CloseReason, Effect, Now, Owner, OwnerSettings, PendingScan, PendingScope, SessionId,
+    CloseReason, Effect, Now, OwnerSettings, PendingScan, PendingScope,
 };
-use raftlookupd_raft::owner::BatchBudget;
-use raftlookupd_storage::event::{BatchResult, Event, Proposal};
+use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
-use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
+use raftlookupd_storage::registry::values::PeerInfo;
 
-use crate::member::{Member, RequestId, register};
-
-const BATCH_BUDGET: BatchBudget = BatchBudget {
-    first_position: 0,
-    max_events: 4096,
-    max_bytes: 128 * 1024,
-    removals_only: false,
-};
+use crate::member::{BATCH_BUDGET, Member, producer, register};
 
 fn at_second(seconds: u64) -> Now {
     Now {
@@ -27,64 +19,43 @@ fn at_second(seconds: u64) -> Now {
     }
 }
 
-fn identify(owner: &mut Owner, now: Now) -> SessionId {
-    let nsqd = ProducerId {
-        broadcast_address: "h1".into(),
-        tcp_port: 4150,
-    };
-    let remote = format!("10.0.0.1:{}", now.cluster);
-    let (session, _) = owner.identify(now, nsqd, PeerInfo::default(), remote, true);
-    session
+fn new_member() -> Member {
+    Member::new(1, 1, OwnerSettings::with_timeout(Duration::from_secs(300)))
 }
 
 #[test]
 fn the_longest_idle_session_is_closed_if_there_are_too_many() {
-    let mut owner = Owner::new(OwnerSettings::with_timeout(Duration::from_secs(300)));
-    let sessions: Vec<SessionId> = (1..=64)
-        .map(|n| identify(&mut owner, at_second(n)))
-        .collect();
-    owner.ping(at_second(65), sessions[0], true);
-    owner.take_effects();
-    identify(&mut owner, at_second(66));
+    let mut member = new_member();
+    let sessions = Vec::from_iter((1..=64).map(|n| member.identify(at_second(n), "h1")));
+    member.owner.ping(at_second(65), sessions[0], true);
+    member.owner.take_effects();
+    member.identify(at_second(66), "h1");
     let closed = Effect::Close(sessions[1], CloseReason::TooManySessions);
-    assert!(owner.take_effects().contains(&closed));
+    assert!(member.owner.take_effects().contains(&closed));
 }
 
 /// Commits batches until there is nothing left to propose.
 fn commit_until_idle(member: &mut Member) {
-    while let Some(batch) = member.propose(at_second(0), BATCH_BUDGET).cloned() {
-        let number = (batch.incarnation, batch.sequence);
-        let entry = Proposal {
-            batches: vec![batch],
-            leader_events: Vec::new(),
-        };
-        member.apply(at_second(0), &entry);
-        let refused = Vec::new();
-        member.handle_batch_result(at_second(0), number, &BatchResult::Applied { refused });
+    while member.propose(at_second(0), BATCH_BUDGET).is_some() {
+        member.commit_alone(at_second(0));
     }
 }
 
 /// A member with very many registrations must not spend its time on checks that should find nothing.
 #[test]
 fn a_large_producer_is_audited_incrementally() {
-    let settings = OwnerSettings::with_timeout(Duration::from_secs(300));
-    let mut member = Member::new(1, 1, settings);
+    let mut member = new_member();
     member.load(at_second(0), RegistrationDb::new(), 0);
     for _ in 0..2 {
         member.complete_barrier();
         commit_until_idle(&mut member);
     }
-    let session = identify(&mut member.owner, at_second(0));
+    let session = member.identify(at_second(0), "h1");
     for number in 0..5_000 {
         let channel = format!("channel-{number}");
         let (owner, db) = (&mut member.owner, member.db.as_ref());
-        owner.register(
-            at_second(0),
-            session,
-            register("orders", Some(&channel)),
-            db,
-            true,
-        );
+        let command = register("orders", Some(&channel));
+        owner.register(at_second(0), session, command, db, true);
     }
     member.owner.ping(at_second(0), session, true);
     member.is_woken = true;
@@ -92,14 +63,11 @@ fn a_large_producer_is_audited_incrementally() {
 
     // Remove a claim without the owner's knowledge, which should never happen.
     let lost = Event::Release {
-        producer: ProducerId {
-            broadcast_address: "h1".into(),
-            tcp_port: 4150,
-        },
+        producer: producer("h1"),
         topic: "orders".into(),
         channel: Some("channel-4999".into()),
     };
-    member.enqueue_request(RequestId(1), lost);
+    member.enqueue_request(lost);
     commit_until_idle(&mut member);
     let (owner, db) = (&mut member.owner, member.db.as_ref().unwrap());
     let mut ticks = 0;
@@ -126,34 +94,22 @@ fn a_large_producer_is_audited_incrementally() {
 
 #[test]
 fn an_nsqd_that_reconnects_while_its_member_loads_is_not_disconnected() {
-    let mut owner = Owner::new(OwnerSettings::with_timeout(Duration::from_secs(60)));
-    let nsqd = |host: &str| ProducerId {
-        broadcast_address: host.into(),
-        tcp_port: 4150,
-    };
-    owner.identify(
-        at_second(1),
-        nsqd("back"),
-        PeerInfo::default(),
-        "1:2".into(),
-        false,
-    );
-    let earlier = ["back", "gone"].map(|host| (Arc::new(nsqd(host)), 500));
+    let mut owner = new_member().owner;
+    let (nsqd, info) = (producer("back"), PeerInfo::default());
+    owner.identify(at_second(1), nsqd, info, "1:2".into(), false);
+    let earlier = ["back", "gone"].map(|host| (Arc::new(producer(host)), 500));
     owner.restore_disconnects(earlier.into());
     let departed: Vec<_> = owner.uncommitted_disconnects().into_keys().collect();
-    assert_eq!(departed, [Arc::new(nsqd("gone"))]);
+    assert_eq!(departed, [Arc::new(producer("gone"))]);
 }
 
 #[test]
 fn many_pending_registrations_are_found_in_short_steps() {
     let db = RegistrationDb::new();
-    let mut owner = Owner::new(OwnerSettings::with_timeout(Duration::from_secs(300)));
+    let mut owner = new_member().owner;
     owner.begin_incarnation(at_second(0), 1, 1, false);
     for number in 0..1_500 {
-        let nsqd = ProducerId {
-            broadcast_address: format!("h{number}"),
-            tcp_port: 4150,
-        };
+        let nsqd = producer(&format!("h{number}"));
         let (session, _) =
             owner.identify(at_second(0), nsqd, PeerInfo::default(), "1:2".into(), false);
         // Some nsqds have several pages of channels, or exactly one.
@@ -164,13 +120,8 @@ fn many_pending_registrations_are_found_in_short_steps() {
         };
         for channel in 0..channels {
             let channel = format!("c{number}-{channel}");
-            owner.register(
-                at_second(0),
-                session,
-                register("orders", Some(&channel)),
-                Some(&db),
-                false,
-            );
+            let command = register("orders", Some(&channel));
+            owner.register(at_second(0), session, command, Some(&db), false);
         }
     }
     let query_context = QueryContext {

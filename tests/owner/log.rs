@@ -26,10 +26,7 @@ impl Log {
             max_elapsed_ms: 0,
             retention_ms: 0,
         };
-        log.commit(Rc::new(Proposal {
-            batches: Vec::new(),
-            leader_events: vec![time],
-        }));
+        log.commit(leader_entry(vec![time]));
         log
     }
 
@@ -64,6 +61,20 @@ impl Log {
             !known.removed && (batch.incarnation, batch.sequence) > last
         })
     }
+}
+
+pub fn entry_of(batches: Vec<MemberBatch>) -> Rc<Proposal> {
+    Rc::new(Proposal {
+        batches,
+        leader_events: Vec::new(),
+    })
+}
+
+pub fn leader_entry(leader_events: Vec<Event>) -> Rc<Proposal> {
+    Rc::new(Proposal {
+        batches: Vec::new(),
+        leader_events,
+    })
 }
 
 /// Returns the registry as it is after a restart, or after being installed from a snapshot.

@@ -2,16 +2,21 @@
 //! between them.
 
 use raftlookupd::nsqd::owner::{
-    Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope, Register,
+    Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope, Register, SessionId,
 };
 use raftlookupd_raft::owner::BatchBudget;
-use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
+use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
-use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
 
-/// A change requested over HTTP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RequestId(pub u32);
+use crate::log::entry_of;
+
+pub const BATCH_BUDGET: BatchBudget = BatchBudget {
+    first_position: 0,
+    max_events: 4096,
+    max_bytes: 128 * 1024,
+    removals_only: false,
+};
 
 /// The batcher's progress in its incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,13 +36,8 @@ pub enum BatcherStage {
 #[derive(Debug)]
 pub struct InFlightBatch {
     pub batch: MemberBatch,
-    pub requests: Vec<RequestId>,
-}
-
-/// The effects of a decided batch.
-pub struct BatchOutcome {
-    /// The requests in the batch, with the reasons for refusals.
-    pub requests: Vec<(RequestId, Option<Refusal>)>,
+    /// The number of events at its start that were requested over HTTP.
+    pub request_count: usize,
 }
 
 pub struct Member {
@@ -55,7 +55,8 @@ pub struct Member {
     /// Whether to propose a batch even if it is empty, which ends the member's absence.
     pub needs_empty_batch: bool,
     sequence: u64,
-    requests: Vec<(RequestId, Event)>,
+    /// Changes requested over HTTP.
+    requests: Vec<Event>,
 }
 
 impl Member {
@@ -125,8 +126,8 @@ impl Member {
         self.is_woken = true;
     }
 
-    pub fn enqueue_request(&mut self, request: RequestId, event: Event) {
-        self.requests.push((request, event));
+    pub fn enqueue_request(&mut self, event: Event) {
+        self.requests.push(event);
         self.is_woken = true;
     }
 
@@ -140,18 +141,16 @@ impl Member {
             at: now.cluster,
             events: Vec::new(),
         };
-        let mut requests = Vec::new();
+        let mut request_count = 0;
         match self.stage {
             BatcherStage::Fencing => {}
             BatcherStage::Live if self.is_woken || self.needs_empty_batch => {
                 let needs_empty_batch = std::mem::take(&mut self.needs_empty_batch);
                 self.is_woken = false;
-                for (request, event) in self.requests.drain(..) {
-                    requests.push(request);
-                    batch.events.push(event);
-                }
+                request_count = self.requests.len();
+                batch.events.append(&mut self.requests);
                 let budget = BatchBudget {
-                    first_position: batch.events.len(),
+                    first_position: request_count,
                     ..budget
                 };
                 loop {
@@ -169,7 +168,10 @@ impl Member {
             _ => return None,
         }
         self.sequence = batch.sequence;
-        let in_flight = self.in_flight.insert(InFlightBatch { batch, requests });
+        let in_flight = self.in_flight.insert(InFlightBatch {
+            batch,
+            request_count,
+        });
         Some(&in_flight.batch)
     }
 
@@ -178,46 +180,45 @@ impl Member {
         let events = self
             .in_flight
             .iter_mut()
-            .flat_map(|it| &mut it.batch.events[it.requests.len()..]);
+            .flat_map(|it| &mut it.batch.events[it.request_count..]);
         for event in events.filter(|event| self.owner.is_obsolete(event)) {
             *event = Event::Sweep;
         }
     }
 
     /// Handles the outcome of a batch of this member.
-    pub fn handle_batch_result(
-        &mut self,
-        now: Now,
-        batch: (u64, u64),
-        result: &BatchResult,
-    ) -> Option<BatchOutcome> {
-        let is_this = |in_flight: &InFlightBatch| {
-            (in_flight.batch.incarnation, in_flight.batch.sequence) == batch
+    pub fn handle_batch_result(&mut self, now: Now, number: (u64, u64), result: &BatchResult) {
+        let is_this = |it: &mut InFlightBatch| (it.batch.incarnation, it.batch.sequence) == number;
+        let Some(in_flight) = self.in_flight.take_if(is_this) else {
+            return;
         };
-        let in_flight = self.in_flight.take_if(|in_flight| is_this(in_flight))?;
         let BatchResult::Applied { refused } = result else {
             self.stage = BatcherStage::Superseded;
-            return None;
+            return;
         };
         if self.stage == BatcherStage::Fencing {
             self.stage = BatcherStage::CatchingUp;
-            return None;
+            return;
         }
         self.owner.committed(now, in_flight.batch.sequence, refused);
         // The batcher checks for more after each batch.
         self.is_woken = true;
-        let refusal = |position: usize| {
-            let found = refused.iter().find(|(at, _)| *at as usize == position);
-            found.map(|(_, refusal)| *refusal)
-        };
-        let requests = in_flight
-            .requests
-            .iter()
-            .zip(0..)
-            .map(|(request, position)| (*request, refusal(position)));
-        Some(BatchOutcome {
-            requests: requests.collect(),
-        })
+    }
+
+    /// Commits and applies the batch in flight, as the only member of a cluster.
+    pub fn commit_alone(&mut self, now: Now) {
+        let batch = self.in_flight.as_ref().unwrap().batch.clone();
+        let number = (batch.incarnation, batch.sequence);
+        self.apply(now, &entry_of(vec![batch]));
+        let refused = Vec::new();
+        self.handle_batch_result(now, number, &BatchResult::Applied { refused });
+    }
+
+    /// Opens a session of the nsqd on this host, while the member can commit.
+    pub fn identify(&mut self, now: Now, host: &str) -> SessionId {
+        let (nsqd, info) = (producer(host), PeerInfo::default());
+        let (session, _) = self.owner.identify(now, nsqd, info, "1:2".into(), true);
+        session
     }
 
     /// Whether the batcher has nothing left to do.
@@ -248,6 +249,13 @@ impl Member {
     pub fn is_recorded_away(&self) -> bool {
         let row = self.db.as_ref().and_then(|db| db.member(self.id));
         row.is_some_and(|row| row.away.is_some())
+    }
+}
+
+pub fn producer(host: &str) -> ProducerId {
+    ProducerId {
+        broadcast_address: host.into(),
+        tcp_port: 4150,
     }
 }
 

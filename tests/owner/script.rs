@@ -38,7 +38,6 @@
 //! | `mark`, `2 more entries` | expects this growth of the log since the mark |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{
@@ -46,23 +45,16 @@ use raftlookupd::nsqd::owner::{
     Verdict,
 };
 use raftlookupd_raft::owner::{BatchBudget, GracePeriod};
-use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
+use raftlookupd_storage::event::{Event, MemberBatch};
 use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb, SharedRegistrationKey};
-use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
+use raftlookupd_storage::registry::values::{MemberId, PeerInfo};
 
 use crate::display;
 use crate::leader::{FailureDetector, expiry_events};
-use crate::log::{Log, reloaded};
-use crate::member::{BatcherStage, Member, register};
+use crate::log::{Log, entry_of, leader_entry, reloaded};
+use crate::member::{BATCH_BUDGET, BatcherStage, Member, producer, register};
 
 const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(60);
-
-const BATCH_BUDGET: BatchBudget = BatchBudget {
-    first_position: 0,
-    max_events: 4096,
-    max_bytes: 128 * 1024,
-    removals_only: false,
-};
 
 /// The member that receives HTTP requests.
 const OPERATOR_MEMBER_ID: MemberId = 9;
@@ -469,11 +461,7 @@ impl Scenario {
         };
         let batch = in_flight.batch.clone();
         let number = (batch.incarnation, batch.sequence);
-        let entry = Proposal {
-            batches: vec![batch],
-            leader_events: Vec::new(),
-        };
-        let result = self.log.commit(Rc::new(entry)).remove(0);
+        let result = self.log.commit(entry_of(vec![batch])).remove(0);
         let now = self.now();
         let member = self.members.get_mut(&id).unwrap();
         member.handle_batch_result(now, number, &result);
@@ -538,11 +526,7 @@ impl Scenario {
                     own.push(Event::Sweep);
                 }
                 if !own.is_empty() {
-                    let batches = Vec::new();
-                    self.log.commit(Rc::new(Proposal {
-                        batches,
-                        leader_events: own,
-                    }));
+                    self.log.commit(leader_entry(own));
                 }
             }
             self.settle();
@@ -574,10 +558,7 @@ impl Scenario {
             at: self.now().cluster,
             events: vec![event],
         };
-        self.log.commit(Rc::new(Proposal {
-            batches: vec![batch],
-            leader_events: Vec::new(),
-        }));
+        self.log.commit(entry_of(vec![batch]));
     }
 
     fn stop(&mut self, id: MemberId) {
@@ -668,13 +649,6 @@ impl Scenario {
 
 fn settings() -> OwnerSettings {
     OwnerSettings::with_timeout(INACTIVE_PRODUCER_TIMEOUT)
-}
-
-fn producer(host: &str) -> ProducerId {
-    ProducerId {
-        broadcast_address: host.into(),
-        tcp_port: 4150,
-    }
 }
 
 fn to_reply_state(reply: CommandReply) -> ReplyState {

@@ -5,19 +5,10 @@ use std::time::Duration;
 use raftlookupd::nsqd::owner::{
     CommandReply, Effect, Now, OwnerSettings, Register, SessionId, Ticket, Verdict,
 };
-use raftlookupd_raft::owner::BatchBudget;
-use raftlookupd_storage::event::{BatchResult, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
-use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
+use raftlookupd_storage::registry::values::PeerInfo;
 
-use crate::member::{Member, register};
-
-const BATCH_BUDGET: BatchBudget = BatchBudget {
-    first_position: 0,
-    max_events: 4096,
-    max_bytes: 128 * 1024,
-    removals_only: false,
-};
+use crate::member::{BATCH_BUDGET, Member, producer, register};
 
 /// The result of a series of registrations.
 struct Outcome {
@@ -55,7 +46,7 @@ impl Cluster {
         cluster.member.owner.close(now, cluster.session, None, true);
         cluster.run_for(10);
         (cluster.commit_millis, cluster.barrier_millis) = (10, 3);
-        cluster.identify();
+        cluster.session = cluster.member.identify(cluster.now(), "h1");
         cluster.run_for(20);
         cluster
     }
@@ -77,7 +68,7 @@ impl Cluster {
         };
         let now = cluster.now();
         cluster.member.load(now, RegistrationDb::new(), 0);
-        cluster.identify();
+        cluster.session = cluster.member.identify(cluster.now(), "h1");
         for _ in 0..2 {
             cluster.member.complete_barrier();
             cluster.run_for(10);
@@ -85,22 +76,11 @@ impl Cluster {
         cluster
     }
 
-    fn identify(&mut self) {
-        let nsqd = ProducerId {
-            broadcast_address: "h1".into(),
-            tcp_port: 4150,
-        };
-        let (now, owner) = (self.now(), &mut self.member.owner);
-        (self.session, _) = owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), true);
-    }
-
     /// Lets this many other nsqds connect at once.
     fn connect_others(&mut self, count: i64) {
         for tcp_port in 0..count {
-            let nsqd = ProducerId {
-                broadcast_address: format!("other{}", self.millis),
-                tcp_port,
-            };
+            let mut nsqd = producer(&format!("other{}", self.millis));
+            nsqd.tcp_port = tcp_port;
             let (now, owner) = (self.now(), &mut self.member.owner);
             owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), true);
         }
@@ -122,17 +102,8 @@ impl Cluster {
     fn step(&mut self) {
         self.millis += 1;
         let (now, member) = (self.now(), &mut self.member);
-        if let Some(in_flight) = &member.in_flight
-            && self.millis >= self.proposed_at + self.commit_millis
-        {
-            let number = (in_flight.batch.incarnation, in_flight.batch.sequence);
-            let entry = Proposal {
-                batches: vec![in_flight.batch.clone()],
-                leader_events: Vec::new(),
-            };
-            member.apply(now, &entry);
-            let refused = Vec::new();
-            member.handle_batch_result(now, number, &BatchResult::Applied { refused });
+        if member.in_flight.is_some() && self.millis >= self.proposed_at + self.commit_millis {
+            member.commit_alone(now);
         }
         member.is_woken |= member.owner.has_work();
         if member.propose(now, BATCH_BUDGET).is_some() {
@@ -238,20 +209,12 @@ fn the_load_of_others_refuses_only_commands_that_would_miss_the_timeout_of_nsqd(
     let mut cluster = Cluster::new();
     cluster.commit_millis = 150;
     cluster.connect_others(6_000);
-    let behind = cluster.register("behind", 1);
-    assert!(
-        behind.confirmed == 1 && behind.millis > 500,
-        "{} ms",
-        behind.millis
-    );
+    let Outcome { confirmed, millis } = cluster.register("behind", 1);
+    assert!(confirmed == 1 && millis > 500, "{millis} ms");
 
     cluster.connect_others(11_000);
-    let too_far = cluster.register("too-far", 1);
-    assert!(
-        too_far.confirmed == 0 && too_far.millis < 900,
-        "{} ms",
-        too_far.millis
-    );
+    let Outcome { confirmed, millis } = cluster.register("too-far", 1);
+    assert!(confirmed == 0 && millis < 900, "{millis} ms");
     // The wait has cost the session nothing.
     let (now, owner) = (cluster.now(), &mut cluster.member.owner);
     let reply = owner.register(now, cluster.session, register("next", None), None, true);

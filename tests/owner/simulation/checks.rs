@@ -980,7 +980,7 @@ impl World {
                     .registry
                     .producers(name.topic_text(), query_context)
                     .is_some_and(|mut listed| {
-                        listed.any(|view| *view.id == *self.producers[producer])
+                        listed.any(|view| *view.id == self.producers[producer])
                     });
                 if wanted != Wanted::Maybe && listed != (wanted == Wanted::Yes) {
                     let text = format!("h{producer} {name:?}: said {wanted:?}, listed {listed}");

@@ -184,7 +184,7 @@ impl World {
             receiving.opened_at = time;
             receiving.last_ping = time;
             receiving.changed_at = time;
-            let producer = (*self.producers[receiving.producer]).clone();
+            let producer = self.producers[receiving.producer].clone();
             let info = PeerInfo {
                 hostname: producer.broadcast_address.clone(),
                 http_port: 4151,

@@ -1,12 +1,10 @@
 //! Simulates the members: their processes, and the shells around their owners.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{CloseReason, CommandReply, Effect, SessionId, Ticket, Verdict};
 use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, GracePeriod};
-use raftlookupd_storage::event::Proposal;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 
@@ -14,7 +12,7 @@ use super::actions::Conditions;
 use super::pending::Exemptions;
 use super::random::Random;
 use super::world::{ConnectionId, ProcessEvent, SimEvent, Time, World, trace};
-use crate::log::reloaded;
+use crate::log::{entry_of, reloaded};
 use crate::member::{BatcherStage, Member};
 
 /// Interval between two ticks.
@@ -217,12 +215,9 @@ impl World {
             && self.reaches_leader(node_index)
             && let Some(in_flight) = &self.nodes[node_index].member.in_flight
         {
-            let proposal = Proposal {
-                batches: vec![in_flight.batch.clone()],
-                leader_events: Vec::new(),
-            };
+            let entry = entry_of(vec![in_flight.batch.clone()]);
             let time = self.rng.between(0, 300);
-            self.schedule(time, SimEvent::CommitLate(Rc::new(proposal)));
+            self.schedule(time, SimEvent::CommitLate(entry));
         }
         self.crash(node_index, Some(restart_delay));
     }

@@ -156,7 +156,7 @@ impl World {
     pub fn check_orphans_were_not_deleted(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
         let in_flight = node.member.in_flight.iter();
-        let events = in_flight.flat_map(|it| &it.batch.events[it.requests.len()..]);
+        let events = in_flight.flat_map(|it| &it.batch.events[it.request_count..]);
         let mut created = events.filter_map(|event| match event {
             Event::CreateTopic { topic } => Some(Name::find(topic, None)),
             Event::CreateChannel { topic, channel } => Some(Name::find(topic, Some(channel))),
@@ -204,7 +204,7 @@ impl World {
             node.member.db.as_ref()?,
             self.query_context_at(session.node_index),
         );
-        let id = &*self.producers[session.producer];
+        let id = &self.producers[session.producer];
         let nodes = node
             .member
             .pending(PendingScope::Nodes, query_context, false);
@@ -263,7 +263,7 @@ impl World {
                 );
                 let has_nsqd = |id: &ProducerId| {
                     sessions.iter().any(|session| {
-                        *self.producers[session.producer] == *id && wants(session, topic)
+                        self.producers[session.producer] == *id && wants(session, topic)
                     })
                 };
                 let has_channel = |channel: &str| {

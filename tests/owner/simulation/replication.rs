@@ -10,7 +10,8 @@ use super::actions::HttpRequest;
 use super::names::Name;
 use super::world::{Leader, ProcessEvent, START_CLOCK_MS, SimEvent, Time, World, trace};
 use crate::leader::{AWAY_TIMEOUT_MS, FailureDetector, expiry_events};
-use crate::member::{BatcherStage, RequestId};
+use crate::log::{entry_of, leader_entry};
+use crate::member::BatcherStage;
 
 /// Interval between the leader's checks.
 const LEADER_CHECK_INTERVAL: Time = 1_000;
@@ -190,10 +191,7 @@ impl World {
         let (processes, batches): (Vec<_>, Vec<_>) = waiting.into_values().unzip();
         let missed = self.missed_absences(leader_index, &batches);
         if !missed.is_empty() {
-            self.append(&Rc::new(Proposal {
-                batches: Vec::new(),
-                leader_events: missed,
-            }));
+            self.append(&leader_entry(missed));
         }
         let entry = Rc::new(Proposal {
             batches,
@@ -212,12 +210,9 @@ impl World {
             }
         }
         if self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(10) {
-            let repeated = Proposal {
-                batches: entry.batches.clone(),
-                leader_events: Vec::new(),
-            };
+            let repeated = entry_of(entry.batches.clone());
             let time = self.rng.between(1, 3_000);
-            self.schedule(time, SimEvent::CommitLate(Rc::new(repeated)));
+            self.schedule(time, SimEvent::CommitLate(repeated));
         }
     }
 
@@ -309,13 +304,10 @@ impl World {
     ) {
         let now = self.time_at(node_index);
         let member = &mut self.nodes[node_index].member;
-        let outcome = member.handle_batch_result(now, batch, result);
+        member.handle_batch_result(now, batch, result);
         if member.stage == BatcherStage::Superseded {
             self.report_violation("superseded", format!("node {node_index}"));
             return;
-        }
-        for (request, refusal) in outcome.into_iter().flat_map(|outcome| outcome.requests) {
-            trace!(self, "request {} is done: {refusal:?}", request.0);
         }
         self.apply_effects(node_index);
         if self.nodes[node_index].member.stage == BatcherStage::CatchingUp {
@@ -349,11 +341,7 @@ impl World {
                 at: self.time_at(node_index).cluster,
             },
         };
-        self.last_request_id += 1;
-        let request = RequestId(self.last_request_id);
-        self.nodes[node_index]
-            .member
-            .enqueue_request(request, event);
+        self.nodes[node_index].member.enqueue_request(event);
         self.apply_effects(node_index);
         if http == HttpRequest::DeleteEverywhere {
             for nsqd in 0..self.nsqds.len() {

@@ -19,6 +19,7 @@ use super::random::Random;
 use super::rogue_client::RogueClient;
 use crate::leader::FailureDetector;
 use crate::log::Log;
+use crate::member::{BATCH_BUDGET, producer};
 
 /// Milliseconds since the start of the world.
 pub type Time = u64;
@@ -99,7 +100,7 @@ pub struct World {
     pub last_member_id: MemberId,
     pub nsqds: Vec<Nsqd>,
     pub rogues: Vec<RogueClient>,
-    pub producers: Vec<Rc<ProducerId>>,
+    pub producers: Vec<ProducerId>,
     pub connections: Vec<Connection>,
     /// Connections that are open at one end or both.
     pub open_connections: Vec<ConnectionId>,
@@ -111,7 +112,6 @@ pub struct World {
     pub budget: BatchBudget,
     /// How many entries a member may lag behind before it gets a snapshot instead.
     pub max_lag_entries: usize,
-    pub last_request_id: u32,
     /// By time, and then in the order of scheduling.
     queue: BTreeMap<(Time, u64), SimEvent>,
     last_sequence: u64,
@@ -147,23 +147,11 @@ pub fn run(conditions: Conditions, actions: Vec<TimedAction>, traced: bool) -> W
 impl World {
     fn new(conditions: Conditions, actions: Vec<TimedAction>, traced: bool) -> Self {
         let mut rng = Random::new(conditions.seed, 2);
-        let producers = (0..NSQD_COUNT + ROGUE_COUNT).map(|number| {
-            Rc::new(ProducerId {
-                broadcast_address: format!("h{number}"),
-                tcp_port: 4150,
-            })
-        });
-        let small = rng.percent_chance(30);
-        let budget = BatchBudget {
-            first_position: 0,
-            max_events: if small {
-                rng.between(1, 3) as usize
-            } else {
-                4096
-            },
-            max_bytes: 128 * 1024,
-            removals_only: false,
-        };
+        let producers = (0..NSQD_COUNT + ROGUE_COUNT).map(|number| producer(&format!("h{number}")));
+        let mut budget = BATCH_BUDGET;
+        if rng.percent_chance(30) {
+            budget.max_events = rng.between(1, 3) as usize;
+        }
         let max_lag_entries = rng.between(10, 80) as usize;
         let mut world = World {
             now: 0,
@@ -194,7 +182,6 @@ impl World {
             rng,
             budget,
             max_lag_entries,
-            last_request_id: 0,
             queue: BTreeMap::new(),
             last_sequence: 0,
         };
