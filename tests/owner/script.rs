@@ -46,7 +46,7 @@ use raftlookupd::nsqd::owner::{
 };
 use raftlookupd_raft::owner::{BatchBudget, GracePeriod};
 use raftlookupd_storage::event::{Event, MemberBatch};
-use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb, SharedRegistrationKey};
+use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo};
 
 use crate::display;
@@ -169,70 +169,12 @@ impl Scenario {
             ["quorum"] => self.has_quorum = true,
             ["after", time] => self.advance_time(time),
             ["log:", args @ ..] => self.commit_operator_event(args),
-            [member, "is", "full"] => drop(self.full.insert(parse_member_id(member))),
-            [member, "is", "read-only"] => drop(self.read_only.insert(parse_member_id(member))),
-            [member, "has", "space"] => {
-                self.read_only.remove(&parse_member_id(member));
-                self.members
-                    .get_mut(&parse_member_id(member))
-                    .unwrap()
-                    .is_woken = true;
-            }
-            [member, "stops"] => self.stop(parse_member_id(member)),
-            [member, "dies"] => {
-                self.stop(parse_member_id(member));
-                self.lost_disconnects.insert(parse_member_id(member));
-            }
-            [member, "starts"] => self.start(parse_member_id(member)),
-            [member, "starts", "without", "a", "registry"] => {
-                let id = parse_member_id(member);
-                self.stopped.remove(&id);
-                self.isolated.insert(id);
-                self.members.insert(id, Member::new(id, 1, self.settings));
-            }
-            [member, "has", bytes, "undecided", "bytes"] => {
-                let counts = self.members[&parse_member_id(member)].owner.counts(None);
-                return expect_equal(&counts.undecided_bytes.to_string(), bytes);
-            }
-            [member, "gets", "a", "snapshot"] => self.install_snapshot(parse_member_id(member)),
-            [member, "applies"] => self.apply(parse_member_id(member)),
-            [member, "commits"] => self.commit(parse_member_id(member)),
-            [member, "retries"] => {
-                let member = self.members.get_mut(&parse_member_id(member)).unwrap();
-                member.prepare_retry();
-            }
-            [member, "confirms"] => self.confirm(parse_member_id(member)),
-            [member, "proposes:", expected @ ..] => {
-                let proposed = self.propose(parse_member_id(member));
-                return expect_equal(&proposed, &expected.join(" "));
-            }
-            [member, "records", expected @ ..] => {
-                let expected = expected.join(" ");
-                let (host, names) = expected.split_once(": ").unwrap();
-                return expect_equal(&self.recorded_names(parse_member_id(member), host), names);
-            }
-            [member, "adds", "to", topic, expected @ ..] => {
-                let scope = PendingScope::Lookup(topic.trim_end_matches(':').into());
-                return expect_equal(
-                    &self.pending(parse_member_id(member), scope),
-                    &expected.join(" "),
-                );
-            }
-            [member, "adds", "nodes:", expected @ ..] => {
-                return expect_equal(
-                    &self.pending(parse_member_id(member), PendingScope::Nodes),
-                    &expected.join(" "),
-                );
+            [first, rest @ ..] if first.parse::<MemberId>().is_ok() => {
+                return self.run_member_line(parse_member_id(first), rest);
             }
             [topic, "has", channels @ ..] => {
-                let found: Vec<&str> = self
-                    .log
-                    .registry
-                    .channels(topic)
-                    .into_iter()
-                    .flatten()
-                    .collect();
-                return expect_equal(&join_or_nothing(&found), &channels.join(" "));
+                let found = self.log.registry.channels(topic).into_iter().flatten();
+                return expect_equal(&join_or_nothing(found), &channels.join(" "));
             }
             [client, "is", "closed:", reason] => {
                 let closed = self.clients[*client].close_reason;
@@ -242,14 +184,6 @@ impl Scenario {
             [client, "is", "open"] => {
                 let closed = self.clients[*client].close_reason;
                 return closed.map_or(Ok(()), |reason| Err(format!("closed: {reason:?}")));
-            }
-            [member, "is", "cut", "off"] => drop(self.isolated.insert(parse_member_id(member))),
-            [member, "is", "reached", "again"] => {
-                self.isolated.remove(&parse_member_id(member));
-            }
-            [member, "is", "away"] => return self.expect_away(parse_member_id(member), true),
-            [member, "is", "not", "away"] => {
-                return self.expect_away(parse_member_id(member), false);
             }
             ["limits", session, total] => {
                 *self = Scenario::new(OwnerSettings {
@@ -294,14 +228,67 @@ impl Scenario {
         Ok(())
     }
 
+    /// Runs the rest of a line that begins with a member.
+    fn run_member_line(&mut self, id: MemberId, words: &[&str]) -> Result<(), String> {
+        match words {
+            ["is", "full"] => drop(self.full.insert(id)),
+            ["is", "read-only"] => drop(self.read_only.insert(id)),
+            ["has", "space"] => {
+                self.read_only.remove(&id);
+                self.member(id).is_woken = true;
+            }
+            ["is", "cut", "off"] => drop(self.isolated.insert(id)),
+            ["is", "reached", "again"] => drop(self.isolated.remove(&id)),
+            ["is", "away"] => return self.expect_away(id, true),
+            ["is", "not", "away"] => return self.expect_away(id, false),
+            ["stops"] => self.stop(id),
+            ["dies"] => {
+                self.stop(id);
+                self.lost_disconnects.insert(id);
+            }
+            ["starts"] => self.start(id),
+            ["starts", "without", "a", "registry"] => {
+                self.stopped.remove(&id);
+                self.isolated.insert(id);
+                self.members.insert(id, Member::new(id, 1, self.settings));
+            }
+            ["has", bytes, "undecided", "bytes"] => {
+                let counts = self.member(id).owner.counts(None);
+                return expect_equal(&counts.undecided_bytes.to_string(), bytes);
+            }
+            ["gets", "a", "snapshot"] => self.install_snapshot(id),
+            ["applies"] => self.apply(id),
+            ["commits"] => self.commit(id),
+            ["retries"] => self.member(id).prepare_retry(),
+            ["confirms"] => self.confirm(id),
+            ["proposes:", expected @ ..] => {
+                return expect_equal(&self.propose(id), &expected.join(" "));
+            }
+            ["records", host, expected @ ..] => {
+                let recorded = self.recorded_names(id, host.trim_end_matches(':'));
+                return expect_equal(&recorded, &expected.join(" "));
+            }
+            ["adds", "to", topic, expected @ ..] => {
+                let scope = PendingScope::Lookup(topic.trim_end_matches(':').into());
+                return expect_equal(&self.pending(id, scope), &expected.join(" "));
+            }
+            ["adds", "nodes:", expected @ ..] => {
+                return expect_equal(&self.pending(id, PendingScope::Nodes), &expected.join(" "));
+            }
+            _ => return Err("what is this?".into()),
+        }
+        Ok(())
+    }
+
+    fn member(&mut self, id: MemberId) -> &mut Member {
+        self.members.get_mut(&id).unwrap()
+    }
+
     fn identify(&mut self, client: &str, host: &str, at: MemberId) {
         let (now, quorum) = (self.now(), self.can_commit(at));
-        let member = self.members.get_mut(&at).unwrap();
-        let remote = format!("10.0.0.1:{client}");
-        let info = PeerInfo::default();
-        let (id, reply) = member
-            .owner
-            .identify(now, producer(host), info, remote, quorum);
+        let (remote, info) = (format!("10.0.0.1:{client}"), PeerInfo::default());
+        let owner = &mut self.member(at).owner;
+        let (id, reply) = owner.identify(now, producer(host), info, remote, quorum);
         let opened = Client {
             member: at,
             id,
@@ -362,11 +349,7 @@ impl Scenario {
         };
         member.is_woken |= member.owner.has_work();
         for effect in member.owner.take_effects() {
-            for client in self
-                .clients
-                .values_mut()
-                .filter(|client| client.member == at)
-            {
+            for client in self.clients.values_mut().filter(|it| it.member == at) {
                 match effect {
                     Effect::Reply(ticket, verdict)
                         if client.reply_state == ReplyState::Waiting(ticket) =>
@@ -386,18 +369,14 @@ impl Scenario {
     }
 
     fn settle(&mut self) {
-        let ids: Vec<MemberId> = self
-            .members
-            .keys()
-            .copied()
-            .filter(|id| !self.isolated.contains(id))
-            .collect();
+        let mut ids: Vec<MemberId> = self.members.keys().copied().collect();
+        ids.retain(|id| !self.isolated.contains(id));
         for _ in 0..MAX_SETTLE_ROUNDS {
             let before = self.log.len();
             for id in &ids {
                 self.apply(*id);
                 if self.has_quorum {
-                    self.members.get_mut(id).unwrap().complete_barrier();
+                    self.member(*id).complete_barrier();
                     self.confirm(*id);
                     if !self.full.contains(id) {
                         self.propose(*id);
@@ -422,11 +401,7 @@ impl Scenario {
     fn confirm(&mut self, at: MemberId) {
         let now = self.now();
         let member = self.members.get_mut(&at).unwrap();
-        for client in self
-            .clients
-            .values_mut()
-            .filter(|client| client.member == at)
-        {
+        for client in self.clients.values_mut().filter(|it| it.member == at) {
             if let ReplyState::AwaitingBarrier(ticket) = client.reply_state {
                 let db = member.db.as_ref().unwrap();
                 client.reply_state = to_reply_state(member.owner.confirm(now, ticket, db));
@@ -437,34 +412,27 @@ impl Scenario {
 
     fn propose(&mut self, id: MemberId) -> String {
         let now = self.now();
-        let member = self.members.get_mut(&id).unwrap();
         let budget = BatchBudget {
             removals_only: self.read_only.contains(&id),
             ..BATCH_BUDGET
         };
-        let batch = member.propose(now, budget);
-        let events: Vec<String> = batch
-            .map(|batch| batch.events.iter().map(display::format_event).collect())
-            .unwrap_or_default();
+        let events = match self.member(id).propose(now, budget) {
+            Some(batch) if !batch.events.is_empty() => display::format_events(&batch.events),
+            _ => "nothing".into(),
+        };
         self.apply_effects(id);
-        if events.is_empty() {
-            "nothing".into()
-        } else {
-            events.join(", ")
-        }
+        events
     }
 
     fn commit(&mut self, id: MemberId) {
-        let member = self.members.get_mut(&id).unwrap();
-        let Some(in_flight) = &member.in_flight else {
+        let Some(in_flight) = &self.member(id).in_flight else {
             return;
         };
         let batch = in_flight.batch.clone();
         let number = (batch.incarnation, batch.sequence);
         let result = self.log.commit(entry_of(vec![batch])).remove(0);
         let now = self.now();
-        let member = self.members.get_mut(&id).unwrap();
-        member.handle_batch_result(now, number, &result);
+        self.member(id).handle_batch_result(now, number, &result);
         self.apply_effects(id);
     }
 
@@ -491,12 +459,9 @@ impl Scenario {
                     self.apply(*id);
                 }
                 let member = self.members.get_mut(id).unwrap();
+                let staleness = has_quorum.then_some(Duration::ZERO);
                 for _ in 0..10 {
-                    member.owner.tick(
-                        now,
-                        member.db.as_ref(),
-                        has_quorum.then_some(Duration::ZERO),
-                    );
+                    member.owner.tick(now, member.db.as_ref(), staleness);
                 }
                 member.needs_empty_batch |= member.is_recorded_away();
                 if !self.isolated.contains(id) {
@@ -506,17 +471,11 @@ impl Scenario {
             }
             if self.has_quorum {
                 let all: BTreeSet<MemberId> = (1..=3).chain([OPERATOR_MEMBER_ID]).collect();
-                self.failure_detector
-                    .record_keep_alive(OPERATOR_MEMBER_ID, self.millis);
+                let (detector, db) = (&mut self.failure_detector, &self.log.registry);
+                detector.record_keep_alive(OPERATOR_MEMBER_ID, self.millis);
                 let leader_id = ids[0];
-                let db = &self.log.registry;
-                let mut own = self.failure_detector.absence_events(
-                    self.millis,
-                    now.cluster,
-                    &all,
-                    leader_id,
-                    db,
-                );
+                let mut own =
+                    detector.absence_events(self.millis, now.cluster, &all, leader_id, db);
                 let grace_period = self.grace_period.check(now.monotonic, true);
                 let until = grace_period.map_or(0, |grace_period| {
                     now.cluster - grace_period.as_millis() as u64
@@ -584,19 +543,17 @@ impl Scenario {
     fn install_snapshot(&mut self, id: MemberId) {
         let db = reloaded(&self.log.registry);
         let (now, applied) = (self.now(), self.log.len());
-        let member = self.members.get_mut(&id).unwrap();
-        member.install_snapshot(now, db, applied);
+        self.member(id).install_snapshot(now, db, applied);
         self.apply_effects(id);
     }
 
     fn recorded_names(&self, member: MemberId, host: &str) -> String {
         let db = &self.log.registry;
-        let names: Vec<SharedRegistrationKey> =
-            db.recorded_claims_after(member, &producer(host), None, 1_000);
+        let names = db.recorded_claims_after(member, &producer(host), None, 1_000);
         let names = names
             .iter()
             .map(|(topic, channel)| display::format_name(topic, channel.as_deref()));
-        join_or_nothing(&names.collect::<Vec<_>>())
+        join_or_nothing(names)
     }
 
     fn query_context(&self) -> QueryContext {
@@ -628,8 +585,7 @@ impl Scenario {
             Doubt::Unknown => format!("{}?", id.broadcast_address),
             Doubt::Disconnected => format!("{}!", id.broadcast_address),
         });
-        let all = nsqds.chain(channels).chain(hidden).chain(doubtful);
-        join_or_nothing(&all.collect::<Vec<_>>())
+        join_or_nothing(nsqds.chain(channels).chain(hidden).chain(doubtful))
     }
 
     fn look_up(&self, topic: &str) -> String {
@@ -663,8 +619,8 @@ fn parse_member_id(member: &str) -> MemberId {
     member.parse().expect("a member's number")
 }
 
-fn join_or_nothing<T: AsRef<str>>(names: &[T]) -> String {
-    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+fn join_or_nothing(names: impl Iterator<Item = impl Into<String>>) -> String {
+    let names: Vec<String> = names.map(Into::into).collect();
     if names.is_empty() {
         "nothing".into()
     } else {
