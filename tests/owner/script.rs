@@ -38,6 +38,8 @@
 //! | `mark`, `2 more entries` | expects this growth of the log since the mark |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{
@@ -101,8 +103,22 @@ struct Scenario {
     marked_log_len: usize,
 }
 
+#[test]
+fn all_scenarios_pass() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/owner/scripts");
+    for file in fs::read_dir(dir).unwrap() {
+        let path = file.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "txt") {
+            run_scenarios(
+                &path.display().to_string(),
+                &fs::read_to_string(&path).unwrap(),
+            );
+        }
+    }
+}
+
 /// Runs all scenarios of a file.
-pub fn run_scenarios(file: &str, scenarios: &str) {
+fn run_scenarios(file: &str, scenarios: &str) {
     for scenario in scenarios.split("\n## ").skip(1) {
         let (title, lines) = scenario.split_once('\n').expect("a story has lines");
         let mut state = Scenario::new(settings());
@@ -634,57 +650,4 @@ fn expect_equal(found: &str, expected: &str) -> Result<(), String> {
     } else {
         Err(format!("found {found:?}"))
     }
-}
-
-#[test]
-fn reconnect_scenarios() {
-    run_scenarios("reconnects.txt", include_str!("scripts/reconnects.txt"));
-}
-
-#[test]
-fn confirmation_scenarios() {
-    run_scenarios(
-        "confirmations.txt",
-        include_str!("scripts/confirmations.txt"),
-    );
-}
-
-#[test]
-fn limit_scenarios() {
-    run_scenarios("bounds.txt", include_str!("scripts/bounds.txt"));
-}
-
-#[test]
-fn session_scenarios() {
-    run_scenarios("sessions.txt", include_str!("scripts/sessions.txt"));
-}
-
-#[test]
-fn restart_scenarios() {
-    run_scenarios("restarts.txt", include_str!("scripts/restarts.txt"));
-}
-
-#[test]
-fn absence_scenarios() {
-    run_scenarios("absence.txt", include_str!("scripts/absence.txt"));
-}
-
-#[test]
-fn delete_scenarios() {
-    run_scenarios("deletes.txt", include_str!("scripts/deletes.txt"));
-}
-
-#[test]
-fn read_only_scenarios() {
-    run_scenarios("read-only.txt", include_str!("scripts/read-only.txt"));
-}
-
-#[test]
-fn orphan_scenarios() {
-    run_scenarios("orphans.txt", include_str!("scripts/orphans.txt"));
-}
-
-#[test]
-fn pending() {
-    run_scenarios("pending.txt", include_str!("scripts/pending.txt"));
 }
