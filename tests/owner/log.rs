@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
+use raftlookupd_storage::registry::values::MemberId;
 
 pub struct Log {
     entries: Vec<Rc<Proposal>>,
@@ -51,6 +52,11 @@ impl Log {
         self.hashes.push(self.registry.state_hash());
         self.entries.push(entry);
         applied.results
+    }
+
+    pub fn is_away(&self, member: MemberId) -> bool {
+        let row = self.registry.member(member);
+        row.is_some_and(|row| row.away.is_some())
     }
 
     /// Whether a batch would be applied, rather than recognized as a duplicate.

@@ -320,9 +320,7 @@ impl Scenario {
     }
 
     fn expect_away(&self, member: MemberId, expected: bool) -> Result<(), String> {
-        let row = self.log.registry.member(member);
-        let is_away = row.is_some_and(|row| row.away.is_some());
-        expect_equal(&is_away.to_string(), &expected.to_string())
+        expect_equal(&self.log.is_away(member).to_string(), &expected.to_string())
     }
 
     fn command(&mut self, client: &str, command: &str, rest: &[&str]) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftlookupd_storage::event::{Event, Proposal};
-use raftlookupd_storage::registry::db::QueryContext;
+use raftlookupd_storage::registry::db::{QueryContext, RecordedAttachment};
 use raftlookupd_storage::registry::values::{MemberId, ProducerId};
 
 use super::actions::{MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT};
@@ -111,27 +111,30 @@ impl World {
         self.nodes.iter().position(|node| node.member.id == member)
     }
 
+    /// The open connections of a member.
+    pub fn connections_at(&self, node_index: usize) -> impl Iterator<Item = ConnectionId> {
+        let open = self.open_connections.iter().copied();
+        open.filter(move |id| self.connections[*id].node_index == node_index)
+    }
+
     fn sessions_at(&self, node_index: usize, producer: usize) -> Vec<ConnectionId> {
         let matches = |id: &ConnectionId| {
             let connection = &self.connections[*id];
-            connection.node_index == node_index
-                && connection.producer == producer
-                && connection.session.is_some()
+            connection.producer == producer && connection.session.is_some()
         };
-        self.open_connections
-            .iter()
-            .copied()
-            .filter(matches)
-            .collect()
+        self.connections_at(node_index).filter(matches).collect()
+    }
+
+    /// When a session of the producer last ended at any member.
+    fn last_session_end(&self, producer: usize) -> Time {
+        let members = self.checker.session_ended_at.iter();
+        members.map(|ended| ended[producer]).max().unwrap_or(0)
     }
 
     /// Whether only one client identifies with this address.
     fn is_unique(&self, producer: usize) -> bool {
         let nsqds = self.nsqds.iter().filter(|nsqd| nsqd.producer == producer);
-        let rogues = self
-            .rogues
-            .iter()
-            .filter(|rogue| rogue.producer == producer);
+        let rogues = self.rogues.iter().filter(|it| it.producer == producer);
         nsqds.count() + rogues.count() == 1
     }
 
@@ -144,14 +147,15 @@ impl World {
             .is_claim_recorded(member, producer, topic, channel)
     }
 
+    fn attachment(&self, node_index: usize, producer: usize) -> Option<RecordedAttachment> {
+        let (member, registry) = (self.nodes[node_index].member.id, &self.log.registry);
+        registry.recorded_attachment(member, &self.producers[producer])
+    }
+
     /// Whether the registry has an attachment at a present member.
     fn is_present(&self, node_index: usize, producer: usize) -> bool {
-        let member = self.nodes[node_index].member.id;
-        let recorded = self
-            .log
-            .registry
-            .recorded_attachment(member, &self.producers[producer]);
-        let row = self.log.registry.member(member);
+        let recorded = self.attachment(node_index, producer);
+        let row = self.log.registry.member(self.nodes[node_index].member.id);
         recorded.zip(row).is_some_and(|(recorded, row)| {
             row.away.is_none() && row.incarnation == recorded.incarnation && !recorded.vacant
         })
@@ -166,12 +170,8 @@ impl World {
             }
             let known = self.log.registry.member(batch.member);
             if known.is_none_or(|row| row.incarnation < batch.incarnation) {
-                let incarnation_starts = self
-                    .checker
-                    .incarnation_starts
-                    .entry(batch.member)
-                    .or_default();
-                incarnation_starts.push((batch.incarnation, self.now));
+                let starts = self.checker.incarnation_starts.entry(batch.member);
+                starts.or_default().push((batch.incarnation, self.now));
             }
             self.checker.events_in_window += batch.events.len();
             let node_index = self.node_index_of(batch.member);
@@ -251,10 +251,8 @@ impl World {
                 self.record_delete(name);
             }
             Event::DeleteChannel { topic, channel } => {
-                self.checker.delete_requested_at[Name::find(topic, Some(channel)).0] = self.now;
-                let listed = self.log.registry.channels(topic);
-                let is_listed =
-                    listed.is_some_and(|mut channels| channels.any(|listed| listed == channel));
+                let name = Name::find(topic, Some(channel));
+                self.checker.delete_requested_at[name.0] = self.now;
                 let (of_topic, of_channel) = (topic, channel);
                 let mut others = entry.batches.iter().flat_map(|batch| &batch.events);
                 let is_made = others.any(|event| match event {
@@ -266,16 +264,14 @@ impl World {
                     }
                     _ => false,
                 });
-                if is_listed || is_made {
-                    self.record_delete(Name::find(topic, Some(channel)));
+                if self.is_listed(name) || is_made {
+                    self.record_delete(name);
                 }
             }
             Event::Away { member, .. } => {
                 if let Some(node_index) = self.node_index_of(*member) {
-                    for id in self.open_connections.clone() {
-                        if self.connections[id].node_index == node_index {
-                            self.connections[id].oracle.withdraw_guarantees();
-                        }
+                    for id in Vec::from_iter(self.connections_at(node_index)) {
+                        self.connections[id].oracle.withdraw_guarantees();
                     }
                 }
             }
@@ -283,13 +279,7 @@ impl World {
                 let number = producer_index(producer);
                 self.record_remote_removal(None, number);
                 let at = (0..MEMBER_COUNT)
-                    .filter(|node_index| {
-                        let member = self.nodes[*node_index].member.id;
-                        self.log
-                            .registry
-                            .recorded_attachment(member, producer)
-                            .is_some()
-                    })
+                    .filter(|node_index| self.attachment(*node_index, number).is_some())
                     .collect();
                 self.checker
                     .expiring
@@ -304,11 +294,8 @@ impl World {
                 let producer = producer_index(producer);
                 self.record_remote_removal(None, producer);
                 let name = Name::find(topic, channel.as_deref());
-                if !self
-                    .checker
-                    .released_by_old_session
-                    .contains(&(producer, name))
-                {
+                let excused = &self.checker.released_by_old_session;
+                if !excused.contains(&(producer, name)) {
                     self.protect_name(producer, name);
                 }
             }
@@ -395,9 +382,7 @@ impl World {
     pub fn check_acknowledged(&mut self, connection: ConnectionId, name: Name) {
         let node_index = self.connections[connection].node_index;
         let producer = self.connections[connection].producer;
-        let member = self.nodes[node_index].member.id;
-        let row = self.log.registry.member(member);
-        let is_away = row.is_some_and(|row| row.away.is_some());
+        let is_away = self.log.is_away(self.nodes[node_index].member.id);
         let recorded = self.is_recorded(node_index, producer, name);
         let is_lost = !self.connections[connection].is_open_at_client;
         let oracle = &mut self.connections[connection].oracle;
@@ -408,34 +393,23 @@ impl World {
             // Deleted between its commit and the response.
             oracle.mark_deleted_before_response(name);
         } else if !recorded {
-            self.report_violation(
-                "acknowledged",
-                format!("h{producer} {name:?} at node {node_index} is not recorded"),
-            );
+            let text = format!("h{producer} {name:?} at node {node_index} is not recorded");
+            self.report_violation("acknowledged", text);
         }
     }
 
     fn check_guarantees(&mut self) {
-        let mut broken = None;
-        for id in &self.open_connections {
-            let connection = &self.connections[*id];
-            let node_index = connection.node_index;
-            if !connection.is_open_at_client
-                || !connection.is_open_at_server
-                || connection.session.is_none()
-            {
-                continue;
+        let broken = self.open_connections.iter().find_map(|id| {
+            let open = &self.connections[*id];
+            if !open.is_open_at_client || !open.is_open_at_server || open.session.is_none() {
+                return None;
             }
-            let mut guaranteed = connection.oracle.guaranteed_names();
-            let missing =
-                guaranteed.find(|name| !self.is_recorded(node_index, connection.producer, *name));
-            if let Some(name) = missing {
-                broken = Some((*id, connection.producer, name, node_index));
-            }
-        }
-        if let Some((id, producer, name, node_index)) = broken {
-            let text =
-                format!("h{producer} {name:?} at node {node_index} is gone (connection {id})");
+            let (node_index, producer) = (open.node_index, open.producer);
+            let mut guaranteed = open.oracle.guaranteed_names();
+            let name = guaranteed.find(|name| !self.is_recorded(node_index, producer, *name))?;
+            Some(format!("h{producer} {name:?} of connection {id} is gone"))
+        });
+        if let Some(text) = broken {
             self.report_violation("acknowledged", text);
         }
     }
@@ -452,24 +426,15 @@ impl World {
         };
         let wanted = name.with_channels().any(is_wanted);
         if !wanted && self.is_recorded(node_index, producer, name) {
-            self.report_violation(
-                "withdrawn",
-                format!("h{producer} {name:?} at node {node_index} is recorded"),
-            );
+            let text = format!("h{producer} {name:?} at node {node_index} is recorded");
+            self.report_violation("withdrawn", text);
         }
     }
 
     /// Checks that a running nsqd without faults reconnects within its grace period.
     fn check_expired(&mut self) {
         for (producer, ended, mut expired_at) in std::mem::take(&mut self.checker.expiring) {
-            expired_at.retain(|node_index| {
-                let member = self.nodes[*node_index].member.id;
-                let recorded = self
-                    .log
-                    .registry
-                    .recorded_attachment(member, &self.producers[producer]);
-                recorded.is_none()
-            });
+            expired_at.retain(|node_index| self.attachment(*node_index, producer).is_none());
             let nsqd = self.nsqds.iter().find(|nsqd| nsqd.producer == producer);
             let Some(nsqd) = nsqd.filter(|_| !expired_at.is_empty() && self.is_unique(producer))
             else {
@@ -484,15 +449,11 @@ impl World {
             let outlives =
                 |node_index: &usize| self.had_later_session(*node_index, producer, ended);
             if nsqd.is_running && expired_at.iter().any(outlives) {
-                self.report_violation(
-                    "expired",
-                    format!("h{producer} lives, and had a session after {ended}"),
-                );
+                let text = format!("h{producer} lives, and had a session after {ended}");
+                self.report_violation("expired", text);
             } else if nsqd.is_running && nsqd.started_at < ended && !was_disturbed && reachable {
-                self.report_violation(
-                    "expired",
-                    format!("h{producer} lives, its session ended at {ended}"),
-                );
+                let text = format!("h{producer} lives, its session ended at {ended}");
+                self.report_violation("expired", text);
             }
         }
     }
@@ -521,11 +482,7 @@ impl World {
     /// Checks that a member only releases inherited attachments once the nsqd has had time to reconnect.
     fn check_released_inherited(&mut self) {
         for producer in std::mem::take(&mut self.checker.released_inherited) {
-            let mut recorded = (0..MEMBER_COUNT).map(|node_index| {
-                let member = self.nodes[node_index].member.id;
-                let registry = &self.log.registry;
-                registry.recorded_attachment(member, &self.producers[producer])
-            });
+            let mut recorded = (0..MEMBER_COUNT).map(|index| self.attachment(index, producer));
             let nsqd = self.nsqds.iter().find(|nsqd| nsqd.producer == producer);
             let Some(nsqd) = nsqd.filter(|_| self.is_unique(producer)) else {
                 continue;
@@ -554,11 +511,7 @@ impl World {
             )
         });
         for name in Name::all().filter(|name| name.is_ephemeral()) {
-            let channels = self.log.registry.channels(name.topic_text());
-            let is_listed = channels.is_some_and(|mut channels| {
-                let channel = name.channel_text();
-                channel.is_none_or(|channel| channels.any(|listed| listed == channel))
-            });
+            let is_listed = self.is_listed(name);
             let is_claimed = is_listed && self.is_claimed(name);
             let was_claimed =
                 std::mem::replace(&mut self.checker.claimed_ephemeral[name.0], is_claimed);
@@ -566,6 +519,14 @@ impl World {
                 self.report_violation("ephemeral", format!("{name:?} has no claims and is listed"));
             }
         }
+    }
+
+    fn is_listed(&self, name: Name) -> bool {
+        let channels = self.log.registry.channels(name.topic_text());
+        channels.is_some_and(|mut channels| {
+            let channel = name.channel_text();
+            channel.is_none_or(|channel| channels.any(|listed| listed == channel))
+        })
     }
 
     /// Whether any member, even a removed one, has a claim of the name.
@@ -616,12 +577,9 @@ impl World {
         let healthy = node
             .healthy_since
             .is_some_and(|since| since + SETTLE_TIMEOUT <= self.now);
-        let incarnation_starts = self
-            .checker
-            .incarnation_starts
-            .get(&node.member.id)
-            .and_then(|incarnation_starts| incarnation_starts.last());
-        let live = incarnation_starts.is_some_and(|(incarnation, at)| {
+        let starts = self.checker.incarnation_starts.get(&node.member.id);
+        let last_start = starts.and_then(|starts| starts.last());
+        let live = last_start.is_some_and(|(incarnation, at)| {
             *incarnation == node.member.incarnation && at + SETTLE_TIMEOUT <= self.now
         });
         let leader_lags = self.leader.as_ref().is_some_and(|leader| {
@@ -652,10 +610,7 @@ impl World {
         if changed.is_some_and(|at| at + settled > self.now) {
             return;
         }
-        let recorded = self
-            .log
-            .registry
-            .recorded_attachment(member, &self.producers[producer]);
+        let recorded = self.attachment(node_index, producer);
         let who = format!("h{producer} at node {node_index}");
         let opened = self.checker.session_opened_at[node_index][producer];
         let inherits = self.checker.pinged_incarnation[node_index][producer] != incarnation
@@ -754,29 +709,18 @@ impl World {
     /// Checks that an nsqd that has stopped is unlisted within a minute, except at members that are away.
     fn check_stopped_nsqd_is_unlisted(&mut self, producer: usize) {
         let is_held = |node_index: &usize| {
-            let member = self.nodes[*node_index].member.id;
-            let registry = &self.log.registry;
-            let is_away = registry
-                .member(member)
-                .is_some_and(|row| row.away.is_some());
-            !is_away
-                && registry
-                    .recorded_attachment(member, &self.producers[producer])
-                    .is_some()
+            !self.log.is_away(self.nodes[*node_index].member.id)
+                && self.attachment(*node_index, producer).is_some()
         };
         let holders: Vec<usize> = (0..MEMBER_COUNT).filter(is_held).collect();
-        let last_unable_to_commit = holders
+        let since = holders
             .iter()
             .map(|node_index| self.checker.last_unable_to_commit[*node_index])
-            .max();
-        let since = last_unable_to_commit.map(|last_unable_to_commit| {
-            last_unable_to_commit.max(self.checker.last_alive[producer])
-        });
+            .max()
+            .map(|unable_at| unable_at.max(self.checker.last_alive[producer]));
         if since.is_some_and(|since| since + UNLIST_TIMEOUT < self.time_with_leader()) {
-            self.report_violation(
-                "unattended",
-                format!("h{producer} has stopped, held by nodes {holders:?}"),
-            );
+            let text = format!("h{producer} has stopped, held by nodes {holders:?}");
+            self.report_violation("unattended", text);
         }
     }
 
@@ -794,17 +738,12 @@ impl World {
                 continue;
             };
             let session = &self.connections[*session];
-            let ended = self
-                .checker
-                .session_ended_at
-                .iter()
-                .map(|ended| ended[producer]);
-            let changed = ended.max().max(Some(session.changed_at));
+            let changed = self.last_session_end(producer).max(session.changed_at);
             let is_shown = session.has_pinged
                 && self.is_settled(here)
                 && self.is_present(here, producer)
                 && away.since < START_CLOCK_MS + session.last_ping
-                && changed.is_some_and(|at| at + SETTLE_TIMEOUT < session.last_ping)
+                && changed + SETTLE_TIMEOUT < session.last_ping
                 && session.last_ping + SETTLE_TIMEOUT < self.now;
             let is_stale = |name: &Name| {
                 let holds = |other| other != there && self.is_recorded(other, producer, *name);
@@ -821,18 +760,16 @@ impl World {
                 .map(|name| (name, there)));
         }
         if let Some((name, there)) = stale {
-            self.report_violation(
-                "not its topic",
-                format!("h{producer} {name:?} at node {there}"),
-            );
+            let text = format!("h{producer} {name:?} at node {there}");
+            self.report_violation("not its topic", text);
         }
     }
 
     /// Checks that names withdrawn at every present member are removed in time.
     fn check_removals(&mut self, producer: usize) {
         let led_throughout = |since: Time| self.leader_since < since;
-        let leader_lags = self.leader.as_ref().is_none_or(|led_throughout| {
-            self.nodes[led_throughout.node_index].lags_until + SETTLE_TIMEOUT > self.now
+        let leader_lags = self.leader.as_ref().is_none_or(|leader| {
+            self.nodes[leader.node_index].lags_until + SETTLE_TIMEOUT > self.now
         });
         if leader_lags {
             return;
@@ -844,10 +781,7 @@ impl World {
         for node_index in 0..MEMBER_COUNT {
             let member = self.nodes[node_index].member.id;
             let died = self.checker.member_died_at[node_index][producer];
-            let recorded = self
-                .log
-                .registry
-                .recorded_attachment(member, &self.producers[producer]);
+            let recorded = self.attachment(node_index, producer);
             if recorded.is_none()
                 || self.is_present(node_index, producer)
                 || !sessions[node_index].is_empty()
@@ -872,13 +806,7 @@ impl World {
                 else {
                     continue;
                 };
-                let ended = self
-                    .checker
-                    .session_ended_at
-                    .iter()
-                    .map(|ended| ended[producer])
-                    .max();
-                let released_or_ended = released_at.max(ended.unwrap_or_default());
+                let released_or_ended = released_at.max(self.last_session_end(producer));
                 let is_still_wanted = sessions
                     .iter()
                     .flatten()
@@ -919,11 +847,13 @@ impl World {
                 return;
             }
             let counts = node.member.owner.counts(node.member.db.as_ref());
-            let silent = self.open_connections.iter().any(|id| {
-                let connection = &self.connections[*id];
-                connection.node_index == node_index
-                    && connection.last_ping + self.conditions.inactive_timeout < self.now
-            });
+            let connections = || {
+                self.connections_at(node_index)
+                    .map(|id| &self.connections[id])
+            };
+            let open = connections().filter(|it| it.session.is_some()).count();
+            let silent =
+                connections().any(|it| it.last_ping + self.conditions.inactive_timeout < self.now);
             // Removed claims of a silent session wait for its next PING.
             let undecided = counts.undecided_bytes > 0 && !silent;
             let is_overdue = node.member.owner.has_overdue();
@@ -931,14 +861,6 @@ impl World {
                 self.report_violation("restless", format!("{name}: {counts:?}"));
                 return;
             }
-            let open = self
-                .open_connections
-                .iter()
-                .filter(|id| {
-                    let connection = &self.connections[**id];
-                    connection.node_index == node_index && connection.session.is_some()
-                })
-                .count();
             if open != counts.sessions {
                 self.report_violation("restless", format!("{name}: {counts:?}, {open} are open"));
                 return;

@@ -185,23 +185,13 @@ impl World {
         node.tickets.clear();
         node.barriers.clear();
         node.is_proposal_scheduled = false;
-        let sessions = std::mem::take(&mut node.sessions);
-        let lost: Vec<ConnectionId> = sessions.into_values().collect();
-        for connection in lost {
+        for connection in std::mem::take(&mut node.sessions).into_values() {
             let producer = self.connections[connection].producer;
             self.checker
                 .record_member_death(node_index, producer, self.now);
             self.close_server_side(connection);
         }
-        let is_at_node =
-            |connection: &ConnectionId| self.connections[*connection].node_index == node_index;
-        let others: Vec<ConnectionId> = self
-            .open_connections
-            .iter()
-            .copied()
-            .filter(is_at_node)
-            .collect();
-        for connection in others {
+        for connection in Vec::from_iter(self.connections_at(node_index)) {
             self.close_server_side(connection);
         }
         self.update_leader();

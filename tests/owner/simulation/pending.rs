@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use raftlookupd::nsqd::owner::{PendingScope, Verdict};
+use raftlookupd::nsqd::owner::{PendingRegistrations, PendingScope, Verdict};
 use raftlookupd_storage::event::{Event, Proposal};
 use raftlookupd_storage::registry::db::QueryContext;
 use raftlookupd_storage::registry::values::ProducerId;
@@ -93,10 +93,9 @@ impl World {
                 continue;
             }
             let sessions: Vec<&Connection> = self
-                .open_connections
-                .iter()
-                .map(|id| &self.connections[*id])
-                .filter(|open| open.node_index == node_index && open.session.is_some())
+                .connections_at(node_index)
+                .map(|id| &self.connections[id])
+                .filter(|open| open.session.is_some())
                 .collect();
             let missing = sessions
                 .iter()
@@ -119,10 +118,7 @@ impl World {
         Name::all().find(|name| {
             let refused_at = node.excuses.refused_at[name.0];
             let is_served = || {
-                let scope = PendingScope::Lookup(name.topic_text().into());
-                let pending = node
-                    .member
-                    .pending(scope, self.query_context_at(node_index), false);
+                let pending = self.pending_lookup(node_index, *name, false);
                 name.channel_text()
                     .map_or(!pending.topics.is_empty(), |channel| {
                         pending.channels.contains(channel)
@@ -141,14 +137,9 @@ impl World {
 
     /// Whether a session has fallen silent so recently that the member may not have checked it since.
     fn is_falling_silent(&self, node_index: usize) -> bool {
-        let mut open = self
-            .open_connections
-            .iter()
-            .map(|id| &self.connections[*id]);
-        open.any(|open| {
-            let silent_at = open.last_ping + self.conditions.inactive_timeout;
-            open.node_index == node_index
-                && (silent_at..silent_at + DETECTION_TIMEOUT).contains(&self.now)
+        self.connections_at(node_index).any(|id| {
+            let silent_at = self.connections[id].last_ping + self.conditions.inactive_timeout;
+            (silent_at..silent_at + DETECTION_TIMEOUT).contains(&self.now)
         })
     }
 
@@ -172,6 +163,13 @@ impl World {
         if let Some(name) = deleted {
             self.report_violation("returned", format!("{name:?} at node {node_index}"));
         }
+    }
+
+    /// Returns how a member's lookup of the name's topic differs from its registry.
+    fn pending_lookup(&self, node_index: usize, name: Name, quorum: bool) -> PendingRegistrations {
+        let scope = PendingScope::Lookup(name.topic_text().into());
+        let member = &self.nodes[node_index].member;
+        member.pending(scope, self.query_context_at(node_index), quorum)
     }
 
     fn query_context_at(&self, node_index: usize) -> QueryContext {
@@ -200,10 +198,8 @@ impl World {
         {
             return None;
         }
-        let (db, query_context) = (
-            node.member.db.as_ref()?,
-            self.query_context_at(session.node_index),
-        );
+        let db = node.member.db.as_ref()?;
+        let query_context = self.query_context_at(session.node_index);
         let id = &self.producers[session.producer];
         let nodes = node
             .member
@@ -217,9 +213,7 @@ impl World {
         });
         let mut missing = wanted.filter(|name| {
             let topic = name.topic_text();
-            let pending =
-                node.member
-                    .pending(PendingScope::Lookup(topic.into()), query_context, false);
+            let pending = self.pending_lookup(session.node_index, *name, false);
             let is_served = match name.channel_text() {
                 Some(channel) => {
                     db.shared_key(topic, Some(channel)).is_some()
@@ -240,15 +234,12 @@ impl World {
 
     /// Describes something that a member serves as pending although no open session wants it.
     fn find_unwanted(&self, node_index: usize, sessions: &[&Connection]) -> Option<String> {
-        let member = &self.nodes[node_index].member;
+        let node = &self.nodes[node_index];
+        let (member, excuses) = (&node.member, &node.excuses);
         // The oracle knows the whole log, including deletes that this member has not applied.
         if !member.owner.has_overdue()
             || member.applied < self.log.len()
-            || self.now
-                < self.nodes[node_index]
-                    .excuses
-                    .closed_until
-                    .max(self.nodes[node_index].resumed_at + 1_000)
+            || self.now < excuses.closed_until.max(node.resumed_at + 1_000)
         {
             return None;
         }
@@ -256,11 +247,7 @@ impl World {
         Name::all()
             .filter(|name| name.is_topic())
             .find_map(|topic| {
-                let pending = member.pending(
-                    PendingScope::Lookup(topic.topic_text().into()),
-                    self.query_context_at(node_index),
-                    true,
-                );
+                let pending = self.pending_lookup(node_index, topic, true);
                 let has_nsqd = |id: &ProducerId| {
                     sessions.iter().any(|session| {
                         self.producers[session.producer] == *id && wants(session, topic)
@@ -268,7 +255,6 @@ impl World {
                 };
                 let has_channel = |channel: &str| {
                     let name = Name::find(topic.topic_text(), Some(channel));
-                    let excuses = &self.nodes[node_index].excuses;
                     sessions.iter().any(|session| wants(session, name))
                         || is_persistent(name)
                             && excuses.registered_at[name.0] >= excuses.deleted_at[name.0].max(1)
