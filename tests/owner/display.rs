@@ -1,6 +1,6 @@
 //! Formats events for scripts and traces.
 
-use raftlookupd_storage::event::{Event, Proposal};
+use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 
 pub fn format_name(topic: &str, channel: Option<&str>) -> String {
     match channel {
@@ -62,14 +62,15 @@ pub fn format_events(events: &[Event]) -> String {
     events.join(", ")
 }
 
+pub fn format_batch(batch: &MemberBatch) -> String {
+    let (incarnation, sequence) = (batch.incarnation, batch.sequence);
+    let events = format_events(&batch.events);
+    format!("m{} {incarnation}.{sequence}: {events}", batch.member)
+}
+
 /// Formats a log entry, such as `m1 2.7: claim h1 orders; expire h2`.
 pub fn format_proposal(proposal: &Proposal) -> String {
-    let batches = proposal.batches.iter().map(|batch| {
-        let (incarnation, sequence) = (batch.incarnation, batch.sequence);
-        let events = format_events(&batch.events);
-        format!("m{} {incarnation}.{sequence}: {events}", batch.member)
-    });
-    let mut parts: Vec<String> = batches.collect();
+    let mut parts: Vec<String> = proposal.batches.iter().map(format_batch).collect();
     if !proposal.leader_events.is_empty() {
         parts.push(format_events(&proposal.leader_events));
     }

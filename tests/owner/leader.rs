@@ -53,11 +53,7 @@ impl FailureDetector {
         db: &RegistrationDb,
     ) -> Vec<Event> {
         let mut events = Vec::new();
-        for member in membership
-            .iter()
-            .copied()
-            .filter(|member| *member != leader_id)
-        {
+        for member in membership.iter().copied().filter(|id| *id != leader_id) {
             let last_keep_alive = self
                 .last_keep_alive
                 .get(&member)

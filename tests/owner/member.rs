@@ -116,6 +116,10 @@ impl Member {
         self.applied += 1;
     }
 
+    pub fn awaits_barrier(&self) -> bool {
+        [BatcherStage::AwaitingClock, BatcherStage::CatchingUp].contains(&self.stage)
+    }
+
     /// Advances to the next stage after a barrier.
     pub fn complete_barrier(&mut self) {
         self.stage = match self.stage {

@@ -223,12 +223,9 @@ impl World {
                     number: None,
                     ..waiting_command
                 };
+                receiving.session = None;
+                let reply = owner.close(now, session, db, can_commit);
                 self.nodes[node_index].sessions.remove(&session);
-                self.connections[connection].session = None;
-                let member = &mut self.nodes[node_index].member;
-                let reply = member
-                    .owner
-                    .close(now, session, member.db.as_ref(), can_commit);
                 self.apply_effects(node_index);
                 self.close_server_side(connection);
                 self.handle_reply(node_index, waiting_command, reply);
@@ -291,12 +288,9 @@ impl World {
         else {
             return;
         };
-        if message.command != Command::Ping {
-            let command = message.command;
-            trace!(
-                self,
-                "connection {connection}: {command:?} is answered {verdict:?}"
-            );
+        let command = message.command;
+        if command != Command::Ping {
+            trace!(self, "connection {connection}: {command:?} is {verdict:?}");
         }
         let took = self.now - since;
         let node_index = self.connections[connection].node_index;

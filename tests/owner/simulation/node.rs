@@ -12,6 +12,7 @@ use super::actions::Conditions;
 use super::pending::Exemptions;
 use super::random::Random;
 use super::world::{ConnectionId, ProcessEvent, SimEvent, Time, World, trace};
+use crate::display::format_batch;
 use crate::log::{entry_of, reloaded};
 use crate::member::{BatcherStage, Member};
 
@@ -63,7 +64,6 @@ pub struct Node {
     checkpoint: (RegistrationDb, usize),
     /// The disconnects that are stored on disk, because they are not committed yet.
     uncommitted_disconnects: DisconnectTimes,
-    incarnation: u64,
     is_proposal_scheduled: bool,
 }
 
@@ -105,7 +105,6 @@ impl Node {
             excuses: Exemptions::default(),
             checkpoint: (RegistrationDb::new(), 0),
             uncommitted_disconnects: DisconnectTimes::new(),
-            incarnation: 0,
             is_proposal_scheduled: false,
         }
     }
@@ -136,8 +135,7 @@ impl World {
         node.start_count += 1;
         node.excuses.forget_registers();
         node.grace_period = GracePeriod::default();
-        node.incarnation = node.incarnation.max(node.member.incarnation) + 1;
-        let (id, incarnation) = (node.member.id, node.incarnation);
+        let (id, incarnation) = (node.member.id, node.member.incarnation + 1);
         node.member = Member::new(id, incarnation, self.conditions.settings());
         node.member
             .owner
@@ -259,7 +257,6 @@ impl World {
         let node = &mut self.nodes[node_index];
         node.member.id = self.last_member_id;
         node.member.incarnation = 0;
-        node.incarnation = 0;
         node.checkpoint = (RegistrationDb::new(), 0);
         node.uncommitted_disconnects.clear();
         node.is_isolated = false;
@@ -306,20 +303,14 @@ impl World {
     /// Completes the batcher's barriers.
     pub fn complete_batcher_barrier(&mut self, node_index: usize) {
         let member = &self.nodes[node_index].member;
-        if !matches!(
-            member.stage,
-            BatcherStage::AwaitingClock | BatcherStage::CatchingUp
-        ) {
+        if !member.awaits_barrier() {
             return;
         }
         if self.reaches_leader(node_index) && member.applied >= self.log.len() {
             self.nodes[node_index].member.complete_barrier();
             self.propose(node_index);
         }
-        if matches!(
-            self.nodes[node_index].member.stage,
-            BatcherStage::AwaitingClock | BatcherStage::CatchingUp
-        ) {
+        if self.nodes[node_index].member.awaits_barrier() {
             self.schedule_in(node_index, 30, ProcessEvent::BatcherBarrier);
         }
     }
@@ -333,20 +324,7 @@ impl World {
         let node = &mut self.nodes[node_index];
         node.is_proposal_scheduled = false;
         if let Some(batch) = node.member.propose(now, budget) {
-            let (incarnation, sequence) = (batch.incarnation, batch.sequence);
-            trace!(
-                self,
-                "node {node_index} proposes {incarnation}.{sequence}: {}",
-                crate::display::format_events(
-                    &self.nodes[node_index]
-                        .member
-                        .in_flight
-                        .as_ref()
-                        .expect("in flight")
-                        .batch
-                        .events
-                )
-            );
+            trace!(self, "node {node_index} proposes {}", format_batch(batch));
             self.check_orphans_were_not_deleted(node_index);
             let latency = self.nodes[node_index].rng.between(1, 10);
             self.schedule_in(node_index, latency, ProcessEvent::DeliverBatch);
@@ -372,29 +350,20 @@ impl World {
             let entry = self.log.entry(member.applied);
             member.apply(now, &entry);
             let applied = member.applied;
+            let hash = member.db.as_ref().map(|db| db.state_hash());
             self.record_exemptions(node_index, &entry);
             if applied.is_multiple_of(ENTRIES_PER_CHECKPOINT) {
                 self.write_checkpoint(node_index);
             }
-            let hash = self.nodes[node_index]
-                .member
-                .db
-                .as_ref()
-                .map(|db| db.state_hash());
             if hash != Some(self.log.hash_at(applied)) {
                 self.report_violation("diverged", format!("node {node_index} at entry {applied}"));
             }
         }
-        let applied = self.nodes[node_index].member.applied;
         let node = &mut self.nodes[node_index];
-        let mut passed = Vec::new();
-        node.barriers.retain(|(index, ticket)| {
-            let passes = *index <= applied;
-            passed.extend(passes.then_some(*ticket));
-            !passes
-        });
+        let is_passed = |(index, _): &mut (usize, Ticket)| *index <= node.member.applied;
+        let passed: Vec<_> = node.barriers.extract_if(.., is_passed).collect();
         self.apply_effects(node_index);
-        for ticket in passed {
+        for (_, ticket) in passed {
             self.confirm(node_index, ticket);
         }
     }
@@ -416,15 +385,12 @@ impl World {
             self.checker
                 .record_member_death(node_index, producer, self.now);
         }
-        let db = reloaded(&self.log.registry);
-        let applied = self.log.len();
-        self.nodes[node_index]
-            .member
-            .install_snapshot(now, db, applied);
-        self.nodes[node_index].barriers.clear();
-        self.nodes[node_index].excuses.forget_registers();
+        let (node, db) = (&mut self.nodes[node_index], reloaded(&self.log.registry));
+        node.member.install_snapshot(now, db, self.log.len());
+        node.barriers.clear();
+        node.excuses.forget_registers();
         // The grace period, and the time until the next tick.
-        self.nodes[node_index].excuses.closed_until = self.now + 47_000;
+        node.excuses.closed_until = self.now + 47_000;
         self.write_checkpoint(node_index);
         self.apply_effects(node_index);
         self.schedule_in(node_index, 1, ProcessEvent::BatcherBarrier);
@@ -493,24 +459,16 @@ impl World {
         ) {
             self.report_violation("closed", format!("{reason:?} with so little"));
         }
-        let now = self.time_at(node_index);
-        let mut dropped = Vec::new();
-        self.nodes[node_index]
-            .tickets
-            .retain(|ticket, waiting_command| {
-                let matches =
-                    waiting_command.connection == connection && waiting_command.number.is_some();
-                dropped.extend(matches.then_some(*ticket));
-                !matches
-            });
-        for ticket in dropped {
-            self.nodes[node_index].member.owner.expire(now, ticket);
-        }
-        let can_commit = self.can_commit(node_index);
-        self.nodes[node_index]
-            .member
-            .owner
-            .close(now, session, None, can_commit);
+        let (now, can_commit) = (self.time_at(node_index), self.can_commit(node_index));
+        let node = &mut self.nodes[node_index];
+        node.tickets.retain(|ticket, waiting| {
+            let is_dropped = waiting.connection == connection && waiting.number.is_some();
+            if is_dropped {
+                node.member.owner.expire(now, *ticket);
+            }
+            !is_dropped
+        });
+        node.member.owner.close(now, session, None, can_commit);
         self.close_server_side(connection);
     }
 
@@ -518,23 +476,15 @@ impl World {
     pub fn handle_reply(
         &mut self,
         node_index: usize,
-        waiting_command: WaitingCommand,
+        mut waiting: WaitingCommand,
         reply: CommandReply,
     ) {
         match reply {
-            CommandReply::Now(verdict) => {
-                self.respond(waiting_command, verdict);
-            }
+            CommandReply::Now(verdict) => self.respond(waiting, verdict),
             CommandReply::Wait(ticket, timeout) | CommandReply::WaitForBarrier(ticket, timeout) => {
                 let timeout = timeout.as_millis() as Time;
-                let deadline = self.now + timeout;
-                self.nodes[node_index].tickets.insert(
-                    ticket,
-                    WaitingCommand {
-                        deadline,
-                        ..waiting_command
-                    },
-                );
+                waiting.deadline = self.now + timeout;
+                self.nodes[node_index].tickets.insert(ticket, waiting);
                 self.schedule_in(node_index, timeout, ProcessEvent::Expire(ticket));
                 if matches!(reply, CommandReply::WaitForBarrier(..)) {
                     self.begin_barrier(node_index, ticket);
@@ -579,25 +529,18 @@ impl World {
     }
 
     pub fn expire(&mut self, node_index: usize, ticket: Ticket) {
-        let Some(waiting_command) = self.nodes[node_index].tickets.remove(&ticket) else {
+        let now = self.time_at(node_index);
+        let node = &mut self.nodes[node_index];
+        let waiting = node.tickets.get(&ticket).copied();
+        let Some(waiting) = waiting.filter(|waiting| waiting.deadline <= self.now) else {
             return;
         };
-        if waiting_command.deadline > self.now {
-            self.nodes[node_index]
-                .tickets
-                .insert(ticket, waiting_command);
-            return;
+        node.tickets.remove(&ticket);
+        if let Some(extension) = node.member.owner.extension(now, ticket) {
+            return self.handle_reply(node_index, waiting, CommandReply::Wait(ticket, extension));
         }
-        let now = self.time_at(node_index);
-        if let Some(extension) = self.nodes[node_index].member.owner.extension(now, ticket) {
-            return self.handle_reply(
-                node_index,
-                waiting_command,
-                CommandReply::Wait(ticket, extension),
-            );
-        }
-        let verdict = self.nodes[node_index].member.owner.expire(now, ticket);
+        let verdict = node.member.owner.expire(now, ticket);
         self.apply_effects(node_index);
-        self.respond(waiting_command, verdict);
+        self.respond(waiting, verdict);
     }
 }

@@ -41,7 +41,7 @@ pub struct Nsqd {
     blocked_until: Vec<Time>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 enum Job {
     Connect,
     Ping,
@@ -118,12 +118,7 @@ impl World {
         nsqd.is_running = false;
         nsqd.start_count += 1;
         let start = nsqd.start_count;
-        let connections: Vec<ConnectionId> = nsqd
-            .connections
-            .iter_mut()
-            .filter_map(Option::take)
-            .collect();
-        for connection in connections {
+        for connection in Vec::from_iter(nsqd.connections.iter_mut().filter_map(Option::take)) {
             let notice_delay = if clean {
                 Some(1)
             } else {
@@ -163,12 +158,15 @@ impl World {
         self.schedule_next_command(number);
     }
 
+    /// Breaks the member's end of a connection. The client notices at its next command.
     pub fn break_connection(&mut self, number: usize, lookupd_index: usize) {
         let lookupd_index = lookupd_index % self.nsqds[number].lookupds.len();
         if let Some(connection) = self.nsqds[number].connections[lookupd_index] {
-            let node_index = self.connections[connection].node_index;
             self.nsqds[number].disturbed_at = self.now;
-            self.reset_connection(node_index, connection);
+            if !self.nodes[self.connections[connection].node_index].is_paused {
+                self.connections[connection].oracle.withdraw_guarantees();
+                self.send(connection, Command::Close, 0);
+            }
         }
     }
 
@@ -176,14 +174,6 @@ impl World {
         let nsqd = &mut self.nsqds[number];
         let lookupd_index = lookupd_index % nsqd.lookupds.len();
         nsqd.pending_breaks[lookupd_index] = Some(time);
-    }
-
-    /// Breaks the member's end of a connection. The client notices at its next command.
-    pub fn reset_connection(&mut self, node_index: usize, connection: ConnectionId) {
-        if !self.nodes[node_index].is_paused {
-            self.connections[connection].oracle.withdraw_guarantees();
-            self.send(connection, Command::Close, 0);
-        }
     }
 
     pub fn half_open(&mut self, number: usize, lookupd_index: usize, notice_delay: Option<Time>) {
@@ -212,16 +202,13 @@ impl World {
     }
 
     pub fn handle_ping_timer(&mut self, number: usize, start: u32) {
-        if self.nsqds[number].start_count != start || !self.nsqds[number].is_running {
+        let nsqd = &mut self.nsqds[number];
+        if nsqd.start_count != start || !nsqd.is_running {
             return;
         }
         // A Go ticker drops ticks that are not received.
-        if !self.nsqds[number]
-            .jobs
-            .iter()
-            .any(|job| matches!(job, Job::Ping))
-        {
-            self.nsqds[number].jobs.push_back(Job::Ping);
+        if !nsqd.jobs.contains(&Job::Ping) {
+            nsqd.jobs.push_back(Job::Ping);
         }
         self.schedule(PING_INTERVAL, SimEvent::NsqdPingTimer(number, start));
         self.schedule_next_command(number);
@@ -369,20 +356,12 @@ impl World {
     }
 
     /// Handles a timeout of one second, after which nsqd closes the connection.
-    pub fn handle_nsqd_timeout(
-        &mut self,
-        number: usize,
-        lookupd_index: usize,
-        connection: ConnectionId,
-        message: u32,
-    ) {
-        let nsqd = &mut self.nsqds[number];
-        let waits = nsqd
-            .current_job
-            .as_ref()
-            .and_then(|active| active.awaiting_response)
-            == Some((connection, message));
-        if !waits {
+    pub fn handle_client_timeout(&mut self, connection: ConnectionId, message: u32) {
+        let Client::Nsqd(number, lookupd_index) = self.connections[connection].client else {
+            return;
+        };
+        let job = self.nsqds[number].current_job.as_ref();
+        if job.and_then(|active| active.awaiting_response) != Some((connection, message)) {
             return;
         }
         trace!(

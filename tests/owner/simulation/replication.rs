@@ -19,11 +19,17 @@ const LEADER_CHECK_INTERVAL: Time = 1_000;
 impl World {
     /// Whether the member can reach a leader with a quorum.
     pub fn reaches_leader(&self, node_index: usize) -> bool {
-        self.leader.is_some() && self.is_member(node_index) && self.nodes[node_index].is_reachable()
+        self.leader.is_some() && self.is_reachable_member(node_index)
     }
 
-    fn is_member(&self, node_index: usize) -> bool {
-        self.membership.contains(&self.nodes[node_index].member.id)
+    fn is_reachable_member(&self, node_index: usize) -> bool {
+        let node = &self.nodes[node_index];
+        node.is_reachable() && self.membership.contains(&node.member.id)
+    }
+
+    /// Decides whether a fault of the network, which has this probability, strikes a message.
+    fn has_message_fault(&mut self, percent: u64) -> bool {
+        self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(percent)
     }
 
     /// Returns the total time during which there has been a leader.
@@ -36,20 +42,14 @@ impl World {
     }
 
     fn has_quorum(&self) -> bool {
-        let reachable = self
-            .nodes
-            .iter()
-            .filter(|node| node.is_reachable() && self.membership.contains(&node.member.id));
+        let reachable = (0..self.nodes.len()).filter(|index| self.is_reachable_member(*index));
         reachable.count() * 2 > self.membership.len()
     }
 
     /// Updates the leader after a change of connectivity.
     pub fn update_leader(&mut self) {
         let leads = self.leader.as_ref().map(|leader| leader.node_index);
-        if leads.is_some_and(|leader_index| {
-            !self.nodes[leader_index].is_reachable() || !self.is_member(leader_index)
-        }) || !self.has_quorum()
-        {
+        if leads.is_some_and(|index| !self.is_reachable_member(index)) || !self.has_quorum() {
             self.lose_leader();
         }
         for node_index in 0..self.nodes.len() {
@@ -95,9 +95,7 @@ impl World {
             return;
         }
         let candidates: Vec<usize> = (0..self.nodes.len())
-            .filter(|node_index| {
-                self.nodes[*node_index].is_reachable() && self.is_member(*node_index)
-            })
+            .filter(|node_index| self.is_reachable_member(*node_index))
             .filter(|node_index| self.nodes[*node_index].member.db.is_some())
             .collect();
         if !self.has_quorum() || candidates.is_empty() {
@@ -200,16 +198,14 @@ impl World {
         let results = self.append(&entry);
         let lags = self.nodes[leader_index].lags_until > self.now;
         for ((process, batch), result) in processes.into_iter().zip(&entry.batches).zip(results) {
-            let lost =
-                self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(5);
-            if !lost {
+            if !self.has_message_fault(5) {
                 let latency = self.rng.between(1, 10) + if lags { 1_000 } else { 0 };
                 let number = (batch.incarnation, batch.sequence);
                 let event = ProcessEvent::BatchResult(number, result);
                 self.schedule(latency, SimEvent::Process(process, event));
             }
         }
-        if self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(10) {
+        if self.has_message_fault(10) {
             let repeated = entry_of(entry.batches.clone());
             let time = self.rng.between(1, 3_000);
             self.schedule(time, SimEvent::CommitLate(repeated));
@@ -284,9 +280,9 @@ impl World {
             return;
         }
         let (process, batch) = (self.process_id(node_index), in_flight.batch.clone());
-        let lost =
-            self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(5);
-        if !lost && let Some(leader) = &mut self.leader {
+        if !self.has_message_fault(5)
+            && let Some(leader) = &mut self.leader
+        {
             leader
                 .pending_batches
                 .insert(batch.member, (process, batch));

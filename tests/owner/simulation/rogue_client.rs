@@ -112,10 +112,4 @@ impl World {
             }
         }
     }
-
-    pub fn handle_client_timeout(&mut self, connection: ConnectionId, number: u32) {
-        if let Client::Nsqd(nsqd, lookupd_index) = self.connections[connection].client {
-            self.handle_nsqd_timeout(nsqd, lookupd_index, connection, number);
-        }
-    }
 }

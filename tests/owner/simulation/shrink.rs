@@ -11,21 +11,12 @@ pub fn shrink(
     let fails = |conditions: Conditions, actions: &[TimedAction]| {
         failure_of(conditions, actions).is_some_and(|failure| failure.kind == kind)
     };
-    for simpler in [
-        Conditions {
-            has_message_loss: false,
-            has_slow_links: false,
+    for (has_message_loss, has_slow_links) in [(false, false), (false, true), (true, false)] {
+        let simpler = Conditions {
+            has_message_loss,
+            has_slow_links,
             ..conditions
-        },
-        Conditions {
-            has_message_loss: false,
-            ..conditions
-        },
-        Conditions {
-            has_slow_links: false,
-            ..conditions
-        },
-    ] {
+        };
         if fails(simpler, &actions) {
             conditions = simpler;
             break;

@@ -377,21 +377,16 @@ impl World {
         trace!(self, "--- all is well again");
         self.is_healed = true;
         for node_index in 0..MEMBER_COUNT {
-            self.nodes[node_index].lags_until = 0;
-            self.nodes[node_index].drops_batches_until =
-                self.nodes[node_index].drops_batches_until.min(self.now);
-            self.nodes[node_index].read_only_until =
-                self.nodes[node_index].read_only_until.min(self.now);
-            self.nodes[node_index].restarts_at = None;
-            if self.nodes[node_index].is_paused {
-                self.resume(node_index);
-            }
+            let node = &mut self.nodes[node_index];
+            node.lags_until = 0;
+            node.drops_batches_until = node.drops_batches_until.min(self.now);
+            node.read_only_until = node.read_only_until.min(self.now);
+            node.restarts_at = None;
+            self.resume(node_index);
             if self.nodes[node_index].is_isolated {
                 self.end_isolation(node_index);
             }
-            if !self.nodes[node_index].is_up {
-                self.start(node_index);
-            }
+            self.start(node_index);
         }
     }
 }
