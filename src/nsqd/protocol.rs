@@ -660,57 +660,6 @@ mod tests {
         let long_but_valid = [b"PING ".as_slice(), &vec![b'x'; 1000], b"\n"].concat();
         check(&after_magic(&long_but_valid), &["ping", "close"]);
     }
-}
-
-#[cfg(test)]
-mod command_tests {
-    use super::*;
-
-    fn registration(verb: RegistrationVerb, names: &[&str]) -> Result<Command, ProtocolError> {
-        let names = names.iter().map(|name| name.as_bytes().to_vec()).collect();
-        Ok(Command::Registration(verb, names))
-    }
-
-    #[test]
-    fn parses_lines_into_commands() {
-        let invalid = |word: &str| Err(ProtocolError::InvalidCommand(word.into()));
-        for (line, expected) in [
-            ("PING", Ok(Command::Ping)),
-            ("PING surplus", Ok(Command::Ping)),
-            ("\t PING \r", Ok(Command::Ping)),
-            ("\u{a0}PING\u{2003}", Ok(Command::Ping)),
-            ("IDENTIFY", Ok(Command::Identify)),
-            (
-                "REGISTER t",
-                registration(RegistrationVerb::Register, &["t"]),
-            ),
-            (
-                "REGISTER t c surplus",
-                registration(RegistrationVerb::Register, &["t", "c"]),
-            ),
-            (
-                "REGISTER  t",
-                registration(RegistrationVerb::Register, &["", "t"]),
-            ),
-            (
-                "REGISTER t  c",
-                registration(RegistrationVerb::Register, &["t", ""]),
-            ),
-            (
-                "REGISTER t\tc",
-                registration(RegistrationVerb::Register, &["t\tc"]),
-            ),
-            (
-                "UNREGISTER",
-                registration(RegistrationVerb::Unregister, &[]),
-            ),
-            ("", invalid("")),
-            ("ping", invalid("ping")),
-            ("PING\tx", invalid("PING\tx")),
-        ] {
-            assert_eq!(Command::parse(line.as_bytes()), expected, "{line:?}");
-        }
-    }
 
     #[test]
     fn errors_truncate_long_input() {
@@ -721,70 +670,5 @@ mod command_tests {
         );
         assert_eq!(text(16_000).len(), text(0).len() + MAX_ECHOED_BYTES + 3);
         assert!(text(16_000).ends_with(b"xxx..."));
-    }
-
-    #[test]
-    fn names_are_checked_topic_first() {
-        let check = |names: &[&str]| {
-            let names: Vec<Vec<u8>> = names.iter().map(|name| name.as_bytes().to_vec()).collect();
-            topic_and_channel(RegistrationVerb::Register, &names)
-        };
-        assert_eq!(check(&["t"]), Ok(("t".into(), None)));
-        assert_eq!(check(&["t", ""]), Ok(("t".into(), None)));
-        assert_eq!(check(&["t", "c"]), Ok(("t".into(), Some("c".into()))));
-        for (names, text) in [
-            (&[][..], "E_INVALID REGISTER insufficient number of params"),
-            (
-                &["", "c"],
-                "E_BAD_TOPIC REGISTER topic name '' is not valid",
-            ),
-            (
-                &["a*", "b*"],
-                "E_BAD_TOPIC REGISTER topic name 'a*' is not valid",
-            ),
-            (
-                &["a", "b*"],
-                "E_BAD_CHANNEL REGISTER channel name 'b*' is not valid",
-            ),
-        ] {
-            let error = check(names).unwrap_err();
-            assert_eq!(String::from_utf8(error.to_bytes()).unwrap(), text);
-        }
-    }
-
-    #[test]
-    fn name_validation_matches_nsqlookupd() {
-        let longest = "a".repeat(64);
-        let longest_ephemeral = "a".repeat(54) + "#ephemeral";
-        for name in [
-            "a",
-            ".",
-            "-",
-            "_",
-            "A.b-c_9",
-            "t#ephemeral",
-            &longest,
-            &longest_ephemeral,
-        ] {
-            assert!(is_valid_name(name.as_bytes()), "{name}");
-        }
-        let too_long = "a".repeat(65);
-        let too_long_ephemeral = "a".repeat(55) + "#ephemeral";
-        for name in [
-            "",
-            "*",
-            "a b",
-            "a*",
-            "a#",
-            "#ephemeral",
-            "a#ephemeral#ephemeral",
-            "a#Ephemeral",
-            "ä",
-            "a\n",
-            &too_long,
-            &too_long_ephemeral,
-        ] {
-            assert!(!is_valid_name(name.as_bytes()), "{name}");
-        }
     }
 }

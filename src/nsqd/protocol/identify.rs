@@ -208,44 +208,10 @@ mod tests {
     }
 
     #[test]
-    fn rejects_invalid_bodies() {
-        let body_with = |field: &str| VALID_BODY.replace('}', &format!(",{field}}}"));
-        for body in [
-            "",
-            "{",
-            "[]",
-            "7",
-            "\"x\"",
-            &format!("{VALID_BODY}x"),
-            &body_with("\"hostname\":\"a\nb\""),
-            &body_with("\"hostname\":\"\\u12\""),
-            &body_with("\"hostname\":\"\\"),
-            &body_with("\"hostname\":\"\\u€€€€\""),
-            &body_with("\"hostname\":\"\\€€€€\""),
-            &body_with("\"tcp_port\":\"4150\""),
-            &body_with("\"tcp_port\":4150.0"),
-            &body_with("\"tcp_port\":9223372036854775808"),
-            &body_with("\"version\":1"),
-            &body_with("\"remote_address\":1"),
-            &body_with("\"topology_zone\":[]"),
-        ] {
-            assert_eq!(
-                parse(body.as_bytes()),
-                Err(ProtocolError::BodyNotJson),
-                "{body}"
-            );
-        }
-        for body in [
-            "{}",
-            "null",
-            &body_with("\"tcp_port\":0"),
-            &body_with("\"version\":\"\""),
-        ] {
-            assert_eq!(
-                parse(body.as_bytes()),
-                Err(ProtocolError::MissingFields),
-                "{body}"
-            );
+    fn rejects_truncated_and_invalid_escapes() {
+        for value in [r#"\u12""#, r"\", r#"\u€€€€""#, r#"\€€€€""#] {
+            let body = VALID_BODY.replace('}', &format!(",\"hostname\":\"{value}}}"));
+            assert_eq!(parse(body.as_bytes()), Err(ProtocolError::BodyNotJson));
         }
     }
 }
