@@ -43,8 +43,9 @@ pub enum Action {
 }
 
 /// What the decoder expects next.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum DecoderState {
+    #[default]
     Magic,
     Line,
     BodySize,
@@ -54,7 +55,7 @@ enum DecoderState {
 
 /// The protocol state of one connection, from its first byte. The owner's session for the same connection starts later,
 /// with IDENTIFY.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Decoder {
     state: DecoderState,
     is_identified: bool,
@@ -67,24 +68,10 @@ pub struct Decoder {
     searched: usize,
 }
 
-impl Default for Decoder {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl Decoder {
     /// The state before the first byte.
     pub fn new() -> Self {
-        Decoder {
-            state: DecoderState::Magic,
-            is_identified: false,
-            has_completed_command: false,
-            is_eof: false,
-            input: Vec::new(),
-            consumed: 0,
-            searched: 0,
-        }
+        Self::default()
     }
 
     /// Whether the client is unidentified and has an incomplete command, or has not sent its first.
@@ -178,27 +165,30 @@ impl Decoder {
         let line = self.input[self.consumed..self.consumed + length].to_vec();
         self.consumed += length + 1;
         self.searched = self.consumed;
-        match Command::parse(&line) {
-            Ok(Command::Ping) => DecodeStep::Emit(Action::Ping),
-            Ok(Command::Identify) if self.is_identified => {
-                DecodeStep::fail(ProtocolError::IdentifyAgain)
+        self.decode_command(&line)
+    }
+
+    /// Decodes a line without its LF. Single spaces separate the words, so two spaces enclose an empty word.
+    fn decode_command(&mut self, line: &[u8]) -> DecodeStep {
+        let mut words = trim(line).split(|byte| *byte == b' ');
+        let verb = match words.next().unwrap_or_default() {
+            b"PING" => return DecodeStep::Emit(Action::Ping),
+            b"IDENTIFY" if self.is_identified => {
+                return DecodeStep::fail(ProtocolError::IdentifyAgain);
             }
-            Ok(Command::Identify) => {
+            b"IDENTIFY" => {
                 self.state = DecoderState::BodySize;
-                DecodeStep::Continue
+                return DecodeStep::Continue;
             }
-            Ok(Command::Registration(..)) if !self.is_identified => {
-                DecodeStep::fail(ProtocolError::MustIdentify)
-            }
-            Ok(Command::Registration(verb, names)) => match topic_and_channel(verb, &names) {
-                Ok((topic, channel)) => DecodeStep::Emit(match verb {
-                    RegistrationVerb::Register => Action::Claim(topic, channel),
-                    RegistrationVerb::Unregister => Action::Release(topic, channel),
-                }),
-                Err(error) => DecodeStep::fail(error),
-            },
-            Err(error) => DecodeStep::fail(error),
+            b"REGISTER" => RegistrationVerb::Register,
+            b"UNREGISTER" => RegistrationVerb::Unregister,
+            other => return DecodeStep::fail(ProtocolError::InvalidCommand(other.to_vec())),
+        };
+        // nsqlookupd reports a missing IDENTIFY before it looks at the names.
+        if !self.is_identified {
+            return DecodeStep::fail(ProtocolError::MustIdentify);
         }
+        DecodeStep::Emit(parse_registration(verb, words).unwrap_or_else(Action::Fail))
     }
 
     fn decode_body_size(&mut self) -> DecodeStep {
@@ -261,59 +251,25 @@ impl DecodeStep {
     }
 }
 
-/// A parsed line. Names are validated later, because a missing IDENTIFY must be reported first.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Command {
-    /// A heartbeat.
-    Ping,
-    /// The length and the body follow.
-    Identify,
-    /// REGISTER or UNREGISTER with the words after it.
-    Registration(RegistrationVerb, Vec<Vec<u8>>),
-}
-
-impl Command {
-    /// Parses a line without its LF.
-    ///
-    /// White space at both ends is trimmed. Single spaces separate the words, so two spaces enclose
-    /// an empty word.
-    pub(crate) fn parse(line: &[u8]) -> Result<Command, ProtocolError> {
-        let mut words = trim(line).split(|byte| *byte == b' ');
-        let first = words.next().unwrap_or_default();
-        let verb = match first {
-            b"PING" => return Ok(Command::Ping),
-            b"IDENTIFY" => return Ok(Command::Identify),
-            b"REGISTER" => RegistrationVerb::Register,
-            b"UNREGISTER" => RegistrationVerb::Unregister,
-            _ => return Err(ProtocolError::InvalidCommand(first.to_vec())),
-        };
-        // Anything after topic and channel is ignored.
-        let names = words.take(2).map(<[u8]>::to_vec).collect();
-        Ok(Command::Registration(verb, names))
-    }
-}
-
-/// Returns the topic and channel of a (UN)REGISTER. An empty channel counts as none.
-pub(crate) fn topic_and_channel(
+/// Parses the words after a (UN)REGISTER. An empty channel counts as none, and further words are ignored.
+fn parse_registration<'a>(
     verb: RegistrationVerb,
-    names: &[Vec<u8>],
-) -> Result<(String, Option<String>), ProtocolError> {
-    let Some(topic) = names.first() else {
-        return Err(ProtocolError::MissingParams(verb));
-    };
-    let checked = |name: &Vec<u8>| {
-        let text = is_valid_name(name).then(|| String::from_utf8(name.clone()).ok());
-        text.flatten()
-    };
-    let valid_topic = checked(topic).ok_or_else(|| ProtocolError::BadTopic(verb, topic.clone()))?;
-    let channel = match names.get(1).filter(|name| !name.is_empty()) {
-        Some(name) => {
-            let bad = || ProtocolError::BadChannel(verb, name.clone());
-            Some(checked(name).ok_or_else(bad)?)
-        }
-        None => None,
-    };
-    Ok((valid_topic, channel))
+    mut words: impl Iterator<Item = &'a [u8]>,
+) -> Result<Action, ProtocolError> {
+    let topic = words.next().ok_or(ProtocolError::MissingParams(verb))?;
+    if !is_valid_name(topic) {
+        return Err(ProtocolError::BadTopic(verb, topic.to_vec()));
+    }
+    let channel = words.next().filter(|name| !name.is_empty());
+    if let Some(name) = channel.filter(|name| !is_valid_name(name)) {
+        return Err(ProtocolError::BadChannel(verb, name.to_vec()));
+    }
+    // Valid names are ASCII.
+    let text = |name| String::from_utf8_lossy(name).into_owned();
+    Ok(match verb {
+        RegistrationVerb::Register => Action::Claim(text(topic), channel.map(text)),
+        RegistrationVerb::Unregister => Action::Release(text(topic), channel.map(text)),
+    })
 }
 
 /// Trims like Go's `strings.TrimSpace`: Unicode white space, or ASCII's if the line is not UTF-8.

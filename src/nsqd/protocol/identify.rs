@@ -87,14 +87,14 @@ impl<'de> serde::de::Visitor<'de> for IdentifyBodyVisitor {
         let mut remote_address = String::new();
         while let Some(key) = map.next_key::<String>()? {
             match key.to_lowercase().as_str() {
-                "broadcast_address" => read_string(&mut map, &mut fields.broadcast_address)?,
-                "hostname" => read_string(&mut map, &mut fields.hostname)?,
-                "version" => read_string(&mut map, &mut fields.version)?,
-                "topology_zone" => read_string(&mut map, &mut fields.topology_zone)?,
-                "topology_region" => read_string(&mut map, &mut fields.topology_region)?,
-                "remote_address" => read_string(&mut map, &mut remote_address)?,
-                "tcp_port" => read_integer(&mut map, &mut fields.tcp_port)?,
-                "http_port" => read_integer(&mut map, &mut fields.http_port)?,
+                "broadcast_address" => read_field(&mut map, &mut fields.broadcast_address)?,
+                "hostname" => read_field(&mut map, &mut fields.hostname)?,
+                "version" => read_field(&mut map, &mut fields.version)?,
+                "topology_zone" => read_field(&mut map, &mut fields.topology_zone)?,
+                "topology_region" => read_field(&mut map, &mut fields.topology_region)?,
+                "remote_address" => read_field(&mut map, &mut remote_address)?,
+                "tcp_port" => read_field(&mut map, &mut fields.tcp_port)?,
+                "http_port" => read_field(&mut map, &mut fields.http_port)?,
                 _ => drop(map.next_value::<IgnoredAny>()?),
             }
         }
@@ -102,16 +102,13 @@ impl<'de> serde::de::Visitor<'de> for IdentifyBodyVisitor {
     }
 }
 
-fn read_string<'de, A: MapAccess<'de>>(map: &mut A, field: &mut String) -> Result<(), A::Error> {
-    if let Some(text) = map.next_value()? {
-        *field = text;
-    }
-    Ok(())
-}
-
-fn read_integer<'de, A: MapAccess<'de>>(map: &mut A, field: &mut i64) -> Result<(), A::Error> {
-    if let Some(number) = map.next_value()? {
-        *field = number;
+/// Reads the next value into the field, unless the value is `null`.
+fn read_field<'de, A: MapAccess<'de>, T: Deserialize<'de>>(
+    map: &mut A,
+    field: &mut T,
+) -> Result<(), A::Error> {
+    if let Some(value) = map.next_value()? {
+        *field = value;
     }
     Ok(())
 }
