@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
 use tokio_util::sync::CancellationToken;
 
@@ -61,7 +60,7 @@ enum Wakeup {
 
 /// Serves one client until either side closes. What an nsqd registered is withdrawn before the
 /// connection closes, unless this member is stopping.
-pub(crate) async fn serve(
+async fn serve(
     stream: TcpStream,
     remote: SocketAddr,
     state: Arc<TcpState>,
@@ -268,19 +267,14 @@ impl Connection {
 
     /// Executes one command, and returns its response, if any.
     async fn execute(&mut self, action: Action, is_open: &mut bool) -> Option<QueuedResponse> {
-        let owner = &self.state.owner;
-        let session = self
-            .open_session
-            .as_ref()
-            .map(|open_session| open_session.session);
+        let (owner, metrics) = (&self.state.owner, &self.state.metrics);
+        let session = self.open_session.as_ref().map(|open| open.session);
         let timer = |command| CommandTimer(command, Instant::now());
         match (action, session) {
             (Action::Ping, Some(session)) => {
                 let timer = timer(CommandKind::Ping);
-                Some(QueuedResponse::Verdict(
-                    timer,
-                    Box::pin(owner.ping(session)),
-                ))
+                let verdict = owner.ping(session);
+                Some(QueuedResponse::Verdict(timer, Box::pin(verdict)))
             }
             (Action::Ping, None) => Some(QueuedResponse::Body(OK.to_vec())),
             (Action::Attach(producer, info), _) => {
@@ -288,25 +282,18 @@ impl Connection {
                 let CommandTimer(command, started_at) = timer(CommandKind::Identify);
                 let remote = self.remote.to_string();
                 upstream::identified(&remote, &producer, &info);
-                self.state
-                    .metrics
-                    .record_session_event(SessionEvent::Attached);
+                metrics.record_session_event(SessionEvent::Attached);
                 self.open_session = Some(owner.identify(producer, info, remote).await);
-                let metrics = &self.state.metrics;
                 metrics.record_command(command, CommandResult::Ok, started_at.elapsed());
                 Some(QueuedResponse::Body(self.state.identify_response.body()))
             }
             (Action::Claim(topic, channel), Some(session)) => {
                 let timer = timer(CommandKind::Register);
-                upstream::registration(
-                    self.remote,
-                    RegistrationVerb::Register,
-                    &topic,
-                    channel.as_deref(),
-                );
+                let channel = channel.as_deref();
+                upstream::registration(self.remote, RegistrationVerb::Register, &topic, channel);
                 let command = Register {
                     topic: &topic,
-                    channel: channel.as_deref(),
+                    channel,
                     is_pipelined: !self.responses.is_empty() || self.decoder.has_buffered_input(),
                 };
                 let verdict = owner.register(session, command);
@@ -315,13 +302,9 @@ impl Connection {
             (Action::Release(topic, channel), Some(session)) => {
                 let timer = timer(CommandKind::Unregister);
                 self.must_drain_responses = true;
-                upstream::registration(
-                    self.remote,
-                    RegistrationVerb::Unregister,
-                    &topic,
-                    channel.as_deref(),
-                );
-                let verdict = owner.unregister(session, &topic, channel.as_deref());
+                let channel = channel.as_deref();
+                upstream::registration(self.remote, RegistrationVerb::Unregister, &topic, channel);
+                let verdict = owner.unregister(session, &topic, channel);
                 Some(QueuedResponse::Verdict(timer, Box::pin(verdict)))
             }
             (Action::Claim(..) | Action::Release(..), None) => {
@@ -330,9 +313,7 @@ impl Connection {
                 None
             }
             (Action::Fail(error), _) => {
-                self.state
-                    .metrics
-                    .record_session_event(SessionEvent::ProtocolError);
+                metrics.record_session_event(SessionEvent::ProtocolError);
                 self.log_protocol_error(&error);
                 *is_open = false;
                 Some(QueuedResponse::Body(error.to_bytes()))
@@ -360,10 +341,13 @@ impl Connection {
         let (responses, state) = (&mut self.responses, &self.state);
         let responses_ready = poll_fn(|context| poll_responses(responses, state, output, context));
         let closed = async {
-            match &mut self.open_session {
-                Some(open_session) => wait_for_close(&mut open_session.closed).await,
-                None => std::future::pending().await,
+            if let Some(open_session) = &mut self.open_session
+                && let Ok(reason) = (&mut open_session.closed).await
+            {
+                return reason;
             }
+            // If the owner has been dropped, the connection ends by itself.
+            std::future::pending().await
         };
         tokio::select! {
             biased;
@@ -409,10 +393,8 @@ fn poll_responses(
                 let Poll::Ready(verdict) = verdict.as_mut().poll(context) else {
                     break;
                 };
-                write_frame(
-                    &response_for_verdict(&state.metrics, *timer, verdict),
-                    output,
-                );
+                let response = response_for_verdict(&state.metrics, *timer, verdict);
+                write_frame(&response, output);
             }
         }
         responses.pop_front();
@@ -441,14 +423,6 @@ fn response_for_verdict(
     };
     metrics.record_command(command, result, started_at.elapsed());
     response
-}
-
-async fn wait_for_close(closed: &mut oneshot::Receiver<CloseReason>) -> CloseReason {
-    match closed.await {
-        Ok(reason) => reason,
-        // The owner has been dropped; the connection ends by itself.
-        Err(_) => std::future::pending().await,
-    }
 }
 
 fn log_close(remote: SocketAddr, reason: CloseReason) {
@@ -488,9 +462,7 @@ pub(crate) async fn accept_nsqds(
     accept_loop("TCP", listener, &slots, stop, |stream, remote, permit| {
         // A child token has its own lock, so connections do not contend when they poll it.
         let (state, stop) = (state.clone(), stopping.child_token());
-        tokio::spawn(async move {
-            serve(stream, remote, state, permit, stop).await;
-        });
+        tokio::spawn(serve(stream, remote, state, permit, stop));
     })
     .await;
 }
@@ -527,26 +499,14 @@ mod tests {
     #[tokio::test]
     async fn pipelining_client_does_not_starve_other_tasks() {
         const COMMANDS: usize = 10_000;
-        let state = state();
         let stop = CancellationToken::new();
-        let stopping = stop.clone();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let serving = tokio::spawn(async move {
-            let serve = |stream, remote, permit| {
-                let served = serve(stream, remote, state.clone(), permit, stopping.clone());
-                tokio::spawn(served);
-            };
-            accept_loop("TCP", listener, &state.limiter, stopping.clone(), serve).await;
-        });
+        let serving = tokio::spawn(accept_nsqds(listener, state(), stop.clone()));
         let mut client = TcpStream::connect(address).await.unwrap();
         let commands = format!("  V1{}", "PING\n".repeat(COMMANDS));
         client.write_all(commands.as_bytes()).await.unwrap();
-        let response_len = {
-            let mut response_len = Vec::new();
-            write_frame(OK, &mut response_len);
-            response_len.len()
-        };
+        let response_len = size_of::<u32>() + OK.len();
         let (mut received, mut max_read) = (0, 0);
         let mut responses = vec![0; COMMANDS * response_len];
         while received < responses.len() {

@@ -119,7 +119,7 @@ impl OwnerHandle {
             let node = self.node();
             let discarded = {
                 let mut state = self.lock();
-                state.begin_tick();
+                state.duplicate_warnings = 0;
                 state.sync_clock(node.as_ref());
                 let now = state.now();
                 match &node {
@@ -376,10 +376,7 @@ impl OwnerHandle {
                     None => return ticket.expire(),
                 },
             };
-            awaited = match self.confirm(ticket, deadline).await {
-                Ok(next) => next,
-                Err(verdict) => return verdict,
-            };
+            awaited = self.confirm(ticket, deadline).await;
         }
     }
 
@@ -404,24 +401,20 @@ impl OwnerHandle {
     }
 
     /// Waits for a barrier, then has the owner confirm the command.
-    async fn confirm(
-        &self,
-        mut ticket: TicketGuard,
-        deadline: Instant,
-    ) -> Result<AwaitedReply, Verdict> {
+    async fn confirm(&self, mut ticket: TicketGuard, deadline: Instant) -> AwaitedReply {
         let Some(node) = self.node() else {
-            return Err(ticket.expire());
+            return AwaitedReply::Ready(ticket.expire());
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
         if node.barrier(remaining).await.is_err() {
-            return Err(ticket.expire());
+            return AwaitedReply::Ready(ticket.expire());
         }
         ticket.is_armed = false;
         let mut state = self.lock();
         let now = state.now();
         let reply = node.read(|db| state.owner.confirm(now, ticket.ticket, db));
         // The deadline covers the whole command, because nsqd waits for only one second.
-        Ok(self.prepare_wait(state, reply, Some(deadline)))
+        self.prepare_wait(state, reply, Some(deadline))
     }
 
     fn expire(&self, ticket: Ticket) -> Verdict {
@@ -579,11 +572,6 @@ impl OwnerState {
         if let Some(node) = node {
             self.set_clock(node.now());
         }
-    }
-
-    /// Resets the limit of warnings per tick.
-    fn begin_tick(&mut self) {
-        self.duplicate_warnings = 0;
     }
 
     /// Applies the owner's effects: delivers verdicts, closes connections, logs, and updates metrics.
