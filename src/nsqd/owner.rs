@@ -291,6 +291,20 @@ impl Owner {
         }
     }
 
+    /// Queues a registered name for comparison with the registry.
+    fn enqueue_registered(&mut self, id: &Arc<ProducerId>, name: SharedRegistrationKey) {
+        if let Some(producer) = self.producers.get_mut(id) {
+            producer.registered.insert(name);
+        }
+        self.enqueue(id);
+    }
+
+    /// The open sessions of a producer, the oldest first.
+    fn session_ids(&self, id: &ProducerId) -> Vec<SessionId> {
+        let producer = self.producers.get(id);
+        producer.map_or_else(Vec::new, |producer| producer.sessions.clone())
+    }
+
     fn enqueue_all(&mut self) {
         let ids: Vec<Arc<ProducerId>> = self.producers.keys().cloned().collect();
         for id in ids {

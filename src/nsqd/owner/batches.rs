@@ -498,12 +498,8 @@ impl Owner {
         let (topic, channel) = &name;
         let name = db.shared_key(topic, channel.as_deref()).unwrap_or(name);
         let (topic, channel) = &name;
-        let Some(producer) = self.producers.get_mut(id) else {
-            return;
-        };
-        let sessions = producer.sessions.clone();
         let is_wanted = self.is_wanted(id, topic, channel.as_deref());
-        for session in sessions {
+        for session in self.session_ids(id) {
             let wants = self
                 .sessions
                 .get(&session)

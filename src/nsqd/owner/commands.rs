@@ -125,10 +125,7 @@ impl Owner {
                 None => timeout = Duration::ZERO,
             }
         }
-        if let Some(producer) = self.producers.get_mut(&id) {
-            producer.registered.insert(name.clone());
-        }
-        self.enqueue(&id);
+        self.enqueue_registered(&id, name.clone());
         if is_deferred {
             self.mark_overdue(session, &id, &WaitCondition::Claim(name));
             return CommandReply::Now(Verdict::Deferred);
@@ -335,11 +332,8 @@ impl Owner {
         let open = self.sessions.get(&session);
         let (topic, _) = &name;
         let topic_name = (topic.clone(), None);
-        if open.is_some_and(|open| open.is_unconfirmed(&topic_name))
-            && let Some(producer) = self.producers.get_mut(id)
-        {
-            producer.registered.insert(topic_name);
-            self.enqueue(id);
+        if open.is_some_and(|open| open.is_unconfirmed(&topic_name)) {
+            self.enqueue_registered(id, topic_name);
         }
         // nsqds keep unregistering short-lived names during an outage. A name that was never listed needs no release.
         let (topic, channel) = &name;
@@ -432,16 +426,13 @@ impl Owner {
     /// Closes the longest silent session of a producer that has too many. The limit bounds the cost of comparing each
     /// name with all sessions.
     fn enforce_session_limit(&mut self, id: &Arc<ProducerId>) {
-        let Some(producer) = self.producers.get(id) else {
-            return;
-        };
-        if producer.sessions.len() <= MAX_SESSIONS_PER_PRODUCER {
+        let sessions = self.session_ids(id);
+        if sessions.len() <= MAX_SESSIONS_PER_PRODUCER {
             return;
         }
         let last_ping =
             |session: &SessionId| self.sessions.get(session).map(|session| session.last_ping);
-        let longest_silent = producer.sessions.iter().copied().min_by_key(last_ping);
-        if let Some(session) = longest_silent {
+        if let Some(session) = sessions.into_iter().min_by_key(last_ping) {
             self.force_close(session, CloseReason::TooManySessions);
         }
     }

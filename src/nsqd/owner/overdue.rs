@@ -199,11 +199,7 @@ impl Owner {
                 ProposedChange::Released(id, name) => (id, WaitCondition::Release(name)),
                 _ => continue,
             };
-            let sessions = self
-                .producers
-                .get(&id)
-                .map(|producer| producer.sessions.clone());
-            for session in sessions.into_iter().flatten() {
+            for session in self.session_ids(&id) {
                 self.mark_overdue(session, &id, &condition);
             }
         }

@@ -143,14 +143,11 @@ impl Owner {
         };
         let waited = now.monotonic.saturating_sub(waiting.started_at);
         if waited >= self.settings.commit_timeout && !self.is_behind_backlog(&waiting) {
-            match waiting.barrier {
-                Some(_) => self
-                    .barrier_latency
-                    .record_timeout(self.settings.commit_timeout),
-                None => self
-                    .commit_latency
-                    .record_timeout(self.settings.commit_timeout),
-            }
+            let latency = match waiting.barrier {
+                Some(_) => &mut self.barrier_latency,
+                None => &mut self.commit_latency,
+            };
+            latency.record_timeout(self.settings.commit_timeout);
         }
         self.charge_wait(&waiting);
         self.mark_overdue(waiting.session, &waiting.producer, &waiting.condition);
@@ -268,10 +265,7 @@ impl Owner {
                     self.confirm_registers(&id, name, last_register);
                     return CommandReply::Now(Verdict::Done);
                 }
-                if let Some(producer) = self.producers.get_mut(&id) {
-                    producer.registered.insert(name.clone());
-                }
-                self.enqueue(&id);
+                self.enqueue_registered(&id, name.clone());
                 let timeout = self.commit_timeout(session, true);
                 self.wait_for(session, &id, WaitCondition::Claim(name), timeout)
             }
@@ -374,11 +368,7 @@ impl Owner {
         name: SharedRegistrationKey,
         last_register: u64,
     ) {
-        let sessions = self
-            .producers
-            .get(id)
-            .map(|producer| producer.sessions.clone());
-        for session in sessions.into_iter().flatten() {
+        for session in self.session_ids(id) {
             self.update_session(session, |session| session.confirm(&name, last_register));
         }
         self.requeue_if_unconfirmed(id, name);
@@ -390,17 +380,8 @@ impl Owner {
         id: &Arc<ProducerId>,
         name: SharedRegistrationKey,
     ) {
-        let Some(producer) = self.producers.get_mut(id) else {
-            return;
-        };
-        let is_unconfirmed = producer
-            .sessions
-            .iter()
-            .filter_map(|session| self.sessions.get(session))
-            .any(|session| session.is_unconfirmed(&name));
-        if is_unconfirmed {
-            producer.registered.insert(name);
-            self.enqueue(id);
+        if self.sessions_of(id).any(|open| open.is_unconfirmed(&name)) {
+            self.enqueue_registered(id, name);
         }
     }
 }

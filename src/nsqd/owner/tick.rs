@@ -11,7 +11,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use crate::nsqd::owner::producer::{AbsentScan, FullScan, ProducerState, Withdrawal};
 use crate::nsqd::owner::session::Session;
-use crate::nsqd::owner::{CloseReason, Effect, MonotonicTime, Now, SessionId};
+use crate::nsqd::owner::{CloseReason, Effect, MonotonicTime, Now};
 use crate::nsqd::owner::{LocalMember, Owner};
 use crate::text::durations::to_millis;
 
@@ -184,17 +184,10 @@ impl Owner {
     /// Keeps serving the overdue topics and channels of sessions that have fallen silent. A machine that dies does not
     /// close its connections.
     fn keep_orphans_of_silent_sessions(&mut self, id: &ProducerId, db: Option<&RegistrationDb>) {
-        let sessions = self
-            .producers
-            .get(id)
-            .into_iter()
-            .flat_map(|known| &known.sessions);
         let has_fallen_silent =
             |session: &Session| self.is_silent(session) && !session.has_left_orphans;
-        let silent: Vec<SessionId> = sessions
-            .filter(|session| self.sessions.get(session).is_some_and(has_fallen_silent))
-            .copied()
-            .collect();
+        let mut silent = self.session_ids(id);
+        silent.retain(|session| self.sessions.get(session).is_some_and(has_fallen_silent));
         for session in silent {
             if let Some(session) = self.sessions.get_mut(&session) {
                 session.has_left_orphans = true;
@@ -206,30 +199,13 @@ impl Owner {
 
     /// Closes silent sessions if another one is not silent, since the nsqd has reconnected.
     fn close_presumed_dead(&mut self, id: &Arc<ProducerId>) {
-        let Some(producer) = self
-            .producers
-            .get(id)
-            .filter(|known| known.sessions.len() > 1)
-        else {
-            return;
-        };
         let is_silent = |session: &Session| self.is_silent(session);
-        let sessions: Vec<(SessionId, &Session)> = producer
-            .sessions
-            .iter()
-            .filter_map(|session| Some((*session, self.sessions.get(session)?)))
-            .collect();
-        let alive = sessions
-            .iter()
-            .any(|(_, session)| session.has_pinged && !is_silent(session));
-        if !alive {
+        let is_alive = |session: &Session| session.has_pinged && !is_silent(session);
+        if !self.sessions_of(id).any(is_alive) {
             return;
         }
-        let silent: Vec<SessionId> = sessions
-            .iter()
-            .filter(|(_, session)| is_silent(session))
-            .map(|(id, _)| *id)
-            .collect();
+        let mut silent = self.session_ids(id);
+        silent.retain(|session| self.sessions.get(session).is_some_and(is_silent));
         for session in silent {
             self.force_close(session, CloseReason::PresumedDead);
         }
