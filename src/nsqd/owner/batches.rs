@@ -292,13 +292,10 @@ impl Owner {
     /// Replies to the commands that wait for a batch that is now committed.
     pub fn committed(&mut self, now: Now, sequence: u64, rejected: &[(u32, Refusal)]) {
         self.now = now;
-        let Some(batch) = self
-            .in_flight
-            .iter_mut()
-            .find(|batch| batch.sequence == sequence)
-        else {
+        let Some(index) = self.in_flight_index(sequence) else {
             return;
         };
+        let batch = &mut self.in_flight[index];
         if batch.committed_at.is_some() {
             return;
         }
@@ -311,13 +308,11 @@ impl Owner {
                 self.reply_to_committed(change, last_register);
             }
         }
-        if let Some(batch) = self
-            .in_flight
-            .iter_mut()
-            .find(|batch| batch.sequence == sequence)
-        {
-            batch.changes = changes;
-        }
+        self.in_flight[index].changes = changes;
+    }
+
+    fn in_flight_index(&self, sequence: u64) -> Option<usize> {
+        self.in_flight.iter().position(|it| it.sequence == sequence)
     }
 
     /// Handles applied log entries, given their effects on this member and the registry after them.
@@ -357,14 +352,8 @@ impl Owner {
     ) {
         // The leader's result may arrive later than the entry, or never.
         self.committed(self.now, sequence, rejected);
-        let Some(position) = self
-            .in_flight
-            .iter()
-            .position(|batch| batch.sequence == sequence)
-        else {
-            return;
-        };
-        let Some(batch) = self.in_flight.remove(position) else {
+        let index = self.in_flight_index(sequence);
+        let Some(batch) = index.and_then(|index| self.in_flight.remove(index)) else {
             return;
         };
         self.progress_at = self.now.monotonic;
@@ -545,14 +534,10 @@ impl Owner {
         holders: Vec<ProducerId>,
     ) {
         self.remove_overdue_name(topic, channel.map(|channel| &**channel));
-        let mut ids: Vec<Arc<ProducerId>> = Vec::new();
-        for holder in holders {
-            ids.extend(
-                self.producers
-                    .get_key_value(&holder)
-                    .map(|(id, _)| id.clone()),
-            );
-        }
+        let known = holders
+            .iter()
+            .filter_map(|holder| self.producers.get_key_value(holder));
+        let mut ids: Vec<Arc<ProducerId>> = known.map(|(id, _)| id.clone()).collect();
         // Other producers have no recorded claim on the name, but may have an undecided one.
         let unsettled = self.producers.iter().filter(|(_, producer)| {
             producer.all_removed_remotely

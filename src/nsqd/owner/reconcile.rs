@@ -107,8 +107,7 @@ impl Reconciler<'_> {
 
     /// Compares the names that have changed.
     fn next_name_change(&mut self) -> ReconcileStep {
-        let waiting = self.producer.waiters.remove(&WaitCondition::Attached);
-        self.already_recorded.extend(waiting.into_iter().flatten());
+        self.complete_waiters(&WaitCondition::Attached);
         loop {
             if *self.comparisons_left == 0 {
                 return ReconcileStep::BudgetExhausted;
@@ -193,9 +192,9 @@ impl Reconciler<'_> {
             withdrawn.is_whole_topic = false;
             match withdrawn.channels.last_key_value() {
                 Some((last, ())) => {
-                    self.move_release_waiters(&name, (topic.clone(), Some(last.clone())));
+                    self.move_release_waiters(name, (topic.clone(), Some(last.clone())));
                 }
-                None => self.complete_release_waiters(&name),
+                None => self.complete_waiters(&WaitCondition::Release(name)),
             }
         }
         let (channel, ()) = withdrawn.channels.pop_first()?;
@@ -212,7 +211,7 @@ impl Reconciler<'_> {
         }
         self.producer.unregistered.remove(&name);
         if self.is_wanted(&name) {
-            self.complete_release_waiters(&name);
+            self.complete_waiters(&WaitCondition::Release(name));
             return None;
         }
         self.release(name, is_explicit)
@@ -233,7 +232,7 @@ impl Reconciler<'_> {
         };
         let matters = self.is_recorded(&name) || (is_explicit && matters_elsewhere());
         if !matters {
-            self.complete_release_waiters(&name);
+            self.complete_waiters(&WaitCondition::Release(name));
             return None;
         }
         match channel {
@@ -311,28 +310,21 @@ impl Reconciler<'_> {
         if !self.producer.undecided.attachment
             && self.db.recorded_attachment(self.member, self.id).is_none()
         {
-            let waiting = self.producer.waiters.remove(&WaitCondition::SessionEnded);
-            self.already_recorded.extend(waiting.into_iter().flatten());
+            self.complete_waiters(&WaitCondition::SessionEnded);
         }
     }
 
     /// Makes commands that wait for the release of one name wait for the release of another.
-    fn move_release_waiters(&mut self, name: &SharedRegistrationKey, other: SharedRegistrationKey) {
-        let waiting = self
-            .producer
-            .waiters
-            .remove(&WaitCondition::Release(name.clone()));
-        if let Some(waiting) = waiting {
+    fn move_release_waiters(&mut self, name: SharedRegistrationKey, other: SharedRegistrationKey) {
+        if let Some(waiting) = self.producer.waiters.remove(&WaitCondition::Release(name)) {
             let others = self.producer.waiters.entry(WaitCondition::Release(other));
             others.or_default().extend(waiting);
         }
     }
 
-    fn complete_release_waiters(&mut self, name: &SharedRegistrationKey) {
-        let waiting = self
-            .producer
-            .waiters
-            .remove(&WaitCondition::Release(name.clone()));
+    /// Completes the commands that wait for a change which is recorded already.
+    fn complete_waiters(&mut self, condition: &WaitCondition) {
+        let waiting = self.producer.waiters.remove(condition);
         self.already_recorded.extend(waiting.into_iter().flatten());
     }
 
