@@ -66,21 +66,15 @@ fn matches_in_any_order(expected: &[Json], actual: &[Json], remotes: &RemoteAddr
         return actual.is_empty();
     };
     (0..actual.len()).any(|at| {
-        first.matches(&actual[at], remotes)
-            && matches_in_any_order(
-                others,
-                &[&actual[..at], &actual[at + 1..]].concat(),
-                remotes,
-            )
+        let rest = || [&actual[..at], &actual[at + 1..]].concat();
+        first.matches(&actual[at], remotes) && matches_in_any_order(others, &rest(), remotes)
     })
 }
 
 impl Object {
     fn matches(&self, actual: &Object, remotes: &RemoteAddresses) -> bool {
-        let (expected, actual) = (
-            self.fields_with_paired_tombstones(),
-            actual.fields_with_paired_tombstones(),
-        );
+        let expected = self.fields_with_paired_tombstones();
+        let actual = actual.fields_with_paired_tombstones();
         let mut rest = actual.iter();
         let mut found = |key: &str| {
             if self.allows_more_keys {
@@ -247,17 +241,11 @@ impl<'a> Parser<'a> {
 mod tests {
     use super::*;
 
-    #[track_caller]
-    fn matches_pattern(pattern: &str, actual: &str) -> bool {
-        let remotes = RemoteAddresses::from([("c1".into(), "127.0.0.1:7".into())]);
-        let actual = Json::parse(actual).unwrap();
-        Json::parse_pattern(pattern)
-            .unwrap()
-            .matches(&actual, &remotes)
-    }
-
     #[test]
     fn values_match_patterns() {
+        let remotes = RemoteAddresses::from([("c1".into(), "127.0.0.1:7".into())]);
+        // Tombstones belong to their topics.
+        let node = r#"{"tombstones":[true,false],"topics":["a","b"]}"#;
         for (pattern, actual, expected) in [
             (r#"{"a":1,"b":"x"}"#, r#"{"a":1,"b":"x"}"#, true),
             (r#"{"a":1,"b":"x"}"#, r#"{"b":"x","a":1}"#, false),
@@ -277,30 +265,22 @@ mod tests {
             ("<text>", r#""""#, false),
             ("<remote c1>", r#""127.0.0.1:7""#, true),
             ("<remote c1>", r#""127.0.0.1:8""#, false),
+            (
+                node,
+                r#"{"tombstones":[false,true],"topics":["b","a"]}"#,
+                true,
+            ),
+            (
+                node,
+                r#"{"tombstones":[false,true],"topics":["a","b"]}"#,
+                false,
+            ),
+            (node, r#"{"tombstones":[true],"topics":["a","b"]}"#, false),
         ] {
-            assert_eq!(
-                matches_pattern(pattern, actual),
-                expected,
-                "{pattern} {actual}"
-            );
+            let (parsed, value) = (Json::parse_pattern(pattern), Json::parse(actual));
+            let matches = parsed.unwrap().matches(&value.unwrap(), &remotes);
+            assert_eq!(matches, expected, "{pattern} {actual}");
         }
-    }
-
-    #[test]
-    fn tombstones_belong_to_their_topics() {
-        let node = r#"{"tombstones":[true,false],"topics":["a","b"]}"#;
-        assert!(matches_pattern(
-            node,
-            r#"{"tombstones":[false,true],"topics":["b","a"]}"#
-        ));
-        assert!(!matches_pattern(
-            node,
-            r#"{"tombstones":[false,true],"topics":["a","b"]}"#
-        ));
-        assert!(!matches_pattern(
-            node,
-            r#"{"tombstones":[true],"topics":["a","b"]}"#
-        ));
     }
 
     #[test]

@@ -164,10 +164,8 @@ fn run_script(
         // The next conversation needs an empty registry, even after a failure.
         let cleaned = runner.clean_up();
         if let Err(error) = result.and(cleaned) {
-            let (title, server_kind) = (&conversation.title, server_kind.name());
-            failures.push(format!(
-                "{name}:{error}\nin \"{title}\", with {server_kind}"
-            ));
+            let title = &conversation.title;
+            failures.push(format!("{name}:{error}\nin \"{title}\", {server_kind:?}"));
         }
     }
     failures
@@ -182,10 +180,8 @@ fn load_scripts() -> Vec<(String, Script)> {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if name.ends_with(".txt") && name.contains(&filter) {
             let script = Script::parse(&fs::read_to_string(path).unwrap());
-            scripts.push((
-                name.clone(),
-                script.unwrap_or_else(|error| panic!("{name}, {error}")),
-            ));
+            let script = script.unwrap_or_else(|error| panic!("{name}, {error}"));
+            scripts.push((name, script));
         }
     }
     assert!(!scripts.is_empty(), "no script has {filter:?} in its name");

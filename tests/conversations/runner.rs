@@ -8,7 +8,7 @@ use crate::json::Json;
 use crate::retries::Retries;
 use crate::script::{
     BodyPattern, ConnectMode, Conversation, ExpectedResponse, ProgramStep, Request, SendAction,
-    Step, Stream, When, encode_identify,
+    Step, When, encode_identify,
 };
 use crate::servers::{Ports, Process, ServerKind};
 use crate::support::{WAIT_TIMEOUT, back_off};
@@ -130,11 +130,9 @@ impl<'a> ConversationRunner<'a> {
     }
 
     fn connect(&mut self, name: &str, connect_mode: &ConnectMode) -> Result<(), String> {
-        let http = matches!(connect_mode, ConnectMode::Http);
-        let port = if http {
-            self.next_http_port()
-        } else {
-            self.tcp_port()
+        let port = match connect_mode {
+            ConnectMode::Http => self.next_http_port(),
+            _ => self.ports[self.tcp_member % self.ports.len()].tcp,
         };
         let mut connection = Connection::open(port)?;
         self.remotes
@@ -153,10 +151,6 @@ impl<'a> ConversationRunner<'a> {
             self.expect_v1_response(name, &known)?;
         }
         Ok(())
-    }
-
-    fn tcp_port(&self) -> u16 {
-        self.ports[self.tcp_member % self.ports.len()].tcp
     }
 
     fn next_http_port(&mut self) -> u16 {
@@ -252,14 +246,9 @@ impl<'a> ConversationRunner<'a> {
     }
 
     fn exchange(&mut self, request: &Request) -> Result<HttpResponse, String> {
-        let Request {
-            method,
-            target,
-            headers,
-            body,
-        } = request;
+        let (method, target, body) = (&request.method, &request.target, &request.body);
         let mut head = format!("{method} {target} HTTP/1.1\r\nHost: lookupd\r\n");
-        for header in headers {
+        for header in &request.headers {
             head.push_str(&format!("{header}\r\n"));
         }
         if method == "POST" || !body.is_empty() {
@@ -324,12 +313,7 @@ impl<'a> ConversationRunner<'a> {
             }
         }
         let ours = |name: &str| name.starts_with("x-raftlookupd-");
-        let named = |name: &str| {
-            expected
-                .headers
-                .iter()
-                .any(|(expected, _)| expected == name)
-        };
+        let named = |name: &str| expected.headers.iter().any(|(key, _)| key == name);
         let mut names = actual.headers.iter().map(|(name, _)| name.as_str());
         let surplus = names.find(|name| {
             let unexpected = expected.forbids_other_headers && !named(name) && !ours(name);
@@ -355,37 +339,33 @@ impl<'a> ConversationRunner<'a> {
         }
         let program = self.program.as_mut().ok_or("no program was started")?;
         match step {
-            ProgramStep::Start { .. } => Ok(()),
-            ProgramStep::Restart => {
-                program.restart();
-                Ok(())
+            ProgramStep::Start { .. } => {}
+            ProgramStep::Restart => program.restart(),
+            ProgramStep::Signal(name) => program.signal(name),
+            ProgramStep::ExpectExit(code) => {
+                let (actual, printed) = (program.wait_for_exit(), program.output("stderr"));
+                if actual != Some(*code) {
+                    return Err(format!("exit code {actual:?}: {printed}"));
+                }
             }
-            ProgramStep::Signal(name) => {
-                program.signal(name);
-                Ok(())
+            ProgramStep::ExpectLine(stream, line) => self.expect_output_line(stream, line)?,
+            ProgramStep::ExpectNoOutput(stream) => {
+                let printed = program.output(stream);
+                if !printed.is_empty() {
+                    return Err(format!("it printed {printed:?}"));
+                }
             }
-            ProgramStep::ExpectExit(code) => match program.wait_for_exit() {
-                Some(actual) if actual == *code => Ok(()),
-                actual => Err(format!(
-                    "exit code {actual:?}: {}",
-                    program.output("stderr")
-                )),
-            },
-            ProgramStep::ExpectLine(stream, line) => self.expect_output_line(*stream, line),
-            ProgramStep::ExpectNoOutput(stream) => match program.output(stream.name()).as_str() {
-                "" => Ok(()),
-                printed => Err(format!("it printed {printed:?}")),
-            },
         }
+        Ok(())
     }
 
     /// Waits for a printed line, which may appear a little after the response.
-    fn expect_output_line(&mut self, stream: Stream, line: &TextPattern) -> Result<(), String> {
+    fn expect_output_line(&mut self, stream: &str, line: &TextPattern) -> Result<(), String> {
         let started = Instant::now();
         let program = self.program.as_mut().ok_or("no program was started")?;
         loop {
             let is_over = program.has_exited() || started.elapsed() > WAIT_TIMEOUT;
-            let printed = program.output(stream.name());
+            let printed = program.output(stream);
             let mut lines = printed.lines();
             if lines.any(|printed| line.matches(printed.as_bytes(), &self.remotes)) {
                 return Ok(());
@@ -394,15 +374,6 @@ impl<'a> ConversationRunner<'a> {
                 return Err(format!("it printed {printed:?}"));
             }
             std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-}
-
-impl Stream {
-    fn name(self) -> &'static str {
-        match self {
-            Stream::Stdout => "stdout",
-            Stream::Stderr => "stderr",
         }
     }
 }

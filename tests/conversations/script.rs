@@ -110,15 +110,9 @@ pub enum ProgramStep {
     Restart,
     Signal(String),
     ExpectExit(i32),
-    /// Expects a line on standard output or standard error.
-    ExpectLine(Stream, TextPattern),
-    ExpectNoOutput(Stream),
-}
-
-#[derive(Debug, Clone, Copy)]
-pub enum Stream {
-    Stdout,
-    Stderr,
+    /// Expects a line on `stdout` or `stderr`.
+    ExpectLine(String, TextPattern),
+    ExpectNoOutput(String),
 }
 
 const METHODS: [&str; 8] = [
@@ -184,10 +178,8 @@ fn parse_steps(
             rest.push(line);
         }
         let step = parse_step(&line, &rest, &mut http);
-        steps.push((
-            number,
-            step.map_err(|error| format!("line {number}: {error}"))?,
-        ));
+        let step = step.map_err(|error| format!("line {number}: {error}"))?;
+        steps.push((number, step));
     }
     Ok(steps)
 }
@@ -210,11 +202,8 @@ fn parse_step(line: &str, details: &[String], http: &mut BTreeSet<String>) -> Re
             Some(rest) => rest.split_once(' ').ok_or("a request is expected")?,
             None => ("0ms", rest),
         };
-        return parse_request(
-            request,
-            When::Eventually(parse_duration(not_before)?),
-            details,
-        );
+        let when = When::Eventually(parse_duration(not_before)?);
+        return parse_request(request, when, details);
     }
     if line == "start again" {
         return Ok(Step::Program(ProgramStep::Restart));
@@ -366,19 +355,12 @@ fn parse_start(flags: &str, keeps_running: bool, details: &[String]) -> Result<S
 }
 
 fn parse_program_step(first: &str, rest: &str) -> Result<Option<ProgramStep>, String> {
-    let stream = match first {
-        "stdout" => Stream::Stdout,
-        "stderr" => Stream::Stderr,
-        "signal" => return Ok(Some(ProgramStep::Signal(rest.into()))),
-        "exit" => {
-            let code = rest.parse().map_err(|_| format!("no exit code: {rest}"))?;
-            return Ok(Some(ProgramStep::ExpectExit(code)));
-        }
+    Ok(Some(match first {
+        "stdout" | "stderr" if rest == "is empty" => ProgramStep::ExpectNoOutput(first.into()),
+        "stdout" | "stderr" => ProgramStep::ExpectLine(first.into(), TextPattern::parse(rest)?),
+        "signal" => ProgramStep::Signal(rest.into()),
+        "exit" => ProgramStep::ExpectExit(rest.parse().map_err(|_| "no exit code")?),
         _ => return Ok(None),
-    };
-    Ok(Some(match rest {
-        "is empty" => ProgramStep::ExpectNoOutput(stream),
-        _ => ProgramStep::ExpectLine(stream, TextPattern::parse(rest)?),
     }))
 }
 
@@ -451,18 +433,11 @@ mod tests {
         else {
             panic!("{steps:?}");
         };
-        assert_eq!(
-            (post.method.as_str(), post.target.as_str()),
-            ("POST", "/a#b")
-        );
-        assert_eq!(
-            (&post.headers[..], &post.body[..]),
-            (&["X: y".into()][..], &b"b\0"[..])
-        );
-        assert_eq!(
-            (done.status, &done.absent_headers[..]),
-            (200, &["allow".into()][..])
-        );
+        assert_eq!([&post.method, &post.target], ["POST", "/a#b"]);
+        assert_eq!(post.headers, ["X: y"]);
+        assert_eq!(post.body, b"b\0");
+        assert_eq!(done.status, 200);
+        assert_eq!(done.absent_headers, ["allow"]);
         assert!(!done.forbids_other_headers && matches!(done.body, BodyPattern::Text(_)));
         assert_eq!(get.method, "GET");
         assert!(matches!(when, When::Eventually(time) if time.as_millis() == 900));

@@ -24,16 +24,6 @@ pub enum ServerKind {
     Nsqlookupd(PathBuf),
 }
 
-impl ServerKind {
-    pub fn name(&self) -> &'static str {
-        match self {
-            ServerKind::OneMember => "one member",
-            ServerKind::ThreeMembers => "three members",
-            ServerKind::Nsqlookupd(_) => "nsqlookupd",
-        }
-    }
-}
-
 /// A server with an empty registry, or a cluster of three.
 pub enum Servers {
     One(Box<Process>),
@@ -46,11 +36,8 @@ impl Servers {
             let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
             return Servers::Three(Cluster::start(3, &flags));
         }
-        let addresses = ["--tcp-address=<tcp>", "--http-address=<http>"]
-            .iter()
-            .map(ToString::to_string);
-        let flags: Vec<String> = addresses.chain(flags.iter().cloned()).collect();
-        let process = Process::start(server_kind, &flags, "");
+        let addresses = ["--tcp-address=<tcp>", "--http-address=<http>"].map(String::from);
+        let process = Process::start(server_kind, &[&addresses[..], flags].concat(), "");
         process.wait_ready();
         Servers::One(Box::new(process))
     }
