@@ -111,7 +111,7 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     let retry_timeout = apply.wait.unwrap_or_default();
     // A stale response could suggest that nothing is left to do.
     let params = [("set", &*set), ("consistency", "linearizable")];
-    let read = async || client.get_with_params("/pinned", &params).await;
+    let read = async || client.get("/pinned", &params).await;
     let pinned = match read().await {
         Err(error) if error.kind.is_retryable() && !retry_timeout.is_zero() => {
             print_note(&format!("waiting for the cluster: {}", error.reason));

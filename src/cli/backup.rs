@@ -18,8 +18,9 @@ use raftlookupd_raft::storage::backup::{BackupReader, MAX_HEADER_BYTES};
 use raftlookupd_raft::storage::fs::durable::AtomicFile;
 
 use crate::cli::address::Address;
-use crate::cli::client::{ClusterClient, DEFAULT_ENDPOINTS, ResponseStream};
+use crate::cli::client::{ClusterClient, DEFAULT_ENDPOINTS};
 use crate::cli::credentials::{TlsArgs, authorization};
+use crate::cli::http_client::StreamingResponse;
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
 use crate::cli::recover::chown_to_owner;
 use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};
@@ -298,7 +299,7 @@ impl Destination {
 }
 
 async fn save_to_file(
-    stream: ResponseStream,
+    stream: StreamingResponse,
     mut new_file: AtomicFile,
     path: &Path,
 ) -> Result<(), CliError> {
@@ -324,7 +325,7 @@ async fn save_to_file(
 /// Copies a backup. Nothing is written unless the response begins with a backup's header, and never more than the length
 /// in that header, because a wrong server could otherwise fill the disk.
 async fn copy_stream(
-    mut stream: ResponseStream,
+    mut stream: StreamingResponse,
     out: &mut impl Write,
     display_name: &str,
 ) -> Result<(), CliError> {
@@ -365,7 +366,7 @@ async fn copy_stream(
     Ok(())
 }
 
-async fn next_chunk(stream: &mut ResponseStream, done: u64) -> Result<Option<Bytes>, CliError> {
+async fn next_chunk(stream: &mut StreamingResponse, done: u64) -> Result<Option<Bytes>, CliError> {
     let remaining = stream.content_length();
     stream.next_chunk().await.map_err(|reason| {
         let of =

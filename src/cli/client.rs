@@ -18,7 +18,6 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use axum::body::Bytes;
 use hyper::Method;
 use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
 use raftlookupd_raft::health::human_duration;
@@ -29,7 +28,7 @@ use tokio::task::JoinSet;
 use crate::api::{ClusterHealth, ClusterStatus};
 use crate::cli::address::Address;
 use crate::cli::credentials::{TlsArgs, authorization};
-use crate::cli::http_client::{BufferedResponse, HttpClient, RequestError, StreamingResponse};
+use crate::cli::http_client::{BufferedResponse, HttpClient, StreamingResponse};
 use crate::cli::output::{OutputFormat, print_note};
 use crate::cli::retry::{Throttle, rate_limit_delay};
 use crate::config::ENDPOINTS_VAR;
@@ -59,9 +58,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for the headers of a streamed response: longer than a member takes for a snapshot.
 const STREAM_START_TIMEOUT: Duration = Duration::from_secs(150);
-
-/// Timeout for each chunk of a streamed response.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Large enough for the names of very many topics.
 pub(super) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
@@ -125,16 +121,7 @@ impl ClusterClient {
 
     /// Sends a GET request to the first endpoint that responds and has a quorum. If none has a quorum, returns the
     /// least stale response and prints a warning.
-    pub(super) async fn get(&self, path: &str) -> Result<Value, CliError> {
-        self.get_with_params(path, &[]).await
-    }
-
-    /// Like [`get`](Self::get), with query parameters.
-    pub(super) async fn get_with_params(
-        &self,
-        path: &str,
-        params: &[(&str, &str)],
-    ) -> Result<Value, CliError> {
+    pub(super) async fn get(&self, path: &str, params: &[(&str, &str)]) -> Result<Value, CliError> {
         self.get_as(path, params, MAX_RESPONSE_BYTES).await
     }
 
@@ -146,12 +133,8 @@ impl ClusterClient {
         params: &[(&str, &str)],
         max_bytes: usize,
     ) -> Result<T, CliError> {
-        let read = async |endpoint: &Address| {
-            let url = endpoint.url(path, params);
-            let response = self.send(&Method::GET, &url, max_bytes).await?;
-            interpret(&Method::GET, path, &response, decode_json)
-        };
-        self.with_failover(RequestKind::Read, read).await
+        self.request(RequestKind::Read, path, params, max_bytes, decode_json)
+            .await
     }
 
     /// Reads the current state, so that a command can report whether its change has had an effect. The command should
@@ -175,18 +158,19 @@ impl ClusterClient {
         params: &[(&str, &str)],
     ) -> Result<T, CliError> {
         let url = endpoint.url(path, params);
-        let response = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES).await?;
-        interpret(&Method::GET, path, &response, decode_json)?.content
+        let sent = self.send(
+            &Method::GET,
+            &url,
+            MAX_RESPONSE_BYTES,
+            self.response_timeout,
+        );
+        interpret(&Method::GET, path, &sent.await?, decode_json)?.content
     }
 
     /// Checks that an endpoint responds.
     pub(super) async fn ping(&self) -> Result<(), CliError> {
-        let ping = async |endpoint: &Address| {
-            let url = endpoint.url("/ping", &[]);
-            let response = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES).await?;
-            interpret(&Method::GET, "/ping", &response, |_| Ok(()))
-        };
-        self.with_failover(RequestKind::Read, ping).await
+        let (kind, limit) = (RequestKind::Read, MAX_RESPONSE_BYTES);
+        self.request(kind, "/ping", &[], limit, |_| Ok(())).await
     }
 
     /// Sends a change to the first endpoint that responds and has a quorum. It is made at most once.
@@ -195,7 +179,8 @@ impl ClusterClient {
         path: &str,
         params: &[(&str, &str)],
     ) -> Result<Value, CliError> {
-        self.send_change(RequestKind::Change, path, params).await
+        let (kind, limit) = (RequestKind::Change, MAX_RESPONSE_BYTES);
+        self.request(kind, path, params, limit, decode_change).await
     }
 
     /// Like [`post`](Self::post), for a change that is safe to repeat: if the response is lost, the next endpoint is
@@ -205,22 +190,28 @@ impl ClusterClient {
         path: &str,
         params: &[(&str, &str)],
     ) -> Result<Value, CliError> {
-        self.send_change(RequestKind::IdempotentChange, path, params)
-            .await
+        let (kind, limit) = (RequestKind::IdempotentChange, MAX_RESPONSE_BYTES);
+        self.request(kind, path, params, limit, decode_change).await
     }
 
-    async fn send_change(
+    async fn request<T>(
         &self,
         kind: RequestKind,
         path: &str,
         params: &[(&str, &str)],
-    ) -> Result<Value, CliError> {
-        let post = async |endpoint: &Address| {
-            let url = endpoint.url(path, params);
-            let response = self.send(&Method::POST, &url, MAX_RESPONSE_BYTES).await?;
-            interpret(&Method::POST, path, &response, decode_change)
+        max_bytes: usize,
+        decode: fn(&[u8]) -> serde_json::Result<T>,
+    ) -> Result<T, CliError> {
+        let method = match kind {
+            RequestKind::Read => Method::GET,
+            RequestKind::IdempotentChange | RequestKind::Change => Method::POST,
         };
-        self.with_failover(kind, post).await
+        let attempt = async |endpoint: &Address| {
+            let url = endpoint.url(path, params);
+            let sent = self.send(&method, &url, max_bytes, self.response_timeout);
+            interpret(&method, path, &sent.await?, decode)
+        };
+        self.with_failover(kind, attempt).await
     }
 
     /// Tries the endpoints in order, until one responds and has a quorum. A member without a quorum has changed
@@ -242,10 +233,8 @@ impl ClusterClient {
             let is_final = match checked_attempt.await {
                 Ok(response) => {
                     let freshness = response.freshness;
-                    if best
-                        .as_ref()
-                        .is_none_or(|(_, best)| freshness < best.freshness)
-                    {
+                    let best_so_far = best.as_ref().map(|(_, best)| best.freshness);
+                    if best_so_far.is_none_or(|best| freshness < best) {
                         best = Some((endpoint, response));
                     }
                     freshness == Freshness::Current
@@ -266,7 +255,10 @@ impl ClusterClient {
         let outcome = match best {
             Some((endpoint, response)) => {
                 self.warn_if_stale(endpoint, response.freshness).await;
-                self.add_health_context(endpoint, response.content).await
+                match response.content {
+                    Ok(content) => Ok(content),
+                    Err(error) => Err(self.add_health_context(endpoint, error).await),
+                }
             }
             None => Err(combine_failures(&failures)),
         };
@@ -283,37 +275,27 @@ impl ClusterClient {
             return;
         }
         let health = self.fetch_health(endpoint).await;
-        let (time, reason) = (human_duration(time), problems_suffix(&health));
-        if health.quorum || reason.is_empty() {
-            print_note(&format!(
-                "stale: changes of the last {time} may be missing{reason}"
-            ));
+        let (time, problems) = (human_duration(time), health.complaints.join("; "));
+        let note = if problems.is_empty() {
+            format!("stale: changes of the last {time} may be missing")
+        } else if health.quorum {
+            format!("stale: changes of the last {time} may be missing: {problems}")
         } else {
             // The problem that reports a lost quorum already says how stale the member is.
-            print_note(&format!("stale{reason}"));
-        }
+            format!("stale: {problems}")
+        };
+        print_note(&note);
     }
 
     /// Appends the cluster's health problems, one on each line, to an error that they may have caused.
-    async fn add_health_context<T>(
-        &self,
-        endpoint: &Address,
-        content: Result<T, CliError>,
-    ) -> Result<T, CliError> {
-        let error = match content {
-            Err(error)
-                if matches!(
-                    error.kind,
-                    FailureKind::NoQuorum | FailureKind::NoSpace | FailureKind::OutcomeUnknown
-                ) =>
-            {
-                error
-            }
-            content => return content,
-        };
+    async fn add_health_context(&self, endpoint: &Address, error: CliError) -> CliError {
+        use FailureKind::{NoQuorum, NoSpace, OutcomeUnknown};
+        if !matches!(error.kind, NoQuorum | NoSpace | OutcomeUnknown) {
+            return error;
+        }
         let mut lines = self.fetch_health(endpoint).await.complaints;
         lines.insert(0, error.reason);
-        Err(CliError::new(error.kind, lines.join("\n")))
+        CliError::new(error.kind, lines.join("\n"))
     }
 
     /// Returns the response of each endpoint, if there are several endpoints. Slow endpoints are left out.
@@ -327,16 +309,9 @@ impl ClusterClient {
             let (name, url) = (endpoint.to_string(), endpoint.url(path, params));
             let http = self.http.clone();
             requests.spawn(async move {
-                let response = http
-                    .request(
-                        &Method::GET,
-                        &url,
-                        MAX_RESPONSE_BYTES,
-                        OPTIONAL_RESPONSE_TIMEOUT,
-                    )
-                    .await
-                    .ok()?;
-                Some((name, serde_json::from_slice(&response.body).ok()?))
+                let (limit, timeout) = (MAX_RESPONSE_BYTES, OPTIONAL_RESPONSE_TIMEOUT);
+                let response = http.request(&Method::GET, &url, limit, timeout).await;
+                Some((name, serde_json::from_slice(&response.ok()?.body).ok()?))
             });
         }
         requests.join_all().await.into_iter().flatten().collect()
@@ -377,10 +352,8 @@ impl ClusterClient {
             1 => self.response_timeout,
             _ => ENDPOINT_CHECK_TIMEOUT,
         };
-        let response = self
-            .send_with_timeout(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout)
-            .await?;
-        let info = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
+        let sent = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout);
+        let info = serde_json::from_slice::<Value>(&sent.await?.body).unwrap_or_default();
         if info.get("tcp_port").is_some() {
             let reason = "it is an nsqd: use the HTTP address of a member";
             return Err(CliError::new(FailureKind::WrongServer, reason));
@@ -390,16 +363,6 @@ impl ClusterClient {
     }
 
     async fn send(
-        &self,
-        method: &Method,
-        url: &str,
-        max_bytes: usize,
-    ) -> Result<BufferedResponse, CliError> {
-        self.send_with_timeout(method, url, max_bytes, self.response_timeout)
-            .await
-    }
-
-    async fn send_with_timeout(
         &self,
         method: &Method,
         url: &str,
@@ -419,26 +382,27 @@ impl ClusterClient {
         &self,
         path: &str,
         params: &[(&str, &str)],
-    ) -> Result<ResponseStream, CliError> {
+    ) -> Result<StreamingResponse, CliError> {
         let open = async |endpoint: &Address| self.open_stream(&endpoint.url(path, params)).await;
         self.with_failover(RequestKind::Read, open).await
     }
 
-    async fn open_stream(&self, url: &str) -> Result<EndpointResponse<ResponseStream>, CliError> {
+    async fn open_stream(
+        &self,
+        url: &str,
+    ) -> Result<EndpointResponse<StreamingResponse>, CliError> {
         let classify = |error| classify_request_error(&Method::GET, &error);
         let opened = self.throttle.send(
             async || self.http.get_streaming(url, STREAM_START_TIMEOUT).await,
             |opened| {
-                rate_limit_delay(
-                    opened.as_ref().ok()?.status(),
-                    opened.as_ref().ok()?.headers(),
-                )
+                let opened = opened.as_ref().ok()?;
+                rate_limit_delay(opened.status(), opened.headers())
             },
         );
         let streaming = opened.await.map_err(classify)?;
         if streaming.status().is_success() {
             return Ok(EndpointResponse {
-                content: Ok(ResponseStream(streaming)),
+                content: Ok(streaming),
                 freshness: Freshness::Current,
             });
         }
@@ -447,36 +411,10 @@ impl ClusterClient {
     }
 }
 
-/// A long response that is being read.
-pub(super) struct ResponseStream(StreamingResponse);
-
-impl ResponseStream {
-    /// The length of the response, if known.
-    pub(super) fn content_length(&self) -> Option<u64> {
-        self.0.content_length()
-    }
-
-    /// Returns the next chunk; `None` at the end.
-    pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, RequestError> {
-        self.0.next_chunk(CHUNK_TIMEOUT).await
-    }
-}
-
-/// Formats the problems of the cluster as a suffix that starts with a colon; empty if there are none.
-fn problems_suffix(health: &ClusterHealth) -> String {
-    if health.complaints.is_empty() {
-        String::new()
-    } else {
-        format!(": {}", health.complaints.join("; "))
-    }
-}
-
 /// Deserializes a response.
 pub(super) fn parse_response<T: DeserializeOwned>(response: &Value) -> Result<T, CliError> {
-    T::deserialize(response).map_err(|error| {
-        let reason = format!("cannot parse the response: {error}");
-        CliError::new(FailureKind::Other, reason)
-    })
+    T::deserialize(response)
+        .map_err(|error| CliError::other(format!("cannot parse the response: {error}")))
 }
 
 /// Where a member listens by default.
@@ -487,10 +425,8 @@ pub(super) static DEFAULT_ENDPOINTS: LazyLock<String> =
     LazyLock::new(|| endpoints_variable().unwrap_or_else(|| LOCAL_ENDPOINT.into()));
 
 fn endpoints_variable() -> Option<String> {
-    let value = std::env::var_os(ENDPOINTS_VAR)?
-        .to_string_lossy()
-        .into_owned();
-    (!value.trim().is_empty()).then_some(value)
+    let value = std::env::var_os(ENDPOINTS_VAR)?;
+    Some(value.display().to_string()).filter(|value| !value.trim().is_empty())
 }
 
 /// The endpoints in the environment, for commands whose default is not simply [`DEFAULT_ENDPOINTS`].
@@ -551,26 +487,17 @@ mod tests {
             let info = r#"{"version":"1.3.0","http_port":4151,"tcp_port":4150}"#;
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", info.len());
             stream.write_all((head + info).as_bytes()).unwrap();
+            assert!(request[..length].starts_with(b"GET /info "));
             // Until the client hangs up.
-            let mut rest = String::new();
-            stream.read_to_string(&mut rest).unwrap();
-            (
-                String::from_utf8_lossy(&request[..length]).into_owned(),
-                rest,
-            )
+            std::io::read_to_string(stream).unwrap()
         });
         let client = ClusterClient::new(vec![endpoint], &TlsArgs::default(), None).unwrap();
-        let error = client
-            .post("/topic/delete", &[("topic", "orders")])
-            .await
-            .unwrap_err();
+        let deleted = client.post("/topic/delete", &[("topic", "orders")]).await;
+        let error = deleted.unwrap_err();
         assert_eq!(error.kind, FailureKind::WrongServer);
         assert!(error.reason.contains("it is an nsqd"), "{error}");
         drop(client);
-        // The connection is closed by a task of this runtime.
         let joined = tokio::task::spawn_blocking(move || server.join().unwrap());
-        let (first, rest) = joined.await.unwrap();
-        assert!(first.starts_with("GET /info "), "{first}");
-        assert_eq!(rest, "");
+        assert_eq!(joined.await.unwrap(), "");
     }
 }

@@ -361,7 +361,7 @@ async fn replace(
 async fn members_with_leader(client: &ClusterClient) -> Result<Members, CliError> {
     let started = Instant::now();
     loop {
-        let members = Members::parse(&client.get("/cluster/members").await?)?;
+        let members = Members::parse(&client.get("/cluster/members", &[]).await?)?;
         if members.leader.is_some() {
             return Ok(members);
         }
@@ -379,7 +379,7 @@ async fn start_instructions(
     name: &str,
     address: &str,
 ) -> Result<String, CliError> {
-    let members = Members::parse(&client.get("/cluster/members").await?)?;
+    let members = Members::parse(&client.get("/cluster/members", &[]).await?)?;
     Ok(format!(
         "start the new member with an empty data path, and with the security settings of the other members: \
          --auth-file, allow-lists, secret and certificates\n\n  {}",
@@ -392,9 +392,9 @@ async fn start_instructions(
 async fn stops_responding(client: &ClusterClient, id: u64) -> Result<bool, CliError> {
     let started = Instant::now();
     loop {
-        let members = Members::parse(&client.get("/cluster/members").await?)?;
+        let members = Members::parse(&client.get("/cluster/members", &[]).await?)?;
         let member = members.members.iter().find(|member| member.id == id);
-        let status = parse_response(&client.get("/cluster/status").await?)?;
+        let status = parse_response(&client.get("/cluster/status", &[]).await?)?;
         if !member.is_some_and(|member| member.is_running(&status)) {
             return Ok(true);
         }
@@ -425,7 +425,7 @@ async fn wait_for_voter(
     let mut last_state = String::new();
     let mut last_listed = Instant::now();
     loop {
-        let state = match client.get("/cluster/members").await {
+        let state = match client.get("/cluster/members", &[]).await {
             Ok(response) => {
                 let members = Members::parse(&response)?;
                 let has_leader = members.leader.is_some();
@@ -525,7 +525,7 @@ async fn request_removal(
     member: &str,
     force: bool,
 ) -> Result<Value, CliError> {
-    let before = client.get("/cluster/members").await?;
+    let before = client.get("/cluster/members", &[]).await?;
     let existing = Members::parse(&before)?.find(member).cloned();
     let force = if force { "true" } else { "false" };
     let params = [("name", member), ("force", force)];

@@ -1,7 +1,6 @@
 //! Sends the HTTP requests of commands. Wraps hyper's client with timeouts, size limits and bounded concurrency.
 
 use std::error::Error;
-use std::fmt;
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -25,6 +24,9 @@ use crate::cli::dial::Dialer;
 use crate::error::CliError;
 use crate::security::describe::describe_tls_error;
 use crate::text::durations::format_duration;
+
+/// Timeout for each chunk of a streamed response.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Connects to the host of a URL.
 type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
@@ -50,13 +52,15 @@ pub(super) struct BufferedResponse {
 }
 
 /// Why a response is missing or incomplete.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RequestError {
-    /// The request was not sent, so it had no effect. Holds the reason.
+    /// The request was not sent, so it had no effect.
+    #[error("{0}")]
     NotSent(String),
-    /// The request may have arrived, but no complete response did. Holds the reason.
+    /// The request may have arrived, but no complete response did.
+    #[error("{0}")]
     ResponseLost(String),
-    /// The body exceeds the size limit. Holds the response's status and the limit in bytes.
+    #[error("responded with {0} and a body of more than {1} bytes")]
     BodyTooLarge(StatusCode, usize),
 }
 
@@ -96,19 +100,8 @@ impl HttpClient {
             .await
     }
 
-    /// Sends a PUT request with a body, and reads the response, as [`request`](Self::request) does.
-    pub(super) async fn put(
-        &self,
-        url: &str,
-        body: Vec<u8>,
-        max_bytes: usize,
-        timeout: Duration,
-    ) -> Result<BufferedResponse, RequestError> {
-        self.request_with_body(&Method::PUT, url, body.into(), max_bytes, timeout)
-            .await
-    }
-
-    async fn request_with_body(
+    /// Like [`request`](Self::request), with a body.
+    pub(super) async fn request_with_body(
         &self,
         method: &Method,
         url: &str,
@@ -140,11 +133,10 @@ impl HttpClient {
         timeout: Duration,
         exchange: impl FnOnce(Uri) -> F,
     ) -> Result<T, RequestError> {
-        let url = url
-            .parse::<Uri>()
-            .map_err(|error| RequestError::NotSent(error.to_string()))?;
+        let not_sent = |error: &dyn Error| RequestError::NotSent(error.to_string());
+        let url: Uri = url.parse().map_err(|error| not_sent(&error))?;
         let resolved = self.dialer.resolve(&url).await;
-        resolved.map_err(|error| RequestError::NotSent(error.to_string()))?;
+        resolved.map_err(|error| not_sent(&error))?;
         with_timeout(timeout, exchange(url.clone()))
             .await
             .inspect_err(|_| self.dialer.forget(&url))
@@ -164,9 +156,8 @@ impl HttpClient {
         response.map(StreamingResponse).map_err(|error| {
             if root_cause(&error).is::<NotConnected>() {
                 let limit = format_duration(self.connect_timeout);
-                return RequestError::NotSent(format!("no connection within {limit}"));
-            }
-            if error.is_connect() {
+                RequestError::NotSent(format!("no connection within {limit}"))
+            } else if error.is_connect() {
                 RequestError::NotSent(describe_error(&error))
             } else {
                 RequestError::ResponseLost(describe_error(&error))
@@ -190,11 +181,8 @@ impl StreamingResponse {
     }
 
     /// Returns the next chunk; `None` at the end.
-    pub(super) async fn next_chunk(
-        &mut self,
-        timeout: Duration,
-    ) -> Result<Option<Bytes>, RequestError> {
-        with_timeout(timeout, self.read_chunk()).await
+    pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, RequestError> {
+        with_timeout(CHUNK_TIMEOUT, self.read_chunk()).await
     }
 
     /// Reads the rest of the body, up to `max_bytes`.
@@ -223,11 +211,10 @@ impl StreamingResponse {
 
     async fn read_chunk(&mut self) -> Result<Option<Bytes>, RequestError> {
         while let Some(frame) = self.0.body_mut().frame().await {
+            let frame =
+                frame.map_err(|error| RequestError::ResponseLost(describe_error(&error)))?;
             // Trailers have no meaning here.
-            if let Ok(data) = frame
-                .map_err(|error| RequestError::ResponseLost(describe_error(&error)))?
-                .into_data()
-            {
+            if let Ok(data) = frame.into_data() {
                 return Ok(Some(data));
             }
         }
@@ -239,29 +226,21 @@ async fn with_timeout<T>(
     timeout: Duration,
     work: impl Future<Output = Result<T, RequestError>>,
 ) -> Result<T, RequestError> {
-    tokio::time::timeout(timeout, work)
-        .await
-        .unwrap_or_else(|_| {
-            let limit = format_duration(timeout);
-            Err(RequestError::ResponseLost(format!(
-                "no response within {limit}"
-            )))
-        })
+    let result = tokio::time::timeout(timeout, work).await;
+    result.unwrap_or_else(|_| {
+        let reason = format!("no response within {}", format_duration(timeout));
+        Err(RequestError::ResponseLost(reason))
+    })
 }
 
 fn describe_error(error: &(dyn Error + 'static)) -> String {
     let cause = root_cause(error);
+    let io_kind = cause.downcast_ref().map(std::io::Error::kind);
     if let Some(error) = find_tls_error(cause) {
         tls_advice(error).map_or_else(|| describe_tls_error(error), String::from)
-    } else if cause
-        .downcast_ref::<hyper::Error>()
-        .is_some_and(hyper::Error::is_parse)
-    {
+    } else if cause.downcast_ref().is_some_and(hyper::Error::is_parse) {
         "the response is not HTTP; if the port is for HTTPS, use https://".into()
-    } else if cause
-        .downcast_ref::<std::io::Error>()
-        .is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof)
-    {
+    } else if io_kind == Some(ErrorKind::UnexpectedEof) {
         "the connection was lost".into()
     } else {
         cause.to_string()
@@ -303,28 +282,6 @@ fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'sta
         error = source;
     }
     error
-}
-
-impl fmt::Display for RequestError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RequestError::NotSent(reason) | RequestError::ResponseLost(reason) => {
-                f.write_str(reason)
-            }
-            RequestError::BodyTooLarge(status, max_bytes) => {
-                write!(
-                    f,
-                    "responded with {status} and a body of more than {max_bytes} bytes"
-                )
-            }
-        }
-    }
-}
-
-impl From<RequestError> for String {
-    fn from(reason: RequestError) -> String {
-        reason.to_string()
-    }
 }
 
 /// The limit of concurrent requests. A cluster commits the requests that arrive together in one log entry, so
@@ -373,6 +330,14 @@ mod tests {
     use super::*;
     use crate::security::tls;
 
+    /// Requests a URL, and returns the error. The timeout of the response is four times that of the connection.
+    async fn request_error(url: &str, limit: Duration) -> String {
+        let tls = tls::cli_client_config(None, None).unwrap();
+        let client = HttpClient::new(tls, limit, HeaderMap::new());
+        let response = client.request(&Method::GET, url, 100, 4 * limit).await;
+        response.err().unwrap().to_string()
+    }
+
     #[tokio::test]
     async fn https_to_a_plain_http_port_is_explained() {
         let plain = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -380,16 +345,11 @@ mod tests {
         let server = std::thread::spawn(move || {
             let (mut stream, _) = plain.accept().unwrap();
             let _ = stream.read(&mut [0; 4096]);
-            stream
-                .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-                .unwrap();
+            let response = b"HTTP/1.1 400 Bad Request\r\n\r\n";
+            stream.write_all(response).unwrap();
         });
-        let tls = tls::cli_client_config(None, None).unwrap();
-        let limit = Duration::from_secs(5);
-        let client = HttpClient::new(tls, limit, HeaderMap::new());
-        let url = format!("https://{address}/ping");
-        let response = client.request(&Method::GET, &url, 100, limit).await;
-        let reason = response.err().map(String::from).unwrap_or_default();
+        let reason =
+            request_error(&format!("https://{address}/ping"), Duration::from_secs(5)).await;
         assert!(reason.starts_with("the response is not TLS"), "{reason}");
         server.join().unwrap();
     }
@@ -398,19 +358,10 @@ mod tests {
     #[tokio::test]
     async fn hanging_and_missing_servers_have_distinct_errors() {
         let limit = Duration::from_millis(50);
-        let tls = tls::cli_client_config(None, None).unwrap();
-        let client = HttpClient::new(tls, limit, HeaderMap::new());
         let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = hanging.local_addr().unwrap();
-        let reason = async |scheme: &str| {
-            let url = format!("{scheme}://{address}/ping");
-            client
-                .request(&Method::GET, &url, 100, 4 * limit)
-                .await
-                .err()
-                .map(String::from)
-                .unwrap_or_default()
-        };
+        let reason =
+            async |scheme: &str| request_error(&format!("{scheme}://{address}/"), limit).await;
         assert_eq!(reason("https").await, "no connection within 50ms");
         assert_eq!(reason("http").await, "no response within 200ms");
         drop(hanging);
@@ -456,10 +407,8 @@ mod tests {
             done.push(number);
             Ok(())
         };
-        let error = for_each_concurrent(0..1000, work, record)
-            .await
-            .unwrap_err();
-        assert_eq!(error.to_string(), "first");
+        let outcome = for_each_concurrent(0..1000, work, record).await;
+        assert_eq!(outcome, Err(CliError::other("first")));
         let started = started.load(Ordering::SeqCst);
         assert!(started < 1000, "{started}");
         // Requests in flight are reported.

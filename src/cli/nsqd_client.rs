@@ -116,19 +116,22 @@ pub(super) async fn fetch_lookupds(address: SocketAddr) -> Result<Vec<String>, N
 pub(super) async fn set_lookupds(address: SocketAddr, list: &[String]) -> Result<(), NsqdError> {
     let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
     let url = format!("http://{address}{LOOKUPDS_PATH}");
-    let response = http_client()?
-        .put(&url, body, MAX_RESPONSE_BYTES, STEP_TIMEOUT)
-        .await;
-    check_status(&response.map_err(String::from)?)
+    let http = http_client()?;
+    let sent = http.request_with_body(
+        &Method::PUT,
+        &url,
+        body.into(),
+        MAX_RESPONSE_BYTES,
+        STEP_TIMEOUT,
+    );
+    check_status(&sent.await.map_err(|error| error.to_string())?)
 }
 
 async fn get<T: DeserializeOwned>(address: SocketAddr, path: &str) -> Result<T, NsqdError> {
     let url = format!("http://{address}{path}");
     let http = http_client()?;
-    let response = http
-        .request(&Method::GET, &url, MAX_RESPONSE_BYTES, STEP_TIMEOUT)
-        .await
-        .map_err(String::from)?;
+    let sent = http.request(&Method::GET, &url, MAX_RESPONSE_BYTES, STEP_TIMEOUT);
+    let response = sent.await.map_err(|error| error.to_string())?;
     check_status(&response)?;
     serde_json::from_slice(&response.body).map_err(|_| NsqdError::Other("it is not an nsqd".into()))
 }

@@ -108,7 +108,7 @@ pub(super) async fn run(nsqds: NsqdsCommand) -> Result<(), CliError> {
     let output = nsqds.client_args.output;
     match nsqds.subcommand {
         None => {
-            let response = client.get("/nsqds").await?;
+            let response = client.get("/nsqds", &[]).await?;
             print_result(output, &response, &nsqd_table(parse_response(&response)?))
         }
         Some(NsqdsSubcommand::Update(update)) => run_update(&client, output, update).await,
@@ -342,8 +342,9 @@ async fn usable_members(
 ) -> Result<AssignableMembers, CliError> {
     let started = Instant::now();
     let (response, status) = loop {
-        let status = parse_response(&client.get("/cluster/status").await?)?;
-        let mut response: api::Members = parse_response(&client.get("/cluster/members").await?)?;
+        let status = parse_response(&client.get("/cluster/status", &[]).await?)?;
+        let mut response: api::Members =
+            parse_response(&client.get("/cluster/members", &[]).await?)?;
         response.members.retain(|member| member.role != "announced");
         if are_all_reachable(&response.members, &status).await
             || started.elapsed() > MEMBER_ADDRESS_TIMEOUT

@@ -292,9 +292,7 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
     match command.subcommand {
         RegistrySubcommand::Status => cluster::status(&client, output).await,
         RegistrySubcommand::Lookup { topic } => {
-            let response = client
-                .get_with_params("/lookup", &[("topic", &topic)])
-                .await?;
+            let response = client.get("/lookup", &[("topic", &topic)]).await?;
             print_response(output, &response, |body: Lookup| body.into_text(&topic))
         }
         RegistrySubcommand::Watch { topic } => watch(&client, output, &topic).await,
@@ -306,28 +304,24 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             print_text(&apply::format_declaration(&topics))
         }
         RegistrySubcommand::Topics { .. } => {
-            let response = client.get("/topics").await?;
+            let response = client.get("/topics", &[]).await?;
             print_response(output, &response, |body: Topics| format_names(&body.topics))
         }
         RegistrySubcommand::Channels { topic } => {
-            let response = client
-                .get_with_params("/channels", &[("topic", &topic)])
-                .await?;
+            let response = client.get("/channels", &[("topic", &topic)]).await?;
             print_response(output, &response, |body: Channels| {
                 format_names(&body.channels)
             })
         }
         RegistrySubcommand::Nodes => {
-            let response = client.get("/nodes").await?;
+            let response = client.get("/nodes", &[]).await?;
             print_response(output, &response, Nodes::<String>::into_text)
         }
         RegistrySubcommand::Explain {
             topic,
             producer: None,
         } => {
-            let response = client
-                .get_with_params("/explain", &[("topic", &topic)])
-                .await?;
+            let response = client.get("/explain", &[("topic", &topic)]).await?;
             print_response(output, &response, Explained::into_topic_text)
         }
         RegistrySubcommand::Explain {
@@ -349,7 +343,7 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
         RegistrySubcommand::Idle { dry_run } => {
             let dry_run = dry_run.map(format_duration);
             let params = dry_run.as_deref().map(|retention| ("dry_run", retention));
-            let response = client.get_with_params("/idle", params.as_slice()).await?;
+            let response = client.get("/idle", params.as_slice()).await?;
             print_response(output, &response, |body: IdleNames| body.to_text())
         }
         RegistrySubcommand::Tombstone { topic, node } => {
@@ -391,7 +385,7 @@ async fn fetch_explanation(
     producer: &str,
 ) -> Result<Value, CliError> {
     let params = [("topic", topic), ("producer", producer)];
-    client.get_with_params("/explain", &params).await
+    client.get("/explain", &params).await
 }
 
 /// nsqlookupd accepts any node, and reports no error if the tombstone hides nothing. Here the node is looked up first,

@@ -27,7 +27,7 @@ pub(in crate::cli) async fn status(
     client: &ClusterClient,
     output: OutputFormat,
 ) -> Result<(), CliError> {
-    let mut response = client.get("/cluster/members").await?;
+    let mut response = client.get("/cluster/members", &[]).await?;
     let members = Members::parse(&response)?;
     let (cluster_status, health) = fetch_status_and_health(client).await?;
     let table = members.to_table(&LocalView::new(&cluster_status, &health));
@@ -119,7 +119,7 @@ pub(super) async fn list_members(
     client: &ClusterClient,
     output: OutputFormat,
 ) -> Result<(), CliError> {
-    let response = client.get("/cluster/members").await?;
+    let response = client.get("/cluster/members", &[]).await?;
     let members = Members::parse(&response)?;
     if members.leader.is_none() {
         print_note("there is no leader with a quorum: showing one member's local view");
@@ -132,8 +132,8 @@ pub(super) async fn list_members(
 async fn fetch_status_and_health(
     client: &ClusterClient,
 ) -> Result<(ClusterStatus, ClusterHealth), CliError> {
-    let health = parse_response(&client.get("/cluster/health").await?)?;
-    let status = parse_response(&client.get("/cluster/status").await?)?;
+    let health = parse_response(&client.get("/cluster/health", &[]).await?)?;
+    let status = parse_response(&client.get("/cluster/status", &[]).await?)?;
     Ok((status, health))
 }
 

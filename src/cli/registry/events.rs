@@ -42,7 +42,7 @@ async fn print_page(
     params.extend(args.topic.as_deref().map(|topic| ("topic", topic)));
     params.extend(args.producer.as_deref().map(|nsqd| ("producer", nsqd)));
     params.extend(since.map(|since| ("since", since)));
-    let response = client.get_with_params("/events", &params).await?;
+    let response = client.get("/events", &params).await?;
     let History { events, next } = parse_response(&response)?;
     if events.is_empty() && args.producer.is_some() && since == args.since.as_deref() {
         print_note(

@@ -8,7 +8,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::api::Lookup;
-use crate::cli::client::{ClusterClient, ResponseStream};
+use crate::cli::client::ClusterClient;
+use crate::cli::http_client::StreamingResponse;
 use crate::cli::output::{OutputFormat, PipeState, format_utc, print_note, write_stdout};
 use crate::error::{CliError, FailureKind};
 use crate::net::address::join_host_port;
@@ -62,7 +63,7 @@ async fn reconnect(
     client: &ClusterClient,
     topic: &str,
     index: &str,
-) -> Result<ResponseStream, CliError> {
+) -> Result<StreamingResponse, CliError> {
     let mut failures = 0_u64;
     loop {
         let error = match client
@@ -89,7 +90,7 @@ async fn reconnect(
 impl WatchState {
     async fn print_stream(
         &mut self,
-        mut stream: ResponseStream,
+        mut stream: StreamingResponse,
         output: OutputFormat,
     ) -> StreamEnd {
         let mut parser = EventParser::default();
