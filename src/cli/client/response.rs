@@ -80,24 +80,19 @@ pub(super) fn interpret_error<T>(
     method: &Method,
     response: &BufferedResponse,
 ) -> Result<EndpointResponse<T>, CliError> {
-    let status = response.status;
+    let status = response.status.as_u16();
     let Ok(ErrorMessage { message, reason }) = serde_json::from_slice(&response.body) else {
-        let kind = match status.as_u16() {
+        let kind = match status {
             429 => FailureKind::RateLimited,
             // A proxy, which may have passed the request on.
             500.. => kind_after_sending(method),
             _ => FailureKind::WrongServer,
         };
-        return Err(CliError::new(
-            kind,
-            format!("responded with {}", status.as_u16()),
-        ));
+        return Err(CliError::new(kind, format!("responded with {status}")));
     };
-    let text = escape(
-        reason
-            .as_deref()
-            .unwrap_or_else(|| describe_error_code(method, &message)),
-    );
+    let reason = reason.unwrap_or_else(|| describe_error_code(method, &message).into());
+    let text = escape(&reason);
+    let kind = FailureKind::from_response(status, &message);
     let error = match &*message {
         "LOADING" => return Err(CliError::new(FailureKind::Unreachable, text)),
         // nsqlookupd's response to every path under /cluster.
@@ -105,16 +100,11 @@ pub(super) fn interpret_error<T>(
         "UNAUTHORIZED" => {
             CliError::new(FailureKind::AccessDenied, format!("{text}; {TOKEN_ADVICE}"))
         }
-        _ => match (
-            status.as_u16(),
-            FailureKind::from_response(status.as_u16(), &message),
-        ) {
-            // Members use these statuses only with error codes that map to a kind. Some gateways use the same JSON.
-            (502 | 504, FailureKind::Other) => {
-                return Err(CliError::new(kind_after_sending(method), text));
-            }
-            (_, kind) => CliError::new(kind, text),
-        },
+        // Members use these statuses only with error codes that map to a kind. Some gateways use the same JSON.
+        _ if matches!(status, 502 | 504) && kind == FailureKind::Other => {
+            return Err(CliError::new(kind_after_sending(method), text));
+        }
+        _ => CliError::new(kind, text),
     };
     let freshness = match error.kind {
         FailureKind::NoQuorum => Freshness::NoQuorum,
@@ -150,11 +140,9 @@ pub(in crate::cli) fn combine_failures(failures: &[CliError]) -> CliError {
     let mut kinds = failures.iter().map(|error| error.kind);
     let first = kinds.next();
     let common_kind = first.filter(|first| kinds.all(|kind| kind == *first));
+    let kind = common_kind.unwrap_or(FailureKind::Unreachable);
     let reasons: Vec<&str> = failures.iter().map(|error| &*error.reason).collect();
-    CliError::new(
-        common_kind.unwrap_or(FailureKind::Unreachable),
-        reasons.join("\n"),
-    )
+    CliError::new(kind, reasons.join("\n"))
 }
 
 /// Once the response to a change was lost, a failure at another endpoint does not prove that nothing was changed. "Not
@@ -176,19 +164,12 @@ pub(super) fn unknown_if_lost(error: CliError, earlier: &[CliError]) -> CliError
 
 /// How old a response is that no quorum has confirmed.
 fn staleness(headers: &HeaderMap) -> Option<Duration> {
+    let header = |name: &str| headers.get(name)?.to_str().ok();
     // The member has a quorum, and the response only adds registrations that are not committed yet.
-    if headers
-        .get("x-raftlookupd-stale-reason")
-        .is_some_and(|reason| reason == "pending")
-    {
+    if header("x-raftlookupd-stale-reason") == Some("pending") {
         return None;
     }
-    let millis = headers
-        .get("x-raftlookupd-staleness-ms")?
-        .to_str()
-        .ok()?
-        .parse()
-        .ok()?;
+    let millis = header("x-raftlookupd-staleness-ms")?.parse().ok()?;
     Some(Duration::from_millis(millis))
 }
 
@@ -255,37 +236,23 @@ mod tests {
     }
 
     #[test]
-    fn an_error_of_a_proxy_leaves_the_outcome_of_a_change_unknown() {
-        for (status, body) in [
-            (502, "<html>"),
-            (503, "upstream reset"),
-            (504, r#"{"message":"Endpoint request timed out"}"#),
-        ] {
-            assert_eq!(
-                classify(&Method::POST, status, body),
-                (FailureKind::OutcomeUnknown, false)
-            );
-            assert_eq!(
-                classify(&Method::GET, status, body),
-                (FailureKind::Unreachable, false)
-            );
-        }
-    }
-
-    #[test]
-    fn error_codes_map_to_failure_kinds() {
+    fn error_responses_map_to_failure_kinds() {
+        use FailureKind::{NoQuorum, OutcomeUnknown, RateLimited, Unreachable};
+        let (get, post) = (&Method::GET, &Method::POST);
+        let json = |message: &str| format!(r#"{{"message":"{message}"}}"#);
         for (status, message, expected) in [
-            (503, "NO_QUORUM", (FailureKind::NoQuorum, true)),
-            (503, "LOADING", (FailureKind::Unreachable, false)),
-            (429, "TOO_MANY_REQUESTS", (FailureKind::RateLimited, true)),
-            (504, "OUTCOME_UNKNOWN", (FailureKind::OutcomeUnknown, true)),
+            (503, "NO_QUORUM", (NoQuorum, true)),
+            (503, "LOADING", (Unreachable, false)),
+            (429, "TOO_MANY_REQUESTS", (RateLimited, true)),
+            (504, "OUTCOME_UNKNOWN", (OutcomeUnknown, true)),
         ] {
-            let body = format!(r#"{{"message":"{message}"}}"#);
-            assert_eq!(
-                classify(&Method::POST, status, &body),
-                expected,
-                "{message}"
-            );
+            assert_eq!(classify(post, status, &json(message)), expected);
+        }
+        // An error of a proxy leaves the outcome of a change unknown.
+        let timeout = json("Endpoint request timed out");
+        for (status, body) in [(502, "<html>"), (503, "upstream reset"), (504, &timeout)] {
+            assert_eq!(classify(post, status, body), (OutcomeUnknown, false));
+            assert_eq!(classify(get, status, body), (Unreachable, false));
         }
     }
 
@@ -304,15 +271,10 @@ mod tests {
 
     #[test]
     fn a_later_refusal_does_not_hide_a_lost_response() {
-        let lost = [CliError::new(
-            FailureKind::OutcomeUnknown,
-            "the connection was lost",
-        )];
+        let lost = [CliError::new(FailureKind::OutcomeUnknown, "no response")];
         let refused = CliError::new(FailureKind::NoQuorum, "nothing was changed");
-        assert_eq!(
-            unknown_if_lost(refused.clone(), &lost).kind,
-            FailureKind::OutcomeUnknown
-        );
+        let error = unknown_if_lost(refused.clone(), &lost);
+        assert_eq!(error.kind, FailureKind::OutcomeUnknown);
         assert_eq!(unknown_if_lost(refused.clone(), &[]), refused);
     }
 }
