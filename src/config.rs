@@ -24,6 +24,7 @@ pub use announce_allow::AnnounceAllowList;
 pub(crate) use environment::{ENDPOINTS_VAR, TOKEN_VAR};
 pub use flags::Config;
 use flags::Source;
+pub(crate) use flags::parse_host_port;
 use go_args::CommandLine;
 pub use go_args::usage;
 pub use initial_cluster::InitialCluster;

@@ -19,9 +19,8 @@ use crate::api::{Member, Members, RegisteredNsqd};
 use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
 use crate::cli::nsqds::{fetch_all_nsqds, nsqd_name};
 use crate::cli::output::{OutputFormat, print_note, print_result};
-use crate::config::parse_member_name;
+use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
-use crate::net::address::check_host_port;
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
 pub(super) use status::{STATUS_HELP, status};
@@ -51,16 +50,7 @@ pub(super) enum ClusterSubcommand {
     ///
     /// The new member joins as a learner and becomes a voter when it has caught up. Start it with its --name, an empty
     /// --data-path, and an --initial-cluster that lists both the new member and existing members.
-    Add {
-        /// Name of the new member (its --name)
-        #[arg(value_parser = parse_member_name)]
-        name: String,
-        /// Peer address of the new member (its --peer-broadcast-address)
-        #[arg(value_parser = parse_host_port)]
-        address: String,
-        #[command(flatten)]
-        wait: WaitArgs,
-    },
+    Add(AddArgs),
     /// Removes a member permanently, even the leader; its process exits
     Remove {
         /// Name or node id of the member
@@ -74,19 +64,7 @@ pub(super) enum ClusterSubcommand {
     /// To reuse the name, the old member must be permanently down, for example because its machine or disk is lost. If
     /// you choose a new name, the old member may still be running. Start the new member as described for `cluster add`.
     #[command(after_help = "JSON fields: id and name of the new member, and replaced {id, name}.")]
-    Replace {
-        /// Name or node id of the member to replace
-        member: String,
-        /// Name of the new member (its --name)
-        #[arg(value_parser = parse_member_name)]
-        name: String,
-        /// Peer address of the new member (its --peer-broadcast-address)
-        #[arg(value_parser = parse_host_port)]
-        address: String,
-        /// Stop waiting after this time, without removing the old member
-        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_with_days)]
-        timeout: Duration,
-    },
+    Replace(ReplaceArgs),
     /// Records a member's new address, if it cannot report the address itself
     ///
     /// A member that starts at a new address reports that address to the other members. Use this command for a member
@@ -106,19 +84,35 @@ pub(super) enum ClusterSubcommand {
     },
 }
 
-/// Whether and how long a command waits for a new member.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub(super) struct WaitArgs {
+pub(super) struct AddArgs {
+    /// Name of the new member (its --name)
+    #[arg(value_parser = parse_member_name)]
+    name: String,
+    /// Peer address of the new member (its --peer-broadcast-address)
+    #[arg(value_parser = parse_host_port)]
+    address: String,
     /// Wait until the member is a voter, and show its progress
     #[arg(long)]
-    pub(super) wait: bool,
+    wait: bool,
     /// Stop waiting after this time
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_with_days)]
-    pub(super) timeout: Duration,
+    timeout: Duration,
 }
 
-fn parse_host_port(text: &str) -> std::result::Result<String, String> {
-    check_host_port(text).map(|()| text.into())
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct ReplaceArgs {
+    /// Name or node id of the member to replace
+    member: String,
+    /// Name of the new member (its --name)
+    #[arg(value_parser = parse_member_name)]
+    name: String,
+    /// Peer address of the new member (its --peer-broadcast-address)
+    #[arg(value_parser = parse_host_port)]
+    address: String,
+    /// Stop waiting after this time, without removing the old member
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_with_days)]
+    timeout: Duration,
 }
 
 /// Interval between checks of a joining member.
@@ -138,27 +132,11 @@ pub(super) async fn run(cluster: ClusterCommand) -> Result<(), CliError> {
     match cluster.subcommand {
         ClusterSubcommand::Status => status(&client, output).await,
         ClusterSubcommand::Members => status::list_members(&client, output).await,
-        ClusterSubcommand::Add {
-            name,
-            address,
-            wait,
-        } => add(&client, output, &name, &address, &wait).await,
+        ClusterSubcommand::Add(args) => add(&client, output, &args).await,
         ClusterSubcommand::Remove { member, force } => {
             remove(&client, output, &member, force).await
         }
-        ClusterSubcommand::Replace {
-            member,
-            name,
-            address,
-            timeout,
-        } => {
-            let replacement = Replacement {
-                name: &name,
-                address: &address,
-                timeout,
-            };
-            replace(&client, output, &member, &replacement).await
-        }
+        ClusterSubcommand::Replace(args) => replace(&client, output, &args).await,
         ClusterSubcommand::Move { member, address } => {
             move_member(&client, output, &member, &address).await
         }
@@ -198,11 +176,8 @@ async fn move_member(
         ));
         return print_result(output, &response, "");
     }
-    print_result(
-        output,
-        &response,
-        &format!("{label}: new address {address}\n"),
-    )?;
+    let text = format!("{label}: new address {address}\n");
+    print_result(output, &response, &text)?;
     suggest_nsqds_update(client, "update --replace").await;
     Ok(())
 }
@@ -226,32 +201,17 @@ async fn transfer_leader(
     print_result(output, &response, &format!("{label} is the leader\n"))
 }
 
-async fn add(
-    client: &ClusterClient,
-    output: OutputFormat,
-    name: &str,
-    address: &str,
-    wait: &WaitArgs,
-) -> Result<(), CliError> {
-    let (response, instructions) = announce(client, name, address).await?;
-    let text = format!("{} may join: {instructions}\n", member_label(&response));
-    if wait.wait {
+async fn add(client: &ClusterClient, output: OutputFormat, args: &AddArgs) -> Result<(), CliError> {
+    let (response, instructions) = announce(client, &args.name, &args.address).await?;
+    let label = member_label(&response);
+    let mut text = format!("{label} may join: {instructions}\n");
+    if args.wait {
         print_note(text.trim_end());
-        wait_for_voter(
-            client,
-            name,
-            ExpectedMember::Announced(member_id(&response)),
-            wait.timeout,
-        )
-        .await?;
-        print_result(
-            output,
-            &response,
-            &format!("{} is a voter\n", member_label(&response)),
-        )?;
-    } else {
-        print_result(output, &response, &text)?;
+        let expected = ExpectedMember::Announced(member_id(&response));
+        wait_for_voter(client, &args.name, expected, args.timeout).await?;
+        text = format!("{label} is a voter\n");
     }
+    print_result(output, &response, &text)?;
     suggest_nsqds_update(client, "update").await;
     Ok(())
 }
@@ -274,26 +234,14 @@ async fn announce(
     }
 }
 
-/// The member that replaces another one.
-struct Replacement<'a> {
-    name: &'a str,
-    address: &'a str,
-    timeout: Duration,
-}
-
 /// Replaces a member. The new member becomes a voter before the old one is removed, so the cluster
 /// never shrinks. With the same name, the leader does both in one step.
 async fn replace(
     client: &ClusterClient,
     output: OutputFormat,
-    member: &str,
-    replacement: &Replacement<'_>,
+    args: &ReplaceArgs,
 ) -> Result<(), CliError> {
-    let Replacement {
-        name,
-        address,
-        timeout,
-    } = *replacement;
+    let (member, name, address) = (&*args.member, &*args.name, &*args.address);
     let members = members_with_leader(client).await?;
     let Some(old) = members.find(member).cloned() else {
         let reason = format!("there is no member {member}; see raftlookupd cluster members");
@@ -319,32 +267,24 @@ async fn replace(
         ExpectedMember::Announced(existing.id)
     } else {
         let (result, instructions) = announce(client, name, address).await?;
-        print_note(&format!(
-            "{} may join: {instructions}",
-            member_label(&result)
-        ));
+        let label = member_label(&result);
+        print_note(&format!("{label} may join: {instructions}"));
         ExpectedMember::Announced(member_id(&result))
     };
     // With the same name, the old member's nsqds are forgotten as soon as the new member is a voter.
     let nsqds = fetch_all_nsqds(client).await;
-    let new_id = wait_for_voter(client, name, expected, timeout).await?;
+    let new_id = wait_for_voter(client, name, expected, args.timeout).await?;
     let result = json!({
         "id": new_id, "name": name, "replaced": { "id": old.id, "name": old.name },
     });
-    if old.name != name {
-        match request_removal(client, &old.id.to_string(), false).await {
-            Err(error) if error.kind != FailureKind::NotFound => {
-                return Err(error.context(format!("{name} is a voter; removing {}", old.name)));
-            }
-            Ok(_) | Err(_) => {}
-        }
+    if old.name != name
+        && let Err(error) = request_removal(client, &old.id.to_string(), false).await
+        && error.kind != FailureKind::NotFound
+    {
+        return Err(error.context(format!("{name} is a voter; removing {}", old.name)));
     }
-    let text = format!(
-        "{} is a voter and replaces {} (id {})\n",
-        member_label(&result),
-        old.name,
-        old.id
-    );
+    let (new_label, old_label) = (member_label(&result), member_label(&result["replaced"]));
+    let text = format!("{new_label} is a voter and replaces {old_label}\n");
     print_result(output, &result, &text)?;
     if old.name == name && old.peer_address == address {
         print_note(&format!(
@@ -357,11 +297,15 @@ async fn replace(
     Ok(())
 }
 
+async fn fetch_members(client: &ClusterClient) -> Result<Members, CliError> {
+    parse_response(&client.get("/cluster/members", &[]).await?)
+}
+
 /// Waits briefly for a leader, and returns the members. No member can join without a leader.
 async fn members_with_leader(client: &ClusterClient) -> Result<Members, CliError> {
     let started = Instant::now();
     loop {
-        let members = Members::parse(&client.get("/cluster/members", &[]).await?)?;
+        let members = fetch_members(client).await?;
         if members.leader.is_some() {
             return Ok(members);
         }
@@ -379,7 +323,7 @@ async fn start_instructions(
     name: &str,
     address: &str,
 ) -> Result<String, CliError> {
-    let members = Members::parse(&client.get("/cluster/members", &[]).await?)?;
+    let members = fetch_members(client).await?;
     Ok(format!(
         "start the new member with an empty data path, and with the security settings of the other members: \
          --auth-file, allow-lists, secret and certificates\n\n  {}",
@@ -392,7 +336,7 @@ async fn start_instructions(
 async fn stops_responding(client: &ClusterClient, id: u64) -> Result<bool, CliError> {
     let started = Instant::now();
     loop {
-        let members = Members::parse(&client.get("/cluster/members", &[]).await?)?;
+        let members = fetch_members(client).await?;
         let member = members.members.iter().find(|member| member.id == id);
         let status = parse_response(&client.get("/cluster/status", &[]).await?)?;
         if !member.is_some_and(|member| member.is_running(&status)) {
@@ -427,7 +371,7 @@ async fn wait_for_voter(
     loop {
         let state = match client.get("/cluster/members", &[]).await {
             Ok(response) => {
-                let members = Members::parse(&response)?;
+                let members: Members = parse_response(&response)?;
                 let has_leader = members.leader.is_some();
                 let (min_id, is_announced) = match expected {
                     ExpectedMember::Announced(id) => (id, true),
@@ -456,7 +400,7 @@ async fn wait_for_voter(
         }
         if started.elapsed() > timeout {
             let reason = format!("stopped waiting, but {name} may still join\n{last_state}");
-            return Err(CliError::new(FailureKind::Other, reason));
+            return Err(CliError::other(reason));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -479,21 +423,16 @@ async fn remove(
     force: bool,
 ) -> Result<(), CliError> {
     let response = request_removal(client, member, force).await?;
-    print_result(
-        output,
-        &response,
-        &format!("{} was removed\n", member_label(&response)),
-    )?;
+    let text = format!("{} was removed\n", member_label(&response));
+    print_result(output, &response, &text)?;
     suggest_nsqds_update(client, "update --replace").await;
     Ok(())
 }
 
 /// Tells the user how nsqds learn of a membership change, if there are nsqds. Each nsqd has its own list of members.
 async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
-    if fetch_all_nsqds(client)
-        .await
-        .is_ok_and(|all| !all.is_empty())
-    {
+    let nsqds = fetch_all_nsqds(client).await;
+    if nsqds.is_ok_and(|all| !all.is_empty()) {
         print_note(&format!(
             "to update the lookupd addresses of running nsqds, run raftlookupd nsqds {command}"
         ));
@@ -504,8 +443,7 @@ async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
 fn report_stranded_nsqds(before: &Result<Vec<RegisteredNsqd>, CliError>, member: &str) {
     if let Err(error) = before {
         print_note(&format!(
-            "cannot tell whether an nsqd was connected only to {member}: {}",
-            error.reason
+            "cannot tell whether an nsqd was connected only to {member}: {error}"
         ));
     }
     let has_no_other = |nsqd: &&RegisteredNsqd| {
@@ -525,15 +463,12 @@ async fn request_removal(
     member: &str,
     force: bool,
 ) -> Result<Value, CliError> {
-    let before = client.get("/cluster/members", &[]).await?;
-    let existing = Members::parse(&before)?.find(member).cloned();
+    let existing = fetch_members(client).await?.find(member).cloned();
     let force = if force { "true" } else { "false" };
     let params = [("name", member), ("force", force)];
     let nsqds = fetch_all_nsqds(client).await;
-    let response = match (
-        client.post_idempotent("/cluster/remove", &params).await,
-        existing,
-    ) {
+    let removed = client.post_idempotent("/cluster/remove", &params).await;
+    let response = match (removed, existing) {
         // The endpoint itself was removed, and exited before it responded; another endpoint
         // confirms the removal.
         (Err(error), Some(existing)) if error.kind == FailureKind::NotFound => {

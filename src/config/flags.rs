@@ -256,7 +256,7 @@ fn parse_on_off(text: &str) -> std::result::Result<bool, &'static str> {
     }
 }
 
-fn parse_host_port(text: &str) -> std::result::Result<String, String> {
+pub(crate) fn parse_host_port(text: &str) -> std::result::Result<String, String> {
     check_host_port(text).map(|()| text.into())
 }
 

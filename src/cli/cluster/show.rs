@@ -4,12 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftlookupd_raft::health::{MemberHealth, Role, human_duration, is_running};
-use serde_json::Value;
 
-use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
-use crate::cli::client::parse_response;
+use crate::api::{ClusterStatus, Member, MemberAlarm, Members, StatusMember};
 use crate::cli::output::{format_table, shell_quote};
-use crate::error::CliError;
 use crate::net::address::split_host_port;
 use crate::text::escape::escape;
 
@@ -50,10 +47,6 @@ impl Member {
 }
 
 impl Members {
-    pub(super) fn parse(response: &Value) -> Result<Members, CliError> {
-        parse_response(response)
-    }
-
     /// Finds a member by name or id.
     pub(super) fn find(&self, name_or_id: &str) -> Option<&Member> {
         let by_id = |member: &&Member| member.id.to_string() == name_or_id;
@@ -79,11 +72,8 @@ impl Members {
             .map(|member| (&*member.name, &*member.peer_address))
             .collect();
         list.insert(name, address);
-        let list = list
-            .iter()
-            .map(|(name, address)| format!("{name}={address}"))
-            .collect::<Vec<_>>()
-            .join(",");
+        let entries = list.iter().map(|(name, peer)| format!("{name}={peer}"));
+        let list = Vec::from_iter(entries).join(",");
         let (host, port) = split_host_port(address).unwrap_or((address, ""));
         let mut args = vec![
             "raftlookupd".into(),
@@ -106,7 +96,8 @@ impl Members {
         self.members.iter().filter_map(Member::problem).collect()
     }
 
-    pub(super) fn to_table(&self, view: &LocalView) -> String {
+    /// Formats the members. The status and the alarms are what the responding member knows even without a leader.
+    pub(super) fn to_table(&self, status: &ClusterStatus, alarms: &[MemberAlarm]) -> String {
         let header = [
             "ID", "NAME", "ADDRESS", "ROLE", "STATE", "BEHIND", "HEARD", "VERSION",
         ];
@@ -123,15 +114,14 @@ impl Members {
                 Ok((_, "0")) => dash(),
                 _ => member.peer_address.clone(),
             };
-            let heard_ms = member
-                .heard_ms
-                .or_else(|| view.contact(member)?.last_contact_ms);
+            let contact = status.members.iter().find(|known| known.id == member.id);
+            let heard_ms = member.heard_ms.or_else(|| contact?.last_contact_ms);
             [
                 member.id.to_string(),
                 member.name.clone(),
                 address,
                 role.into(),
-                self.state_of(member, view).into(),
+                self.state_of(member, status, alarms).into(),
                 member.lag.map_or_else(dash, |lag| lag.to_string()),
                 heard_ms.map_or_else(dash, |ms| {
                     format!("{} ago", human_duration(Duration::from_millis(ms)))
@@ -143,14 +133,14 @@ impl Members {
     }
 
     /// The state of a member, in one word. The problems of the cluster have the details.
-    fn state_of(&self, member: &Member, view: &LocalView) -> &'static str {
+    fn state_of(&self, member: &Member, status: &ClusterStatus, alarms: &[MemberAlarm]) -> &str {
         // Only the leader knows how far the members are.
         let has_progress = self.members.iter().any(|member| member.heard_ms.is_some());
         if member.role == "announced" {
             "not-joined"
-        } else if !member.is_running(view.status) {
+        } else if !member.is_running(status) {
             "unreachable"
-        } else if view.alarms.iter().any(|alarm| alarm.member == member.name) {
+        } else if alarms.iter().any(|alarm| alarm.member == member.name) {
             "alarm"
         } else if has_progress && member.problem().is_some() {
             "behind"
@@ -169,33 +159,11 @@ impl Members {
     }
 }
 
-/// What the responding member knows by itself, even without a leader.
-pub(super) struct LocalView<'a> {
-    status: &'a ClusterStatus,
-    alarms: &'a [MemberAlarm],
-}
-
-impl<'a> LocalView<'a> {
-    pub(super) fn new(status: &'a ClusterStatus, health: &'a ClusterHealth) -> Self {
-        LocalView {
-            status,
-            alarms: &health.alarms,
-        }
-    }
-
-    fn contact(&self, member: &Member) -> Option<&StatusMember> {
-        self.status
-            .members
-            .iter()
-            .find(|known| known.id == member.id)
-    }
-}
-
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
 
-    pub(in crate::cli::cluster) fn members(text: &str) -> Members {
+    fn members(text: &str) -> Members {
         let members = text.split(", ").zip(1..).map(|(text, id)| {
             let fields: Vec<&str> = text.split(' ').collect();
             let (role, last_ack) = (fields[1], fields.get(2));
@@ -232,18 +200,17 @@ pub(super) mod tests {
             feature_level: 0,
             last_contact_ms: Some(ago),
         });
-        members.to_table(&LocalView {
-            status: &ClusterStatus {
-                id: 1,
-                members: contacts.collect(),
-                ..ClusterStatus::default()
-            },
-            alarms: &[MemberAlarm {
-                member: "full".into(),
-                kind: "no_space".into(),
-                summary: String::new(),
-            }],
-        })
+        let status = ClusterStatus {
+            id: 1,
+            members: contacts.collect(),
+            ..ClusterStatus::default()
+        };
+        let alarm = MemberAlarm {
+            member: "full".into(),
+            kind: "no_space".into(),
+            summary: String::new(),
+        };
+        members.to_table(&status, &[alarm])
     }
 
     #[test]

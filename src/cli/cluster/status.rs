@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Members};
 use crate::cli::client::{ClusterClient, parse_response};
-use crate::cli::cluster::show::LocalView;
 use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
@@ -28,23 +27,17 @@ pub(in crate::cli) async fn status(
     output: OutputFormat,
 ) -> Result<(), CliError> {
     let mut response = client.get("/cluster/members", &[]).await?;
-    let members = Members::parse(&response)?;
-    let (cluster_status, health) = fetch_status_and_health(client).await?;
-    let table = members.to_table(&LocalView::new(&cluster_status, &health));
+    let members: Members = parse_response(&response)?;
+    let (status, health) = fetch_status_and_health(client).await?;
+    let table = members.to_table(&status, &health.alarms);
     let mut problems = health.complaints;
     // A distant leader does not respond within the timeout of a probe.
-    if let Some(position) = problems
-        .iter()
-        .position(|problem| problem == NO_PROGRESS_PROBLEM)
-    {
+    if let Some(position) = problems.iter().position(|text| text == NO_PROGRESS_PROBLEM) {
         problems.splice(position..=position, members.problems());
     }
     // Each of the clusters may be healthy by itself.
-    let foreign_endpoints = client
-        .endpoints_in_other_clusters(&cluster_status.cluster_id)
-        .await
-        .into_iter();
-    problems.extend(foreign_endpoints.map(|endpoint| {
+    let foreign_endpoints = client.endpoints_in_other_clusters(&status.cluster_id).await;
+    problems.extend(foreign_endpoints.iter().map(|endpoint| {
         format!(
             "{endpoint} belongs to another cluster: stop the member with the wrong data, set its data aside \
              with `raftlookupd recover --set-aside`, and start the member again"
@@ -53,12 +46,10 @@ pub(in crate::cli) async fn status(
     let is_healthy = problems.is_empty();
     let warnings = [health.warnings, health.notices].concat();
     // Each member knows only its own pending registrations.
-    let statuses = client
-        .get_from_each::<ClusterStatus>("/cluster/status", &[])
-        .await;
+    let statuses = client.get_from_each("/cluster/status", &[]).await;
     let pending: BTreeMap<String, usize> = statuses
         .values()
-        .chain([&cluster_status])
+        .chain([&status])
         .filter(|status| status.pending_registrations > 0)
         .map(|status| (status.name.clone(), status.pending_registrations))
         .collect();
@@ -69,41 +60,31 @@ pub(in crate::cli) async fn status(
         fields.insert("warnings".into(), json!(warnings));
         fields.insert("failure_tolerance".into(), json!(health.failure_tolerance));
         let totals = json!({
-            "topics": cluster_status.topics,
-            "channels": cluster_status.channels,
-            "producers": cluster_status.producers,
+            "topics": status.topics,
+            "channels": status.channels,
+            "producers": status.producers,
         });
         fields.insert("registry".into(), totals);
     }
-    let tolerance = health.failure_tolerance;
-    let mut details = members.feature_level_line().unwrap_or_default();
+    let size = format_registry_size(status.topics, status.channels, status.producers);
+    let tolerance = health.failure_tolerance.map(|count| count.to_string());
+    let tolerance = tolerance.as_deref().unwrap_or("-");
+    let mut text = format!("{table}\nregistry: {size}\nfailure tolerance: {tolerance}\n");
+    text.extend(members.feature_level_line());
     for warning in &warnings {
-        details += &format!("warning: {}\n", escape(warning));
+        text += &format!("warning: {}\n", escape(warning));
     }
     for (name, count) in &pending {
-        details += &format!(
-            "pending at {name}: {}, listed there but not committed\n",
-            pluralize(*count, "registration")
-        );
+        let count = pluralize(*count, "registration");
+        text += &format!("pending at {name}: {count}, listed there but not committed\n");
     }
-    let text = format!(
-        "{table}\nregistry: {}\nfailure tolerance: {}\n{details}{}\n",
-        format_registry_size(
-            cluster_status.topics,
-            cluster_status.channels,
-            cluster_status.producers
-        ),
-        tolerance.map_or_else(|| "-".into(), |members| members.to_string()),
-        if is_healthy {
-            "healthy".into()
-        } else {
-            problems
-                .iter()
-                .map(|text| format_problem(text))
-                .collect::<Vec<_>>()
-                .join("\n")
-        }
-    );
+    for problem in &problems {
+        // The reason for a problem, or what to do about it, gets a line of its own.
+        text += &format!("{}\n", escape(problem).replacen(": ", "\n  ", 1));
+    }
+    if is_healthy {
+        text += "healthy\n";
+    }
     print_result(output, &response, &text)?;
     // The problems are on standard output.
     let unhealthy = |kind| Err(CliError::new(kind, "the cluster is not healthy"));
@@ -120,12 +101,12 @@ pub(super) async fn list_members(
     output: OutputFormat,
 ) -> Result<(), CliError> {
     let response = client.get("/cluster/members", &[]).await?;
-    let members = Members::parse(&response)?;
+    let members: Members = parse_response(&response)?;
     if members.leader.is_none() {
         print_note("there is no leader with a quorum: showing one member's local view");
     }
-    let (cluster_status, health) = fetch_status_and_health(client).await?;
-    let table = members.to_table(&LocalView::new(&cluster_status, &health));
+    let (status, health) = fetch_status_and_health(client).await?;
+    let table = members.to_table(&status, &health.alarms);
     print_result(output, &response, &table)
 }
 
@@ -135,9 +116,4 @@ async fn fetch_status_and_health(
     let health = parse_response(&client.get("/cluster/health", &[]).await?)?;
     let status = parse_response(&client.get("/cluster/status", &[]).await?)?;
     Ok((status, health))
-}
-
-/// Puts the reason for a problem, or what to do about it, on a line of its own.
-fn format_problem(problem: &str) -> String {
-    escape(problem).replacen(": ", "\n  ", 1)
 }
