@@ -149,7 +149,13 @@ pub fn select_action(args: impl IntoIterator<Item = OsString>) -> Result<CliActi
 fn parse_command(args: Vec<OsString>) -> Result<CliAction> {
     let error = match Command::try_parse_from(&args) {
         Ok(command) => {
-            validate_flags(&command)?;
+            // Some flags depend on each other's values.
+            match &command {
+                Command::Migrate(command) => command.validate()?,
+                Command::Restore(command) => command.validate()?,
+                Command::Recover(command) => command.validate()?,
+                _ => {}
+            }
             return Ok(CliAction::RunCommand(ParsedCommand(Box::new(command))));
         }
         Err(error) => error,
@@ -170,16 +176,6 @@ fn subcommand_error(problem: &str, args: &[OsString]) -> Error {
     let command = args.first().and_then(|name| tree.find_subcommand(name));
     let names: Vec<&str> = command.into_iter().flat_map(subcommand_names).collect();
     Error::Usage(format!("{problem}; use one of {}", names.join(", ")))
-}
-
-/// Checks the flags that depend on each other's values.
-fn validate_flags(command: &Command) -> Result<()> {
-    match command {
-        Command::Migrate(command) => command.validate(),
-        Command::Restore(command) => command.validate(),
-        Command::Recover(command) => command.validate(),
-        _ => Ok(()),
-    }
 }
 
 /// Condenses clap's error to one line. Its first line describes the error, and the following lines list missing flags
@@ -351,38 +347,110 @@ mod tests {
 
     #[test]
     fn the_flags_of_a_command_may_come_first_or_last() {
-        for line in [
-            "--endpoints=a:1 --output json topic create a",
-            "topic --endpoints=a:1 create --output=json a",
-            "topic create a --endpoints a:1 --output json",
-        ] {
-            let Ok(Command::Registry(command)) = parse_line(line) else {
-                panic!("{line}");
+        use output::OutputFormat::{Json, Table};
+        let client_flags = |line: &str| {
+            let args = match parse_line(line).unwrap() {
+                Command::Registry(command) => command.client_args,
+                Command::Cluster(command) => command.client_args,
+                other => panic!("{other:?}"),
             };
-            assert_eq!(command.client_args.endpoints[0].to_string(), "http://a:1");
-            assert_eq!(
-                command.client_args.output,
-                output::OutputFormat::Json,
-                "{line}"
-            );
+            let endpoints = args.endpoints.iter().map(ToString::to_string);
+            (Vec::from_iter(endpoints).join(" "), args.output)
+        };
+        for line in [
+            "--endpoints=a:1,b:2 --output json topic create a",
+            "topic --endpoints=a:1,b:2 create --output=json a",
+            "topic create a --endpoints a:1,b:2 --output json",
+            "cluster --endpoints a:1,b:2 --output=json members",
+            "cluster members --endpoints a:1,b:2 --output json",
+        ] {
+            assert_eq!(client_flags(line), ("http://a:1 http://b:2".into(), Json));
+        }
+        let defaults = ("http://127.0.0.1:4161".into(), Table);
+        assert_eq!(client_flags("cluster status"), defaults);
+    }
+
+    #[test]
+    fn equivalent_spellings_are_accepted() {
+        let parsed = |line: &str| format!("{:?}", parse_line(line).unwrap());
+        for (line, other) in [
+            ("cluster list", "cluster members"),
+            ("diff -from a:1", "diff --from=a:1"),
+            ("import --from=a:1 --from=b:2", "import --from=a:1,b:2"),
+        ] {
+            assert_eq!(parsed(line), parsed(other));
         }
     }
 
     #[test]
-    fn usage_errors_fit_on_one_line() {
-        for (line, expected) in [
-            ("lookup", "required arguments were not provided: <TOPIC>"),
-            (
-                "topic",
-                "a subcommand is missing; use one of create, delete, pin, unpin",
-            ),
-            (
-                "nodes --output=xml",
-                "invalid value 'xml' for '--output <OUTPUT>' [possible values: table, json]",
-            ),
+    fn invalid_command_lines_are_usage_errors() {
+        for line in [
+            "backup",
+            "backup inspect",
+            "backup verify a b",
+            "backup a b",
+            "backup a --output json",
+            "restore a.backup",
+            "recover",
+            "recover --data-path=a --data-path=b --force-new-cluster",
+            "recover --data-path=a --set-aside --force-new-cluster",
+            "dev --nodes=0",
+            "dev --nodes=10",
+            "dev --base-port=0",
+            "dev stray",
+            "dev --x",
+            "token",
+            "token ci",
+            "token a.b --scope=read",
+            "token ci --scope=all",
+            "token anonymous --scope=read",
         ] {
-            let message = parse_line(line).unwrap_err().to_string();
-            assert!(message.ends_with(expected), "{message}");
+            assert_eq!(parse_line(line).unwrap_err().exit_code(), 2, "{line}");
+        }
+        for line in [
+            "restore a.backup --data-path=/d",
+            "restore a.backup --data-path=/d --initial-cluster=a=h1:1,b=h2:2 --name b",
+            "recover --data-path=a --data-path=b --output json",
+            "recover --data-path=a --force-new-cluster",
+        ] {
+            parse_line(line).expect(line);
+        }
+    }
+
+    #[test]
+    fn usage_errors_are_explained_on_one_line() {
+        let cases = "\
+            $ cluster join
+            unrecognized subcommand 'join'; use one of status, members, add, remove, replace, move, transfer-leader
+            $ cluster add d
+            the following required arguments were not provided: <ADDRESS>
+            $ cluster add d host
+            invalid value 'host' for '<ADDRESS>': an address must be host:port, an IPv6 host in brackets
+            $ cluster members --output yaml
+            invalid value 'yaml' for '--output <OUTPUT>' [possible values: table, json]
+            $ restore a.backup --data-path=/d --initial-cluster=a=h1:1,b=h2:2 --name c
+            invalid value \"c\" for '--name': must be a name that --initial-cluster lists: a, b
+            $ import
+            the following required arguments were not provided: --from <URL,...>
+            $ import --from=ftp://a:1
+            invalid value 'ftp://a:1' for '--from <URL,...>': must be http://host:port
+            $ diff --from=a:1,,b:2
+            invalid value '' for '--from <URL,...>': must be http://host:port
+            $ diff --from=a:1 --to=here
+            invalid value 'here' for '--to <URL,...>': must be http://host:port
+            $ diff --from=a:1 -dry-run
+            unexpected argument '--dry-run' found
+            $ import --from=a:1 b:1
+            unexpected argument 'b:1' found
+            $ import --from
+            a value is required for '--from <URL,...>' but none was supplied
+            $ import --from=a:1,b:1 --to=c:1,http://B:1
+            --from and --to both name http://b:1";
+        for case in cases.split("$ ").skip(1) {
+            let (line, expected) = case.split_once('\n').unwrap();
+            let error = parse_line(line).unwrap_err();
+            assert_eq!(error.to_string(), expected.trim(), "{line}");
+            assert_eq!(error.exit_code(), 2, "{line}");
         }
     }
 
@@ -393,10 +461,8 @@ mod tests {
         };
         for program in ["nsqlookupd", "/usr/bin/nsqlookupd"] {
             assert!(runs_member(action(program, "run --bogus"), "run --bogus"));
-            assert!(matches!(
-                action(program, "version"),
-                Ok(CliAction::Print(_))
-            ));
+            let version = action(program, "version");
+            assert!(matches!(version, Ok(CliAction::Print(_))));
         }
         assert!(action("nsqlookupd/raftlookupd", "run").is_err());
     }
@@ -450,10 +516,8 @@ mod tests {
             ("a\nb", "a\\nb", all),
         ] {
             let error = parse_action(line).unwrap_err();
-            assert_eq!(
-                error.to_string(),
-                format!("unknown command \"{arg}\": {hint}")
-            );
+            let expected = format!("unknown command \"{arg}\": {hint}");
+            assert_eq!(error.to_string(), expected);
             assert_eq!(error.exit_code(), 2);
         }
     }

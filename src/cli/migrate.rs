@@ -171,98 +171,20 @@ mod tests {
     use super::*;
     use crate::cli::{Command, parse_line};
 
-    fn parse_migrate(args: &[&str]) -> Result<Command, Error> {
-        parse_line(&args.join(" "))
-    }
-
-    fn parse_import(args: &[&str]) -> (String, String, bool) {
-        let join = |addresses: Vec<Address>| {
-            addresses
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
-        match parse_migrate(args).unwrap() {
-            Command::Migrate(MigrateCommand::Import(ImportArgs {
-                registries: RegistryArgs { from, to, .. },
-                dry_run,
-            })) => (join(from), join(to.unwrap_or_default()), dry_run),
-            other => panic!("{other:?}"),
-        }
-    }
-
     #[test]
     fn flags_are_parsed() {
-        let local = "";
-        for (args, from, to, dry_run) in [
-            (
-                &["import", "--from=http://a:1"][..],
-                "http://a:1",
-                local,
-                false,
-            ),
-            (
-                &["import", "-from", "a:1,http://b:2", "-dry-run"],
-                "http://a:1 http://b:2",
-                local,
-                true,
-            ),
-            (
-                &["import", "--from=a:1", "--from=b:2", "--to=c:3,d:4"],
-                "http://a:1 http://b:2",
-                "http://c:3 http://d:4",
-                false,
-            ),
-        ] {
-            let expected = (from.to_string(), to.to_string(), dry_run);
-            assert_eq!(parse_import(args), expected, "{args:?}");
-        }
-        assert!(matches!(
-            parse_migrate(&["diff", "-from=a:1"]).unwrap(),
-            Command::Migrate(MigrateCommand::Diff(_))
-        ));
-    }
-
-    #[test]
-    fn invalid_flags_are_rejected() {
-        for (args, text) in [
-            (
-                &["import"][..],
-                "the following required arguments were not provided: --from <URL,...>",
-            ),
-            (
-                &["import", "--from=ftp://a:1"],
-                "invalid value 'ftp://a:1' for '--from <URL,...>': must be http://host:port",
-            ),
-            (
-                &["diff", "--from=a:1,,b:2"],
-                "invalid value '' for '--from <URL,...>': must be http://host:port",
-            ),
-            (
-                &["diff", "--from=a:1", "--to=here"],
-                "invalid value 'here' for '--to <URL,...>': must be http://host:port",
-            ),
-            (
-                &["diff", "--from=a:1", "-dry-run"],
-                "unexpected argument '--dry-run' found",
-            ),
-            (
-                &["import", "--from=a:1", "b:1"],
-                "unexpected argument 'b:1' found",
-            ),
-            (
-                &["import", "--from"],
-                "a value is required for '--from <URL,...>' but none was supplied",
-            ),
-            (
-                &["import", "--from=a:1,b:1", "--to=c:1,http://B:1"],
-                "--from and --to both name http://b:1",
-            ),
-        ] {
-            let error = parse_migrate(args).unwrap_err();
-            assert_eq!(error.to_string(), text, "{args:?}");
-            assert_eq!(error.exit_code(), 2);
-        }
+        let addresses = |list: [&str; 2]| list.map(|text| Address::parse(text).unwrap());
+        let parse = |flags: &str| match parse_line(&format!("import {flags}")) {
+            Ok(Command::Migrate(MigrateCommand::Import(import))) => import,
+            other => panic!("{other:?}"),
+        };
+        let import = parse("-from a:1,http://b:2 -dry-run");
+        assert_eq!(import.registries.from, addresses(["a:1", "b:2"]));
+        assert!(import.dry_run && import.registries.to.is_none());
+        let import = parse("--from=http://a:1 --to=c:3,d:4");
+        assert_eq!(import.registries.to.unwrap(), addresses(["c:3", "d:4"]));
+        assert!(!import.dry_run);
+        let diff = parse_line("diff -from=a:1").unwrap();
+        assert!(matches!(diff, Command::Migrate(MigrateCommand::Diff(_))));
     }
 }

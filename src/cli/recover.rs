@@ -327,18 +327,6 @@ mod tests {
         assert_eq!(owners(), [1234; 2]);
     }
 
-    #[test]
-    fn flag_combinations_are_validated() {
-        let read = |line: &str| crate::cli::parse_line(&format!("recover {line}"));
-        assert!(read("").is_err());
-        assert!(read("--data-path=a --data-path=b --output json").is_ok());
-        assert!(read("--data-path=a --force-new-cluster").is_ok());
-        let error = read("--data-path=a --data-path=b --force-new-cluster");
-        assert_eq!(error.unwrap_err().exit_code(), 2);
-        let error = read("--data-path=a --set-aside --force-new-cluster");
-        assert_eq!(error.unwrap_err().exit_code(), 2);
-    }
-
     fn contents(path: &str, cluster: &str, last: (u64, u64)) -> DataPathInfo {
         let members = [(1, ("a".into(), "h1:4162".into(), true))];
         DataPathInfo {

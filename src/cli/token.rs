@@ -100,42 +100,18 @@ fn parse_token_name(text: &str) -> std::result::Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::cli::{Command, parse_line};
-    use crate::error::Result;
-
-    fn parse_token(line: &str) -> Result<TokenCommand> {
-        match parse_line(&format!("token {line}"))? {
-            Command::Token(token) => Ok(token),
-            other => panic!("{other:?}"),
-        }
-    }
 
     #[test]
     fn the_entry_is_a_valid_auth_file() {
-        let token = parse_token("ci --scope=read,write --expires=24h").unwrap();
+        let Ok(Command::Token(token)) = parse_line("token ci --scope=read,write --expires=24h")
+        else {
+            panic!("not a token command");
+        };
         let entry = token.auth_file_entry("rlk_1", 1_800_000_000_000);
-        assert!(
-            entry.starts_with("[tokens.ci]\nhash = \"sha256:"),
-            "{entry}"
-        );
-        assert!(
-            entry.ends_with("scopes = [\"read\", \"write\"]\nexpires = 2027-01-16T08:00:00Z\n"),
-            "{entry}"
-        );
+        let start = "[tokens.ci]\nhash = \"sha256:";
+        let end = "scopes = [\"read\", \"write\"]\nexpires = 2027-01-16T08:00:00Z\n";
+        assert!(entry.starts_with(start) && entry.ends_with(end), "{entry}");
         crate::auth::AccessRules::parse(&entry).unwrap();
-    }
-
-    #[test]
-    fn invalid_command_lines_are_rejected() {
-        for line in [
-            "",
-            "ci",
-            "a.b --scope=read",
-            "ci --scope=all",
-            "anonymous --scope=read",
-        ] {
-            assert_eq!(parse_token(line).unwrap_err().exit_code(), 2, "{line}");
-        }
     }
 }
