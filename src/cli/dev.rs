@@ -283,24 +283,3 @@ impl Console {
         let _ = std::io::stdout().lock().write_all(text.as_bytes());
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use crate::cli::{Command, parse_line};
-
-    pub(super) fn parse_dev(flags: &str) -> super::DevCommand {
-        match parse_line(&format!("dev {flags}")) {
-            Ok(Command::Dev(dev)) => dev,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    #[test]
-    fn flags_are_parsed() {
-        let args = parse_dev("");
-        assert_eq!((args.nodes, args.base_port), (None, None));
-        let args = parse_dev("--nodes 5 --base-port=5000 -- --log-level=debug");
-        assert_eq!((args.nodes, args.base_port), (Some(5), Some(5000)));
-        assert_eq!(args.member_flags, ["--log-level=debug"]);
-    }
-}

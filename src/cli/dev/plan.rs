@@ -218,22 +218,18 @@ pub(super) fn member_data_path(data_path: &Path, number: u16) -> PathBuf {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::cli::{Command, parse_line};
 
+    /// Plans `raftlookupd dev` with these flags. `stored` is the number of members and the port of an earlier start.
     pub(in crate::cli::dev) fn build(
-        nodes: Option<u16>,
-        base_port: Option<u16>,
+        flags: &str,
         stored: Option<(u16, u16)>,
-        extra: &[&str],
     ) -> Result<ClusterPlan, CliError> {
-        let args = DevCommand {
-            nodes,
-            data_path: "data".into(),
-            base_port,
-            secure: false,
-            member_flags: extra.iter().map(ToString::to_string).collect(),
+        let Ok(Command::Dev(args)) = parse_line(&format!("dev {flags}")) else {
+            panic!("{flags}");
         };
-        let stored = stored.map(|(members, base_port)| ClusterLayout {
-            member_count: members,
+        let stored = stored.map(|(member_count, base_port)| ClusterLayout {
+            member_count,
             base_port,
         });
         ClusterPlan::build(args, "/bin/raft lookupd".into(), "/data".into(), stored)
@@ -241,14 +237,9 @@ pub(super) mod tests {
 
     #[test]
     fn members_get_their_own_ports_and_flags() {
-        let plan = build(None, None, None, &["--name=x", "--log-level=debug"]).unwrap();
-        let second = &plan.members[1];
+        let plan = build("-- --name=x --log-level=debug", None).unwrap();
         assert_eq!(
-            (second.tcp_port, second.http_port, second.peer_port),
-            (4260, 4261, 4262)
-        );
-        assert_eq!(
-            plan.start_command(second),
+            plan.start_command(&plan.members[1]),
             "'/bin/raft lookupd' --name=x --log-level=debug --name=n2 \
              --tcp-address=127.0.0.1:4260 --http-address=127.0.0.1:4261 \
              --peer-address=127.0.0.1:4262 --broadcast-address=127.0.0.1 \
@@ -259,35 +250,22 @@ pub(super) mod tests {
 
     #[test]
     fn an_existing_cluster_is_continued() {
-        let count_and_first_port = |nodes, base_port, stored| {
-            let plan = build(nodes, base_port, stored, &[]);
-            plan.map(|plan| (plan.members.len(), plan.members[0].tcp_port))
-        };
-        assert_eq!(count_and_first_port(None, None, None).unwrap(), (3, 4160));
-        assert_eq!(
-            count_and_first_port(Some(1), Some(9000), None).unwrap(),
-            (1, 9000)
-        );
-        assert_eq!(
-            count_and_first_port(None, None, Some((5, 9000))).unwrap(),
-            (5, 9000)
-        );
-        assert_eq!(
-            count_and_first_port(Some(5), Some(9000), Some((3, 9000))).unwrap(),
-            (5, 9000)
-        );
-        for (nodes, base_port, text) in [
-            (Some(1), None, "use --nodes 3 or another --data-path"),
-            (
-                None,
-                Some(4160),
-                "use --base-port 9000 or another --data-path",
-            ),
+        for (flags, stored, expected) in [
+            ("", None, (3, 4160)),
+            ("--nodes 1 --base-port=9000", None, (1, 9000)),
+            ("", Some((5, 9000)), (5, 9000)),
+            ("--nodes=5 --base-port=9000", Some((3, 9000)), (5, 9000)),
         ] {
-            let message = count_and_first_port(nodes, base_port, Some((3, 9000)))
-                .unwrap_err()
-                .to_string();
-            assert!(message.contains(text), "{message}");
+            let members = build(flags, stored).unwrap().members;
+            assert_eq!((members.len(), members[0].tcp_port), expected, "{flags}");
+        }
+        for (flags, advice) in [
+            ("--nodes=1", "--nodes 3"),
+            ("--base-port=4160", "--base-port 9000"),
+        ] {
+            let error = build(flags, Some((3, 9000))).unwrap_err();
+            let advice = format!("use {advice} or another --data-path");
+            assert!(error.reason.contains(&advice), "{error}");
         }
     }
 }

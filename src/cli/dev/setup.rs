@@ -117,7 +117,7 @@ mod tests {
     fn the_base_port_is_stored() {
         let dir = tempfile::tempdir().unwrap();
         assert!(ClusterLayout::load(dir.path()).is_none());
-        let mut plan = build(Some(2), Some(9000), None, &[]).unwrap();
+        let mut plan = build("--nodes=2 --base-port=9000", None).unwrap();
         plan.data_path = dir.path().join("new");
         plan.save_base_port().unwrap();
         // No member has used the data path yet, so any plan is possible.
@@ -129,31 +129,24 @@ mod tests {
 
     #[test]
     fn invalid_ports_and_member_flags_are_rejected() {
-        let message = build(Some(9), Some(65_000), None, &[])
-            .unwrap_err()
-            .to_string();
-        assert!(
-            message.contains("--base-port 65000 is too high"),
-            "{message}"
-        );
-        for (extra, text) in [
-            (&["--bogus"][..], "flag provided but not defined: -bogus"),
+        let error = build("--nodes=9 --base-port=65000", None).unwrap_err();
+        assert!(error.reason.contains("--base-port 65000 is too high"));
+        let check = |flags: &str| build(&format!("-- {flags}"), None)?.check_member_flags();
+        check("--name=x --log-level=debug").unwrap();
+        for (flags, text) in [
+            ("--bogus", "flag provided but not defined: -bogus"),
+            ("--log-level=loud", "for flag -log-level: invalid log level"),
             (
-                &["--log-level=loud"],
-                "for flag -log-level: invalid log level",
-            ),
-            (
-                &["--version"],
+                "--version",
                 "some of these arguments are not member flags: --version",
             ),
             (
-                &["stray"],
+                "stray",
                 "some of these arguments are not member flags: stray",
             ),
         ] {
-            let plan = build(None, None, None, extra).unwrap();
-            let message = plan.check_member_flags().unwrap_err().to_string();
-            assert!(message.contains(text), "{message}");
+            let error = check(flags).unwrap_err();
+            assert!(error.reason.contains(text), "{error}");
         }
     }
 
@@ -161,15 +154,9 @@ mod tests {
     fn ports_in_use_are_reported() {
         let listener = listen::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let plan = build(Some(1), Some(port - 1), None, &[]).unwrap();
+        let plan = build(&format!("--nodes=1 --base-port={}", port - 1), None).unwrap();
         let message = plan.check_ports().unwrap_err().to_string();
         let text = format!("{port} (n1 HTTP: address already in use)");
         assert!(message.contains(&text), "{message}");
-    }
-
-    #[test]
-    fn valid_member_flags_are_accepted() {
-        let plan = build(None, None, None, &["--name=x", "--log-level=debug"]).unwrap();
-        plan.check_member_flags().unwrap();
     }
 }
