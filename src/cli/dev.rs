@@ -19,7 +19,6 @@ mod setup;
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -33,7 +32,7 @@ use crate::error::CliError;
 use crate::server::signals::shutdown_signal;
 use certs::DevCredentials;
 use monitor::{Monitor, STATUS_PATH};
-use plan::{ClusterPlan, MemberSpec};
+use plan::{ClusterPlan, MemberSpec, member_name};
 
 /// Starts the cluster and reports events, until a signal stops everything.
 pub(super) async fn run(dev: DevCommand) -> Result<(), CliError> {
@@ -44,33 +43,24 @@ pub(super) async fn run(dev: DevCommand) -> Result<(), CliError> {
         credentials.create_if_missing()?;
     }
     let stop = shutdown_signal(false)?;
-    let console = Console::new(&plan);
-    let started: Result<Vec<_>, CliError> = plan
-        .members
-        .iter()
-        .map(|member| spawn_member(&plan, member))
-        .collect();
-    let started = started?;
+    let console = Console::new();
+    let spawned = plan.members.iter().map(|spec| spawn_member(&plan, spec));
+    let started = spawned.collect::<Result<Vec<_>, _>>()?;
     let pids: Vec<u32> = started.iter().map(|process| process.pid).collect();
     console.print_block(&plan.member_table(&pids));
     console.print_block(&plan.example_commands(&pids));
     let mut processes = JoinSet::new();
     for (index, process) in started.into_iter().enumerate() {
-        processes.spawn(process.supervise(index, console.clone(), stop.clone()));
+        processes.spawn(process.supervise(index, console, stop.clone()));
     }
 
     let mut monitor = Monitor::new(&plan, &pids);
     let (observation_tx, mut observation_rx) = mpsc::channel(1);
-    let authorization = plan
-        .credentials
-        .as_ref()
-        .and_then(DevCredentials::authorization);
-    let poller = tokio::spawn(monitor::poll_members(
-        plan.http_ports(),
-        authorization,
-        observation_tx,
-    ));
-    let all_exited = loop {
+    let credentials = plan.credentials.as_ref();
+    let token = credentials.and_then(DevCredentials::authorization);
+    let ports = plan.members.iter().map(|member| member.http_port).collect();
+    let poller = tokio::spawn(monitor::poll_members(ports, token, observation_tx));
+    loop {
         let lines = tokio::select! {
             Some(exit) = processes.join_next() => match exit {
                 Ok((index, description)) => monitor.on_exit(index, &description),
@@ -78,25 +68,21 @@ pub(super) async fn run(dev: DevCommand) -> Result<(), CliError> {
                 Err(_) => Vec::new(),
             },
             Some(observations) = observation_rx.recv() => monitor.observe(&observations),
-            () = stop.cancelled() => break false,
+            () = stop.cancelled() => break,
         };
         lines.iter().for_each(|line| console.print_message(line));
         if processes.is_empty() && !monitor.has_had_leader() {
-            break true;
+            poller.abort();
+            let reason = "no member could start; see the messages above";
+            return Err(CliError::other(reason));
         }
-    };
-    poller.abort();
-    if all_exited {
-        return Err(CliError::other(
-            "no member could start; see the messages above",
-        ));
     }
+    poller.abort();
     console.print_message("stopping all members");
     while processes.join_next().await.is_some() {}
-    monitor
-        .manual_stop_reminders()
-        .iter()
-        .for_each(|line| console.print_message(line));
+    for line in monitor.manual_stop_reminders() {
+        console.print_message(&line);
+    }
     let message = format!("stopped; the data remains in {}", plan.data_path.display());
     console.print_message(&message);
     Ok(())
@@ -181,31 +167,27 @@ impl MemberProcess {
     ) -> (usize, String) {
         let mut readers = JoinSet::new();
         if let Some(stdout) = self.child.stdout.take() {
-            readers.spawn(forward_output(stdout, index, console.clone()));
+            readers.spawn(forward_output(stdout, index, console));
         }
         if let Some(stderr) = self.child.stderr.take() {
             readers.spawn(forward_output(stderr, index, console));
         }
         let exit = tokio::select! {
-            exit = self.child.wait() => Some(exit),
-            () = stop.cancelled() => None,
-        };
-        let exit = match exit {
-            Some(exit) => exit,
-            None => {
-                self.stdin.take();
-                match tokio::time::timeout(STOP_TIMEOUT, self.child.wait()).await {
-                    Ok(exit) => exit,
-                    Err(_) => match self.child.kill().await {
-                        Ok(()) => self.child.wait().await,
-                        Err(error) => Err(error),
-                    },
-                }
-            }
+            exit = self.child.wait() => exit,
+            () = stop.cancelled() => self.stop().await,
         };
         // Print the member's last lines before the message about its exit.
         readers.join_all().await;
         (index, describe_exit(exit))
+    }
+
+    async fn stop(&mut self) -> std::io::Result<ExitStatus> {
+        self.stdin.take();
+        if let Ok(exit) = tokio::time::timeout(STOP_TIMEOUT, self.child.wait()).await {
+            return exit;
+        }
+        self.child.kill().await?;
+        self.child.wait().await
     }
 }
 
@@ -234,29 +216,26 @@ async fn forward_output(reader: impl AsyncRead + Unpin, index: usize, console: C
     }
 }
 
-/// Prints to standard output. Cheap to clone.
-#[derive(Clone)]
+/// Prints to standard output.
+#[derive(Clone, Copy)]
 struct Console {
-    names: Arc<Vec<String>>,
     use_colours: bool,
 }
 
 impl Console {
-    fn new(plan: &ClusterPlan) -> Console {
-        let names = plan.members.iter().map(|member| member.name.clone());
+    fn new() -> Console {
         let colours_allowed = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         Console {
-            names: Arc::new(names.collect()),
             use_colours: colours_allowed && std::io::stdout().is_terminal(),
         }
     }
 
     /// Prints a member's log line.
     fn print_member_line(&self, index: usize, line: &str) {
-        let name = self.names.get(index).map_or("?", String::as_str);
+        let name = member_name(index + 1);
         // Cyan, yellow, green, magenta, blue.
         let colour = [36, 33, 32, 35, 34][index % 5];
-        self.write(&format!("{} | {line}\n", self.coloured(name, colour)));
+        self.write(&format!("{} | {line}\n", self.coloured(&name, colour)));
     }
 
     /// Prints a message. Only its first line is marked, so that commands on the following lines can

@@ -21,6 +21,7 @@ const MAX_LEADERLESS_ROUNDS: u32 = 8;
 const MAX_MISSED_POLLS: u32 = 2;
 
 /// The state of the cluster as last reported.
+#[derive(Default)]
 pub(super) struct Monitor {
     members: Vec<DevMember>,
     leader: Option<(usize, u64)>,
@@ -49,9 +50,7 @@ impl Monitor {
         });
         Monitor {
             members: members.collect(),
-            leader: None,
-            leaderless_rounds: 0,
-            has_had_leader: false,
+            ..Monitor::default()
         }
     }
 
@@ -89,12 +88,15 @@ impl Monitor {
 
     /// Lists the members that the user has to stop.
     pub(super) fn manual_stop_reminders(&self) -> Vec<String> {
-        self
-            .members
+        let advice = "stop it in the terminal where it was started";
+        self.members
             .iter()
-            .filter(|member| matches!(member.state, ProcessState::StartedManually { .. })).map(|member| {
-                let name = &member.name;
-                format!("{name} was started by hand and is still running; stop it in the terminal where it was started")
+            .filter(|member| matches!(member.state, ProcessState::StartedManually { .. }))
+            .map(|member| {
+                format!(
+                    "{} was started by hand and is still running; {advice}",
+                    member.name
+                )
             })
             .collect()
     }
@@ -172,11 +174,8 @@ fn find_leader(observed: &[Observation]) -> Option<(usize, u64)> {
             _ => None,
         })
         .collect();
-    let newest = views
-        .iter()
-        .filter(|(_, view)| view.leader.is_some())
-        .map(|(_, view)| view.term)
-        .max()?;
+    let with_leader = views.iter().filter(|(_, view)| view.leader.is_some());
+    let newest = with_leader.map(|(_, view)| view.term).max()?;
     let follows = |view: &RaftStatus, id| view.term == newest && view.leader == Some(id);
     let (index, leader) = views.iter().find(|(_, view)| follows(view, view.id))?;
     let followers = views.iter().filter(|(_, view)| follows(view, leader.id));
@@ -248,12 +247,11 @@ async fn poll_member(client: &HttpClient, port: u16) -> Observation {
     let Ok(response) = response.await else {
         return Observation::Down;
     };
-    match serde_json::from_slice(&response.body) {
-        Ok(ClusterStatus {
-            id, leader, term, ..
-        }) => Observation::Up(RaftStatus { id, leader, term }),
-        Err(_) => Observation::Loading,
-    }
+    let Ok(status) = serde_json::from_slice::<ClusterStatus>(&response.body) else {
+        return Observation::Loading;
+    };
+    let (id, leader, term) = (status.id, status.leader, status.term);
+    Observation::Up(RaftStatus { id, leader, term })
 }
 
 #[cfg(test)]
@@ -268,9 +266,7 @@ mod tests {
         });
         Monitor {
             members: members.collect(),
-            leader: None,
-            leaderless_rounds: 0,
-            has_had_leader: false,
+            ..Monitor::default()
         }
     }
 
@@ -315,10 +311,8 @@ mod tests {
         assert_eq!(monitor.observe(&loading), [""; 0]);
         assert!(!monitor.has_had_leader());
         let led_by_1 = observations([Some((1, 1)); 3]);
-        assert_eq!(
-            monitor.observe(&led_by_1),
-            ["ready: n1 is the leader (term 1)"]
-        );
+        let lines = monitor.observe(&led_by_1);
+        assert_eq!(lines, ["ready: n1 is the leader (term 1)"]);
         assert_eq!(monitor.observe(&led_by_1), [""; 0]);
         assert!(monitor.has_had_leader());
 
@@ -328,15 +322,11 @@ mod tests {
             ["n1 (pid 101), the leader, was killed by signal 9; \
               to start it again, in another terminal:\n\n    start n1\n"]
         );
-        assert_eq!(
-            monitor.observe(&observations([None, Some((1, 1)), Some((1, 1))])),
-            [""; 0]
-        );
+        let unnoticed = observations([None, Some((1, 1)), Some((1, 1))]);
+        assert_eq!(monitor.observe(&unnoticed), [""; 0]);
         let led_by_3 = observations([None, Some((3, 2)), Some((3, 2))]);
-        assert_eq!(
-            monitor.observe(&led_by_3),
-            ["n3 is the leader now (term 2)"]
-        );
+        let lines = monitor.observe(&led_by_3);
+        assert_eq!(lines, ["n3 is the leader now (term 2)"]);
 
         let back = observations([Some((3, 2)); 3]);
         assert_eq!(
@@ -364,10 +354,7 @@ mod tests {
         let alone = observations([Some((1, 1)), None, None]);
         let lines: Vec<String> = (0..30).flat_map(|_| monitor.observe(&alone)).collect();
         assert_eq!(lines.len(), 1, "{lines:?}");
-        assert!(
-            lines[0].starts_with("no leader: 1 of 3 members respond"),
-            "{lines:?}"
-        );
+        assert!(lines[0].starts_with("no leader: 1 of 3 members respond"));
         let again = observations([Some((1, 1)), Some((1, 1)), None]);
         let lines = monitor.observe(&again);
         assert_eq!(lines[1], "n1 is the leader now (term 1)");

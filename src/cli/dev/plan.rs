@@ -1,6 +1,6 @@
 //! Determines the processes to start and their flags, and describes them to the user. PURE.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::certs::DevCredentials;
 use crate::cli::dev::{DevCommand, HOST};
@@ -84,12 +84,12 @@ impl ClusterPlan {
         let specs = (1..=number).map(|number| {
             let tcp = base_port + (number - 1) * PORT_STRIDE;
             MemberSpec {
-                name: format!("n{number}"),
+                name: member_name(number),
                 tcp_port: tcp,
                 http_port: tcp + 1,
                 peer_port: tcp + 2,
                 https_port: tcp + 3,
-                data_path: member_data_path(&data_path, number),
+                data_path: data_path.join(member_name(number)),
             }
         });
         Ok(ClusterPlan {
@@ -105,11 +105,8 @@ impl ClusterPlan {
 
     /// The flags of a member.
     pub(super) fn flags_for(&self, member: &MemberSpec) -> Vec<String> {
-        let peers: Vec<String> = self
-            .members
-            .iter()
-            .map(|other| format!("{}={HOST}:{}", other.name, other.peer_port))
-            .collect();
+        let peer = |other: &MemberSpec| format!("{}={HOST}:{}", other.name, other.peer_port);
+        let peers: Vec<String> = self.members.iter().map(peer).collect();
         // The plan's flags come last, to take precedence.
         let mut flags = self.member_flags.clone();
         if let Some(credentials) = &self.credentials {
@@ -129,17 +126,9 @@ impl ClusterPlan {
 
     /// The command that starts a member by hand, from any directory.
     pub(super) fn start_command(&self, member: &MemberSpec) -> String {
-        let args = self.flags_for(member);
-        std::iter::once(self.program.display().to_string())
-            .chain(args)
-            .map(|arg| shell_quote(&arg))
-            .collect::<Vec<_>>()
-            .join(" ")
-    }
-
-    /// The HTTP ports to watch.
-    pub(super) fn http_ports(&self) -> Vec<u16> {
-        self.members.iter().map(|member| member.http_port).collect()
+        let mut args = self.flags_for(member);
+        args.insert(0, self.program.display().to_string());
+        Vec::from_iter(args.iter().map(|arg| shell_quote(arg))).join(" ")
     }
 
     /// The table of members.
@@ -173,16 +162,10 @@ impl ClusterPlan {
     /// Commands to try.
     pub(super) fn example_commands(&self, pids: &[u32]) -> String {
         let address_flags = |flag: &str, port: fn(&MemberSpec) -> u16| {
-            self.members
-                .iter()
-                .map(|member| format!(" {flag}={HOST}:{}", port(member)))
-                .collect::<String>()
+            let format = |member| format!(" {flag}={HOST}:{}", port(member));
+            self.members.iter().map(format).collect::<String>()
         };
-        let urls: Vec<String> = self
-            .members
-            .iter()
-            .map(|member| self.client_url(member))
-            .collect();
+        let urls = Vec::from_iter(self.members.iter().map(|member| self.client_url(member)));
         let pid = pids.first().copied().unwrap_or(0);
         // nsqadmin cannot send a token.
         let (nsqadmin, lookup) = match &self.credentials {
@@ -210,9 +193,9 @@ impl ClusterPlan {
     }
 }
 
-/// The data path of the member with this number.
-pub(super) fn member_data_path(data_path: &Path, number: u16) -> PathBuf {
-    data_path.join(format!("n{number}"))
+/// The name of the member with this number, and of its directory in the data path.
+pub(super) fn member_name(number: impl std::fmt::Display) -> String {
+    format!("n{number}")
 }
 
 #[cfg(test)]

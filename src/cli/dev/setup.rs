@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::cli::dev::plan::{ClusterLayout, ClusterPlan, member_data_path};
+use crate::cli::dev::plan::{ClusterLayout, ClusterPlan, member_name};
 use crate::cli::dev::{DevCommand, HOST};
 use crate::config::{self, Invocation};
 use crate::error::{CliError, Error, FailureKind};
@@ -22,12 +22,8 @@ impl ClusterPlan {
         let data_path =
             std::path::absolute(&args.data_path).map_err(system("make the data path absolute"))?;
         let program = std::env::current_exe().map_err(system("find the running program"))?;
-        let plan = ClusterPlan::build(
-            args,
-            program,
-            data_path.clone(),
-            ClusterLayout::load(&data_path),
-        )?;
+        let stored = ClusterLayout::load(&data_path);
+        let plan = ClusterPlan::build(args, program, data_path, stored)?;
         plan.check_member_flags()?;
         Ok(plan)
     }
@@ -40,13 +36,11 @@ impl ClusterPlan {
         // If the plan's flags were ignored, the name would be the hostname.
         match config::load(args, [], "unread")? {
             Invocation::Member { config, .. } if config.name() == first.name => Ok(()),
-            _ => Err(CliError::new(
-                FailureKind::Usage,
-                format!(
-                    "some of these arguments are not member flags: {}",
-                    self.member_flags.join(" ")
-                ),
-            )),
+            _ => {
+                let flags = self.member_flags.join(" ");
+                let reason = format!("some of these arguments are not member flags: {flags}");
+                Err(CliError::new(FailureKind::Usage, reason))
+            }
         }
     }
 
@@ -87,12 +81,8 @@ impl ClusterPlan {
             let text = format!("{}\n", self.base_port);
             std::fs::write(self.data_path.join(BASE_PORT_FILE), text)
         });
-        saved.map_err(|error| {
-            CliError::other(format!(
-                "cannot write to {}: {error}",
-                self.data_path.display()
-            ))
-        })
+        let dir = self.data_path.display();
+        saved.map_err(|error| CliError::other(format!("cannot write to {dir}: {error}")))
     }
 }
 
@@ -100,7 +90,7 @@ impl ClusterLayout {
     fn load(data_path: &Path) -> Option<ClusterLayout> {
         let text = std::fs::read_to_string(data_path.join(BASE_PORT_FILE)).ok()?;
         let base_port = text.trim().parse().ok()?;
-        let members = (1..=9).filter(|number| member_data_path(data_path, *number).is_dir());
+        let members = (1..=9).filter(|number| data_path.join(member_name(number)).is_dir());
         Some(ClusterLayout {
             member_count: members.max()?,
             base_port,
