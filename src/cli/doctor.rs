@@ -92,8 +92,7 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
     let mut survey = survey_cluster(&doctor.client_args, doctor.topic.as_deref()).await?;
     probe_all(&mut survey.nsqds).await;
     let findings = diagnose(&survey);
-    let reports = survey.members.iter().flat_map(|member| &member.report);
-    let warnings: BTreeSet<&String> = reports.flat_map(|report| &report.notices).collect();
+    let warnings = BTreeSet::from_iter(survey.reports().flat_map(|report| &report.notices));
     let checked = describe_checked(&survey);
     let json_result = json!({ "checked": checked, "findings": findings, "warnings": warnings });
     let mut text: String = warnings
@@ -107,9 +106,9 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
     };
     print_result(doctor.client_args.output, &json_result, &text)?;
     if findings.is_empty() {
-        tombstone_notes(&survey)
-            .iter()
-            .for_each(|note| print_note(&escape(note)));
+        for note in tombstone_notes(&survey) {
+            print_note(&escape(&note));
+        }
         let unused = survey.unused_members().join(" or ");
         if !unused.is_empty() {
             print_note(&format!(
@@ -123,20 +122,17 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
         1 => "one finding".into(),
         count => format!("{count} findings"),
     };
-    Err(CliError::new(FailureKind::Other, count))
+    Err(CliError::other(count))
 }
 
 /// Names the nsqds that a tombstone hides. That is how a topic is drained, so it is not a finding while the topic has
 /// other nsqds.
 fn tombstone_notes(survey: &Survey) -> Vec<String> {
-    let is_checked = |topic: &String| survey.topic.as_ref().is_none_or(|wanted| wanted == topic);
     let note = |nsqd: &SurveyedNsqd| {
-        let hidden = nsqd
-            .tombstones
-            .iter()
-            .filter(|(topic, is_hidden)| **is_hidden && is_checked(topic));
+        let tombstones = nsqd.tombstones.iter();
+        let hidden = tombstones.filter(|(topic, is_hidden)| **is_hidden && survey.covers(topic));
         let topics = Vec::from_iter(hidden.map(|(topic, _)| topic.as_str())).join(", ");
-        let address = join_host_port(&nsqd.host, nsqd.tcp_port);
+        let address = nsqd.address();
         (!topics.is_empty())
             .then(|| format!("note: a tombstone hides {address} from new consumers of {topics}"))
     };
@@ -144,13 +140,8 @@ fn tombstone_notes(survey: &Survey) -> Vec<String> {
 }
 
 fn describe_checked(survey: &Survey) -> String {
-    let responding = survey.members.iter().filter(|member| member.report.is_ok());
-    let members = pluralize(responding.count(), "member");
-    let probed = survey
-        .nsqds
-        .iter()
-        .filter(|nsqd| nsqd.probe.is_some())
-        .count();
+    let members = pluralize(survey.reports().count(), "member");
+    let probed = survey.nsqds.iter().flat_map(|nsqd| &nsqd.probe).count();
     let nsqds = match survey.nsqds.len() {
         all if all == probed => pluralize(all, "nsqd"),
         all => format!("{probed} of {all} nsqds"),
@@ -183,14 +174,13 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
     };
     let registry = fetch_registry(&client, endpoint, topic).await;
     let (topics, mut nsqds) = registry.map_err(|error| survey_error(&[error.context(endpoint)]))?;
-    let hidden = fetch_hidden(&client, endpoint, topic)
-        .await
-        .unwrap_or_else(|error| {
-            print_note(&format!(
-                "{endpoint}: cannot check for hidden nsqds: {error}"
-            ));
-            BTreeMap::new()
-        });
+    let hidden = fetch_hidden(&client, endpoint, topic).await;
+    let hidden = hidden.unwrap_or_else(|error| {
+        print_note(&format!(
+            "{endpoint}: cannot check for hidden nsqds: {error}"
+        ));
+        BTreeMap::new()
+    });
     for (endpoint, member) in responding {
         if let Err(reason) = record_connections(&client, endpoint, &member, &mut nsqds).await {
             print_note(&format!(
@@ -273,10 +263,8 @@ async fn fetch_channels(
     let _: Channels = client
         .get_from(address, "/channels", &[("topic", topic)])
         .await?;
-    match client
-        .get_from::<ClusterStatus>(address, "/cluster/status", &[])
-        .await
-    {
+    let status = client.get_from::<ClusterStatus>(address, "/cluster/status", &[]);
+    match status.await {
         Ok(status) if status.cluster_id != cluster_id => {
             Err(format!("{} of another cluster responds there", status.name).into())
         }
@@ -340,10 +328,9 @@ async fn fetch_hidden(
         .collect();
     if let Some(topic) = topic.filter(|_| !hidden.is_empty()) {
         // Only an explanation has the topics of hidden nsqds.
-        let producers = match client
-            .get_from::<Explained>(endpoint, "/explain", &[("topic", topic)])
-            .await
-        {
+        let params = [("topic", topic)];
+        let explained = client.get_from::<Explained>(endpoint, "/explain", &params);
+        let producers = match explained.await {
             Ok(explained) => explained.producers,
             Err(error) if error.kind == FailureKind::NotFound => Vec::new(),
             Err(error) => return Err(error),
@@ -358,10 +345,8 @@ async fn fetch_hidden(
 }
 
 fn producer_key(producer: &Producer) -> (String, u16) {
-    (
-        producer.broadcast_address.clone(),
-        port_or_zero(producer.tcp_port),
-    )
+    let port = port_or_zero(producer.tcp_port);
+    (producer.broadcast_address.clone(), port)
 }
 
 /// An nsqd can announce any number. Nothing listens on port 0.
@@ -391,12 +376,8 @@ async fn record_connections(
         members.extend(listed.members);
         // Without a quorum, the registry does not have new connections.
         members.extend(listed.connections.first().map(|_| member.to_string()));
-        let is_remote = |origin: &String| {
-            origin
-                .parse()
-                .is_ok_and(|origin: SocketAddr| !is_loopback(origin.ip()))
-        };
-        if listed.connections.iter().any(is_remote) {
+        let mut origins = listed.connections.iter().flat_map(|origin| origin.parse());
+        if origins.any(|origin: SocketAddr| !is_loopback(origin.ip())) {
             nsqd.remote_members.insert(member.into());
         }
         match &listed.connections[..] {

@@ -31,21 +31,30 @@ pub(super) struct Survey {
 }
 
 impl Survey {
+    /// The reports of the members that have responded.
+    pub(super) fn reports(&self) -> impl Iterator<Item = &MemberReport> {
+        self.members.iter().flat_map(|member| &member.report)
+    }
+
+    /// Whether the doctor checks this topic.
+    pub(super) fn covers(&self, topic: &str) -> bool {
+        self.topic.as_ref().is_none_or(|wanted| wanted == topic)
+    }
+
+    fn member_count(&self) -> usize {
+        let counts = self.reports().map(|report| report.member_count);
+        counts.max().unwrap_or_default()
+    }
+
     /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
     pub(super) fn unused_members(&self) -> Vec<&str> {
         if self.topic.is_some() {
             // The nsqds of other topics were not surveyed.
             return Vec::new();
         }
-        let used: BTreeSet<&String> = self
-            .nsqds
-            .iter()
-            .flat_map(|nsqd| &nsqd.members)
-            .flatten()
-            .collect();
-        self.members
-            .iter()
-            .flat_map(|member| &member.report)
+        let members = self.nsqds.iter().flat_map(|nsqd| &nsqd.members);
+        let used: BTreeSet<&String> = members.flatten().collect();
+        self.reports()
             .filter(|report| !used.is_empty() && !used.contains(&report.name))
             .map(|report| &*report.name)
             .collect()
@@ -158,11 +167,9 @@ impl Finding {
 
     /// Formats the finding as text. It is escaped, because it may quote nsqds and members.
     pub(super) fn to_text(&self) -> String {
-        let lines = [
-            format!("{}: {}", self.about, self.problem),
-            format!("  {} ({})", self.advice, self.kind),
-        ];
-        lines.map(|line| format!("{}\n", escape(&line))).concat()
+        let problem = format!("{}: {}", self.about, self.problem);
+        let advice = format!("{} ({})", self.advice, self.kind);
+        format!("{}\n  {}\n", escape(&problem), escape(&advice))
     }
 }
 
@@ -173,24 +180,14 @@ pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
         check_member(member, &survey.nsqds, &mut findings);
     }
     check_cluster(survey, &mut findings);
-    check_security(survey, &mut findings);
     check_names(survey, &mut findings);
     check_tombstones(survey, &mut findings);
     // Loopback addresses are fine if everything runs on one machine. The endpoints are no evidence of that: operators
     // also use 127.0.0.1 on the machine of a member that serves other machines.
-    let mut members = survey.members.iter().flat_map(|member| &member.report);
-    let is_single_machine = members.all(MemberReport::announces_loopback)
-        && survey
-            .nsqds
-            .iter()
-            .all(|nsqd| nsqd.remote_members.is_empty());
-    let members = survey
-        .members
-        .iter()
-        .flat_map(|member| &member.report)
-        .map(|report| report.member_count)
-        .max()
-        .unwrap_or_default();
+    let is_local = |nsqd: &SurveyedNsqd| nsqd.remote_members.is_empty();
+    let is_single_machine =
+        survey.reports().all(MemberReport::announces_loopback) && survey.nsqds.iter().all(is_local);
+    let members = survey.member_count();
     for nsqd in &survey.nsqds {
         check_nsqd(nsqd, members, is_single_machine, &mut findings);
     }
@@ -206,24 +203,19 @@ pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
 }
 
 fn check_member(member: &SurveyedMember, nsqds: &[SurveyedNsqd], findings: &mut Vec<Finding>) {
+    let mut add = |kind, problem, advice| {
+        findings.push(Finding::new(kind, &member.endpoint, problem, advice));
+    };
     let report = match &member.report {
         Ok(report) => report,
         Err(reason) => {
             let advice = "Check that the member is running, that the address is correct, and that no firewall \
                           blocks it.";
             let problem = format!("does not respond: {reason}");
-            return findings.push(Finding::new(
-                "member-silent",
-                &member.endpoint,
-                problem,
-                advice,
-            ));
+            return add("member-silent", problem, advice);
         }
     };
     let address = &report.http_address;
-    let mut add = |kind, problem, advice| {
-        findings.push(Finding::new(kind, &member.endpoint, problem, advice));
-    };
     let broadcast_advice = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or \
                     channels can miss a topic's first messages.";
     let has_remote_nsqds = nsqds
@@ -258,7 +250,7 @@ fn check_tombstones(survey: &Survey, findings: &mut Vec<Finding>) {
         *is_hidden.entry(topic).or_insert(true) &= is_tombstoned;
     }
     for (topic, is_hidden) in is_hidden {
-        if is_hidden && survey.topic.as_ref().is_none_or(|wanted| wanted == topic) {
+        if is_hidden && survey.covers(topic) {
             let problem =
                 "lists no nsqd, because a tombstone hides every nsqd that has the topic".into();
             let advice = "raftlookupd explain shows when the tombstones expire.";
@@ -268,36 +260,34 @@ fn check_tombstones(survey: &Survey, findings: &mut Vec<Finding>) {
 }
 
 fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
-    let reports = || survey.members.iter().flat_map(|member| &member.report);
-    let clusters = group_by_value(reports(), |reports| reports.cluster_id.clone());
-    let listing = reports().filter(|reports| !reports.initial_cluster.is_empty());
-    let lists = group_by_value(listing, |reports| reports.initial_cluster.join(","));
+    let mut add =
+        |kind, problem, advice| findings.push(Finding::new(kind, "cluster", problem, advice));
+    let reports = || survey.reports();
+    let clusters = group_by_value(reports(), |report| report.cluster_id.clone());
+    let listing = reports().filter(|report| !report.initial_cluster.is_empty());
+    let lists = group_by_value(listing, |report| report.initial_cluster.join(","));
     if clusters.len() > 1 {
-        let problem = format!(
-            "the endpoints belong to different clusters: {}",
-            clusters.join("; ")
-        );
+        let clusters = clusters.join("; ");
+        let problem = format!("the endpoints belong to different clusters: {clusters}");
         let advice = "Correct --endpoints, or compare --initial-cluster of all members. A member joins another \
                       cluster only with an empty data path.";
-        findings.push(Finding::new("members-differ", "cluster", problem, advice));
+        add("members-differ", problem, advice);
     } else if lists.len() > 1 {
         let problem = format!("--initial-cluster differs: {}", lists.join("; "));
         let advice = "List the current members in the configuration of each member. The change takes effect at the \
                       next start.";
-        findings.push(Finding::new("lists-differ", "cluster", problem, advice));
+        add("lists-differ", problem, advice);
     }
-    let mut hashes = BTreeMap::new();
-    for reports in reports() {
-        let at = (&reports.cluster_id, reports.applied_index);
-        let (name, hash) = hashes
-            .entry(at)
-            .or_insert((&reports.name, &reports.state_hash));
-        if *hash != &reports.state_hash {
-            let problem = format!("{name} and {} hold different data", reports.name);
+    let mut first_at_index: BTreeMap<_, &MemberReport> = BTreeMap::new();
+    for report in reports() {
+        let at = (&report.cluster_id, report.applied_index);
+        let first = first_at_index.entry(at).or_insert(report);
+        if first.state_hash != report.state_hash {
+            let problem = format!("{} and {} hold different data", first.name, report.name);
             let advice = "Compare state_hash in /cluster/status of all members, at the same applied_index. If a \
                  majority agrees, stop each other member, run raftlookupd recover --set-aside there, and start it again. \
                  Otherwise, choose the member with the best data, and see raftlookupd recover --help.";
-            findings.push(Finding::new("members-differ", "cluster", problem, advice));
+            add("members-differ", problem, advice);
         }
     }
     let problems: BTreeMap<Vec<&str>, &String> = reports()
@@ -306,33 +296,24 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
         .collect();
     for summary in problems.into_values() {
         let advice = "Run raftlookupd status for details.";
-        findings.push(Finding::new("cluster", "cluster", summary.clone(), advice));
+        add("cluster", summary.clone(), advice);
     }
-    let member_count = reports()
-        .map(|reports| reports.member_count)
-        .max()
-        .unwrap_or_default();
-    let queried: BTreeSet<&str> = reports().map(|reports| &*reports.name).collect();
+    let member_count = survey.member_count();
+    let queried: BTreeSet<&str> = reports().map(|report| &*report.name).collect();
     if member_count > survey.members.len() && clusters.len() == 1 {
         let problem = format!(
             "the cluster has {member_count} members, but the endpoints include only {}",
-            join_truncated(&queried.into_iter().collect::<Vec<_>>())
+            join_truncated(queried)
         );
         let advice = "List the HTTP addresses of all members with --endpoints.";
-        findings.push(Finding::new("members-unasked", "cluster", problem, advice));
+        add("members-unasked", problem, advice);
     }
-}
-
-fn check_security(survey: &Survey, findings: &mut Vec<Finding>) {
-    let report = survey.members.iter().flat_map(|member| &member.report);
-    let warnings: BTreeSet<&String> = report.flat_map(|report| &report.warnings).collect();
+    let warnings: BTreeSet<&String> = reports().flat_map(|report| &report.warnings).collect();
     let advice = "One member may allow requests that other members refuse: give all members the same flags and auth \
                   file.";
-    findings.extend(
-        warnings
-            .into_iter()
-            .map(|warning| Finding::new("security-differs", "cluster", warning.clone(), advice)),
-    );
+    for warning in warnings {
+        add("security-differs", warning.clone(), advice);
+    }
 }
 
 /// Groups the members by a value, and formats each value with the names of its members.
@@ -366,18 +347,16 @@ fn check_names(survey: &Survey, findings: &mut Vec<Finding>) {
         }
     }
     let nsqds = survey.nsqds.iter().map(SurveyedNsqd::address);
-    for names in case_conflicts(survey.topics.iter().cloned())
-        .into_iter()
-        .chain(case_conflicts(nsqds))
-    {
+    let topics = survey.topics.iter().cloned();
+    for names in [case_conflicts(topics), case_conflicts(nsqds)].concat() {
         let concerns = |topic: &String| names.contains(topic);
         if survey.topics.iter().any(concerns) && !survey.topic.as_ref().is_none_or(concerns) {
             continue;
         }
-        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let names = Vec::from_iter(names);
         let problem = format!("{} differ only in case", join_truncated(&names));
         let advice = "NSQ names are case-sensitive, so one of these is probably a mistake.";
-        findings.push(Finding::new("names-alike", names[0], problem, advice));
+        findings.push(Finding::new("names-alike", &names[0], problem, advice));
     }
 }
 
@@ -444,17 +423,13 @@ fn check_nsqd(
             add("http-unreachable", problem, advice);
         }
         Some(ProbeResult::OtherNsqd(what)) => {
-            add(
-                "another-nsqd",
-                format!("this address belongs to {what}"),
-                broadcast_advice,
-            );
+            let problem = format!("this address belongs to {what}");
+            add("another-nsqd", problem, broadcast_advice);
         }
         Some(ProbeResult::Verified) | None => {}
     }
     if nsqd.origins.len() > 1 {
-        let origins: Vec<&str> = nsqd.origins.iter().map(String::as_str).collect();
-        let problem = format!("is announced from {}", join_truncated(&origins));
+        let problem = format!("is announced from {}", join_truncated(&nsqd.origins));
         let advice = "If these are different nsqds, give each its own --broadcast-address.";
         add("one-address", problem, advice);
     }
@@ -485,10 +460,8 @@ fn words_without_quantities(problem: &str) -> Vec<&str> {
     let mut words: Vec<&str> = Vec::new();
     for word in problem.split([' ', ':', ',']) {
         let is_unit = UNITS.contains(&word.trim_end_matches('.'));
-        if words
-            .pop_if(|last| is_unit && last.parse::<f64>().is_ok())
-            .is_none()
-        {
+        let quantity = words.pop_if(|last| is_unit && last.parse::<f64>().is_ok());
+        if quantity.is_none() {
             words.push(word);
         }
     }
@@ -502,14 +475,10 @@ impl SurveyedNsqd {
 }
 
 /// Joins names, and truncates a long list.
-fn join_truncated(names: &[&str]) -> String {
-    let shown = names
-        .iter()
-        .take(MAX_NAMES_PER_LINE)
-        .copied()
-        .collect::<Vec<_>>()
-        .join(", ");
-    match names.len().saturating_sub(MAX_NAMES_PER_LINE) {
+fn join_truncated(names: impl IntoIterator<Item = impl ToString>) -> String {
+    let mut names = names.into_iter().map(|name| name.to_string());
+    let shown = Vec::from_iter(names.by_ref().take(MAX_NAMES_PER_LINE)).join(", ");
+    match names.count() {
         0 => shown,
         more => format!("{shown} and {more} more"),
     }
