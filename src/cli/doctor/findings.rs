@@ -524,143 +524,91 @@ mod tests {
         }
     }
 
-    /// Modifies a healthy survey, and returns the kinds of the findings.
-    fn finding_kinds(change: impl FnOnce(&mut Survey)) -> Vec<&'static str> {
+    /// Modifies a healthy survey, and checks the kinds of the findings, which the help must list.
+    #[track_caller]
+    fn assert_finds(expected: &[&str], change: impl FnOnce(&mut Survey)) {
         let mut survey = healthy_survey();
         change(&mut survey);
         let kinds: Vec<_> = diagnose(&survey).iter().map(|one| one.kind).collect();
-        for kind in &kinds {
+        assert_eq!(kinds, expected);
+        for kind in kinds {
             let entry = format!("\n  {kind} ");
             assert!(crate::cli::doctor::HELP.contains(&entry), "{kind}");
         }
-        kinds
     }
 
-    #[test]
-    fn an_nsqd_that_is_hidden_with_its_members_is_a_finding() {
-        let hidden = [("nsqd2:4150".into(), vec!["c".into()])];
-        assert_eq!(
-            finding_kinds(|survey| survey.hidden = hidden.into()),
-            ["hidden"]
-        );
-    }
-
-    fn kinds_for_probe(probe: ProbeResult) -> Vec<&'static str> {
-        finding_kinds(|survey| survey.nsqds[0].probe = Some(probe))
+    fn report_of(survey: &mut Survey, member: usize) -> &mut MemberReport {
+        survey.members[member].report.as_mut().unwrap()
     }
 
     #[test]
     fn nothing_is_wrong_with_a_healthy_cluster() {
-        assert_eq!(diagnose(&healthy_survey()), []);
-        assert!(finding_kinds(|survey| survey.nsqds[0].probe = None).is_empty());
+        assert_finds(&[], |_| {});
+        assert_finds(&[], |survey| survey.nsqds[0].probe = None);
     }
 
     #[test]
     fn a_problem_that_several_members_report_is_one_finding() {
-        let count = |problems: [&str; 2]| {
-            let kinds = finding_kinds(|survey| {
-                for (member, problem) in survey.members.iter_mut().zip(problems) {
-                    member
-                        .report
-                        .as_mut()
-                        .unwrap()
-                        .problems
-                        .push(problem.into());
-                }
+        for (first, second, count) in [
+            ("3 is down for 900 ms: help", "3 is down for 1.2 s: help", 1),
+            ("3 is down for 4.2 s", "4 is down for 4.2 s", 2),
+        ] {
+            assert_finds(&vec!["cluster"; count], |survey| {
+                report_of(survey, 0).problems.push(first.into());
+                report_of(survey, 1).problems.push(second.into());
             });
-            kinds.len()
-        };
-        assert_eq!(
-            count(["3 is down for 900 ms: help", "3 is down for 1.2 s: help"]),
-            1
-        );
-        assert_eq!(count(["3 is down for 4.2 s", "4 is down for 4.2 s"]), 2);
+        }
     }
 
     #[test]
     fn member_problems_are_found() {
-        let silent = |survey: &mut Survey| survey.members[1].report = Err("refused".into());
-        assert_eq!(finding_kinds(silent), ["member-silent"]);
-        let change = |change: fn(&mut MemberReport)| {
-            finding_kinds(|survey| {
-                let report = survey.members[1].report.as_mut().unwrap();
-                change(report);
-            })
+        assert_finds(&["member-silent"], |survey| {
+            survey.members[1].report = Err("refused".into());
+        });
+        let check = |expected: &[&str], change: fn(&mut MemberReport)| {
+            assert_finds(expected, |survey| change(report_of(survey, 1)));
         };
-        assert_eq!(
-            change(|report| report.member_count = 3),
-            ["members-unasked"]
-        );
-        assert_eq!(
-            change(|report| report.cluster_id = "2f".into()),
-            ["members-differ"]
-        );
-        assert_eq!(
-            change(|report| report.state_hash = "bb".into()),
-            ["members-differ"]
-        );
-        assert_eq!(
-            change(|report| report.initial_cluster.truncate(1)),
-            ["lists-differ"]
-        );
-        assert!(change(|report| report.initial_cluster.clear()).is_empty());
-        let late = change(|report| {
-            report.applied_index = 6;
-            report.state_hash = "bb".into();
+        check(&["members-unasked"], |b| b.member_count = 3);
+        check(&["members-differ"], |b| b.cluster_id = "2f".into());
+        check(&["members-differ"], |b| b.state_hash = "bb".into());
+        check(&[], |b| (b.applied_index, b.state_hash) = (6, "bb".into()));
+        check(&["lists-differ"], |b| b.initial_cluster.truncate(1));
+        check(&[], |b| b.initial_cluster.clear());
+        check(&["cluster"], |b| b.problems.push("b is away".into()));
+        check(&["channels-refused"], |b| {
+            b.channels_error = Some(ChannelsError::Denied);
         });
-        assert!(late.is_empty(), "{late:?}");
-        assert_eq!(
-            change(|report| report.problems.push("b is away".into())),
-            ["cluster"]
-        );
-        let refused = change(|report| report.channels_error = Some(ChannelsError::Denied));
-        assert_eq!(refused, ["channels-refused"]);
-        let unreachable = change(|report| {
-            report.channels_error = Some(ChannelsError::Unreachable("refused".into()));
+        check(&["member-address"], |b| {
+            b.channels_error = Some(ChannelsError::Unreachable("refused".into()));
         });
-        assert_eq!(unreachable, ["member-address"]);
-        let loopback = change(|report| report.http_address = "[::1]:4161".into());
-        assert_eq!(loopback, ["member-address"]);
+        check(&["member-address"], |b| b.http_address = "[::1]:1".into());
     }
 
     #[test]
     fn nsqd_address_problems_are_found() {
         let reason = || "reason".to_string();
-        assert_eq!(
-            kinds_for_probe(ProbeResult::Unresolved(reason())),
-            ["address-unknown"]
-        );
-        assert_eq!(
-            kinds_for_probe(ProbeResult::Unusable(reason())),
-            ["address-unusable"]
-        );
-        assert_eq!(
-            kinds_for_probe(ProbeResult::Unreachable(reason())),
-            ["unreachable"]
-        );
-        assert_eq!(
-            kinds_for_probe(ProbeResult::HttpUnreachable(reason())),
-            ["http-unreachable"]
-        );
-        assert_eq!(
-            kinds_for_probe(ProbeResult::OtherNsqd(reason())),
-            ["another-nsqd"]
-        );
+        for (probe, kind) in [
+            (ProbeResult::Unresolved(reason()), "address-unknown"),
+            (ProbeResult::Unusable(reason()), "address-unusable"),
+            (ProbeResult::Unreachable(reason()), "unreachable"),
+            (ProbeResult::HttpUnreachable(reason()), "http-unreachable"),
+            (ProbeResult::OtherNsqd(reason()), "another-nsqd"),
+        ] {
+            assert_finds(&[kind], |survey| survey.nsqds[0].probe = Some(probe));
+        }
         let local = |survey: &mut Survey| survey.nsqds[0].host = "127.0.0.1".into();
-        assert_eq!(finding_kinds(local), ["address-unusable"]);
-        let from_elsewhere = finding_kinds(|survey| {
+        assert_finds(&["address-unusable"], local);
+        assert_finds(&["address-unusable"], |survey| {
             local(survey);
             survey.nsqds[0].probe = Some(ProbeResult::Unreachable(reason()));
         });
-        assert_eq!(from_elsewhere, ["address-unusable"]);
-        let single_machine = finding_kinds(|survey| {
+        // Everything runs on one machine.
+        assert_finds(&[], |survey| {
             local(survey);
             survey.nsqds[0].remote_members.clear();
-            for member in &mut survey.members {
-                member.report.as_mut().unwrap().http_address = "localhost:4161".into();
-            }
+            report_of(survey, 0).http_address = "localhost:4161".into();
+            report_of(survey, 1).http_address = "localhost:4161".into();
         });
-        assert!(single_machine.is_empty(), "{single_machine:?}");
     }
 
     #[test]
@@ -668,67 +616,56 @@ mod tests {
         let mut survey = healthy_survey();
         survey.nsqds[0].host = "3f2a9c01b7de".into();
         survey.nsqds[0].probe = Some(ProbeResult::Unresolved("no such host".into()));
-        let findings = diagnose(&survey);
-        assert!(
-            findings[0].problem.contains("id of a container"),
-            "{findings:?}"
-        );
+        assert!(diagnose(&survey)[0].problem.contains("id of a container"));
     }
 
     #[test]
     fn nsqd_registration_problems_are_found() {
-        let one = finding_kinds(|survey| {
+        assert_finds(&["one-member"], |survey| {
             assert!(survey.unused_members().is_empty());
             survey.nsqds[0].members.as_mut().unwrap().remove("b");
             assert_eq!(survey.unused_members(), ["b"]);
             survey.topic = Some("orders".into());
             assert!(survey.unused_members().is_empty());
         });
-        assert_eq!(one, ["one-member"]);
-        assert_eq!(
-            finding_kinds(|survey| survey.nsqds[0].members = Some(BTreeSet::new())),
-            ["no-member"]
-        );
-        assert!(finding_kinds(|survey| survey.nsqds[0].members = None).is_empty());
-        let shared = finding_kinds(|survey| {
+        assert_finds(&["no-member"], |survey| {
+            survey.nsqds[0].members = Some(BTreeSet::new());
+        });
+        assert_finds(&[], |survey| survey.nsqds[0].members = None);
+        assert_finds(&["one-address"], |survey| {
             survey.nsqds[0].origins.insert("10.0.0.8".into());
         });
-        assert_eq!(shared, ["one-address"]);
+        let hidden = [("nsqd2:4150".into(), vec!["c".into()])];
+        assert_finds(&["hidden"], |survey| survey.hidden = hidden.into());
     }
 
     #[test]
     fn a_topic_is_reported_if_all_its_nsqds_are_tombstoned() {
         let hide =
             |survey: &mut Survey| survey.nsqds[0].tombstones = [("orders".into(), true)].into();
-        assert_eq!(finding_kinds(hide), ["tombstoned"]);
-        let one_of_two = finding_kinds(|survey| {
+        assert_finds(&["tombstoned"], hide);
+        assert_finds(&[], |survey| {
             survey.nsqds.push(survey.nsqds[0].clone());
             hide(survey);
         });
-        assert!(one_of_two.is_empty(), "{one_of_two:?}");
-        let other_topic = finding_kinds(|survey| {
+        assert_finds(&[], |survey| {
             hide(survey);
             survey.topic = Some("mails".into());
         });
-        assert!(other_topic.is_empty(), "{other_topic:?}");
     }
 
     #[test]
     fn unknown_and_similar_names_are_found() {
-        assert_eq!(
-            finding_kinds(|survey| survey.topics.push("Orders".into())),
-            ["names-alike"]
-        );
-        let other = finding_kinds(|survey| {
-            survey.topics.push("Orders".into());
+        let add_similar = |survey: &mut Survey| survey.topics.push("Orders".into());
+        assert_finds(&["names-alike"], add_similar);
+        assert_finds(&[], |survey| {
+            add_similar(survey);
             survey.topic = Some("mails".into());
         });
-        assert!(other.is_empty(), "{other:?}");
-        let unknown = finding_kinds(|survey| {
+        assert_finds(&["no-such-topic"], |survey| {
             survey.topic = Some("order".into());
             survey.nsqds.clear();
         });
-        assert_eq!(unknown, ["no-such-topic"]);
     }
 
     #[test]
