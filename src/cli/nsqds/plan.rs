@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) type AssignableMembers = BTreeMap<String, String>;
 
 /// The options of an update.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct PlanOptions {
     /// How many members each nsqd should have; `None` for all.
     pub(super) members_per_nsqd: Option<usize>,
@@ -170,11 +170,6 @@ fn change_for(chosen: &BTreeSet<&str>, nsqd: &NsqdState, options: PlanOptions) -
 mod tests {
     use super::*;
 
-    fn members(names: &[&str]) -> AssignableMembers {
-        let member = |name: &&str| (name.to_string(), address(name));
-        names.iter().map(member).collect()
-    }
-
     fn address(name: &str) -> String {
         format!("{name}:4160")
     }
@@ -195,7 +190,23 @@ mod tests {
         }
     }
 
-    fn format_changes(changes: &[ListChange]) -> Vec<String> {
+    /// One member for each letter.
+    fn members(letters: &str) -> AssignableMembers {
+        let names = letters.chars().map(String::from);
+        names.map(|name| (name.clone(), address(&name))).collect()
+    }
+
+    fn options(members_per_nsqd: Option<usize>, drop_unreachable: bool) -> PlanOptions {
+        PlanOptions {
+            members_per_nsqd,
+            drop_unreachable,
+        }
+    }
+
+    /// The planned change of each nsqd, as text. The other nsqds have one connection to each member in `busy`.
+    fn plan(letters: &str, nsqds: &[NsqdState], busy: &str, options: PlanOptions) -> Vec<String> {
+        let other_connections: Vec<String> = members(busy).into_keys().collect();
+        let changes = plan_changes(&members(letters), nsqds, &other_connections, options);
         let shown = |change: &ListChange| {
             let added = change.added.iter().map(|name| format!("+{name}"));
             let dropped = change.dropped.iter().map(|address| format!("-{address}"));
@@ -206,23 +217,14 @@ mod tests {
 
     #[test]
     fn missing_members_are_added_and_dead_addresses_dropped() {
-        let all = members(&["a", "b", "c"]);
         let mut unnamed = nsqd(&["a", "b", "c"]);
         // Under another name, such as an IP address.
         unnamed.lookupds[1].member = None;
         let nsqds = [nsqd(&["a", "X"]), nsqd(&["a", "b", "c"]), unnamed];
-        let options = |drop_unreachable| PlanOptions {
-            members_per_nsqd: None,
-            drop_unreachable,
-        };
-        assert_eq!(
-            format_changes(&plan_changes(&all, &nsqds, &[], options(false))),
-            ["+b +c", "", ""]
-        );
-        assert_eq!(
-            format_changes(&plan_changes(&all, &nsqds, &[], options(true))),
-            ["+b +c -X:4160", "", ""]
-        );
+        for (drop_unreachable, first) in [(false, "+b +c"), (true, "+b +c -X:4160")] {
+            let changes = plan("abc", &nsqds, "", options(None, drop_unreachable));
+            assert_eq!(changes, [first, "", ""]);
+        }
     }
 
     #[test]
@@ -231,42 +233,23 @@ mod tests {
         for entry in &mut foreign.lookupds {
             (entry.member, entry.is_unreachable) = (None, true);
         }
-        let options = PlanOptions {
-            members_per_nsqd: None,
-            drop_unreachable: true,
-        };
-        assert_eq!(
-            format_changes(&plan_changes(
-                &members(&["a", "b"]),
-                &[foreign],
-                &[],
-                options
-            )),
-            [""]
-        );
+        assert_eq!(plan("ab", &[foreign], "", options(None, true)), [""]);
     }
 
     #[test]
     fn uncertain_entries_are_kept_and_count_as_members() {
-        let all = members(&["a", "b", "c"]);
-        let options = |each| PlanOptions {
-            members_per_nsqd: Some(each),
-            drop_unreachable: true,
-        };
         let mut shared_name = nsqd(&["b"]);
-        (
-            shared_name.lookupds[0].member,
-            shared_name.lookupds[0].is_uncertain,
-        ) = (None, true);
+        shared_name.lookupds[0].member = None;
+        shared_name.lookupds[0].is_uncertain = true;
         let mut two_addresses = nsqd(&["a", "b"]);
         two_addresses.lookupds[1].is_uncertain = true;
         for (nsqd, each, expected) in [
-            (&shared_name, 1, ""),
-            (&shared_name, 2, "+a"),
-            (&two_addresses, 1, "-a:4160"),
+            (shared_name.clone(), 1, ""),
+            (shared_name, 2, "+a"),
+            (two_addresses, 1, "-a:4160"),
         ] {
-            let changes = plan_changes(&all, std::slice::from_ref(nsqd), &[], options(each));
-            assert_eq!(format_changes(&changes), [expected]);
+            let changes = plan("abc", &[nsqd], "", options(Some(each), true));
+            assert_eq!(changes, [expected]);
         }
     }
 
@@ -274,32 +257,18 @@ mod tests {
     fn a_listed_but_disconnected_member_is_not_added_again() {
         let mut disconnected = nsqd(&["a", "b"]);
         disconnected.connected.remove("b");
-        assert_eq!(
-            format_changes(&plan_changes(
-                &members(&["a", "b"]),
-                &[disconnected],
-                &[],
-                PlanOptions::default()
-            )),
-            [""]
-        );
+        assert_eq!(plan("ab", &[disconnected], "", options(None, false)), [""]);
     }
 
     #[test]
     fn nsqds_are_spread_evenly_and_keep_what_they_have() {
-        let all = members(&["a", "b", "c", "d", "e"]);
         let nsqds = vec![nsqd(&["a", "b", "c"]); 10];
-        let options = PlanOptions {
-            members_per_nsqd: Some(2),
-            drop_unreachable: false,
-        };
-        let changes = plan_changes(&all, &nsqds, &[], options);
+        let options = options(Some(2), false);
+        let changes = plan_changes(&members("abcde"), &nsqds, &[], options);
         let mut load: BTreeMap<String, usize> = BTreeMap::new();
         for (change, nsqd) in changes.iter().zip(&nsqds) {
-            let kept = nsqd
-                .connected
-                .iter()
-                .filter(|name| !change.dropped.contains(&address(name)));
+            let connected = nsqd.connected.iter();
+            let kept = connected.filter(|name| !change.dropped.contains(&address(name)));
             let assigned: Vec<&String> = kept.chain(&change.added).collect();
             assert_eq!(assigned.len(), 2, "{change:?}");
             for name in assigned {
@@ -307,65 +276,32 @@ mod tests {
             }
         }
         assert_eq!(load.values().copied().collect::<Vec<_>>(), [4; 5]);
-        let settled = plan_changes(
-            &members(&["a", "b", "c"]),
-            &[nsqd(&["b", "c"])],
-            &[],
-            options,
-        );
-        assert_eq!(format_changes(&settled), [""]);
+        assert_eq!(plan("abc", &[nsqd(&["b", "c"])], "", options), [""]);
     }
 
     #[test]
     fn a_new_member_gets_its_share_even_if_nsqds_are_updated_individually() {
-        let (all, old) = (members(&["a", "b", "c"]), nsqd(&["a", "b"]));
-        let options = PlanOptions {
-            members_per_nsqd: Some(2),
-            drop_unreachable: false,
-        };
+        let (all, old) = (members("abc"), nsqd(&["a", "b"]));
+        let options = options(Some(2), false);
         let changes = plan_changes(&all, &vec![old.clone(); 9], &[], options);
         for name in all.keys() {
             let nsqds = changes.iter().filter(|change| change.kept.contains(name));
             assert_eq!(nsqds.count(), 6, "{name}");
         }
-        let other_connections = ["a".into(), "b".into()];
-        assert_eq!(
-            format_changes(&plan_changes(&all, &[old], &other_connections, options)),
-            ["+c -b:4160"]
-        );
+        assert_eq!(plan("abc", &[old], "ab", options), ["+c -b:4160"]);
     }
 
     #[test]
     fn impossible_moves_are_not_planned() {
-        let (all, other_connections) = (members(&["a", "b"]), ["a".into()]);
-        let options = PlanOptions {
-            members_per_nsqd: Some(1),
-            drop_unreachable: false,
-        };
         let (mut disconnected, mut unnamed) = (nsqd(&["a", "b"]), nsqd(&["a"]));
         disconnected.connected.remove("b");
         unnamed.lookupds[0].member = None;
-        assert_eq!(
-            format_changes(&plan_changes(
-                &all,
-                &[disconnected, unnamed],
-                &other_connections,
-                options
-            )),
-            ["-b:4160", ""]
-        );
+        let changes = plan("ab", &[disconnected, unnamed], "a", options(Some(1), false));
+        assert_eq!(changes, ["-b:4160", ""]);
     }
 
     #[test]
     fn without_members_nothing_changes() {
-        assert_eq!(
-            format_changes(&plan_changes(
-                &AssignableMembers::new(),
-                &[nsqd(&["a"])],
-                &[],
-                PlanOptions::default()
-            )),
-            [""]
-        );
+        assert_eq!(plan("", &[nsqd(&["a"])], "", options(None, false)), [""]);
     }
 }
