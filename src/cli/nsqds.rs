@@ -183,15 +183,10 @@ async fn run_update(
         members_per_nsqd: update.members.map(usize::from),
         drop_unreachable: update.replace,
     };
-    let states: Vec<NsqdState> = verified
-        .iter()
-        .map(|candidate| candidate.state.clone())
-        .collect();
+    let states: Vec<NsqdState> = verified.iter().map(|nsqd| nsqd.state.clone()).collect();
     let other_connections: Vec<String> = others.into_iter().flat_map(|nsqd| nsqd.members).collect();
-    let mut changes: Vec<_> = verified
-        .iter()
-        .zip(plan_changes(&members, &states, &other_connections, options))
-        .collect();
+    let planned = plan_changes(&members, &states, &other_connections, options);
+    let mut changes: Vec<_> = verified.iter().zip(planned).collect();
     changes.retain(|(_, change)| !change.is_empty());
 
     let shown = changes.iter().map(|(nsqd, change)| {
@@ -224,13 +219,11 @@ async fn run_update(
         ),
         (false, false) => print_note("nothing was changed: use --yes to apply the changes"),
     }
-    let left_out = skipped
-        .iter()
-        .filter(|it| !optional.contains(&it.nsqd))
-        .count();
+    let is_required = |skipped: &&SkippedNsqd| !optional.contains(&skipped.nsqd);
+    let left_out = skipped.iter().filter(is_required).count();
     if update.yes && left_out > 0 {
         let reason = format!("{} left out", pluralize(left_out, "nsqd"));
-        return Err(CliError::new(FailureKind::Other, reason));
+        return Err(CliError::other(reason));
     }
     Ok(())
 }
@@ -240,11 +233,8 @@ fn select_nsqds(
     all: Vec<RegisteredNsqd>,
     names: &[String],
 ) -> Result<(Vec<RegisteredNsqd>, Vec<RegisteredNsqd>), CliError> {
-    let plain_address = |nsqd: &RegisteredNsqd| {
-        format!(
-            "{}:{}",
-            nsqd.producer.broadcast_address, nsqd.producer.tcp_port
-        )
+    let plain_address = |RegisteredNsqd { producer, .. }: &RegisteredNsqd| {
+        format!("{}:{}", producer.broadcast_address, producer.tcp_port)
     };
     let is_known = |given: &String| all.iter().any(|nsqd| plain_address(nsqd) == *given);
     if let Some(unknown) = names.iter().find(|given| !is_known(given)) {
@@ -265,12 +255,8 @@ async fn verify_all(
     let addresses = member_addresses(members).await;
     let verify = |nsqd: RegisteredNsqd| {
         let (members, addresses) = (members.clone(), addresses.clone());
-        async move {
-            Ok::<_, CliError>((
-                nsqd_name(&nsqd),
-                verify_nsqd(nsqd, &members, &addresses).await,
-            ))
-        }
+        let name = nsqd_name(&nsqd);
+        async move { Ok((name, verify_nsqd(nsqd, &members, &addresses).await)) }
     };
     for_each_concurrent(nsqds, verify, |(nsqd, outcome)| {
         match outcome {
@@ -299,10 +285,7 @@ fn unfixable_problems(
         problems.push(format!("skipping {nsqd}: {reason}"));
     }
     for VerifiedNsqd { name, state, .. } in verified {
-        let listed = state
-            .lookupds
-            .iter()
-            .filter_map(|entry| entry.member.as_ref());
+        let listed = state.lookupds.iter().flat_map(|entry| &entry.member);
         for member in listed.filter(|member| !state.connected.contains(*member)) {
             problems.push(format!(
                 "{name} has {member} in its list, but is not connected to it"
@@ -439,24 +422,21 @@ async fn verify_nsqd(
     let origin = producer.remote_address.parse::<SocketAddr>();
     let is_local =
         is_loopback(http_address.ip()) && origin.is_ok_and(|origin| is_loopback(origin.ip()));
-    let mut list = Vec::new();
+    let mut lookupds = Vec::new();
     for address in fetch_lookupds(http_address).await? {
         let target = match resolve_lookupd(&address).await {
             Some(resolved) => entry_target(&resolved, addresses, is_local),
             None => EntryTarget::Uncertain,
         };
-        list.push(classify_entry(address, target, members).await);
+        lookupds.push(classify_entry(address, target, members).await);
     }
-    let name = nsqd_name(&nsqd);
-    let connected: BTreeSet<String> = nsqd.members.into_iter().collect();
-    let state = NsqdState {
-        connected,
-        lookupds: list,
-    };
     Ok(VerifiedNsqd {
-        name,
+        name: nsqd_name(&nsqd),
         http_address,
-        state,
+        state: NsqdState {
+            connected: nsqd.members.into_iter().collect(),
+            lookupds,
+        },
     })
 }
 
@@ -492,16 +472,9 @@ async fn apply_change(
     change: &ListChange,
     members: &AssignableMembers,
 ) -> Result<(), CliError> {
-    let to_error = |reason: String| {
-        let reason = format!("{}: {reason}", nsqd.name);
-        CliError::new(FailureKind::Other, reason)
-    };
-    let old: Vec<String> = nsqd
-        .state
-        .lookupds
-        .iter()
-        .map(|entry| entry.address.clone())
-        .collect();
+    let to_error = |reason: String| CliError::other(reason).context(&nsqd.name);
+    let entries = nsqd.state.lookupds.iter();
+    let old: Vec<String> = entries.map(|entry| entry.address.clone()).collect();
     let added = change.added.iter().filter_map(|name| members.get(name));
     let list: Vec<String> = old.iter().chain(added).cloned().collect();
     let set = async |list: &[String]| {
@@ -570,10 +543,8 @@ async fn find_lost_member(
     nsqd: &VerifiedNsqd,
     change: &ListChange,
 ) -> Option<String> {
-    let dropped: Vec<&String> = nsqd
-        .state
-        .lookupds
-        .iter()
+    let entries = nsqd.state.lookupds.iter();
+    let dropped: Vec<&String> = entries
         .filter(|entry| change.dropped.contains(&entry.address))
         .filter_map(|entry| entry.member.as_ref())
         .collect();
@@ -596,9 +567,7 @@ async fn connected_members(client: &ClusterClient, nsqd: &VerifiedNsqd) -> Vec<S
     // Members of version 0.3.0 ignore `producer`, and list all nsqds.
     let params = [("consistency", "linearizable"), ("producer", &nsqd.name)];
     let listed: Result<api::Nsqds, _> = client.get_as("/nsqds", &params, MAX_RESPONSE_BYTES).await;
-    let found = listed
-        .into_iter()
-        .flat_map(|listed| listed.nsqds)
-        .find(|candidate| nsqd_name(candidate) == nsqd.name);
+    let mut listed = listed.into_iter().flat_map(|listed| listed.nsqds);
+    let found = listed.find(|candidate| nsqd_name(candidate) == nsqd.name);
     found.map_or(Vec::new(), |candidate| candidate.members)
 }

@@ -24,17 +24,18 @@ pub(super) struct NsqdState {
 }
 
 impl NsqdState {
+    fn entries_of(&self, member: &str) -> impl Iterator<Item = &LookupdEntry> {
+        let entries = self.lookupds.iter();
+        entries.filter(move |entry| entry.member.as_deref() == Some(member))
+    }
+
     fn has_in_list(&self, member: &str) -> bool {
-        self.lookupds
-            .iter()
-            .any(|entry| entry.member.as_deref() == Some(member))
+        self.entries_of(member).next().is_some()
     }
 
     /// Whether the entries of this member are known well enough to be dropped.
     fn can_drop(&self, member: &str) -> bool {
-        self.lookupds
-            .iter()
-            .any(|entry| entry.member.as_deref() == Some(member) && !entry.is_uncertain)
+        self.entries_of(member).any(|entry| !entry.is_uncertain)
     }
 
     /// Whether the member is in the nsqd's list, but the nsqd is not connected to it.
@@ -80,12 +81,7 @@ pub(super) fn plan_changes(
     other_connections: &[String],
     options: PlanOptions,
 ) -> Vec<ListChange> {
-    let count = |name| {
-        other_connections
-            .iter()
-            .filter(|other| *other == name)
-            .count()
-    };
+    let count = |name| other_connections.iter().filter(|it| *it == name).count();
     let mut load: MemberLoad<'_> = members.keys().map(|name| (&**name, count(name))).collect();
     let mut chosen = Vec::new();
     for nsqd in nsqds {
@@ -154,14 +150,10 @@ fn change_for(chosen: &BTreeSet<&str>, nsqd: &NsqdState, options: PlanOptions) -
         Some(member) => options.members_per_nsqd.is_some() && !chosen.contains(member.as_str()),
         None => options.drop_unreachable && entry.is_unreachable && all_connections_match,
     };
+    let surplus = nsqd.lookupds.iter().filter(is_surplus);
     ListChange {
         added: missing.map(ToString::to_string).collect(),
-        dropped: nsqd
-            .lookupds
-            .iter()
-            .filter(is_surplus)
-            .map(|entry| entry.address.clone())
-            .collect(),
+        dropped: surplus.map(|entry| entry.address.clone()).collect(),
         kept: chosen.iter().map(ToString::to_string).collect(),
     }
 }
