@@ -64,7 +64,7 @@ Standard output: a line for each difference, sorted by topic, such as
 where \"here\" is the cluster. Exit status: 0 nothing differs, 1 something differs, 2 the comparison
 failed, or the flags are invalid."
     )]
-    Diff(DiffArgs),
+    Diff(RegistryArgs),
 }
 
 /// The flags of `raftlookupd import`.
@@ -77,16 +77,9 @@ pub(in crate::cli) struct ImportArgs {
     dry_run: bool,
 }
 
-/// The flags of `raftlookupd diff`.
-#[derive(Debug, clap::Args)]
-pub(in crate::cli) struct DiffArgs {
-    #[command(flatten)]
-    registries: RegistryArgs,
-}
-
 /// The registries to read.
 #[derive(Debug, clap::Args)]
-struct RegistryArgs {
+pub(in crate::cli) struct RegistryArgs {
     /// HTTP addresses of all running nsqlookupds, such as http://old1:4161,http://old2:4161
     #[arg(long, value_name = "URL,...", required = true, value_delimiter = ',',
         value_parser = Address::parse)]
@@ -112,15 +105,13 @@ impl MigrateCommand {
     /// Checks that no registry is on both sides.
     pub(in crate::cli) fn validate(&self) -> Result<(), Error> {
         let (MigrateCommand::Import(ImportArgs { registries, .. })
-        | MigrateCommand::Diff(DiffArgs { registries })) = self;
-        let to = match &registries.to {
-            Some(to) => Some(("--to", to.clone())),
-            None => endpoints_from_environment()
-                .map_err(|error| Error::Usage(error.reason))?
-                .map(|to| (ENDPOINTS_VAR, to)),
-        };
-        let Some((source, to)) = to else {
-            return Ok(());
+        | MigrateCommand::Diff(registries)) = self;
+        let (source, to) = match &registries.to {
+            Some(to) => ("--to", to.clone()),
+            None => {
+                let to = endpoints_from_environment().map_err(|error| Error::Usage(error.reason));
+                (ENDPOINTS_VAR, to?.unwrap_or_default())
+            }
         };
         match registries.from.iter().find(|from| to.contains(from)) {
             Some(from) => Err(Error::Usage(format!(
@@ -146,10 +137,10 @@ pub(super) async fn durable_names(
     client_args: &ClientArgs,
     from: &[Address],
 ) -> Result<BTreeMap<String, BTreeSet<String>>, CliError> {
-    let inventory = fetch::fetch_union(client_args, from)
-        .await
-        .map_err(|error| error.with_kind(FailureKind::Other))?;
-    Ok(inventory.durable_names())
+    match fetch::fetch_union(client_args, from).await {
+        Ok(inventory) => Ok(inventory.durable_names()),
+        Err(error) => Err(error.with_kind(FailureKind::Other)),
+    }
 }
 
 /// Runs `import` or `diff`. Results go to standard output, everything else to standard error.

@@ -6,25 +6,18 @@ use std::process::ExitCode;
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
-use crate::cli::migrate::DiffArgs;
+use crate::cli::migrate::RegistryArgs;
 use crate::cli::migrate::fetch::Inventories;
-use crate::cli::migrate::inventory::{Inventory, NsqdAddress, ProducerListing, TopicContents};
-use crate::cli::output::{print_note, write_stdout};
+use crate::cli::migrate::inventory::{Inventory, NsqdAddress, TopicContents};
+use crate::cli::output::{print_note, print_text};
 use crate::error::CliError;
 
 /// Reads both sides and prints what differs. The exit status is 1 if anything differs.
-pub(super) async fn run(diff: DiffArgs) -> Result<ExitCode, CliError> {
-    let inventories = Inventories::fetch(diff.registries).await?;
+pub(super) async fn run(registries: RegistryArgs) -> Result<ExitCode, CliError> {
+    let inventories = Inventories::fetch(registries).await?;
     let differences = compare(&inventories.source, &inventories.target);
-    write_stdout(|out| {
-        differences.iter().try_for_each(|difference| {
-            writeln!(
-                out,
-                "{}",
-                format_difference(difference, &inventories.per_source)
-            )
-        })
-    })?;
+    let line = |difference| format_difference(difference, &inventories.per_source) + "\n";
+    print_text(&differences.iter().map(line).collect::<String>())?;
     let ephemeral = inventories.source.count_ephemeral_names();
     if ephemeral > 0 {
         print_note(&format!("skipped #ephemeral names: {ephemeral}"));
@@ -108,14 +101,8 @@ pub(super) fn compare(source: &Inventory, target: &Inventory) -> Vec<Difference>
         let mut add_difference = |side, item| differences.push(Difference { side, item });
         let (source_topic, target_topic) = (source.topics.get(name), target.topics.get(name));
         let is_durable = !is_ephemeral(name);
-        match (source_topic, target_topic) {
-            (Some(_), None) if is_durable => {
-                add_difference(Side::Source, Item::Topic(name.clone()));
-            }
-            (None, Some(_)) if is_durable => {
-                add_difference(Side::Target, Item::Topic(name.clone()));
-            }
-            _ => {}
+        if is_durable && source_topic.is_some() != target_topic.is_some() {
+            add_difference(side_of(source_topic.is_some()), Item::Topic(name.clone()));
         }
         let source = source_topic.unwrap_or(&empty);
         let target = target_topic.unwrap_or(&empty);
@@ -126,47 +113,27 @@ pub(super) fn compare(source: &Inventory, target: &Inventory) -> Vec<Difference>
             let topic = name.clone();
             add_difference(side, Item::Channel { topic, channel });
         }
-        let producers: BTreeSet<&NsqdAddress> = source
-            .producers
-            .keys()
-            .chain(target.producers.keys())
-            .collect();
-        for producer in producers {
-            let topic = name.clone();
-            let source_listing = source.producers.get(producer);
-            let target_listing = target.producers.get(producer);
-            if let Some((side, item)) =
-                compare_listings(topic, producer, source_listing, target_listing)
-            {
-                add_difference(side, item);
+        let producers = source.producers.keys().chain(target.producers.keys());
+        for key in BTreeSet::from_iter(producers) {
+            let (topic, producer) = (name.clone(), key.clone());
+            match (source.producers.get(key), target.producers.get(key)) {
+                (Some(source), Some(target)) if source.tombstoned == target.tombstoned => {}
+                (Some(source), Some(target)) => {
+                    let tombstone = Item::Tombstone {
+                        topic,
+                        producer,
+                        http_port: target.http_port,
+                    };
+                    add_difference(side_of(source.tombstoned), tombstone);
+                }
+                (source, _) => {
+                    let side = side_of(source.is_some());
+                    add_difference(side, Item::Producer { topic, producer });
+                }
             }
         }
     }
     differences
-}
-
-fn compare_listings(
-    topic: String,
-    producer: &NsqdAddress,
-    source: Option<&ProducerListing>,
-    target: Option<&ProducerListing>,
-) -> Option<(Side, Item)> {
-    let producer = producer.clone();
-    match (source, target) {
-        (Some(source), Some(target)) if source.tombstoned != target.tombstoned => {
-            let tombstone = Item::Tombstone {
-                topic,
-                producer,
-                http_port: target.http_port,
-            };
-            Some((side_of(source.tombstoned), tombstone))
-        }
-        (Some(_), Some(_)) | (None, None) => None,
-        (source, _) => Some((
-            side_of(source.is_some()),
-            Item::Producer { topic, producer },
-        )),
-    }
 }
 
 fn side_of(is_source: bool) -> Side {
@@ -213,6 +180,7 @@ impl fmt::Display for Item {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::cli::migrate::inventory::ProducerListing;
 
     /// From lines such as `topic: channel +host:port -host:port`, the last with a tombstone.
     pub(in crate::cli::migrate) fn inventory(lines: &[&str]) -> Inventory {
@@ -244,45 +212,32 @@ pub(super) mod tests {
     #[test]
     fn differences_are_listed_by_topic() {
         for (source, target, expected) in [
-            (&[][..], &[][..], &[][..]),
-            (&["a: x +h:1 -i:1"], &["a: x +h:1 -i:1"], &[]),
-            (&["a:"], &[], &["< topic a"]),
-            (&[], &["a:"], &["> topic a"]),
+            ("", "", ""),
+            ("a: x +h:1 -i:1", "a: x +h:1 -i:1", ""),
+            ("a:", "", "< topic a"),
+            ("", "a:", "> topic a"),
             (
-                &["b: y x +h:1", "a:"],
-                &[],
-                &[
-                    "< topic a",
-                    "< topic b",
-                    "< channel b/x",
-                    "< channel b/y",
-                    "< producer b h:1",
-                ],
+                "b: y x +h:1, a:",
+                "",
+                "< topic a, < topic b, < channel b/x, < channel b/y, < producer b h:1",
             ),
+            ("a: x y", "a: y z", "< channel a/x, > channel a/z"),
             (
-                &["a: x y"],
-                &["a: y z"],
-                &["< channel a/x", "> channel a/z"],
-            ),
-            (
-                &["a: +h:1 +h:2"],
-                &["a: +h:2 +i:2"],
-                &["< producer a h:1", "> producer a i:2"],
+                "a: +h:1 +h:2",
+                "a: +h:2 +i:2",
+                "< producer a h:1, > producer a i:2",
             ),
             // Tombstones, where both list the producer.
-            (&["a: -h:1"], &["a: +h:1"], &["< tombstone a h:1"]),
-            (&["a: +h:1"], &["a: -h:1"], &["> tombstone a h:1"]),
-            (&["a: -h:1"], &["a:"], &["< producer a h:1"]),
+            ("a: -h:1", "a: +h:1", "< tombstone a h:1"),
+            ("a: +h:1", "a: -h:1", "> tombstone a h:1"),
+            ("a: -h:1", "a:", "< producer a h:1"),
             // Ephemeral names are not compared, but their producers are.
-            (&["a#ephemeral: x"], &[], &[]),
-            (&["a: x#ephemeral"], &["a: y#ephemeral"], &[]),
-            (
-                &["a#ephemeral: x +h:1"],
-                &[],
-                &["< producer a#ephemeral h:1"],
-            ),
+            ("a#ephemeral: x", "", ""),
+            ("a: x#ephemeral", "a: y#ephemeral", ""),
+            ("a#ephemeral: x +h:1", "", "< producer a#ephemeral h:1"),
         ] {
-            let differences = compare(&inventory(source), &inventory(target));
+            let parse = |text: &str| inventory(&Vec::from_iter(text.split_terminator(", ")));
+            let differences = compare(&parse(source), &parse(target));
             let shown = differences.iter().map(|difference| {
                 let sign = match difference.side {
                     Side::Source => '<',
@@ -290,7 +245,8 @@ pub(super) mod tests {
                 };
                 format!("{sign} {}", difference.item)
             });
-            assert_eq!(shown.collect::<Vec<_>>(), expected, "{source:?} {target:?}");
+            let shown = Vec::from_iter(shown).join(", ");
+            assert_eq!(shown, expected, "{source:?} {target:?}");
         }
     }
 
@@ -301,12 +257,8 @@ pub(super) mod tests {
         let differences = compare(&source, &target);
         assert_eq!(differences.len(), 7);
         for Difference { side, item } in differences {
-            let expected = (side == Side::Source, side == Side::Target);
-            assert_eq!(
-                (source.contains(&item), target.contains(&item)),
-                expected,
-                "{item}"
-            );
+            assert_eq!(source.contains(&item), side == Side::Source, "{item}");
+            assert_eq!(target.contains(&item), side == Side::Target, "{item}");
         }
     }
 
@@ -318,16 +270,8 @@ pub(super) mod tests {
             listing.http_port = 9;
         }
         let differences = compare(&source, &target);
-        assert!(
-            matches!(
-                &differences[..],
-                [Difference {
-                    item: Item::Tombstone { http_port: 9, .. },
-                    ..
-                }]
-            ),
-            "{differences:?}"
-        );
+        let items: Vec<Item> = differences.into_iter().map(|it| it.item).collect();
+        assert!(matches!(items[..], [Item::Tombstone { http_port: 9, .. }]));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::cli::credentials::{TOKEN_ADVICE, TlsArgs, authorization};
 use crate::cli::http_client::for_each_concurrent;
 use crate::cli::migrate::RegistryArgs;
 use crate::cli::migrate::client::{LookupdClient, Role};
-use crate::cli::migrate::inventory::{Inventory, TopicContents};
+use crate::cli::migrate::inventory::Inventory;
 use crate::cli::migrate::progress::Progress;
 use crate::cli::output::print_note;
 use crate::error::{CliError, FailureKind};
@@ -38,33 +38,27 @@ impl Inventories {
         let token = authorization(registries.token_file.as_deref())?;
         let cluster = cluster_client(registries.to, tls_args, token).await?;
         // The nsqlookupds must not learn the cluster's token.
-        let token = match registries.from_token_file.as_deref() {
+        let token = match &registries.from_token_file {
             Some(file) => authorization(Some(file))?,
             None => None,
         };
         let role = Role::Source {
             stale: registries.stale,
         };
-        let sources = registries
-            .from
-            .into_iter()
-            .map(|address| {
-                let name = address.to_string();
-                Ok((
-                    name,
-                    LookupdClient::new(role, vec![address], tls_args, token.clone())?,
-                ))
-            })
-            .collect::<Result<Vec<_>, CliError>>()?;
+        let mut sources = Vec::new();
+        for address in registries.from {
+            let name = address.to_string();
+            let source = LookupdClient::new(role, vec![address], tls_args, token.clone())?;
+            sources.push((name, source));
+        }
         // Reading can take a long time, and a wrong address should be reported immediately.
         for lookupd in sources.iter().map(|(_, source)| source).chain([&cluster]) {
             lookupd.client.ping().await?;
         }
         let mut inventories = Vec::new();
         for (name, source) in sources {
-            let inventory = fetch_inventory(&source, &name).await.map_err(|error| {
-                with_token_advice(error, "provide a token with --from-token-file")
-            })?;
+            let advise = |error| with_token_advice(error, "provide a token with --from-token-file");
+            let inventory = fetch_inventory(&source, &name).await.map_err(advise)?;
             inventories.push((name, inventory));
         }
         let target = fetch_inventory(&cluster, "the cluster").await?;
@@ -169,10 +163,9 @@ pub(super) async fn fetch_inventory(
         let lookupd = lookupd.clone();
         async move {
             let params = [("topic", topic.as_str())];
-            let read: Channels = lookupd
-                .get("/channels", &params, MAX_CHANNEL_LIST_BYTES)
-                .await?;
-            Ok((topic, read.channels))
+            let read = lookupd.get::<Channels>("/channels", &params, MAX_CHANNEL_LIST_BYTES);
+            let channels = read.await?.channels;
+            Ok((topic, channels))
         }
     };
     for_each_concurrent(topics, read, |(topic, channels)| {
@@ -182,11 +175,8 @@ pub(super) async fn fetch_inventory(
             let reason = format!("{name}: more than {MAX_NAMES} topics and channels");
             return Err(CliError::other(reason));
         }
-        let read = TopicContents {
-            channels: channels.into_iter().collect(),
-            ..TopicContents::default()
-        };
-        inventory.topics.insert(topic, read);
+        let contents = inventory.topics.entry(topic).or_default();
+        contents.channels.extend(channels);
         progress.increment();
         Ok(())
     })

@@ -20,15 +20,11 @@ pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
     let mut created = Counts::default();
     let (title, outcome) = if import.dry_run {
         let mut steps = plan.items_to_create.iter();
-        (
-            "to be imported",
-            steps.try_for_each(|step| report_created(step, &mut created)),
-        )
+        let outcome = steps.try_for_each(|step| report_created(step, &mut created));
+        ("to be imported", outcome)
     } else {
-        (
-            "imported",
-            execute(&plan, &inventories.cluster, &mut created).await,
-        )
+        let outcome = execute(&plan, &inventories.cluster, &mut created).await;
+        ("imported", outcome)
     };
     let summary = plan.summary(title, created).join("\n") + "\n";
     outcome.and(print_text(&summary))
@@ -154,12 +150,10 @@ impl ImportPlan {
                 self.skipped_tombstones
             ));
         }
-        let remaining = self.items_to_create.len() - created.total();
+        let planned = self.items_to_create.len();
+        let remaining = planned - created.total();
         if remaining > 0 {
-            lines.push(format!(
-                "not done: {remaining} of {}",
-                self.items_to_create.len()
-            ));
+            lines.push(format!("not done: {remaining} of {planned}"));
         }
         lines
     }
@@ -183,15 +177,8 @@ impl Counts {
 
 impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Counts {
-            topics,
-            channels,
-            tombstones,
-        } = self;
-        write!(
-            f,
-            "topics {topics}, channels {channels}, tombstones {tombstones}"
-        )
+        write!(f, "topics {}, channels {}, ", self.topics, self.channels)?;
+        write!(f, "tombstones {}", self.tombstones)
     }
 }
 

@@ -52,10 +52,7 @@ impl Inventory {
     /// Merges inventories. A producer is tombstoned if any inventory has a tombstone for it.
     pub(super) fn union<'a>(inventories: impl IntoIterator<Item = &'a Inventory>) -> Inventory {
         let mut union = Inventory::default();
-        for (name, topic) in inventories
-            .into_iter()
-            .flat_map(|inventory| &inventory.topics)
-        {
+        for (name, topic) in inventories.into_iter().flat_map(|one| &one.topics) {
             let merged = union.topics.entry(name.clone()).or_default();
             merged.channels.extend(topic.channels.iter().cloned());
             for (producer, listing) in &topic.producers {
@@ -75,15 +72,11 @@ impl Inventory {
                 broadcast_address: node.producer.broadcast_address.clone(),
                 tcp_port: node.producer.tcp_port,
             };
-            let tombstoned = node.tombstones.get(index).copied().unwrap_or(false);
-            let http_port = node.producer.http_port;
-            topic.add_producer(
-                producer,
-                ProducerListing {
-                    http_port,
-                    tombstoned,
-                },
-            );
+            let listing = ProducerListing {
+                http_port: node.producer.http_port,
+                tombstoned: node.tombstones.get(index).copied().unwrap_or(false),
+            };
+            topic.add_producer(producer, listing);
         }
     }
 
@@ -122,19 +115,13 @@ impl Inventory {
 
     /// Counts the ephemeral topics, and the ephemeral channels of other topics.
     pub(super) fn count_ephemeral_names(&self) -> usize {
-        self.topics
-            .iter()
-            .map(|(name, topic)| {
-                if is_ephemeral(name) {
-                    return 1;
-                }
-                topic
-                    .channels
-                    .iter()
-                    .filter(|channel| is_ephemeral(channel))
-                    .count()
-            })
-            .sum()
+        let count = |(name, topic): (&String, &TopicContents)| {
+            if is_ephemeral(name) {
+                return 1;
+            }
+            topic.channels.iter().filter(|it| is_ephemeral(it)).count()
+        };
+        self.topics.iter().map(count).sum()
     }
 }
 
@@ -169,10 +156,9 @@ mod tests {
             {"broadcast_address":"h","tcp_port":1,"http_port":2,"tombstones":[false],"topics":["b"]},
             {"broadcast_address":"i","tcp_port":1,"http_port":2,"tombstones":[],"topics":["a"]}]}"#;
         let nodes: Nodes = serde_json::from_str(nodes).unwrap();
-        nodes
-            .producers
-            .into_iter()
-            .for_each(|node| read.add_nsqd(node));
+        for node in nodes.producers {
+            read.add_nsqd(node);
+        }
         assert_eq!(read, inventory(&["a: x +h:1 +i:1", "b: -h:1"]));
     }
 
@@ -180,10 +166,8 @@ mod tests {
     fn union_merges_channels_and_tombstones() {
         let one = inventory(&["a: x", "b: +h:1 +i:1"]);
         let other = inventory(&["a: y", "b: -h:1"]);
-        assert_eq!(
-            Inventory::union([&one, &other]),
-            inventory(&["a: x y", "b: -h:1 +i:1"])
-        );
+        let union = Inventory::union([&one, &other]);
+        assert_eq!(union, inventory(&["a: x y", "b: -h:1 +i:1"]));
         assert_eq!(Inventory::union([]), Inventory::default());
     }
 
