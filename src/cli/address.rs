@@ -29,13 +29,12 @@ impl Address {
         let authority: Authority = host_port.parse().map_err(|_| invalid())?;
         // An authority may also contain a user name.
         if authority.as_str().contains('@') {
-            Err(invalid())
-        } else {
-            Ok(Address {
-                is_https,
-                authority,
-            })
+            return Err(invalid());
         }
+        Ok(Address {
+            is_https,
+            authority,
+        })
     }
 
     /// Returns the URL of a request, with percent-encoded query parameters.
@@ -140,11 +139,8 @@ mod tests {
 
     #[test]
     fn comparison_ignores_case_and_the_default_scheme() {
-        let same = |one: &str, other: &str| {
-            let [one, other] = [one, other].map(|text| Address::parse(text).unwrap());
-            one == other
-        };
-        assert!(same("http://Old:4161/", "old:4161"));
-        assert!(!same("old:4161", "old:4261"));
+        let parse = |text| Address::parse(text).unwrap();
+        assert_eq!(parse("http://Old:4161/"), parse("old:4161"));
+        assert_ne!(parse("old:4161"), parse("old:4261"));
     }
 }

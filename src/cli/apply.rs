@@ -6,7 +6,6 @@ mod file;
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
@@ -84,17 +83,11 @@ struct SetDiff {
 fn compare(declared: &BTreeSet<RegistrationKey>, pinned: Vec<PinnedName>) -> SetDiff {
     let mut difference = SetDiff::default();
     let mut present = BTreeSet::new();
-    for PinnedName {
-        topic,
-        channel,
-        listed,
-        ..
-    } in pinned
-    {
-        let name = (topic, channel);
+    for pin in pinned {
+        let name = (pin.topic, pin.channel);
         if !declared.contains(&name) {
             difference.surplus.push(name);
-        } else if listed {
+        } else if pin.listed {
             // A declared name that is not listed was deleted since, and counts as missing.
             present.insert(name);
         }
@@ -128,8 +121,9 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     };
     if !apply.dry_run {
         let retry_timeout = retry_timeout.max(RETRY_TIMEOUT);
-        declare_or_withdraw(&client, retry_timeout, &set, true, &difference.missing).await?;
-        declare_or_withdraw(&client, retry_timeout, &set, false, &difference.surplus).await?;
+        let (missing, surplus) = (&difference.missing, &difference.surplus);
+        post_each(&client, retry_timeout, "/declare", &set, missing).await?;
+        post_each(&client, retry_timeout, "/withdraw", &set, surplus).await?;
     }
     let json_result = json!({
         "set": set,
@@ -139,11 +133,8 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
         "no_longer_declared": names_to_json(&kept),
         "unchanged": difference.unchanged,
     });
-    print_result(
-        apply.client_args.output,
-        &json_result,
-        &difference.to_text(apply.dry_run),
-    )?;
+    let text = difference.to_text(apply.dry_run);
+    print_result(apply.client_args.output, &json_result, &text)?;
     if !kept.is_empty() {
         let (count, set) = (kept.len(), &set);
         print_note(&format!(
@@ -154,49 +145,39 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
 }
 
 fn read_declaration(path: &Path) -> Result<Declaration, CliError> {
-    let opened: io::Result<Box<dyn Read>> = match path.to_str() {
-        Some("-") => Ok(Box::new(io::stdin())),
-        _ => File::open(path).map(|file| Box::new(file) as Box<dyn Read>),
+    let read = match path.to_str() {
+        Some("-") => read_up_to(std::io::stdin(), MAX_FILE_MIB),
+        _ => File::open(path).and_then(|file| read_up_to(file, MAX_FILE_MIB)),
     };
     let shown = path.display();
-    let read = opened.and_then(|file| read_up_to(file, MAX_FILE_MIB));
     let content = read.map_err(|error| {
         CliError::new(FailureKind::Usage, format!("cannot read {shown}: {error}"))
     })?;
-    Declaration::parse(&content).map_err(|errors| {
-        let (last, others) = errors
-            .split_last()
-            .map_or(("", &[][..]), |(last, others)| (last, others));
-        for message in others {
+    Declaration::parse(&content).map_err(|mut errors| {
+        let last = errors.pop().unwrap_or_default();
+        for message in errors {
             print_note(&format!("{shown}: {message}"));
         }
         CliError::new(FailureKind::Usage, format!("{shown}: {last}"))
     })
 }
 
-/// Declares names, or withdraws them.
-async fn declare_or_withdraw(
+/// Declares names or withdraws them, depending on the path.
+async fn post_each(
     client: &Rc<ClusterClient>,
     retry_timeout: Duration,
+    path: &'static str,
     set: &str,
-    is_declaring: bool,
     names: &[RegistrationKey],
 ) -> Result<(), CliError> {
     let mut done = 0;
     let work = |(topic, channel): RegistrationKey| {
         let (client, set) = (client.clone(), set.to_string());
         async move {
-            let path = if is_declaring {
-                "/declare"
-            } else {
-                "/withdraw"
-            };
             let mut params = vec![("set", &*set), ("topic", &*topic)];
             params.extend(channel.as_deref().map(|channel| ("channel", channel)));
-            retry(retry_timeout, async || {
-                client.post_idempotent(path, &params).await
-            })
-            .await
+            let post = async || client.post_idempotent(path, &params).await;
+            retry(retry_timeout, post).await
         }
     };
     let count = |_| {
@@ -255,11 +236,6 @@ mod tests {
             pinned(name("b", Some("x")), false),
         ];
         let difference = compare(&declared.into(), found);
-        assert_eq!(
-            difference.missing,
-            [name("b", Some("x")), name("b", Some("y"))]
-        );
-        assert_eq!(difference.surplus, [name("b", None)]);
         assert_eq!(
             difference.to_text(true),
             "+ channel b/x\n+ channel b/y\n- topic b\nwould be declared: 2, withdrawn: 1, unchanged: 1\n"

@@ -60,20 +60,15 @@ fn storage_error(error: StorageError) -> CliError {
 /// Creates the data path, and prints what to do next.
 pub(super) async fn run_restore(command: RestoreCommand) -> Result<(), CliError> {
     check_new_data_path(&command.data_path)?;
-    let name = command
-        .name
-        .clone()
-        .unwrap_or_else(|| gethostname::gethostname().to_string_lossy().into_owned());
+    let hostname = || gethostname::gethostname().to_string_lossy().into_owned();
+    let name = command.name.unwrap_or_else(hostname);
     // A single member records its address at its first start.
     let single_member = || [(name.clone(), String::new())].into();
     let plan = RestorePlan {
-        data_path: command.data_path.clone(),
-        members: command
-            .initial_cluster
-            .clone()
-            .unwrap_or_else(single_member),
+        data_path: command.data_path,
+        members: command.initial_cluster.unwrap_or_else(single_member),
         name,
-        token: command.token.clone(),
+        token: command.token,
     };
     let backup = open(&command.file)?;
     let restored = restore(backup, &plan);
@@ -82,12 +77,8 @@ pub(super) async fn run_restore(command: RestoreCommand) -> Result<(), CliError>
 }
 
 fn describe_restore(plan: &RestorePlan, restored: &RestoreSummary) -> String {
-    let RestoreSummary {
-        cluster,
-        id,
-        index,
-        totals,
-    } = restored;
+    let (cluster, id, index) = (&restored.cluster, restored.id, restored.index);
+    let totals = &restored.totals;
     let next = match plan.members.len() {
         1 => "Start the member with this --name and --data-path.",
         _ => {
@@ -228,26 +219,19 @@ const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Takes a backup.
 async fn take_backup(args: BackupArgs) -> Result<(), CliError> {
-    let Some(file) = args.file else {
-        return Err(CliError::new(
-            FailureKind::Usage,
-            "specify a file for the backup",
-        ));
-    };
+    let missing = || CliError::new(FailureKind::Usage, "specify a file for the backup");
+    let file = args.file.ok_or_else(missing)?;
     // Fail before sending a request to the cluster.
     let destination = Destination::open(&file)?;
     let token = authorization(args.token_file.as_deref())?;
     let client = ClusterClient::new(args.endpoints, &args.tls_args, token)?;
     let consistency = if args.stale { "stale" } else { "linearizable" };
     let params = [("consistency", consistency)];
-    let stream = client
-        .stream("/cluster/backup", &params)
-        .await
-        .map_err(|error| add_stale_hint(error, args.stale))?;
+    let stream = client.stream("/cluster/backup", &params).await;
+    let stream = stream.map_err(|error| add_stale_hint(error, args.stale))?;
     match destination {
         Destination::Stdout => {
-            let mut out = io::stdout().lock();
-            copy_stream(stream, &mut out, "standard output").await
+            copy_stream(stream, &mut io::stdout().lock(), "standard output").await
         }
         Destination::SpecialFile(mut out) => {
             copy_stream(stream, &mut out, &file.display().to_string()).await
@@ -347,18 +331,16 @@ async fn copy_stream(
             );
             return Err(CliError::other(reason));
         }
-        out.write_all(&chunk).map_err(|error| {
-            CliError::other(format!(
-                "cannot write the backup to {display_name}: {error}"
-            ))
-        })?;
+        if let Err(error) = out.write_all(&chunk) {
+            let reason = format!("cannot write the backup to {display_name}: {error}");
+            return Err(CliError::other(reason));
+        }
         progress.show(done);
         next = next_chunk(&mut stream, done).await?;
     }
     if done < total {
-        return Err(CliError::other(format!(
-            "the backup was interrupted after {done} of {total} bytes"
-        )));
+        let reason = format!("the backup was interrupted after {done} of {total} bytes");
+        return Err(CliError::other(reason));
     }
     out.flush()
         .map_err(|error| CliError::other(error.to_string()))?;
@@ -367,13 +349,11 @@ async fn copy_stream(
 }
 
 async fn next_chunk(stream: &mut StreamingResponse, done: u64) -> Result<Option<Bytes>, CliError> {
-    let remaining = stream.content_length();
+    let total = stream.content_length().map(|remaining| done + remaining);
     stream.next_chunk().await.map_err(|reason| {
-        let of =
-            remaining.map_or_else(String::new, |remaining| format!(" of {}", done + remaining));
-        CliError::other(format!(
-            "the backup was interrupted after {done}{of} bytes: {reason}"
-        ))
+        let of = total.map_or_else(String::new, |total| format!(" of {total}"));
+        let reason = format!("the backup was interrupted after {done}{of} bytes: {reason}");
+        CliError::other(reason)
     })
 }
 

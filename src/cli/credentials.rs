@@ -9,7 +9,7 @@ use rustls::ClientConfig;
 use crate::cli::address::Address;
 use crate::cli::output::print_note;
 use crate::config::TOKEN_VAR;
-use crate::error::{CliError, FailureKind};
+use crate::error::CliError;
 use crate::security::tls::{self, IdentityFiles};
 use crate::text::user_file;
 
@@ -22,22 +22,18 @@ pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, 
         Some(file) => {
             let token = user_file::read(file).map_err(|error| {
                 let reason = format!("cannot read the token from {}: {error}", file.display());
-                CliError::new(FailureKind::Other, reason)
+                CliError::other(reason)
             })?;
-            (
-                String::from_utf8_lossy(&token).into_owned(),
-                file.display().to_string(),
-            )
+            let token = String::from_utf8_lossy(&token).into_owned();
+            (token, file.display().to_string())
         }
         None => match std::env::var(TOKEN_VAR) {
             Ok(token) if !token.is_empty() => (token, TOKEN_VAR.into()),
             _ => return Ok(None),
         },
     };
-    bearer_header(&token).map(Some).ok_or_else(|| {
-        let reason = format!("{source} must contain one line with a token");
-        CliError::new(FailureKind::Other, reason)
-    })
+    let invalid = || CliError::other(format!("{source} must contain one line with a token"));
+    bearer_header(&token).map(Some).ok_or_else(invalid)
 }
 
 fn bearer_header(token: &str) -> Option<HeaderValue> {
@@ -99,10 +95,8 @@ impl TlsArgs {
             return Ok(None);
         };
         let key = self.key_file.as_ref().unwrap_or(file);
-        Ok(Some((
-            read_flag_file("--cert-file", file)?,
-            read_flag_file("--key-file", key)?,
-        )))
+        let certificate = read_flag_file("--cert-file", file)?;
+        Ok(Some((certificate, read_flag_file("--key-file", key)?)))
     }
 }
 

@@ -8,7 +8,7 @@ use clap_complete::Shell;
 
 use super::full_command;
 use super::output::write_stdout;
-use crate::error::{CliError, FailureKind};
+use crate::error::CliError;
 
 /// What to generate.
 #[derive(Debug, Subcommand)]
@@ -44,7 +44,7 @@ pub(super) fn run(generate: &GenerateCommand) -> std::result::Result<(), CliErro
         }
         GenerateCommand::Man { folder: dir } => write_man_pages(dir).map_err(|error| {
             let reason = format!("cannot write man pages to {}: {error}", dir.display());
-            CliError::new(FailureKind::Other, reason)
+            CliError::other(reason)
         }),
     }
 }
@@ -64,13 +64,7 @@ mod tests {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut full_command(), "raftlookupd", &mut script);
             let script = String::from_utf8(script).unwrap();
-            for word in [
-                "explain",
-                "transfer-leader",
-                "restore",
-                "endpoints",
-                "data-path",
-            ] {
+            for word in "explain transfer-leader restore endpoints data-path".split(' ') {
                 assert!(script.contains(word), "{word} in {shell}");
             }
         }
@@ -80,10 +74,8 @@ mod tests {
     fn every_command_has_a_man_page() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("man1");
-        run(&GenerateCommand::Man {
-            folder: dir.clone(),
-        })
-        .unwrap();
+        let folder = dir.clone();
+        run(&GenerateCommand::Man { folder }).unwrap();
         for (page, text) in [
             ("raftlookupd.1", "initial\\-cluster"),
             ("raftlookupd-explain.1", "raftlookupd explain orders"),

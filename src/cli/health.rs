@@ -75,10 +75,8 @@ pub(super) async fn run(health: HealthCommand) -> std::result::Result<(), CliErr
     };
     let (endpoint, tls) = match endpoint {
         Some(endpoint) => {
-            let tls = health
-                .tls_args
-                .client_config(std::slice::from_ref(&endpoint));
-            (endpoint, tls)
+            let endpoints = [endpoint.clone()];
+            (endpoint, health.tls_args.client_config(&endpoints))
         }
         None => {
             let member = find_local_member(flags.unwrap_or_default())?;
@@ -86,19 +84,17 @@ pub(super) async fn run(health: HealthCommand) -> std::result::Result<(), CliErr
             (member.address, tls)
         }
     };
-    let tls = tls.map_err(|reason| CliError::new(FailureKind::Other, reason))?;
+    let tls = tls.map_err(CliError::other)?;
     let client = HttpClient::new(tls, RESPONSE_TIMEOUT, HeaderMap::new());
     let url = match health.probe {
         Probe::Live => endpoint.url("/livez", &[]),
         Probe::Ready => endpoint.url("/readyz", &[]),
         Probe::Sync => endpoint.url("/readyz", &[("sync", "")]),
     };
-    let response = client
-        .request(&Method::GET, &url, MAX_RESPONSE_BYTES, RESPONSE_TIMEOUT)
-        .await
-        .map_err(|reason| {
-            CliError::new(FailureKind::Unreachable, format!("{endpoint}: {reason}"))
-        })?;
+    let sent = client.request(&Method::GET, &url, MAX_RESPONSE_BYTES, RESPONSE_TIMEOUT);
+    let unreachable =
+        |reason| CliError::new(FailureKind::Unreachable, format!("{endpoint}: {reason}"));
+    let response = sent.await.map_err(unreachable)?;
     if response.status.is_success() {
         return print_text("ok\n");
     }
@@ -164,26 +160,21 @@ impl LocalMember {
 /// Finds the member's address from its flags and this process's environment.
 fn find_local_member(flags: Vec<OsString>) -> Result<LocalMember, CliError> {
     let not_found = |reason: String| {
-        let reason = format!("cannot find the member's address, use --endpoint: {reason}");
-        CliError::new(FailureKind::Other, reason)
+        CliError::other(reason).context("cannot find the member's address, use --endpoint")
     };
     let invocation = config::load(flags, std::env::vars_os(), "localhost");
-    match invocation.map_err(|error| not_found(error.to_string()))? {
-        Invocation::Member { config, .. } => {
-            let (scheme, listen_address, tls) =
-                match (config.http_address(), config.https_address()) {
-                    (Some(address), _) => ("http", address, None),
-                    (None, Some(address)) => ("https", address, config.tls_files()),
-                    (None, None) => return Err(not_found("the member does not serve HTTP".into())),
-                };
-            let address = Address::parse(&format!("{scheme}://{}", dial_address(listen_address)))
-                .map_err(not_found)?;
-            Ok(LocalMember { address, tls })
-        }
-        Invocation::Help | Invocation::Version => {
-            Err(not_found("no member is running on this machine".into()))
-        }
-    }
+    let invocation = invocation.map_err(|error| not_found(error.to_string()))?;
+    let Invocation::Member { config, .. } = invocation else {
+        return Err(not_found("no member is running on this machine".into()));
+    };
+    let (scheme, listen_address, tls) = match (config.http_address(), config.https_address()) {
+        (Some(address), _) => ("http", address, None),
+        (None, Some(address)) => ("https", address, config.tls_files()),
+        (None, None) => return Err(not_found("the member does not serve HTTP".into())),
+    };
+    let url = format!("{scheme}://{}", dial_address(listen_address));
+    let address = Address::parse(&url).map_err(not_found)?;
+    Ok(LocalMember { address, tls })
 }
 
 /// Returns the member's flags from a command line of NUL-terminated arguments; `None` if it does not run a member.
@@ -218,10 +209,8 @@ mod tests {
     fn failed_checks_are_listed() {
         let report = "[+]loaded ok\n[-]leader failed: none is known\n[-]sync failed: late\n\
                       readyz check failed\n";
-        assert_eq!(
-            failed_checks(report, 503),
-            "leader: none is known; sync: late"
-        );
+        let failed = failed_checks(report, 503);
+        assert_eq!(failed, "leader: none is known; sync: late");
         let other = failed_checks("{\"message\":\"NOT_FOUND\"}", 404);
         assert_eq!(other, "responded with 404; is this a raftlookupd?");
     }

@@ -93,10 +93,8 @@ fn set_all_aside(recover: &RecoverCommand) -> Result<(), CliError> {
         let moved_to = set_aside_if_used(data_path);
         chown_to_owner(data_path);
         let moved_to = moved_to.map_err(raftlookupd_raft::Error::from)?;
-        let (shown, moved_to) = (
-            data_path.display().to_string(),
-            moved_to.map(|moved_to| moved_to.display().to_string()),
-        );
+        let shown = data_path.display().to_string();
+        let moved_to = moved_to.map(|dir| dir.display().to_string());
         text += &match &moved_to {
             Some(moved_to) => format!(
                 "{shown}: moved the member's data to {moved_to}. Delete that directory when it is no longer needed.\n"
@@ -167,11 +165,8 @@ struct RecordedMember {
 
 impl Report {
     fn new(all: &[DataPathInfo]) -> Report {
-        let clusters: BTreeSet<_> = all
-            .iter()
-            .filter_map(|contents| contents.cluster_node_id.as_ref())
-            .map(|(cluster, _)| cluster)
-            .collect();
+        let node_ids = all.iter().flat_map(|contents| &contents.cluster_node_id);
+        let clusters: BTreeSet<_> = node_ids.map(|(cluster, _)| cluster).collect();
         let newest = all
             .iter()
             .filter(|contents| contents.cluster_node_id.is_some())
@@ -188,10 +183,8 @@ impl Report {
     }
 
     fn to_table(&self, now: SystemTime) -> String {
-        self.data_paths
-            .iter()
-            .map(|report| report.to_table(now) + "\n")
-            .collect()
+        let table = |report: &DataPathReport| report.to_table(now) + "\n";
+        self.data_paths.iter().map(table).collect()
     }
 
     /// What to do with the data paths that the table shows.
@@ -269,15 +262,13 @@ impl DataPathReport {
             format!("{name}={} (id {id}, {role})", member.peer_address)
         });
         let registry = format_registry_size(self.topics, self.channels, self.producers);
+        let last_entry = format!("{} of term {}", self.last_index, self.last_term);
         let rows = [
             ("data path", self.data_path.clone()),
             ("name", self.name.clone()),
             ("cluster", cluster),
             ("members", members.collect::<Vec<_>>().join(", ")),
-            (
-                "last entry",
-                format!("{} of term {}", self.last_index, self.last_term),
-            ),
+            ("last entry", last_entry),
             ("voted in", format!("term {}", self.vote_term)),
             ("registry", registry),
             ("last change", self.format_last_change(now)),
@@ -289,11 +280,8 @@ impl DataPathReport {
         let (Some(at), Some(millis)) = (&self.last_change_at, self.last_change_ms) else {
             return "unknown".into();
         };
-        let ago = now
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .saturating_sub(Duration::from_millis(millis));
-        let ago = Duration::from_secs(ago.as_secs());
+        let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let ago = Duration::from_secs(now.saturating_sub(Duration::from_millis(millis)).as_secs());
         format!("{at}, {} ago", format_duration(ago))
     }
 }
@@ -354,10 +342,7 @@ mod tests {
         let mut waiting = contents("/d", "", (0, 0));
         waiting.cluster_node_id = None;
         let advice = Report::new(&[waiting]).advice();
-        assert!(
-            advice.starts_with("There is nothing to recover"),
-            "{advice}"
-        );
+        assert!(advice.starts_with("There is nothing to recover"));
     }
 
     #[test]
@@ -373,10 +358,8 @@ mod tests {
         }
         let json: serde_json::Value = serde_json::from_str(&report.to_json()).unwrap();
         let one = &json["data_paths"][0];
-        assert_eq!(
-            (&json["newest"], &one["last_index"]),
-            (&"/b".into(), &90.into())
-        );
+        assert_eq!(json["newest"], "/b");
+        assert_eq!(one["last_index"], 90);
         assert_eq!(one["members"][0]["role"], "voter");
         assert_eq!(one["last_change_at"], "1970-01-01T00:00:00Z");
     }

@@ -61,10 +61,8 @@ impl Declaration {
 
 /// Names the character that the JSON parser has rejected, if it is a common mistake.
 fn explain_json_error(text: &str, error: &serde_json::Error) -> String {
-    let line = text
-        .lines()
-        .nth(error.line().saturating_sub(1))
-        .unwrap_or_default();
+    let line = text.lines().nth(error.line().saturating_sub(1));
+    let line = line.unwrap_or_default();
     let message = match line.as_bytes().get(error.column().saturating_sub(1)) {
         _ if error.is_eof() => None,
         Some(b'#' | b'/') => {
@@ -82,10 +80,7 @@ fn explain_json_error(text: &str, error: &serde_json::Error) -> String {
 /// In TOML, `orders.eu` without quotes is the key `eu` in a table `orders`, which conflicts with a topic `orders`. The
 /// parser reports the conflict, but the mistake is the missing quotes.
 fn explain_toml_error(text: &str, error: &toml::de::Error) -> String {
-    let rejected = error
-        .span()
-        .and_then(|span| text.get(span))
-        .unwrap_or_default();
+    let rejected = error.span().and_then(|span| text.get(span)).unwrap_or("");
     let dotted = text.lines().zip(1..).find_map(|(line, number)| {
         let key = line.split_once('=')?.0.trim();
         let (table, _) = key.rsplit_once('.')?;
@@ -142,10 +137,8 @@ impl Validator {
             }
         }
         if self.errors.is_empty() && set.is_none() {
-            self.add_error(
-                "set",
-                "missing; give this set of topics a name, such as \"shop\"",
-            );
+            let message = "missing; give this set of topics a name, such as \"shop\"";
+            self.add_error("set", message);
         }
         if self.errors.is_empty() && names.is_none() {
             self.add_error("topics", "missing");
@@ -163,18 +156,14 @@ impl Validator {
             let channels = match item {
                 RawValue::List(channels) => channels,
                 one @ RawValue::Text(_) => vec![one],
-                RawValue::Table(_) => {
-                    self.add_error(
-                        &location,
-                        "must be a list of channels; a name with dots needs quotes, as in \"orders.eu\" = []",
-                    );
-                    continue;
-                }
-                RawValue::Other => {
-                    self.add_error(
-                        &location,
-                        "must be a list of channels, such as [\"billing\"]",
-                    );
+                other => {
+                    let hint = match other {
+                        RawValue::Table(_) => {
+                            "; a name with dots needs quotes, as in \"orders.eu\" = []"
+                        }
+                        _ => ", such as [\"billing\"]",
+                    };
+                    self.add_error(&location, &format!("must be a list of channels{hint}"));
                     continue;
                 }
             };
@@ -288,16 +277,9 @@ pub(in crate::cli) fn format_declaration(topics: &BTreeMap<String, BTreeSet<Stri
         "# The name of this set. Each file needs its own.\nset = \"default\"\n\n[topics]\n",
     );
     for (topic, channels) in topics {
-        let channels = channels
-            .iter()
-            .map(|channel| format!("\"{channel}\""))
-            .collect::<Vec<_>>()
-            .join(", ");
-        if topic.contains('.') {
-            text.push_str(&format!("\"{topic}\" = [{channels}]\n"));
-        } else {
-            text.push_str(&format!("{topic} = [{channels}]\n"));
-        }
+        let channels = Vec::from_iter(channels.iter().map(|channel| format!("\"{channel}\"")));
+        let quote = if topic.contains('.') { "\"" } else { "" };
+        text += &format!("{quote}{topic}{quote} = [{}]\n", channels.join(", "));
     }
     text
 }

@@ -53,10 +53,8 @@ pub(super) fn verify(file: &Path) -> Result<(), CliError> {
 /// Reads a backup completely.
 pub(super) fn load(file: &Path) -> Result<(Description, RegistrationDb), CliError> {
     let backup = open(file)?;
-    let (software, origin) = (
-        backup.software_version().to_string(),
-        backup.origin().clone(),
-    );
+    let software = backup.software_version().to_string();
+    let origin = backup.origin().clone();
     let bytes = backup.total_bytes();
     let db = backup.load().map_err(storage_error)?.db;
     let description = Description::new(software, &origin, bytes, db.totals());
@@ -104,15 +102,13 @@ impl Description {
             "stale" => "stale: taken without a quorum, may miss acknowledged changes",
             other => other,
         };
+        let last_entry = format!("{} of term {}", self.index, self.term);
         let rows = [
             ("cluster", self.cluster_id.clone()),
             ("taken", format!("{} from {}", self.taken_at, self.member)),
             ("by", format!("raftlookupd {}", self.raftlookupd_version)),
             ("consistency", consistency.into()),
-            (
-                "last entry",
-                format!("{} of term {}", self.index, self.term),
-            ),
+            ("last entry", last_entry),
             ("topics", self.topics.to_string()),
             ("channels", self.channels.to_string()),
             ("nsqds", self.producers.to_string()),
@@ -162,23 +158,15 @@ fn write_export(
     write!(out, "{{\"backup\":")?;
     json::to_writer(&mut out, description)?;
     let (producers, _) = db.producers_after(None, None, usize::MAX);
-    write_array(
-        &mut out,
-        "producers",
-        producers
-            .iter()
-            .map(|copy| ExportedProducer::from(copy.view())),
-    )?;
+    let exported = producers.iter().map(|copy| export_producer(copy.view()));
+    write_array(&mut out, "producers", exported)?;
+    let address = |ProducerView { id, .. }: ProducerView<'_>| {
+        join_host_port(&id.broadcast_address, id.tcp_port)
+    };
     let topics = db.topics().map(|topic| ExportedTopic {
         topic,
         channels: db.channels(topic).into_iter().flatten().collect(),
-        producers: {
-            let producers = db.producers(topic, all).into_iter().flatten();
-            let address = |view: ProducerView<'_>| {
-                join_host_port(&view.id.broadcast_address, view.id.tcp_port)
-            };
-            producers.map(address).collect()
-        },
+        producers: Vec::from_iter(db.producers(topic, all).into_iter().flatten().map(address)),
     });
     write_array(&mut out, "topics", topics)?;
     writeln!(out, "}}")
@@ -198,16 +186,14 @@ fn write_array(
     write!(out, "]")
 }
 
-impl<'a> From<ProducerView<'a>> for ExportedProducer<'a> {
-    fn from(view: ProducerView<'a>) -> Self {
-        ExportedProducer {
-            broadcast_address: &view.id.broadcast_address,
-            hostname: &view.info.hostname,
-            tcp_port: view.id.tcp_port,
-            http_port: view.info.http_port,
-            version: &view.info.version,
-            remote_address: view.remote_address,
-        }
+fn export_producer(view: ProducerView<'_>) -> ExportedProducer<'_> {
+    ExportedProducer {
+        broadcast_address: &view.id.broadcast_address,
+        hostname: &view.info.hostname,
+        tcp_port: view.id.tcp_port,
+        http_port: view.info.http_port,
+        version: &view.info.version,
+        remote_address: view.remote_address,
     }
 }
 
