@@ -28,7 +28,9 @@ use crate::cli::http_client::for_each_concurrent;
 use crate::cli::nsqd_client::{
     NsqdError, check_connect, fetch_info, fetch_lookupds, is_loopback, set_lookupds, try_addresses,
 };
-use crate::cli::output::{OutputFormat, format_table, pluralize, print_note, print_result};
+use crate::cli::output::{
+    OutputFormat, format_table, join_or, pluralize, print_note, print_result,
+};
 use crate::error::{CliError, FailureKind};
 use crate::net::address::{join_host_port, split_host_port};
 use crate::text::escape::escape;
@@ -121,11 +123,7 @@ fn nsqd_table(mut response: api::Nsqds) -> String {
         .sort_by_cached_key(|nsqd| nsqd.producer.sort_key());
     let mut rows = vec![["NSQD", "VERSION", "MEMBERS"].map(String::from)];
     rows.extend(response.nsqds.iter().map(|nsqd| {
-        let members = if nsqd.members.is_empty() {
-            "none at the moment".into()
-        } else {
-            nsqd.members.join(", ")
-        };
+        let members = join_or(&nsqd.members, ", ", "none at the moment");
         [nsqd_name(nsqd), nsqd.producer.version.clone(), members]
     }));
     format_table(&rows)

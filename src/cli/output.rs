@@ -4,7 +4,6 @@
 //! a script would otherwise continue with a truncated file. A closed pipe is not a failure: the reader needs no more
 //! output, the command finishes its changes, and its exit status still reports the result.
 
-use std::fmt::Write as _;
 use std::io::{self, BufWriter, ErrorKind, Write};
 
 use chrono::{DateTime, SecondsFormat};
@@ -80,33 +79,32 @@ pub(super) fn pluralize(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Joins names, or returns the placeholder if there are none.
+pub(super) fn join_or(names: &[String], separator: &str, placeholder: &str) -> String {
+    match names {
+        [] => placeholder.into(),
+        names => names.join(separator),
+    }
+}
+
 /// Formats the size of a registry.
 pub(super) fn format_registry_size(topics: usize, channels: usize, producers: usize) -> String {
-    let counts = [
-        (topics, "topic"),
-        (channels, "channel"),
-        (producers, "nsqd"),
-    ];
-    counts
-        .map(|(count, noun)| pluralize(count, noun))
-        .join(", ")
+    let (topics, channels) = (pluralize(topics, "topic"), pluralize(channels, "channel"));
+    format!("{topics}, {channels}, {}", pluralize(producers, "nsqd"))
 }
 
 /// Formats rows as a table with aligned columns.
 pub(super) fn format_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     let width = |column: usize| {
-        rows.iter()
-            .map(|row| escape(&row[column]).chars().count())
-            .max()
+        let cells = rows.iter().map(|row| escape(&row[column]));
+        cells.map(|cell| cell.chars().count()).max()
     };
     let widths: [usize; COLUMNS] = std::array::from_fn(|column| width(column).unwrap_or(0) + 2);
     let mut text = String::new();
     for row in rows {
         let mut line = String::new();
         for (cell, width) in row.iter().zip(widths) {
-            let cell = escape(cell);
-            // Writing to a string does not fail.
-            let _ = write!(line, "{cell:width$}");
+            line += &format!("{:width$}", escape(cell));
         }
         text.push_str(line.trim_end());
         text.push('\n');
@@ -116,11 +114,8 @@ pub(super) fn format_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> 
 
 /// Formats named values, one on each line.
 pub(super) fn format_fields(rows: &[(&str, String)]) -> String {
-    rows.iter().fold(String::new(), |mut text, (name, value)| {
-        // Writing to a string never fails.
-        let _ = writeln!(text, "{name:<12} {value}");
-        text
-    })
+    let line = |(name, value): &(&str, String)| format!("{name:<12} {value}\n");
+    rows.iter().map(line).collect()
 }
 
 /// Quotes an argument of a command that is printed for a shell.
@@ -134,13 +129,10 @@ pub(super) fn shell_quote(arg: &str) -> String {
 
 /// Formats milliseconds since 1970 as a time in UTC, to the second.
 pub(super) fn format_utc(millis: u64) -> String {
-    let time = i64::try_from(millis)
-        .ok()
-        .and_then(DateTime::from_timestamp_millis);
-    time.map_or_else(
-        || format!("{millis} ms"),
-        |time| time.to_rfc3339_opts(SecondsFormat::Secs, true),
-    )
+    match i64::try_from(millis).map(DateTime::from_timestamp_millis) {
+        Ok(Some(time)) => time.to_rfc3339_opts(SecondsFormat::Secs, true),
+        _ => format!("{millis} ms"),
+    }
 }
 
 #[cfg(test)]

@@ -330,14 +330,10 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
         } => {
             let response = fetch_explanation(&client, &topic, &producer).await?;
             let params = [("topic", &*topic), ("producer", &producer)];
-            let all: Vec<Explained> = client
-                .get_from_each("/explain", &params)
-                .await
-                .into_values()
-                .collect();
-            print_response(output, &response, |body: Explained| {
-                body.producer_text(&all)
-            })
+            let all = client.get_from_each("/explain", &params).await;
+            let all: Vec<Explained> = all.into_values().collect();
+            let text = |body: Explained| body.producer_text(&all);
+            print_response(output, &response, text)
         }
         RegistrySubcommand::Events(args) => events::run(&client, output, &args).await,
         RegistrySubcommand::Idle { dry_run } => {
@@ -397,12 +393,8 @@ async fn tombstone(
     node: &str,
 ) -> Result<(), CliError> {
     let explained: Explained = parse_response(&fetch_explanation(client, topic, node).await?)?;
-    let registered = explained
-        .producers
-        .first()
-        .filter(|producer| producer.is_registered());
-    let found =
-        registered.and_then(|producer| Some((&producer.broadcast_address, producer.http_port?)));
+    let registered = explained.producers.first().filter(|it| it.is_registered());
+    let found = registered.and_then(|nsqd| Some((&nsqd.broadcast_address, nsqd.http_port?)));
     let Some((address, port)) = found else {
         return Err(CliError::new(FailureKind::NotFound, explained.summary));
     };

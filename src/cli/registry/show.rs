@@ -9,7 +9,7 @@ use crate::api::{
     Explained, ExplainedConnection, ExplainedProducer, IdleNames, Lookup, Nodes, PinnedNames,
     Producer,
 };
-use crate::cli::output::{format_table, format_utc};
+use crate::cli::output::{format_table, format_utc, join_or};
 use crate::net::address::join_host_port;
 use crate::text::durations::format_duration;
 
@@ -35,23 +35,16 @@ impl PinnedNames {
         let mut reasons = BTreeSet::new();
         for pin in self.pinned.iter().filter(|pin| pin.topic == topic) {
             let is_same_name = pin.channel.as_deref() == channel;
-            match (&pin.set, &pin.channel) {
-                (None, _) if is_same_name => {}
+            let cause = match (&pin.set, &pin.channel) {
+                (None, _) if is_same_name => continue,
                 (Some(set), _) if is_same_name || channel.is_none() => {
-                    reasons.insert(format!(
-                        "it is still kept, because the set {set} declares it"
-                    ));
+                    format!("the set {set} declares it")
                 }
-                (None, None) => {
-                    reasons.insert("it is still kept, because its topic is pinned".into());
-                }
-                (None, Some(pinned)) if channel.is_none() => {
-                    reasons.insert(format!(
-                        "it is still kept, because its channel {pinned} is pinned"
-                    ));
-                }
-                _ => {}
-            }
+                (None, None) => "its topic is pinned".into(),
+                (None, Some(name)) if channel.is_none() => format!("its channel {name} is pinned"),
+                _ => continue,
+            };
+            reasons.insert(format!("it is still kept, because {cause}"));
         }
         reasons
     }
@@ -60,11 +53,7 @@ impl PinnedNames {
 impl Lookup {
     pub(super) fn into_text(mut self, topic: &str) -> String {
         self.producers.sort_by_cached_key(Producer::sort_key);
-        let channels = if self.channels.is_empty() {
-            "none".into()
-        } else {
-            self.channels.join(", ")
-        };
+        let channels = join_or(&self.channels, ", ", "none");
         let producers = if self.producers.is_empty() {
             format!("no nsqds; raftlookupd explain {topic} shows why\n")
         } else {
@@ -90,20 +79,12 @@ impl Nodes {
         ];
         let mut rows = vec![header.map(String::from)];
         rows.extend(self.producers.iter().map(|node| {
-            let tombstoned: Vec<&str> = node
-                .topics
-                .iter()
-                .zip(&node.tombstones)
-                .filter(|(_, tombstoned)| **tombstoned)
-                .map(|(topic, _)| topic.as_str())
-                .collect();
+            let topics = node.topics.iter().zip(&node.tombstones);
+            let tombstoned = topics.filter(|(_, is_tombstoned)| **is_tombstoned);
+            let tombstoned = Vec::from_iter(tombstoned.map(|(topic, _)| topic.clone()));
+            let tombstoned = join_or(&tombstoned, ",", "-");
             let [producer, http, hostname, version] = node.producer.table_cells();
             let topics = node.topics.len().to_string();
-            let tombstoned = if tombstoned.is_empty() {
-                "-".into()
-            } else {
-                tombstoned.join(",")
-            };
             [producer, http, hostname, version, topics, tombstoned]
         }));
         format_table(&rows)
@@ -116,18 +97,13 @@ impl IdleNames {
         let mut rows =
             vec![["TOPIC", "CHANNEL", "WITHOUT NSQDS SINCE", "REMOVED"].map(String::from)];
         rows.extend(self.idle.iter().map(|name| {
-            let remaining = name
-                .left_ms
-                .map(|remaining| Duration::from_secs(remaining / 1_000));
-            [
-                name.topic.clone(),
-                name.channel.clone().unwrap_or_else(dash),
-                format_utc(name.since_ms),
-                remaining.map_or_else(
-                    || "never".into(),
-                    |remaining| format!("in {}", human_duration(remaining)),
-                ),
-            ]
+            let removed = match name.left_ms {
+                Some(ms) => format!("in {}", human_duration(Duration::from_secs(ms / 1_000))),
+                None => "never".into(),
+            };
+            let channel = name.channel.clone().unwrap_or_else(dash);
+            let since = format_utc(name.since_ms);
+            [name.topic.clone(), channel, since, removed]
         }));
         rows.extend(self.pinned.iter().map(|name| {
             let channel = name.channel.clone().unwrap_or_else(dash);
@@ -175,48 +151,31 @@ impl Explained {
     pub(super) fn into_topic_text(mut self) -> String {
         self.producers
             .sort_by_cached_key(|nsqd| (nsqd.broadcast_address.clone(), nsqd.tcp_port));
-        let producers = self
-            .producers
-            .iter()
-            .map(|producer| format!("  {}\n", producer.summary));
-        let text = format!("{}\n{}", self.summary, producers.collect::<String>());
-        text + &self.former_producers_text() + &self.deleted_channels_text()
-    }
-
-    fn former_producers_text(&self) -> String {
-        self.topic
-            .former_producers
-            .iter()
-            .map(|entry| {
-                let reason = match (entry.unregistered_ms, entry.disconnected_ms) {
-                    (Some(millis), _) => format!("unregistered it {}", format_ago(millis)),
-                    (None, millis) => {
-                        format!("disconnected {}", format_ago(millis.unwrap_or_default()))
-                    }
-                };
-                format!("  {} had it, and {reason}\n", entry.producer)
-            })
-            .collect()
+        let mut text = format!("{}\n", self.summary);
+        for producer in &self.producers {
+            text += &format!("  {}\n", producer.summary);
+        }
+        for former in &self.topic.former_producers {
+            let (event, millis) = match former.unregistered_ms {
+                Some(millis) => ("unregistered it", millis),
+                None => ("disconnected", former.disconnected_ms.unwrap_or_default()),
+            };
+            let ago = format_ago(millis);
+            text += &format!("  {} had it, and {event} {ago}\n", former.producer);
+        }
+        text + &self.deleted_channels_text()
     }
 
     /// Formats the explanation of one producer, with the members that it is connected to. Each member knows only the
     /// PINGs that it receives, so their times come from the responses of `all` endpoints.
     pub(super) fn producer_text(&self, all: &[Explained]) -> String {
         let last_ping_ms = |member: &ExplainedConnection| {
-            let known = all
-                .iter()
-                .flat_map(|response| &response.producers)
-                .flat_map(|entry| &entry.members)
-                .chain([member]);
+            let known = all.iter().flat_map(Explained::connections).chain([member]);
             known
                 .filter(|entry| entry.id == member.id)
                 .find_map(|entry| entry.heard_ms)
         };
-        let members: Vec<&ExplainedConnection> = self
-            .producers
-            .iter()
-            .flat_map(|entry| &entry.members)
-            .collect();
+        let members: Vec<&ExplainedConnection> = self.connections().collect();
         if members.is_empty() {
             return format!("{}\n{}", self.summary, self.deleted_channels_text());
         }
@@ -228,10 +187,8 @@ impl Explained {
             } else if member.away_ms.is_some() {
                 ("before it became unreachable".into(), "-".into())
             } else {
-                (
-                    format_ago(member.connected_ms),
-                    last_ping_ms(member).map_or_else(|| "?".into(), format_ago),
-                )
+                let last_ping = last_ping_ms(member).map_or_else(|| "?".into(), format_ago);
+                (format_ago(member.connected_ms), last_ping)
             };
             [
                 member.name.clone(),
@@ -250,18 +207,20 @@ impl Explained {
         format!("{summary}\n\n{}{footnote}{deleted}", format_table(&rows))
     }
 
+    fn connections(&self) -> impl Iterator<Item = &ExplainedConnection> {
+        self.producers.iter().flat_map(|entry| &entry.members)
+    }
+
     fn deleted_channels_text(&self) -> String {
-        let deleted = self.topic.deleted_channels.iter();
-        deleted
-            .map(|entry| {
-                let by = entry.deleted_by.as_ref().map(|by| format!(" by {by}"));
-                let (name, ago) = (&entry.name, format_ago(entry.deleted_ms));
-                format!(
-                    "channel {name} was deleted {ago}{}\n",
-                    by.unwrap_or_default()
-                )
-            })
-            .collect()
+        let mut text = String::new();
+        for entry in &self.topic.deleted_channels {
+            let (name, ago) = (&entry.name, format_ago(entry.deleted_ms));
+            text += &match &entry.deleted_by {
+                Some(by) => format!("channel {name} was deleted {ago} by {by}\n"),
+                None => format!("channel {name} was deleted {ago}\n"),
+            };
+        }
+        text
     }
 }
 

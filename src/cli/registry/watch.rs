@@ -64,21 +64,14 @@ async fn reconnect(
     topic: &str,
     index: &str,
 ) -> Result<StreamingResponse, CliError> {
+    use FailureKind::{AccessDenied, NotFound};
+    let params = [("topic", topic), ("index", index)];
     let mut failures = 0_u64;
     loop {
-        let error = match client
-            .stream("/watch", &[("topic", topic), ("index", index)])
-            .await
-        {
-            Ok(stream) => return Ok(stream),
-            Err(error) => error,
+        let error = match client.stream("/watch", &params).await {
+            Err(error) if !matches!(error.kind, NotFound | AccessDenied) => error,
+            result => return result,
         };
-        if matches!(
-            error.kind,
-            FailureKind::NotFound | FailureKind::AccessDenied
-        ) {
-            return Err(error);
-        }
         failures += 1;
         if failures == FAILURES_BEFORE_NOTE {
             print_note(&format!("still disconnected: {error}"));
@@ -192,23 +185,16 @@ impl TopicView {
             None => Lookup::deserialize(response)?,
         };
         let producers = found.producers.iter().map(|producer| {
-            format!(
-                "nsqd {}",
-                join_host_port(&producer.broadcast_address, producer.tcp_port)
-            )
+            let address = join_host_port(&producer.broadcast_address, producer.tcp_port);
+            format!("nsqd {address}")
         });
         let channels = found.channels.iter().map(|name| format!("channel {name}"));
         let names: BTreeSet<String> = producers
             .chain(channels)
             .map(|name| escape(&name).into_owned())
             .collect();
-        let removed = self
-            .names
-            .difference(&names)
-            .map(|name| format!("- {name}"));
-        let added = names
-            .difference(&self.names)
-            .map(|name| format!("+ {name}"));
+        let removed = self.names.difference(&names).map(|it| format!("- {it}"));
+        let added = names.difference(&self.names).map(|it| format!("+ {it}"));
         let lines = removed.chain(added).collect();
         self.names = names;
         Ok(lines)
@@ -237,38 +223,21 @@ mod tests {
             let expected = [event("17", json!({ "a": 1 })), event("18", json!({}))];
             assert_eq!(found, expected, "{size}");
         }
-        assert!(
-            EventParser::default()
-                .push_chunk(b"data: <html>\n")
-                .is_err()
-        );
+        let invalid = EventParser::default().push_chunk(b"data: <html>\n");
+        assert!(invalid.is_err());
     }
 
     #[test]
     fn added_and_removed_names_are_listed() {
         let mut view = TopicView::default();
-        let lookup = |hosts: &[&str], channels: &[&str]| {
-            let producers: Vec<Value> = hosts
-                .iter()
-                .map(|host| json!({ "broadcast_address": host, "tcp_port": 4150, "http_port": 4151 }))
-                .collect();
-            json!({ "channels": channels, "producers": producers })
+        let mut update = |response: Value| view.update(&response).unwrap();
+        let lookup = |host: &str| {
+            let nsqd = json!({ "broadcast_address": host, "tcp_port": 4150, "http_port": 4151 });
+            json!({ "channels": ["billing"], "producers": [nsqd] })
         };
-        for (response, lines) in [
-            (
-                lookup(&["h1"], &["billing"]),
-                vec!["+ channel billing", "+ nsqd h1:4150"],
-            ),
-            (
-                lookup(&["h2"], &["billing"]),
-                vec!["- nsqd h1:4150", "+ nsqd h2:4150"],
-            ),
-            (
-                json!({ "message": "TOPIC_NOT_FOUND" }),
-                vec!["- channel billing", "- nsqd h2:4150"],
-            ),
-        ] {
-            assert_eq!(view.update(&response).unwrap(), lines);
-        }
+        assert_eq!(update(lookup("a")), ["+ channel billing", "+ nsqd a:4150"]);
+        assert_eq!(update(lookup("b")), ["- nsqd a:4150", "+ nsqd b:4150"]);
+        let gone = json!({ "message": "TOPIC_NOT_FOUND" });
+        assert_eq!(update(gone), ["- channel billing", "- nsqd b:4150"]);
     }
 }
