@@ -47,6 +47,15 @@ pub enum Invocation {
     },
 }
 
+/// What the environment or the configuration file contains.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct SourceSettings {
+    /// In the canonical form.
+    settings: Vec<String>,
+    /// Lines for the log, such as one for each unknown key. nsqlookupd ignores those, so they cannot be errors.
+    warnings: Vec<String>,
+}
+
 /// Reads the arguments after the program's name, the environment, and the configuration file that either of them names.
 ///
 /// # Errors
@@ -69,18 +78,15 @@ pub fn load(
     if flags.version == Some(true) {
         return Ok(Invocation::Version);
     }
-    let environment::EnvSettings {
-        settings: from_environment,
-        warnings,
-    } = environment::read(variables)?;
-    let environment = Config::parse_canonical(&from_environment, Source::Environment)?;
+    let variables = environment::read(variables)?;
+    let environment = Config::parse_canonical(&variables.settings, Source::Environment)?;
     let file = match flags.config.or(environment.config).as_deref() {
-        None | Some("") => file::FileSettings::default(),
+        None | Some("") => SourceSettings::default(),
         Some(path) => file::load(path.as_ref())?,
     };
     Config::parse_canonical(&file.settings, Source::File)?;
 
-    let settings = [file.settings, from_environment, from_flags].concat();
+    let settings = [file.settings, variables.settings, from_flags].concat();
     let config = Config::parse_canonical(&settings, Source::CommandLine)?.finalize(hostname)?;
     let address_warning =
         crate::net::address::unusable_host_warning("broadcast-address", config.broadcast_address());
@@ -88,7 +94,7 @@ pub fn load(
         config: Box::new(config),
         warnings: ignored
             .into_iter()
-            .chain(warnings)
+            .chain(variables.warnings)
             .chain(file.warnings)
             .chain(address_warning)
             .collect(),
@@ -121,9 +127,7 @@ mod tests {
     use super::*;
 
     fn try_config(args: &[&str], variables: &[(&str, &str)]) -> Result<Config> {
-        let variables = variables
-            .iter()
-            .map(|(name, value)| (name.into(), value.into()));
+        let variables = variables.iter().map(|&(k, v)| (k.into(), v.into()));
         match load(args.iter().map(OsString::from), variables, "here")? {
             Invocation::Member { config, .. } => Ok(*config),
             other => panic!("{other:?}"),
@@ -185,11 +189,8 @@ mod tests {
         }
         let variables = [("RAFTLOOKUPD_READ_LEASE", "on")];
         assert!(try_config(&[], &variables).unwrap().read_lease);
-        assert!(
-            !try_config(&["--read-lease", "off"], &variables)
-                .unwrap()
-                .read_lease
-        );
+        let overridden = try_config(&["--read-lease", "off"], &variables).unwrap();
+        assert!(!overridden.read_lease);
         assert!(config(&["--read-lease=on"]).read_lease && !config(&[]).read_lease);
         assert!(error_message(&["--read-lease=5ms"], &[]).ends_with("must be on or off"));
     }
@@ -217,26 +218,35 @@ mod tests {
 
     #[test]
     fn inconsistent_settings_are_rejected() {
-        for (args, text) in [
-            (
-                &["--initial-cluster=a=h:1,b=h:2"][..],
-                "invalid value \"here\" for name: must be a name that initial-cluster lists: a, b",
-            ),
-            (
-                &[
-                    "--heartbeat-interval=300ms",
-                    "--election-timeout=250ms..400ms",
-                ],
-                "invalid value \"300ms\" for heartbeat-interval: must be at least 1ms, \
-                 and shorter than the shortest election-timeout, 250ms",
-            ),
-            (
-                &["--heartbeat-interval=1us"],
-                "invalid value \"1\u{b5}s\" for heartbeat-interval: must be at least 1ms, \
-                 and shorter than the shortest election-timeout, 250ms",
-            ),
-        ] {
-            assert_eq!(error_message(args, &[]), text);
+        let cases = r#"
+            $ --initial-cluster=a=h:1,b=h:2
+            "here" for name: must be a name that initial-cluster lists: a, b
+            $ --heartbeat-interval=300ms --election-timeout=250ms..400ms
+            "300ms" for heartbeat-interval: must be at least 1ms, and shorter than the shortest election-timeout, 250ms
+            $ --heartbeat-interval=1us
+            "1µs" for heartbeat-interval: must be at least 1ms, and shorter than the shortest election-timeout, 250ms
+            $ --https-address=:1
+            ":1" for https-address: requires tls-cert and tls-key
+            $ --http-address=-
+            "-" for http-address: requires https-address
+            $ --tls-cert=c
+            "c" for tls-cert: requires tls-key
+            $ --tls-client-auth-policy=require-verify
+            "require-verify" for tls-client-auth-policy: requires tls-cert, tls-key and tls-root-ca-file
+            $ --tls-cert=c --tls-key=k --tls-root-ca-file=a
+            "a" for tls-root-ca-file: requires tls-client-auth-policy=require-verify
+            $ --peer-tls-cert=c --peer-tls-key=k
+            "k" for peer-tls-key: requires peer-tls-cert and peer-tls-root-ca-file
+            $ --backup-interval=1h
+            "1h0m0s" for backup-interval: requires backup-folder
+            $ --backup-keep=3
+            "3" for backup-keep: requires backup-folder
+            $ --backup-interval=10ms
+            "10ms" for backup-interval: must be at least 1s"#;
+        for case in cases.split("$ ").skip(1) {
+            let (line, expected) = case.split_once('\n').unwrap();
+            let message = error_message(&Vec::from_iter(line.split(' ')), &[]);
+            assert_eq!(message, format!("invalid value {}", expected.trim()));
         }
     }
 
@@ -257,41 +267,10 @@ mod tests {
     }
 
     #[test]
-    fn tls_flags_must_be_complete() {
+    fn https_leaves_plain_http_on() {
         let config = config(&["--https-address=:1", "--tls-cert=c", "--tls-key=k"]);
         assert_eq!(config.tls_files().unwrap().ca_file, None);
         assert_eq!(config.http_address(), Some("0.0.0.0:4161"));
-        for (args, text) in [
-            (
-                &["--https-address=:1"][..],
-                "invalid value \":1\" for https-address: requires tls-cert and tls-key",
-            ),
-            (
-                &["--http-address=-"],
-                "invalid value \"-\" for http-address: requires https-address",
-            ),
-            (
-                &["--tls-cert=c"],
-                "invalid value \"c\" for tls-cert: requires tls-key",
-            ),
-            (
-                &["--tls-client-auth-policy=require-verify"],
-                "invalid value \"require-verify\" for tls-client-auth-policy: \
-                 requires tls-cert, tls-key and tls-root-ca-file",
-            ),
-            (
-                &["--tls-cert=c", "--tls-key=k", "--tls-root-ca-file=a"],
-                "invalid value \"a\" for tls-root-ca-file: \
-                 requires tls-client-auth-policy=require-verify",
-            ),
-            (
-                &["--peer-tls-cert=c", "--peer-tls-key=k"],
-                "invalid value \"k\" for peer-tls-key: \
-                 requires peer-tls-cert and peer-tls-root-ca-file",
-            ),
-        ] {
-            assert_eq!(error_message(args, &[]), text);
-        }
     }
 
     #[test]
@@ -302,22 +281,6 @@ mod tests {
             .unwrap();
         assert_eq!(backups.interval, std::time::Duration::from_secs(86_400));
         assert_eq!(backups.keep, 3);
-        for (arg, text) in [
-            (
-                "--backup-interval=1h",
-                "invalid value \"1h0m0s\" for backup-interval: requires backup-folder",
-            ),
-            (
-                "--backup-keep=3",
-                "invalid value \"3\" for backup-keep: requires backup-folder",
-            ),
-            (
-                "--backup-interval=10ms",
-                "invalid value \"10ms\" for backup-interval: must be at least 1s",
-            ),
-        ] {
-            assert_eq!(error_message(&[arg], &[]), text);
-        }
     }
 
     #[test]

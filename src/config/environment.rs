@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
+use crate::config::SourceSettings;
 use crate::config::flags::{canonical_setting, declared_flags, env_var_name, type_name};
 use crate::error::{Error, Result};
 use crate::text::suggestion::closest_match;
@@ -20,21 +21,12 @@ pub(crate) const ENDPOINTS_VAR: &str = "RAFTLOOKUPD_ENDPOINTS";
 /// If this variable is empty by mistake, the member forms a cluster of one.
 const INITIAL_CLUSTER_VAR: &str = "RAFTLOOKUPD_INITIAL_CLUSTER";
 
-/// Settings from the environment.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct EnvSettings {
-    /// In the canonical form.
-    pub(super) settings: Vec<String>,
-    /// Lines for the log.
-    pub(super) warnings: Vec<String>,
-}
-
 /// Reads the variables with our prefix. Empty ones are ignored with a warning, because compose
 /// files create them for missing values. Unknown ones are ignored with a warning as well, except
 /// for those that Kubernetes sets in every container if a service has our name.
 pub(super) fn read(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<EnvSettings> {
+) -> Result<SourceSettings> {
     let flags = declared_flags();
     let flags_by_variable: BTreeMap<String, (&str, bool)> = flags
         .iter()
@@ -43,7 +35,7 @@ pub(super) fn read(
             Some((env_var_name(name), (name, type_name(flag) == "bool")))
         })
         .collect();
-    let mut environment = EnvSettings::default();
+    let mut environment = SourceSettings::default();
     let ours = variables.into_iter().filter_map(|(variable, value)| {
         let variable = variable.into_string().ok()?;
         let is_ours =
@@ -53,9 +45,8 @@ pub(super) fn read(
     for (variable, value) in ours {
         let Some((name, is_bool)) = flags_by_variable.get(&variable) else {
             if !is_kubernetes_service_variable(&variable, &value.to_string_lossy()) {
-                environment
-                    .warnings
-                    .push(unknown_variable_warning(&variable, &flags_by_variable));
+                let warning = unknown_variable_warning(&variable, flags_by_variable.keys());
+                environment.warnings.push(warning);
             }
             continue;
         };
@@ -84,18 +75,10 @@ pub(super) fn read(
 }
 
 /// The warning about a variable that matches no flag.
-fn unknown_variable_warning(
-    variable: &str,
-    flags_by_variable: &BTreeMap<String, (&str, bool)>,
-) -> String {
-    let lower = variable.to_lowercase();
-    let known: BTreeMap<String, &String> = flags_by_variable
-        .keys()
-        .map(|name| (name.to_lowercase(), name))
-        .collect();
-    let suggestion = closest_match(&lower, known.keys().map(String::as_str));
-    let hint = match suggestion.and_then(|suggestion| known.get(suggestion)) {
-        Some(suggestion) => format!("did you mean {suggestion}?"),
+fn unknown_variable_warning<'a>(variable: &str, known: impl Iterator<Item = &'a String>) -> String {
+    let known: Vec<String> = known.map(|name| name.to_lowercase()).collect();
+    let hint = match closest_match(&variable.to_lowercase(), known.iter().map(String::as_str)) {
+        Some(suggestion) => format!("did you mean {}?", suggestion.to_uppercase()),
         None => "each flag in --help has a corresponding variable".into(),
     };
     format!("ignoring unknown variable {variable}: {hint}")
@@ -109,7 +92,7 @@ fn is_kubernetes_service_variable(variable: &str, value: &str) -> bool {
     match parts.as_slice() {
         [.., "SERVICE", "HOST" | "PORT"] => true,
         [.., "PORT", port, protocol] | [.., "PORT", port, protocol, "PROTO" | "PORT" | "ADDR"] => {
-            is_port(port) && is_protocol(protocol)
+            port.parse::<u16>().is_ok() && is_protocol(protocol)
         }
         [.., "PORT"] => value.contains("://"),
         // A named port.
@@ -117,20 +100,12 @@ fn is_kubernetes_service_variable(variable: &str, value: &str) -> bool {
     }
 }
 
-fn is_port(word: &str) -> bool {
-    word.parse::<u16>().is_ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn try_read(variables: &[(&str, &str)]) -> Result<EnvSettings> {
-        read(
-            variables
-                .iter()
-                .map(|(name, value)| (name.into(), value.into())),
-        )
+    fn try_read(variables: &[(&str, &str)]) -> Result<SourceSettings> {
+        read(variables.iter().map(|&(k, v)| (k.into(), v.into())))
     }
 
     #[test]
@@ -144,14 +119,9 @@ mod tests {
             ("RAFTLOOKUPD_TOKEN", "rlk_1"),
         ])
         .unwrap();
-        assert_eq!(
-            environment.settings,
-            ["--data-path=/data", "--tcp-address=:1"]
-        );
-        assert_eq!(
-            environment.warnings,
-            ["ignoring RAFTLOOKUPD_NAME: it is empty"]
-        );
+        let SourceSettings { settings, warnings } = environment;
+        assert_eq!(settings, ["--data-path=/data", "--tcp-address=:1"]);
+        assert_eq!(warnings, ["ignoring RAFTLOOKUPD_NAME: it is empty"]);
     }
 
     #[test]
@@ -187,19 +157,15 @@ mod tests {
             "RAFTLOOKUPD_0_PORT_4160_UDP_PROTO",
         ];
         let environment = try_read(&of_services.map(|variable| (variable, "tcp://10.0.0.1:4160")));
-        assert_eq!(environment.unwrap(), EnvSettings::default());
+        assert_eq!(environment.unwrap(), SourceSettings::default());
     }
 
     #[test]
     fn non_utf8_variables_are_refused() {
         use std::os::unix::ffi::OsStringExt;
         let path = OsString::from_vec(b"/data/caf\xe9".to_vec());
-        let text = read([("RAFTLOOKUPD_DATA_PATH".into(), path)])
-            .unwrap_err()
-            .to_string();
-        assert!(
-            text.contains("RAFTLOOKUPD_DATA_PATH") && text.contains("UTF-8"),
-            "{text}"
-        );
+        let error = read([("RAFTLOOKUPD_DATA_PATH".into(), path)]).unwrap_err();
+        let expected = "for RAFTLOOKUPD_DATA_PATH: it is not UTF-8";
+        assert!(error.to_string().ends_with(expected), "{error}");
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use clap::Arg;
 use toml::{Table, Value};
 
+use crate::config::SourceSettings;
 use crate::config::flags::{canonical_setting, config_key, declared_flags, type_name};
 use crate::error::{Error, Result};
 use crate::text::suggestion::closest_match;
@@ -25,18 +26,8 @@ const LIST_FLAGS: [&str; 5] = [
 /// days or seconds, and reading it as milliseconds would remove every idle name at startup.
 const MIN_RETENTION_MILLIS: i64 = 24 * 60 * 60 * 1000;
 
-/// The contents of a configuration file.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct FileSettings {
-    /// In the canonical form.
-    pub(super) settings: Vec<String>,
-    /// One line per unknown key. nsqlookupd ignores unknown keys, so its files must work here, but
-    /// misspelt keys should be noticed.
-    pub(super) warnings: Vec<String>,
-}
-
 /// Reads the file.
-pub(super) fn load(path: &Path) -> Result<FileSettings> {
+pub(super) fn load(path: &Path) -> Result<SourceSettings> {
     let unusable = |reason| Error::ConfigFile {
         path: path.to_path_buf(),
         reason,
@@ -47,16 +38,13 @@ pub(super) fn load(path: &Path) -> Result<FileSettings> {
     from_table(&table.map_err(|error| unusable(explain_error(text, &error)))?)
 }
 
-fn from_table(table: &Table) -> Result<FileSettings> {
+fn from_table(table: &Table) -> Result<SourceSettings> {
     let flags = declared_flags();
     let flags: Vec<&Arg> = flags.iter().filter(|flag| !flag.is_hide_set()).collect();
-    let mut file = FileSettings::default();
+    let mut file = SourceSettings::default();
     for (file_key, value) in table {
-        let flag = flags.iter().find(|flag| {
-            flag.get_long()
-                .is_some_and(|name| config_key(name) == *file_key)
-        });
-        match flag {
+        let key_of = |flag: &Arg| flag.get_long().map(config_key);
+        match flags.iter().find(|flag| key_of(flag).as_ref() == Some(file_key)) {
             // nsqlookupd ignores boolean flags and `config` in the file.
             Some(flag) if type_name(flag) == "bool" || flag.get_long() == Some("config") => {}
             Some(flag) => {
@@ -105,8 +93,7 @@ fn join_entries(value: &Value) -> Option<String> {
     let entries: Option<Vec<String>> = match value {
         Value::Array(list) => list
             .iter()
-            .map(Value::as_str)
-            .map(|text| text.map(String::from))
+            .map(|it| it.as_str().map(String::from))
             .collect(),
         Value::Table(table) => table
             .iter()
@@ -136,7 +123,7 @@ mod tests {
     use crate::config::Config;
     use crate::config::flags::Source;
 
-    fn parse(text: &str) -> Result<FileSettings> {
+    fn parse(text: &str) -> Result<SourceSettings> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nsqlookupd.cfg");
         std::fs::write(&path, text).unwrap();
@@ -145,51 +132,32 @@ mod tests {
 
     #[test]
     fn values_are_converted_to_flags() {
+        let retention = |value: &str| format!("registration_retention = {value}");
+        let cluster = "--initial-cluster=a=h1:1,b=h2:1";
         for (text, settings) in [
-            ("", &[][..]),
-            ("# a comment", &[]),
-            ("tcp_address = ':1'", &["--tcp-address=:1"]),
-            ("tombstone_lifetime = 0", &["--tombstone-lifetime=0ms"]),
+            ("", ""),
+            ("# a comment", ""),
+            ("tcp_address = ':1'", "--tcp-address=:1"),
+            ("tombstone_lifetime = 0", "--tombstone-lifetime=0ms"),
+            ("tombstone_lifetime = 3600", "--tombstone-lifetime=3600ms"),
+            ("tombstone_lifetime = \"1h\"", "--tombstone-lifetime=1h"),
+            (&retention("0"), "--registration-retention=0ms"),
             (
-                "tombstone_lifetime = 3600000",
-                &["--tombstone-lifetime=3600000ms"],
+                &retention("86400000"),
+                "--registration-retention=86400000ms",
             ),
-            ("tombstone_lifetime = \"1h\"", &["--tombstone-lifetime=1h"]),
-            (
-                "registration_retention = 0",
-                &["--registration-retention=0ms"],
-            ),
-            (
-                "registration_retention = 86400000",
-                &["--registration-retention=86400000ms"],
-            ),
-            (
-                "registration_retention = '30ms'",
-                &["--registration-retention=30ms"],
-            ),
-            ("snapshot_count = 5", &["--snapshot-count=5"]),
-            ("log_level = 5", &["--log-level=5"]),
-            ("data_path = '/data'", &["--data-path=/data"]),
-            ("\u{feff}data_path = '/data'", &["--data-path=/data"]),
-            (
-                "http_allow = ['10.0.0.0/8', 'fd00::/8']",
-                &["--http-allow=10.0.0.0/8,fd00::/8"],
-            ),
-            (
-                "initial_cluster = ['a=h1:1', 'b=h2:1']",
-                &["--initial-cluster=a=h1:1,b=h2:1"],
-            ),
-            (
-                "[initial_cluster]\na = 'h1:1'\nb = 'h2:1'",
-                &["--initial-cluster=a=h1:1,b=h2:1"],
-            ),
-            (
-                "verbose = true\nversion = true\nconfig = '/nonexistent'",
-                &[],
-            ),
+            (&retention("'30ms'"), "--registration-retention=30ms"),
+            ("snapshot_count = 5", "--snapshot-count=5"),
+            ("log_level = 5", "--log-level=5"),
+            ("data_path = '/data'", "--data-path=/data"),
+            ("\u{feff}data_path = '/data'", "--data-path=/data"),
+            ("http_allow = ['::1', '::2']", "--http-allow=::1,::2"),
+            ("initial_cluster = ['a=h1:1', 'b=h2:1']", cluster),
+            ("[initial_cluster]\na = 'h1:1'\nb = 'h2:1'", cluster),
+            ("verbose = true\nversion = true\nconfig = '/missing'", ""),
         ] {
             let file = parse(text).unwrap();
-            assert_eq!(file.settings, settings, "{text}");
+            assert_eq!(file.settings.join(" "), settings, "{text}");
             assert_eq!(file.warnings, [""; 0], "{text}");
         }
     }

@@ -61,7 +61,8 @@ pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandL
             )));
         };
         let value = match (type_name(known), value) {
-            ("bool", value) => parse_bool_flag(name, value)?,
+            ("bool", None) => "true".into(),
+            ("bool", Some(value)) => parse_bool(name, &value)?.to_string(),
             (_, Some(value)) => value,
             (_, None) => match args.next() {
                 Some(value) => into_utf8(value)?,
@@ -77,24 +78,14 @@ pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandL
     })
 }
 
-fn parse_bool_flag(name: &str, value: Option<String>) -> Result<String> {
-    let Some(value) = value else {
-        return Ok("true".into());
-    };
-    match parse_bool(&value) {
-        Some(value) => Ok(value.to_string()),
-        None => Err(Error::Usage(format!(
+/// Parses the value of a boolean flag like Go's `strconv.ParseBool`.
+fn parse_bool(name: &str, value: &str) -> Result<bool> {
+    match value {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
+        _ => Err(Error::Usage(format!(
             "invalid boolean value {value:?} for -{name}: parse error"
         ))),
-    }
-}
-
-/// Parses a boolean like Go's `strconv.ParseBool`.
-fn parse_bool(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
     }
 }
 
@@ -234,91 +225,65 @@ mod tests {
     use crate::config::Config;
     use crate::config::flags::{Source, canonical_setting};
 
-    fn parse_strs(args: &[&str]) -> Result<CommandLine> {
-        parse(args.iter().map(OsString::from))
+    fn parse_line(line: &str) -> Result<CommandLine> {
+        parse(line.split_whitespace().map(OsString::from))
     }
 
     #[test]
     fn go_flag_syntax_is_accepted() {
-        for (args, expected) in [
-            (&[][..], &[][..]),
-            (&["-tcp-address=h:1"], &["--tcp-address=h:1"]),
-            (&["--tcp-address", "h:1"], &["--tcp-address=h:1"]),
-            (
-                &["-verbose", "-log-level", "debug"],
-                &["--verbose=true", "--log-level=debug"],
-            ),
-            (&["--verbose=F"], &["--verbose=false"]),
-            (&["-version=1"], &["--version=true"]),
+        for (line, expected, first_ignored) in [
+            ("", "", None),
+            ("-tcp-address=h:1", "--tcp-address=h:1", None),
+            ("--tcp-address h:1", "--tcp-address=h:1", None),
+            ("-verbose -name a", "--verbose=true --name=a", None),
+            ("--verbose=F", "--verbose=false", None),
+            ("-version=1", "--version=true", None),
             // A boolean flag does not consume the next argument, which is therefore the first one that is not a flag.
-            (&["--verbose", "false", "--bogus"], &["--verbose=true"]),
-            (&["--version", "more"], &["--version=true"]),
-            (&["--name=a", "stray", "--bogus"], &["--name=a"]),
-            (&["--name=a", "--", "--bogus"], &["--name=a"]),
-            (&["--name=a", "-", "--bogus"], &["--name=a"]),
-            (&["--log-prefix", "-x"], &["--log-prefix=-x"]),
-            (&["--log-prefix", "--"], &["--log-prefix=--"]),
-            (&["--log-prefix="], &["--log-prefix="]),
-            (&["--log-prefix=a=b"], &["--log-prefix=a=b"]),
-            (&["--name=a", "--name", "b"], &["--name=a", "--name=b"]),
+            ("--verbose false --bogus", "--verbose=true", Some("false")),
+            ("--version more", "--version=true", Some("more")),
+            ("run --name=a", "", Some("run")),
+            ("--name=a stray --bogus", "--name=a", Some("stray")),
+            ("--name=a --", "--name=a", None),
+            ("--name=a -- --bogus", "--name=a", Some("--bogus")),
+            ("--name=a - --bogus", "--name=a", Some("-")),
+            ("--log-prefix -x", "--log-prefix=-x", None),
+            ("--log-prefix --", "--log-prefix=--", None),
+            ("--log-prefix=", "--log-prefix=", None),
+            ("--log-prefix=a=b", "--log-prefix=a=b", None),
+            ("--name=a --name b", "--name=a --name=b", None),
         ] {
-            let CommandLine::Member { settings, .. } = parse_strs(args).unwrap() else {
-                panic!("{args:?}");
+            let Ok(CommandLine::Member {
+                settings, ignored, ..
+            }) = parse_line(line)
+            else {
+                panic!("{line}");
             };
-            assert_eq!(settings, expected, "{args:?}");
+            assert_eq!(settings.join(" "), expected, "{line}");
+            assert_eq!(ignored.as_deref(), first_ignored, "{line}");
         }
-        for args in [
-            &["-h"][..],
-            &["--help"],
-            &["-help"],
-            &["--verbose", "-h", "--bogus"],
-        ] {
-            assert_eq!(parse_strs(args).unwrap(), CommandLine::Help, "{args:?}");
-        }
-    }
-
-    #[test]
-    fn the_first_ignored_argument_is_reported() {
-        for (args, expected) in [
-            (&["--name=a"][..], None),
-            (&["run", "--name=a"], Some("run")),
-            (&["--name=a", "--verbose", "false"], Some("false")),
-            (&["--name=a", "--"], None),
-            (&["--", "--name=a"], Some("--name=a")),
-            (&["-"], Some("-")),
-        ] {
-            let CommandLine::Member { ignored, .. } = parse_strs(args).unwrap() else {
-                panic!("{args:?}");
-            };
-            assert_eq!(ignored.as_deref(), expected, "{args:?}");
+        for line in ["-h", "--help", "-help", "--verbose -h --bogus"] {
+            assert_eq!(parse_line(line).unwrap(), CommandLine::Help, "{line}");
         }
     }
 
     #[test]
     fn invalid_flags_are_rejected() {
-        for (args, text) in [
-            (&["--bogus"][..], "flag provided but not defined: -bogus"),
-            (&["-x"], "flag provided but not defined: -x"),
-            (&["--bogus=1"], "flag provided but not defined: -bogus"),
-            (
-                &["--TCP-address=h:1"],
-                "flag provided but not defined: -TCP-address",
-            ),
-            (
-                &["--version", "--bogus"],
-                "flag provided but not defined: -bogus",
-            ),
-            (&["---tcp-address=x"], "bad flag syntax: ---tcp-address=x"),
-            (&["--=x"], "bad flag syntax: --=x"),
-            (&["-=x"], "bad flag syntax: -=x"),
-            (&["--tcp-address"], "flag needs an argument: -tcp-address"),
-            (&["--config"], "flag needs an argument: -config"),
-            (
-                &["--verbose=maybe"],
-                "invalid boolean value \"maybe\" for -verbose: parse error",
-            ),
+        let unknown = |name: &str| format!("flag provided but not defined: -{name}");
+        let not_boolean = "invalid boolean value \"maybe\" for -verbose: parse error";
+        for (line, text) in [
+            ("--bogus", &*unknown("bogus")),
+            ("-x", &unknown("x")),
+            ("--bogus=1", &unknown("bogus")),
+            ("--TCP-address=h:1", &unknown("TCP-address")),
+            ("--version --bogus", &unknown("bogus")),
+            ("---tcp-address=x", "bad flag syntax: ---tcp-address=x"),
+            ("--=x", "bad flag syntax: --=x"),
+            ("-=x", "bad flag syntax: -=x"),
+            ("--tcp-address", "flag needs an argument: -tcp-address"),
+            ("--config", "flag needs an argument: -config"),
+            ("--verbose=maybe", not_boolean),
         ] {
-            assert_eq!(parse_strs(args).unwrap_err().to_string(), text);
+            assert_eq!(parse_line(line).unwrap_err().to_string(), text);
         }
     }
 
