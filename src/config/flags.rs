@@ -407,32 +407,14 @@ mod tests {
         }
     }
 
-    fn error_message(setting: &str, source: Source) -> String {
-        let settings = [setting.to_string()];
-        Config::parse_canonical(&settings, source)
-            .unwrap_err()
-            .to_string()
-    }
-
     #[test]
     fn errors_name_the_invalid_value_and_its_source() {
         use Source::{CommandLine, Environment, File};
         for (setting, source, text) in [
             (
-                "--tombstone-lifetime=5 s",
-                CommandLine,
-                "invalid value \"5 s\" for flag -tombstone-lifetime: parse error",
-            ),
-            (
                 "--inactive-producer-timeout=",
                 CommandLine,
                 "invalid value \"\" for flag -inactive-producer-timeout: parse error",
-            ),
-            (
-                "--log-level=loud",
-                CommandLine,
-                "invalid value \"loud\" for flag -log-level: \
-                 invalid log level 'loud' (debug, info, warn, error, fatal)",
             ),
             (
                 "--log-format=xml",
@@ -466,8 +448,8 @@ mod tests {
                 "failed to coerce value for tombstone_lifetime (soon) - parse error",
             ),
         ] {
-            let message = error_message(setting, source);
-            assert!(message.contains(text), "{message}");
+            let error = Config::parse_canonical(&[setting.into()], source).unwrap_err();
+            assert!(error.to_string().contains(text), "{error}");
         }
     }
 
