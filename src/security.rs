@@ -31,7 +31,7 @@ use crate::config::{Config, TlsFiles};
 use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::text::toml_file::decode;
-use reload::{Loaded, Reload, Reloadable};
+use reload::{Loaded, ParseResult, Reload, Reloadable};
 use socket::{ClientTlsAcceptor, PeerTlsTransport};
 
 /// How the interfaces of a member are protected.
@@ -59,50 +59,46 @@ impl InterfaceSecurity {
         };
         if let Some(file) = &config.cluster_secret_file {
             let files = vec![("cluster-secret-file", file.clone())];
-            let reloadable =
-                Reloadable::load(files, metrics, &security.unusable_files, |contents, _| {
-                    Ok(Loaded::new(ClusterSecret::parse(first_file_text(
-                        contents,
-                    )?)?))
-                })?;
-            security.peers.secret = Some(reloadable.subscribe());
-            security.reloadables.push(Box::new(reloadable));
+            let secret = security.watch(files, metrics, |contents, _| {
+                ClusterSecret::parse(first_file_text(contents)?).map(Loaded::new)
+            })?;
+            security.peers.secret = Some(secret);
         }
         if let Some(files) = &config.peer_tls_files() {
-            let flagged = flagged_files(files, PEER_TLS_FLAGS);
+            let files = flagged_files(files, PEER_TLS_FLAGS);
             // Only the host matters, and the port may not be known yet.
             let host = socket::server_name(&config.peer_broadcast_address(0)).ok();
-            let reloadable = Reloadable::load(
-                flagged,
-                metrics,
-                &security.unusable_files,
-                move |files, previous| {
-                    tls::peer_config(files, host.as_ref(), previous, UnixTime::now())
-                },
-            )?;
-            security.peers.transport =
-                Some(Arc::new(PeerTlsTransport::new(reloadable.subscribe())));
-            security.reloadables.push(Box::new(reloadable));
+            let current = security.watch(files, metrics, move |contents, previous| {
+                tls::peer_config(contents, host.as_ref(), previous, UnixTime::now())
+            })?;
+            security.peers.transport = Some(Arc::new(PeerTlsTransport(current)));
         }
         if let Some(files) = &config.tls_files() {
-            let flagged = flagged_files(files, TLS_FLAGS);
-            let reloadable = Reloadable::load(
-                flagged,
-                metrics,
-                &security.unusable_files,
-                |files, previous| tls::server_config(files, previous, UnixTime::now()),
-            )?;
-            security.client_tls = Some(ClientTlsAcceptor::new(reloadable.subscribe()));
-            security.reloadables.push(Box::new(reloadable));
+            let files = flagged_files(files, TLS_FLAGS);
+            let current = security.watch(files, metrics, |contents, previous| {
+                tls::server_config(contents, previous, UnixTime::now())
+            })?;
+            security.client_tls = Some(ClientTlsAcceptor(current));
         }
         if let Some(file) = &config.auth_file {
             let files = vec![("auth-file", file.clone())];
-            let reloadable =
-                Reloadable::load(files, metrics, &security.unusable_files, parse_access_rules)?;
-            security.auth = Some(Arc::new(AuthFile::new(reloadable.subscribe())));
-            security.reloadables.push(Box::new(reloadable));
+            let rules = security.watch(files, metrics, parse_access_rules)?;
+            security.auth = Some(Arc::new(AuthFile::new(rules)));
         }
         Ok(security)
+    }
+
+    /// Loads a value from its files, and keeps it up to date.
+    fn watch<T: Send + Sync + 'static>(
+        &mut self,
+        files: Vec<reload::FlaggedFile>,
+        metrics: &Arc<Metrics>,
+        parse: impl Fn(&[Vec<u8>], Option<&T>) -> ParseResult<T> + Send + 'static,
+    ) -> Result<tokio::sync::watch::Receiver<T>> {
+        let reloadable = Reloadable::load(files, metrics, &self.unusable_files, parse)?;
+        let current = reloadable.subscribe();
+        self.reloadables.push(Box::new(reloadable));
+        Ok(current)
     }
 
     /// Returns the task that reloads changed files; `None` if there are no files.
@@ -112,10 +108,7 @@ impl InterfaceSecurity {
     }
 }
 
-fn parse_access_rules(
-    contents: &[Vec<u8>],
-    _previous: Option<&AccessRules>,
-) -> std::result::Result<Loaded<AccessRules>, String> {
+fn parse_access_rules(contents: &[Vec<u8>], _: Option<&AccessRules>) -> ParseResult<AccessRules> {
     let rules = AccessRules::parse(first_file_text(contents)?)?;
     let warning = "nsqds send no token, so they cannot read the channels of new topics, and can lose the \
                    first messages; add \"nsqd\" to anonymous in the auth file";

@@ -39,8 +39,10 @@ impl<T> Loaded<T> {
     }
 }
 
+pub(super) type ParseResult<T> = std::result::Result<Loaded<T>, String>;
+
 /// Parses a value from the contents of its files. At a reload, it also gets the value that would be replaced.
-type ParseFn<T> = dyn Fn(&[Vec<u8>], Option<&T>) -> std::result::Result<Loaded<T>, String> + Send;
+type ParseFn<T> = dyn Fn(&[Vec<u8>], Option<&T>) -> ParseResult<T> + Send;
 
 /// A value read from files.
 pub(super) struct Reloadable<T> {
@@ -71,9 +73,7 @@ impl<T: Send + Sync> Reloadable<T> {
         files: Vec<FlaggedFile>,
         metrics: &Arc<Metrics>,
         unusable_files: &UnusableFiles,
-        parse: impl Fn(&[Vec<u8>], Option<&T>) -> std::result::Result<Loaded<T>, String>
-        + Send
-        + 'static,
+        parse: impl Fn(&[Vec<u8>], Option<&T>) -> ParseResult<T> + Send + 'static,
     ) -> Result<Self> {
         let file_error = |index: usize, reason: String| {
             let (flag, file) = files.get(index).cloned().unwrap_or_default();
@@ -119,11 +119,10 @@ impl<T: Send + Sync> Reloadable<T> {
     /// The flag and the path of each file that has changed, as fields for the log. If the files in use were put back,
     /// they are compared with the refused ones.
     fn changed_files(&self, found: &Fingerprints) -> (String, String) {
-        let before = self
-            .refusal
-            .as_ref()
-            .filter(|_| *found == self.used)
-            .map_or(&self.used, |(refused, _)| refused);
+        let before = match &self.refusal {
+            Some((refused, _)) if *found == self.used => refused,
+            _ => &self.used,
+        };
         let is_changed = |(index, _): &(usize, _)| found.get(*index) != before.get(*index);
         let changed = self.files.iter().enumerate().filter(is_changed);
         let (flags, files): (Vec<_>, Vec<_>) = changed
@@ -227,10 +226,7 @@ mod tests {
 
     use super::*;
 
-    fn parse_number(
-        contents: &[Vec<u8>],
-        _: Option<&i32>,
-    ) -> std::result::Result<Loaded<i32>, String> {
+    fn parse_number(contents: &[Vec<u8>], _: Option<&i32>) -> ParseResult<i32> {
         let text = String::from_utf8_lossy(&contents[0]);
         let value = text.trim().parse().map_err(|_| "no number".to_string())?;
         Ok(Loaded {
@@ -239,20 +235,19 @@ mod tests {
         })
     }
 
+    fn load_number(file: &std::path::Path) -> Result<Reloadable<i32>> {
+        let (metrics, unusable) = (Arc::new(Metrics::new()), UnusableFiles::default());
+        let files = vec![("tls-cert", file.into())];
+        Reloadable::load(files, &metrics, &unusable, parse_number)
+    }
+
     #[test]
     fn changed_files_are_used_when_they_are_complete_and_valid() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("number");
         let write = |text: &str| std::fs::write(&file, text).unwrap();
         write("1");
-        let files = vec![("tls-cert", file.clone())];
-        let mut reloadable = Reloadable::load(
-            files,
-            &Arc::new(Metrics::new()),
-            &UnusableFiles::default(),
-            parse_number,
-        )
-        .unwrap();
+        let mut reloadable = load_number(&file).unwrap();
         let value = reloadable.subscribe();
         let (polled, sighup) = (false, true);
         // (content, forced, expected value)
@@ -311,16 +306,7 @@ mod tests {
     fn initial_load_fails_on_invalid_files() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("number");
-        let load = || {
-            let files = vec![("tls-cert", file.clone())];
-            let loaded = Reloadable::load(
-                files,
-                &Arc::new(Metrics::new()),
-                &UnusableFiles::default(),
-                parse_number,
-            );
-            loaded.err().unwrap().to_string()
-        };
+        let load = || load_number(&file).err().unwrap().to_string();
         assert!(load().contains("--tls-cert: cannot read "), "{}", load());
         std::fs::write(&file, "x").unwrap();
         assert!(load().ends_with("--tls-cert: no number"), "{}", load());

@@ -41,9 +41,8 @@ impl Socket {
         match first {
             [TLS_HANDSHAKE_RECORD_TYPE] => {
                 let is_local = is_from_this_machine(&stream);
-                Ok(Socket::Tls(Box::new(
-                    acceptor.accept(stream, is_local).await?,
-                )))
+                let accepted = acceptor.accept(stream, is_local).await?;
+                Ok(Socket::Tls(Box::new(accepted)))
             }
             _ => Ok(Socket::Plain(stream)),
         }
@@ -94,13 +93,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Accepts TLS connections of clients, with the current certificate.
 #[derive(Debug, Clone)]
-pub(crate) struct ClientTlsAcceptor(watch::Receiver<ServerTlsConfig>);
+pub(crate) struct ClientTlsAcceptor(pub(super) watch::Receiver<ServerTlsConfig>);
 
 impl ClientTlsAcceptor {
-    pub(super) fn new(current: watch::Receiver<ServerTlsConfig>) -> Self {
-        ClientTlsAcceptor(current)
-    }
-
     /// Performs the handshake with a client. `is_local` tells whether it [is on this machine](is_from_this_machine).
     pub(crate) async fn accept<S>(&self, stream: S, is_local: bool) -> io::Result<TlsStream<S>>
     where
@@ -122,13 +117,7 @@ pub(crate) fn is_from_this_machine(stream: &TcpStream) -> bool {
 
 /// Mutual TLS between members, with the current certificate.
 #[derive(Debug)]
-pub(super) struct PeerTlsTransport(watch::Receiver<PeerTlsConfig>);
-
-impl PeerTlsTransport {
-    pub(super) fn new(current: watch::Receiver<PeerTlsConfig>) -> Self {
-        PeerTlsTransport(current)
-    }
-}
+pub(super) struct PeerTlsTransport(pub(super) watch::Receiver<PeerTlsConfig>);
 
 impl Transport for PeerTlsTransport {
     fn connect(&self, stream: Box<dyn Stream>, address: &str) -> ConnectFuture {
@@ -136,9 +125,8 @@ impl Transport for PeerTlsTransport {
         let name = server_name(address);
         Box::pin(async move {
             let connected = connector.connect(name?, stream).await;
-            Ok(Box::new(OutboundPeerStream(
-                connected.map_err(explain_handshake_error)?,
-            )) as Box<dyn Stream>)
+            let stream = OutboundPeerStream(connected.map_err(explain_handshake_error)?);
+            Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }
 
