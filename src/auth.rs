@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::text::durations::unix_millis;
 #[cfg(test)]
 pub(crate) use rules::InvalidToken;
-pub(crate) use rules::{AccessRules, AuthError, Principal, Scope, check_name, hash_token};
+pub(crate) use rules::{AccessRules, AuthError, Principal, Scope, check_name, hash_token, hex};
 
 /// Expiry is checked at least this often, because the system clock may be changed.
 const MAX_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -52,15 +52,11 @@ impl AuthFile {
     /// How long an authorization stays valid without another check, unless the rules change.
     fn next_check_delay(&self, authorization: Option<&[u8]>) -> Duration {
         let expires = self.0.borrow().token_expiry(authorization);
-        let remaining = expires.map(|expires| {
-            expires
-                .saturating_sub(unix_seconds_now())
-                .max(1)
-                .unsigned_abs()
-        });
-        remaining.map_or(MAX_EXPIRY_CHECK_INTERVAL, |remaining| {
-            MAX_EXPIRY_CHECK_INTERVAL.min(Duration::from_secs(remaining))
-        })
+        let Some(expires) = expires else {
+            return MAX_EXPIRY_CHECK_INTERVAL;
+        };
+        let remaining = expires.saturating_sub(unix_seconds_now()).max(1);
+        MAX_EXPIRY_CHECK_INTERVAL.min(Duration::from_secs(remaining.unsigned_abs()))
     }
 }
 

@@ -280,17 +280,16 @@ impl<W: Write> Write for BatchingWriter<W> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use tracing::Level;
 
     use super::*;
 
-    /// Records each write.
-    #[derive(Clone, Default)]
-    struct RecordingWriter(Arc<Mutex<Vec<Vec<u8>>>>);
+    /// Records the length of each write.
+    struct RecordingWriter(Vec<usize>);
 
     impl Write for RecordingWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().push(bytes.into());
+            self.0.push(bytes.len());
             Ok(bytes.len())
         }
 
@@ -301,23 +300,14 @@ mod tests {
 
     #[test]
     fn batches_contain_only_whole_lines() {
-        let writes = RecordingWriter::default();
-        let mut writer = BatchingWriter::new(writes.clone());
+        let mut writer = BatchingWriter::new(RecordingWriter(Vec::new()));
         let line = [b"x".repeat(999), b"\n".to_vec()].concat();
         for _ in 0..6 {
             writer.write_all(&line).unwrap();
         }
         writer.flush().unwrap();
-        let lengths: Vec<usize> = writes.0.lock().iter().map(Vec::len).collect();
-        assert_eq!(lengths, [4000, 2000]);
+        assert_eq!(writer.0.get_ref().0, [4000, 2000]);
     }
-}
-
-#[cfg(test)]
-mod level_tests {
-    use tracing::Level;
-
-    use super::*;
 
     #[test]
     fn levels_parse_case_insensitively() {
@@ -337,16 +327,9 @@ mod level_tests {
 
     #[test]
     fn libraries_are_shown_only_at_debug() {
-        let shown =
-            |level: LogLevel, target, of: &Level| level_filter(level).would_enable(target, of);
         for (level, target, of, expected) in [
             (LogLevel::Info, "raftlookupd::server", Level::INFO, true),
-            (
-                LogLevel::Info,
-                "raftlookupd_raft::registry",
-                Level::INFO,
-                true,
-            ),
+            (LogLevel::Info, "raftlookupd_raft::node", Level::INFO, true),
             (LogLevel::Info, "raftlookupd_storage", Level::DEBUG, false),
             (LogLevel::Debug, "raftlookupd", Level::DEBUG, true),
             (LogLevel::Fatal, "raftlookupd", Level::ERROR, false),
@@ -356,11 +339,8 @@ mod level_tests {
             (LogLevel::Info, "sled", Level::ERROR, true),
             (LogLevel::Fatal, "sled", Level::ERROR, false),
         ] {
-            assert_eq!(
-                shown(level, target, &of),
-                expected,
-                "{level:?} {target} {of}"
-            );
+            let is_shown = level_filter(level).would_enable(target, &of);
+            assert_eq!(is_shown, expected, "{level:?} {target} {of}");
         }
     }
 }

@@ -111,7 +111,10 @@ fn member_main(args: Vec<OsString>) -> ExitCode {
                 settings.fatal(&format!("cannot start again: {}", restart()));
                 return ExitCode::FAILURE;
             }
-            exit_code(|reason| log_guard.fatal(reason), result)
+            match result {
+                Ok(()) => ExitCode::SUCCESS,
+                Err(error) => report_error(|reason| log_guard.fatal(reason), &error),
+            }
         }
         Err(error) => report_error(log_fatal, &error),
     }
@@ -150,13 +153,6 @@ fn block_on<T, E: From<Error>>(
     // Blocking tasks must not delay the exit.
     runtime.shutdown_background();
     result
-}
-
-fn exit_code(fatal: impl FnOnce(&str), result: Result<()>) -> ExitCode {
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => report_error(fatal, &error),
-    }
 }
 
 /// Logs an error that occurs before the configuration is known.

@@ -109,10 +109,8 @@ fn parse_token(name: &str, entry: &Value<'_>) -> Result<Token, ParseError> {
                 expires = Some(parsed.ok_or_else(|| ParseError::at(value, reason))?);
             }
             "anonymous" => {
-                return Err(ParseError::at(
-                    key,
-                    "anonymous belongs above the first section",
-                ));
+                let reason = "anonymous belongs above the first section";
+                return Err(ParseError::at(key, reason));
             }
             _ => {
                 let reason = "unknown key: a token has only hash, scopes and expires";
@@ -130,14 +128,9 @@ fn parse_token(name: &str, entry: &Value<'_>) -> Result<Token, ParseError> {
 
 fn parse_scopes(key: &str, list: &Value<'_>) -> Result<BTreeSet<Scope>, ParseError> {
     let invalid = |spanned| {
-        let names: Vec<_> = Scope::value_variants()
-            .iter()
-            .map(|scope| scope.name())
-            .collect();
-        ParseError::at(
-            spanned,
-            format!("{key} must be a list with values from {names:?}"),
-        )
+        let names = Vec::from_iter(Scope::value_variants().iter().map(|scope| scope.name()));
+        let reason = format!("{key} must be a list with values from {names:?}");
+        ParseError::at(spanned, reason)
     };
     let items = list.get_ref().as_array().ok_or_else(|| invalid(list))?;
     items

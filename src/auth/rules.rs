@@ -173,10 +173,8 @@ pub(crate) fn hash_token(token: &str) -> String {
     format!("{HASH_PREFIX}{}", hex(&Sha256::digest(token)))
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 pub(super) fn parse_hash(text: &str) -> Option<[u8; 32]> {
@@ -250,23 +248,15 @@ impl fmt::Display for AuthError {
             AuthError::Unauthorized(scope, invalid) => {
                 match invalid {
                     InvalidToken::Missing => {}
-                    InvalidToken::Unknown => {
-                        f.write_str("the token is not known to this member; ")?;
-                    }
+                    InvalidToken::Unknown => write!(f, "the token is not known to this member; ")?,
                     InvalidToken::Expired(name) => write!(f, "the token {name} has expired; ")?,
                 }
-                write!(
-                    f,
-                    "this request requires a token with the scope {}",
-                    scope.name()
-                )
+                let scope = scope.name();
+                write!(f, "this request requires a token with the scope {scope}")
             }
             AuthError::Forbidden(scope, name) => {
-                write!(
-                    f,
-                    "the token {name} does not have the scope {}",
-                    scope.name()
-                )
+                let scope = scope.name();
+                write!(f, "the token {name} does not have the scope {scope}")
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::output::{PipeState, format_utc, print_note, write_stdout};
-use crate::auth::{Scope, check_name, hash_token};
+use crate::auth::{Scope, check_name, hash_token, hex};
 use crate::error::CliError;
 use crate::text::durations::{parse_duration_with_days, to_millis, unix_millis};
 
@@ -66,21 +66,14 @@ pub(super) fn with_all_scopes(name: &str) -> (String, String) {
 }
 
 fn new_secret() -> String {
-    rand::random::<[u8; 32]>()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .fold(String::from(TOKEN_PREFIX), |text, digits| text + &digits)
+    format!("{TOKEN_PREFIX}{}", hex(&rand::random::<[u8; 32]>()))
 }
 
 impl TokenCommand {
     /// The entry for the auth file.
     fn auth_file_entry(&self, secret: &str, now: u64) -> String {
-        let scopes = self
-            .scope
-            .iter()
-            .map(|scope| format!("\"{}\"", scope.name()))
-            .collect::<Vec<_>>()
-            .join(", ");
+        let quoted = |scope: &Scope| format!("\"{}\"", scope.name());
+        let scopes = Vec::from_iter(self.scope.iter().map(quoted)).join(", ");
         let expires = self
             .expires
             .map(|after| format_utc(now.saturating_add(to_millis(after))))

@@ -117,13 +117,8 @@ where
         } else {
             EventFields::from_event(event)
         };
-        let text = render(
-            &self.0,
-            level,
-            metadata.target(),
-            &fields.message,
-            &fields.others,
-        );
+        let EventFields { message, others } = fields;
+        let text = render(&self.0, level, metadata.target(), &message, &others);
         writeln!(writer, "{text}")
     }
 }

@@ -1,7 +1,7 @@
 //! Finds out when the certificates that a member depends on expire. Its files may also contain certificates that are
 //! not in use, such as the next or the previous CA. PURE.
 
-use std::iter::once;
+use std::iter::{once, zip};
 use std::slice;
 
 use rustls::crypto::CryptoProvider;
@@ -48,11 +48,7 @@ fn of_verified_chain(
 ) -> Option<Expiries> {
     let own = EndEntityCert::try_from(&identity.certificate).ok()?;
     // A new CA often has the name of the old one, so only the signature tells which is the issuer.
-    let cas = authorities
-        .roots
-        .roots
-        .iter()
-        .zip(&authorities.certificates);
+    let cas = zip(&authorities.roots.roots, &authorities.certificates);
     let chains = cas.filter_map(|(root, ca)| {
         let path = own
             .verify_for_usage(

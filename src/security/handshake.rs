@@ -19,11 +19,8 @@ pub(super) async fn accept<S>(config: Arc<ServerConfig>, stream: S) -> io::Resul
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    match TlsAcceptor::from(config)
-        .accept(stream)
-        .into_fallible()
-        .await
-    {
+    let handshake = TlsAcceptor::from(config).accept(stream);
+    match handshake.into_fallible().await {
         Ok(accepted) => Ok(accepted),
         Err((error, mut stream)) => {
             let _timed_out = tokio::time::timeout(LINGER_TIMEOUT, drain(&mut stream)).await;

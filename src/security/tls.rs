@@ -155,14 +155,11 @@ pub(super) fn server_config(
     let before = previous.map(|previous| &previous.skipped_blocks);
     let skipped_blocks = check_skipped(&identity, authorities.as_ref(), before)?;
     // Which names the clients dial, and which CAs they trust, is unknown.
-    let defect = check_validity(&identity.certificate, now)
-        .err()
-        .map(|error| {
-            format!(
-                "clients would refuse this certificate: {}",
-                describe_own_error(&error)
-            )
-        });
+    let defect = check_validity(&identity.certificate, now).err();
+    let defect = defect.map(|error| {
+        let reason = describe_own_error(&error);
+        format!("clients would refuse this certificate: {reason}")
+    });
     // An unchanged certificate must not hold back a new CA file.
     let is_tolerated = previous.is_none_or(|previous| previous.certificate == identity.certificate);
     let warning = join_problems(warn_or_refuse(defect, is_tolerated)?, &skipped_blocks);
@@ -270,13 +267,11 @@ pub(crate) fn cli_client_config(
     if ca_file.is_some() && roots.is_empty() {
         return Err(ca_file_error("it has no valid certificate".into()));
     }
-    build_cli_client(
-        TrustedServers::IssuedBy {
-            roots,
-            certificates,
-        },
-        identity,
-    )
+    let trusted = TrustedServers::IssuedBy {
+        roots,
+        certificates,
+    };
+    build_cli_client(trusted, identity)
 }
 
 /// Describes the blocks of a CA file that [`cli_client_config`] skips.

@@ -4,8 +4,6 @@
 //! common mistakes are recognized from the line that the parser rejects. A wrong hint is worse than none, so the
 //! parser's message is kept wherever that line is ambiguous.
 
-use std::fmt::Write;
-
 /// Longer values are not repeated in messages.
 const MAX_SHOWN_VALUE_BYTES: usize = 60;
 
@@ -33,11 +31,6 @@ pub(crate) fn explain_error(text: &str, error: &toml::de::Error) -> String {
         Some((key, value)) if is_key(key.trim()) => (Some(key.trim()), value.trim()),
         _ => (None, ""),
     };
-    let mut message = format!("line {number}");
-    if let Some(key) = key {
-        // Writing to a string does not fail.
-        let _ = write!(message, ", {key}");
-    }
     let hint = explain_without_quoting(text, start).or_else(|| {
         if find_unclosed_list(text.get(..start)?).is_some() {
             return None;
@@ -47,7 +40,10 @@ pub(crate) fn explain_error(text: &str, error: &toml::de::Error) -> String {
             .or_else(|| explain_foreign_syntax(line))
     });
     let reason = hint.unwrap_or_else(|| error.message().replace('\n', " "));
-    format!("{message}: {reason}")
+    match key {
+        Some(key) => format!("line {number}, {key}: {reason}"),
+        None => format!("line {number}: {reason}"),
+    }
 }
 
 /// Explains the mistakes at this position that can be named without quoting the text, which may contain a secret.
@@ -61,12 +57,8 @@ pub(crate) fn explain_without_quoting(text: &str, position: usize) -> Option<Str
 
 /// The number of the line that has this byte.
 fn line_number_at(content: &[u8], position: usize) -> usize {
-    content
-        .iter()
-        .take(position)
-        .filter(|byte| **byte == b'\n')
-        .count()
-        + 1
+    let before = content.iter().take(position);
+    before.filter(|byte| **byte == b'\n').count() + 1
 }
 
 fn is_key(text: &str) -> bool {
