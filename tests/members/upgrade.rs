@@ -151,10 +151,6 @@ fn open_fixture(name: &str, without: &[&str]) -> (TempDir, Member) {
 fn data_of_every_earlier_format_opens() {
     for format in 5..=FORMAT_VERSION {
         let name = format!("format-{format}");
-        // The fixture of the current format is written for its release.
-        if format == FORMAT_VERSION && !fixtures_dir().join(&name).exists() {
-            continue;
-        }
         let (_dir, member) = open_fixture(&name, &[]);
         assert_eq!(
             member.status().unwrap()["registry_rebuilt"],
