@@ -21,9 +21,40 @@ impl CommandOutput {
         self
     }
 
+    /// Asserts this exit status, and that the standard output contains this text.
+    #[track_caller]
+    pub fn expect_stdout(self, code: i32, text: &str) -> CommandOutput {
+        assert!(self.stdout.contains(text), "no {text:?} in {self:?}");
+        self.expect_code(code)
+    }
+
+    /// Asserts this exit status, and that the standard error contains this text.
+    #[track_caller]
+    pub fn expect_stderr(self, code: i32, text: &str) -> CommandOutput {
+        assert!(self.stderr.contains(text), "no {text:?} in {self:?}");
+        self.expect_code(code)
+    }
+
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error} in {self:?}"))
     }
+}
+
+/// Prepares `raftlookupd` with these arguments, so that its output is captured.
+pub fn program_command(args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_raftlookupd"));
+    command.args(args).stdin(Stdio::null());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+pub fn run_command(command: &mut Command) -> CommandOutput {
+    wait_for_output(command.spawn().unwrap())
+}
+
+/// Runs `raftlookupd` with exactly these arguments.
+pub fn run_program(args: &[&str]) -> CommandOutput {
+    run_command(&mut program_command(args))
 }
 
 /// Runs `raftlookupd cluster` with these arguments, and the members at these ports as endpoints.
@@ -43,18 +74,9 @@ pub fn spawn_cluster_command(ports: &[u16], args: &[&str]) -> Child {
 
 /// Starts any subcommand without waiting for it.
 pub fn spawn_cli(ports: &[u16], args: &[&str]) -> Child {
-    let endpoints: Vec<String> = ports
-        .iter()
-        .map(|port| format!("127.0.0.1:{port}"))
-        .collect();
-    Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
-        .args(args)
-        .arg(format!("--endpoints={}", endpoints.join(",")))
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap()
+    let endpoints = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.1:{port}")));
+    let flag = format!("--endpoints={}", endpoints.join(","));
+    program_command(args).arg(flag).spawn().unwrap()
 }
 
 /// Reads the output of a running command on another thread, so that a test can wait for a line with a deadline.

@@ -15,10 +15,7 @@ impl Cluster {
     /// Starts members a, b, c, ... with these additional flags, and waits until they are ready.
     pub fn start(size: usize, args: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare(size, args);
-        for member in &mut cluster.members {
-            member.start();
-        }
-        cluster.wait_ready();
+        cluster.start_and_wait();
         cluster
     }
 
@@ -52,6 +49,41 @@ impl Cluster {
         let list = format!("--initial-cluster={}", list.join(","));
         new_member.args.push(list);
         new_member
+    }
+
+    pub fn start_all(&mut self) {
+        self.members.iter_mut().for_each(Member::start);
+    }
+
+    pub fn start_and_wait(&mut self) {
+        self.start_all();
+        self.wait_ready();
+    }
+
+    pub fn kill_all(&mut self) {
+        self.members.iter_mut().for_each(Member::kill);
+    }
+
+    /// Kills all members but the first.
+    pub fn kill_majority(&mut self) {
+        self.members[1..].iter_mut().for_each(Member::kill);
+    }
+
+    pub fn http_ports(&self) -> Vec<u16> {
+        self.members.iter().map(|member| member.http_port).collect()
+    }
+
+    pub fn tcp_ports(&self) -> Vec<u16> {
+        self.members.iter().map(|member| member.tcp_port).collect()
+    }
+
+    /// Waits until this member knows as many members as the cluster has, and all of them vote.
+    pub fn wait_until_all_vote(&self, witness: usize) {
+        wait_until("all vote", || {
+            let members = self.members[witness].status_field("members");
+            let members = members.as_array().unwrap();
+            members.len() == self.members.len() && members.iter().all(|one| one["voter"] == true)
+        });
     }
 
     pub fn wait_ready(&self) {
@@ -105,11 +137,8 @@ impl Cluster {
     /// Waits until all members have applied the same index, and checks that their state hashes are equal.
     pub fn assert_same_registry(&self) {
         let statuses = wait_for("all members have applied the same index", || {
-            let statuses: Vec<_> = self
-                .members
-                .iter()
-                .map(Member::status)
-                .collect::<Option<_>>()?;
+            let statuses = self.members.iter().map(Member::status);
+            let statuses: Vec<_> = statuses.collect::<Option<_>>()?;
             let index = &statuses[0]["applied_index"];
             statuses
                 .iter()

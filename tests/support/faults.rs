@@ -254,6 +254,12 @@ impl FaultyCluster {
         self.cluster.members[member].kill();
     }
 
+    /// Cuts all links to and from the member.
+    pub fn isolate(&self, member: usize) {
+        self.links
+            .set_links_of(member, LinkState::Cut, LinkState::Cut);
+    }
+
     /// SIGSTOP.
     pub fn pause(&self, member: usize) {
         self.cluster.members[member].pause();

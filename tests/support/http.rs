@@ -30,6 +30,13 @@ impl Response {
         })
     }
 
+    /// Returns the value of an integer metric in a response of /metrics, given its name and labels.
+    pub fn metric(&self, name: &str) -> Option<u64> {
+        let mut lines = self.body.lines();
+        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
+        Some(value.parse().unwrap())
+    }
+
     /// Whether the response is marked as stale.
     pub fn is_stale(&self) -> bool {
         self.header("X-Raftlookupd-Consistency") == Some("stale")

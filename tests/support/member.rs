@@ -1,18 +1,19 @@
 //! Runs a member process: starts, kills, restarts and wipes it.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 use raftlookupd::server::system_limits::raise_open_file_limit;
 use rustix::process::{Pid, WaitOptions, waitpid};
+use tempfile::TempDir;
 
 use super::copy::copy_dir;
 use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
 use super::timing::{LONG_ELECTION_TIMEOUT_FLAG, is_timed_run};
-use super::{free_port, wait_for, wait_until};
+use super::{assert_contains, free_port, wait_for, wait_until};
 
 /// By how many the POSTs that needed a retry may outnumber those that did not. A fault or a starved machine costs one
 /// POST its first attempt, however long the interruption lasts.
@@ -36,6 +37,8 @@ pub struct Member {
     process: Option<Child>,
     /// The POSTs that needed a retry, minus those that did not.
     retry_surplus: AtomicIsize,
+    /// The directory of a member that does not share one.
+    own_dir: Option<TempDir>,
 }
 
 impl Member {
@@ -55,7 +58,32 @@ impl Member {
             log_path: dir.join(format!("{name}.log")),
             process: None,
             retry_surplus: AtomicIsize::new(0),
+            own_dir: None,
         }
+    }
+
+    /// Prepares the member `a` with these additional flags, in a directory of its own and without `--initial-cluster`.
+    pub fn single(args: &[&str]) -> Member {
+        let dir = tempfile::tempdir().unwrap();
+        let mut member = Member::new("a", dir.path());
+        member.args = args.iter().map(ToString::to_string).collect();
+        member.own_dir = Some(dir);
+        member
+    }
+
+    /// Starts a [single](Self::single) member, and waits until it is ready.
+    pub fn start_single(args: &[&str]) -> Member {
+        let mut member = Member::single(args);
+        member.start_and_wait();
+        member
+    }
+
+    pub fn add_flag(&mut self, flag: &str) {
+        self.args.push(flag.into());
+    }
+
+    pub fn peer_address(&self) -> String {
+        format!("127.0.0.1:{}", self.peer_port)
     }
 
     /// The program under test.
@@ -65,7 +93,7 @@ impl Member {
 
     /// Returns the member's entry in `--initial-cluster`.
     pub fn initial_cluster_entry(&self) -> String {
-        format!("{}=127.0.0.1:{}", self.name, self.peer_port)
+        format!("{}={}", self.name, self.peer_address())
     }
 
     /// Returns the flags of the member.
@@ -80,11 +108,9 @@ impl Member {
             flags.push(format!("--data-path={}", self.data_path.display()));
         }
         if self.peer_port != 0 {
-            flags.push(format!("--peer-address=127.0.0.1:{}", self.peer_port));
-            flags.push(format!(
-                "--peer-broadcast-address=127.0.0.1:{}",
-                self.peer_port
-            ));
+            let address = self.peer_address();
+            flags.push(format!("--peer-address={address}"));
+            flags.push(format!("--peer-broadcast-address={address}"));
         }
         if !is_timed_run() {
             flags.push(LONG_ELECTION_TIMEOUT_FLAG.into());
@@ -95,15 +121,26 @@ impl Member {
     }
 
     pub fn start(&mut self) {
-        assert!(self.process.is_none(), "{} runs already", self.name);
-        let log = OpenOptions::new()
+        let log = File::options()
             .create(true)
             .append(true)
             .open(&self.log_path);
         self.spawn(log.unwrap());
     }
 
+    pub fn start_and_wait(&mut self) {
+        self.start();
+        self.wait_ready();
+    }
+
+    /// Kills the member, starts it again, and waits until it is ready.
+    pub fn restart_and_wait(&mut self) {
+        self.kill();
+        self.start_and_wait();
+    }
+
     fn spawn(&mut self, log: File) {
+        assert!(self.process.is_none(), "{} runs already", self.name);
         let mut process = Command::new("sh");
         // Remove the variables that Cargo sets for the build.
         for (variable, _) in std::env::vars_os() {
@@ -124,10 +161,18 @@ impl Member {
 
     /// Runs a process that is expected to exit. Returns its exit status and output.
     pub fn run_until_exit(&mut self) -> (Option<i32>, String) {
-        assert!(self.process.is_none(), "{} runs already", self.name);
         self.spawn(File::create(&self.log_path).unwrap());
         let code = self.wait_for_exit();
         (code, self.log())
+    }
+
+    /// Runs a process that must exit with this status and log this text. Returns its log.
+    #[track_caller]
+    pub fn expect_failed_start(&mut self, code: i32, text: &str) -> String {
+        let (exit_code, log) = self.run_until_exit();
+        assert_eq!(exit_code, Some(code), "{log}");
+        assert_contains(&log, text);
+        log
     }
 
     /// kill -9.
@@ -247,8 +292,7 @@ impl Member {
         let mut attempts = 0;
         wait_until(target, || {
             attempts += 1;
-            self.post(target)
-                .is_some_and(|response| response.status == 200)
+            self.try_post(target)
         });
         let change = if attempts > 1 { 1 } else { -1 };
         let surplus = self.retry_surplus.fetch_add(change, Ordering::Relaxed) + change;
@@ -263,6 +307,42 @@ impl Member {
         http::request(self.http_port, "POST", target)
     }
 
+    /// Repeats a GET until it gets 200.
+    pub fn get_with_retry(&self, target: &str) -> Response {
+        wait_for(target, || self.get(target).filter(|it| it.status == 200))
+    }
+
+    /// Sends a POST, which must get 200 at the first attempt.
+    #[track_caller]
+    pub fn post_ok(&self, target: &str) {
+        let response = self.post(target).unwrap();
+        assert_eq!(response.status, 200, "{target}: {}", response.body);
+    }
+
+    /// Sends a POST, and returns whether it got 200.
+    pub fn try_post(&self, target: &str) -> bool {
+        self.post(target).is_some_and(|it| it.status == 200)
+    }
+
+    pub fn create_topic(&self, topic: &str) {
+        self.post_with_retry(&format!("/topic/create?topic={topic}"));
+    }
+
+    /// Creates the topics `t0`, `t1`, ... with these numbers.
+    pub fn create_topics(&self, numbers: std::ops::Range<usize>) {
+        numbers.for_each(|number| self.create_topic(&format!("t{number}")));
+    }
+
+    /// Returns a field of /cluster/status.
+    #[track_caller]
+    pub fn status_field(&self, name: &str) -> serde_json::Value {
+        self.status().unwrap()[name].clone()
+    }
+
+    pub fn cluster_id(&self) -> String {
+        self.status_field("cluster_id").as_str().unwrap().into()
+    }
+
     /// Returns /cluster/status; `None` until the member has loaded.
     pub fn status(&self) -> Option<serde_json::Value> {
         let response = self.get("/cluster/status")?;
@@ -271,14 +351,9 @@ impl Member {
 
     /// Returns the value of an integer metric, given its name and labels.
     pub fn metric(&self, name: &str) -> u64 {
-        let page = self.get("/metrics").unwrap().body;
-        let value = page
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        value
-            .unwrap_or_else(|| panic!("no {name} in\n{page}"))
-            .parse()
-            .unwrap()
+        let page = self.get("/metrics").unwrap();
+        let value = page.metric(name);
+        value.unwrap_or_else(|| panic!("no {name} in\n{}", page.body))
     }
 
     /// Returns the topics, if the member serves a linearizable read.
@@ -321,6 +396,23 @@ impl Member {
 
     pub fn connect_nsqd(&self, host: &str) -> FakeNsqd {
         FakeNsqd::connect_and_identify(self.tcp_port, host).unwrap()
+    }
+
+    /// Connects an nsqd, and registers a topic. The nsqd is listed until the session is dropped.
+    pub fn register_nsqd(&self, host: &str, topic: &str, channel: &str) -> FakeNsqd {
+        let mut nsqd = self.connect_nsqd(host);
+        nsqd.register_with_retry(topic, channel);
+        nsqd
+    }
+
+    /// Whether the topic exists, and has exactly these producers.
+    pub fn lists(&self, topic: &str, hosts: &[&str]) -> bool {
+        self.lookup(topic).is_some_and(|listed| listed == hosts)
+    }
+
+    pub fn wait_until_lists(&self, topic: &str, hosts: &[&str]) {
+        let what = format!("{} lists {hosts:?} for {topic}", self.name);
+        wait_until(&what, || self.lists(topic, hosts));
     }
 
     /// Returns the sorted broadcast addresses listed for a topic; `None` unless the status is 200.

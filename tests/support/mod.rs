@@ -40,6 +40,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -94,6 +95,25 @@ pub fn wait_for<T>(description: &str, mut condition: impl FnMut() -> Option<T>) 
 /// Polls until the condition is true. Panics after the deadline.
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     wait_for(description, || condition().then_some(()));
+}
+
+/// Does the work while another thread repeats a request.
+pub fn with_load<T>(mut request: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
+    std::thread::scope(|scope| {
+        // Dropping the sender ends the load, even if the work panics.
+        let (_sender, receiver) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while receiver.try_recv() == Err(TryRecvError::Empty) {
+                request();
+            }
+        });
+        work()
+    })
+}
+
+#[track_caller]
+pub fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "no {part:?} in\n{text}");
 }
 
 /// Pauses before a refused request is repeated, for longer each time. While commits are slow, a session that never

@@ -77,6 +77,34 @@ impl FakeNsqd {
         });
     }
 
+    /// Sends a REGISTER that the member must not be able to commit.
+    #[track_caller]
+    pub fn register_unavailable(&mut self, topic: &str, channel: &str) {
+        let response = self.register(topic, channel).unwrap();
+        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+    }
+
+    /// Sends all commands at once, and returns those that got `E_UNAVAILABLE` instead of `OK`.
+    pub fn pipeline(&mut self, lines: impl IntoIterator<Item = String>) -> Result<Vec<String>> {
+        let lines = Vec::from_iter(lines);
+        self.send((lines.join("\n") + "\n").as_bytes())?;
+        let mut unavailable = Vec::new();
+        for line in lines {
+            let response = self.read_response()?;
+            if response != "OK" {
+                assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+                unavailable.push(line);
+            }
+        }
+        Ok(unavailable)
+    }
+
+    /// Like [`pipeline`](Self::pipeline), but sends only this many commands at once.
+    pub fn pipeline_in_windows(&mut self, lines: &[String], depth: usize) -> Vec<String> {
+        let send = |window: &[String]| self.pipeline(window.to_vec()).unwrap();
+        lines.chunks(depth).flat_map(send).collect()
+    }
+
     pub fn send(&mut self, bytes: &[u8]) -> Result<()> {
         self.stream.write_all(bytes)
     }
