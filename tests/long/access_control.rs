@@ -4,9 +4,8 @@ use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::Command;
 
-use crate::support::cli::{CommandOutput, run_cli};
+use crate::support::cli::{CommandOutput, run_cli, run_program};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
@@ -15,15 +14,10 @@ use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
 
 /// Runs `raftlookupd token`, appends its lines to the file, and returns the token.
 pub(crate) fn new_token(file: &Path, name: &str, scope: &str) -> String {
-    let output = Command::new(Member::current_binary())
-        .args(["token", name, "--scope", scope])
-        .output()
-        .unwrap();
-    assert!(output.status.success());
-    let lines = String::from_utf8(output.stdout).unwrap();
+    let output = run_program(&["token", name, "--scope", scope]).expect_code(0);
     let text = fs::read_to_string(file).unwrap_or_default();
-    fs::write(file, text + &lines).unwrap();
-    String::from_utf8(output.stderr).unwrap().trim().to_string()
+    fs::write(file, text + &output.stdout).unwrap();
+    output.stderr.trim().to_string()
 }
 
 /// Runs a command with a token from a file.
@@ -56,20 +50,11 @@ fn tokens_decide_who_may_write() {
     run_with_token(member, &writer, &create).expect_code(0);
     // A cross-site form cannot send the header, whatever its body contains.
     let form = format!("Authorization=Bearer+{writer}");
-    let posted = http::request_with_body(
-        member.http_port,
-        "POST",
-        "/topic/delete?topic=orders",
-        &form,
-    )
-    .unwrap();
+    let delete = "/topic/delete?topic=orders";
+    let posted = http::request_with_body(member.http_port, "POST", delete, &form).unwrap();
     assert_eq!(posted.status, 401, "{posted:?}");
-    assert_eq!(
-        run_cli(&[member.http_port], &["topics"])
-            .expect_code(0)
-            .stdout,
-        "orders\n"
-    );
+    let topics = run_cli(&[member.http_port], &["topics"]).expect_code(0);
+    assert_eq!(topics.stdout, "orders\n");
 
     // An invalid file changes nothing. A corrected file takes effect, and also revokes the tokens that it no longer
     // has.
@@ -81,12 +66,8 @@ fn tokens_decide_who_may_write() {
     let alarm = "a cannot load the changed file for --auth-file, and keeps the previous one until it restarts";
     assert!(health.stdout.contains(alarm), "{health:?}");
     run_with_token(member, &writer, &["topic", "create", "mails"]).expect_code(0);
-    fs::write(
-        &file,
-        text.replace("tokens.writer", "tokens.gone")
-            .replace("\"write\"", ""),
-    )
-    .unwrap();
+    let renamed = text.replace("tokens.writer", "tokens.gone");
+    fs::write(&file, renamed.replace("\"write\"", "")).unwrap();
     wait_until("the token cannot write any longer", || {
         let created = run_with_token(member, &writer, &["topic", "create", "mails"]);
         created.code == Some(1) && created.stderr.contains("the token gone does not have")
@@ -176,16 +157,10 @@ fn allowlists_restrict_tcp_clients_and_broadcast_addresses() {
     member.start();
     member.wait_ready();
     for host in ["10.1.2.3", "h1.example.com"] {
-        assert!(
-            try_identify(&member, host).unwrap().starts_with('{'),
-            "{host}"
-        );
+        member.connect_nsqd(host);
     }
-    let refused = try_identify(&member, "elsewhere").unwrap();
-    assert_eq!(
-        refused,
-        "E_INVALID IDENTIFY broadcast address is not allowed from here"
-    );
+    let refusal = "E_INVALID IDENTIFY broadcast address is not allowed from here";
+    assert_eq!(try_identify(&member, "elsewhere").unwrap(), refusal);
     let message = "refused an nsqd: --announce-allow does not permit its broadcast address";
     wait_until("it is reported", || member.log().contains(message));
 

@@ -7,10 +7,10 @@ use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program, publish};
-use crate::support::{http, wait_until};
+use crate::support::wait_until;
 
 /// Writes a file that declares these topics.
-fn write_declaration_file(dir: &Path, set: &str, topics: &str) -> PathBuf {
+fn write_set(dir: &Path, set: &str, topics: &str) -> PathBuf {
     let path = dir.join(format!("{set}.toml"));
     std::fs::write(&path, format!("set = \"{set}\"\n[topics]\n{topics}")).unwrap();
     path
@@ -31,49 +31,37 @@ fn names_are_kept_for_as_long_as_a_set_declares_them() {
         .collect();
     let dir = tempfile::tempdir().unwrap();
     let apply = |file: &Path, flag: &str| {
-        let output = run_cli(&ports, &["apply", file.to_str().unwrap(), flag]);
-        let out = output.expect_code(0).stdout;
-        out.lines().last().unwrap().to_string()
+        let output = run_cli(&ports, &["apply", file.to_str().unwrap(), flag]).expect_code(0);
+        output.stdout.lines().last().unwrap().to_string()
     };
-    let shop = write_declaration_file(
+    let assert_applies = |file: &Path, flag: &str, [declared, withdrawn, unchanged]: [u32; 3]| {
+        let summary =
+            format!("declared: {declared}, withdrawn: {withdrawn}, unchanged: {unchanged}");
+        assert_eq!(apply(file, flag), summary);
+    };
+    let shop = write_set(
         dir.path(),
         "shop",
         "orders = ['billing', 'old']\naudit = []",
     );
-    let mail = write_declaration_file(dir.path(), "mail", "orders = ['mail', 'old']");
+    let mail = write_set(dir.path(), "mail", "orders = ['mail', 'old']");
     let planned = apply(&shop, "--dry-run");
     assert_eq!(planned, "would be declared: 3, withdrawn: 0, unchanged: 0");
-    let declared = apply(&shop, "--wait");
-    assert_eq!(declared, "declared: 3, withdrawn: 0, unchanged: 0");
-    assert_eq!(
-        apply(&shop, "--prune"),
-        "declared: 0, withdrawn: 0, unchanged: 3"
-    );
-    assert_eq!(
-        apply(&mail, "--prune"),
-        "declared: 2, withdrawn: 0, unchanged: 0"
-    );
+    assert_applies(&shop, "--wait", [3, 0, 0]);
+    assert_applies(&shop, "--prune", [0, 0, 3]);
+    assert_applies(&mail, "--prune", [2, 0, 0]);
 
-    write_declaration_file(dir.path(), "shop", "orders = ['billing']");
-    write_declaration_file(dir.path(), "mail", "orders = ['mail']");
-    assert_eq!(
-        apply(&shop, "--wait"),
-        "declared: 0, withdrawn: 0, unchanged: 1"
-    );
-    assert_eq!(
-        apply(&shop, "--prune"),
-        "declared: 0, withdrawn: 2, unchanged: 1"
-    );
+    write_set(dir.path(), "shop", "orders = ['billing']");
+    write_set(dir.path(), "mail", "orders = ['mail']");
+    assert_applies(&shop, "--wait", [0, 0, 1]);
+    assert_applies(&shop, "--prune", [0, 2, 1]);
     wait_until("the retention removes the topic that nobody keeps", || {
         let topics = cluster.members[1].get("/topics");
         topics.is_some_and(|response| response.body == r#"{"topics":["orders"]}"#)
     });
     let all = r#"{"channels":["billing","mail","old"]}"#;
     assert_eq!(channels(&cluster.members[2], "orders"), all);
-    assert_eq!(
-        apply(&mail, "--prune"),
-        "declared: 0, withdrawn: 1, unchanged: 1"
-    );
+    assert_applies(&mail, "--prune", [0, 1, 1]);
     wait_until(
         "the retention removes the channel that no set keeps",
         || channels(&cluster.members[0], "orders") == r#"{"channels":["billing","mail"]}"#,
@@ -81,10 +69,7 @@ fn names_are_kept_for_as_long_as_a_set_declares_them() {
 
     // A name that an operator has deleted is declared again.
     run_cli(&ports, &["topic", "delete", "orders"]).expect_code(0);
-    assert_eq!(
-        apply(&mail, "--prune"),
-        "declared: 1, withdrawn: 0, unchanged: 0"
-    );
+    assert_applies(&mail, "--prune", [1, 0, 0]);
     assert_eq!(
         channels(&cluster.members[0], "orders"),
         r#"{"channels":["mail"]}"#
@@ -96,7 +81,7 @@ fn an_invalid_file_changes_nothing() {
     let cluster = Cluster::start(1, &[]);
     let ports = [cluster.members[0].http_port];
     let dir = tempfile::tempdir().unwrap();
-    let file = write_declaration_file(
+    let file = write_set(
         dir.path(),
         "shop",
         "orders = ['billing']\n'a b' = []\nc = 1",
@@ -122,7 +107,7 @@ fn the_first_message_reaches_every_declared_channel() {
         .map(|member| member.http_port)
         .collect();
     let dir = tempfile::tempdir().unwrap();
-    let file = write_declaration_file(dir.path(), "shop", "orders = ['billing', 'shipping']");
+    let file = write_set(dir.path(), "shop", "orders = ['billing', 'shipping']");
     let args = ["apply", file.to_str().unwrap(), "--wait"];
     run_cli(&ports, &args).expect_code(0);
     let tcp: Vec<u16> = cluster
@@ -144,10 +129,8 @@ fn the_first_message_reaches_every_declared_channel() {
     publish(&nsqd, "orders", "first");
     // nsqd copies the message to the channels after its response.
     wait_until("both channels have the message", || {
-        let stats = http::request(nsqd.http_port, "GET", "/stats?format=json&topic=orders")
-            .unwrap()
-            .json();
-        let channels = stats["topics"][0]["channels"].as_array().unwrap();
+        let stats = nsqd.topic_stats("orders");
+        let channels = stats["channels"].as_array().unwrap();
         let mut waiting: Vec<(&str, u64)> = channels
             .iter()
             .map(|channel| {

@@ -3,24 +3,18 @@
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use crate::support::cli::CommandOutput;
+use crate::support::cli::{CommandOutput, program_command, run_program};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::wait_until;
 
 /// Runs `raftlookupd` with these arguments and this standard input.
 fn run_with_input(args: &[&str], input: &[u8]) -> (CommandOutput, Vec<u8>) {
-    let mut process = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
-        .args(args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut process = program_command(args).stdin(Stdio::piped()).spawn().unwrap();
     // The command may exit before it has read everything.
     let _ = process.stdin.take().unwrap().write_all(input);
     let process_output = process.wait_with_output().unwrap();
@@ -32,15 +26,10 @@ fn run_with_input(args: &[&str], input: &[u8]) -> (CommandOutput, Vec<u8>) {
     (output, process_output.stdout)
 }
 
-fn run_command(args: &[&str]) -> CommandOutput {
-    let (output, _) = run_with_input(args, b"");
-    output
-}
-
 /// Takes a backup from a member.
 fn backup(member: &Member, file: &str, extra_args: &[&str]) -> CommandOutput {
     let endpoints = format!("--endpoints=127.0.0.1:{}", member.http_port);
-    run_command(&[&["backup", file, &endpoints], extra_args].concat())
+    run_program(&[&["backup", file, &endpoints], extra_args].concat())
 }
 
 /// Restores a backup into a member's data path.
@@ -53,7 +42,7 @@ fn restore(member: &Member, file: &str) -> CommandOutput {
         .iter()
         .filter(|flag| flag.starts_with("--initial-cluster"));
     let args: Vec<&str> = args.into_iter().chain(list.map(String::as_str)).collect();
-    run_command(&args)
+    run_program(&args)
 }
 
 /// Returns the path of a file in a directory.
@@ -123,11 +112,11 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
         assert!(output.stdout.contains(&cluster_id(follower)), "{output:?}");
         before
     });
-    run_command(&["backup", "verify", &file]).expect_code(0);
-    let inspected = run_command(&["backup", "inspect", &file, "--output=json"]).expect_code(0);
+    run_program(&["backup", "verify", &file]).expect_code(0);
+    let inspected = run_program(&["backup", "inspect", &file, "--output=json"]).expect_code(0);
     assert_eq!(inspected.json()["cluster_id"], cluster_id(follower));
     assert_eq!(inspected.json()["consistency"], "linearizable");
-    let exported = run_command(&["backup", "export", &file])
+    let exported = run_program(&["backup", "export", &file])
         .expect_code(0)
         .json();
     let exported_topics: Vec<&str> = exported["topics"]
@@ -209,7 +198,7 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
     other.data_path = dir.path().join("other.data");
     let data_path = format!("--data-path={}", other.data_path.display());
     let args = ["restore", &file, &data_path, "--name=solo", "--token=2"];
-    run_command(&args).expect_code(0);
+    run_program(&args).expect_code(0);
     other.start();
     other.wait_ready();
     assert_ne!(cluster_id(&other), cluster_id(&solo));
@@ -239,7 +228,7 @@ const FORMAT_1_BACKUP: &str = concat!(
 #[test]
 fn a_backup_of_the_first_format_is_restored() {
     let inspected =
-        run_command(&["backup", "inspect", FORMAT_1_BACKUP, "--output=json"]).expect_code(0);
+        run_program(&["backup", "inspect", FORMAT_1_BACKUP, "--output=json"]).expect_code(0);
     let hash = "a847cf40718f380f2b74cc62d7ab5488";
     assert_eq!(inspected.json()["state_hash"], hash);
     let dir = tempfile::tempdir().unwrap();
@@ -278,9 +267,9 @@ fn without_a_quorum_only_stale_backups_are_possible() {
     let refused = refused.unwrap();
     assert!(refused.stderr.contains("--stale"), "{refused:?}");
     backup(alone, &file, &["--stale"]).expect_code(0);
-    let inspected = run_command(&["backup", "inspect", &file]).expect_code(0);
+    let inspected = run_program(&["backup", "inspect", &file]).expect_code(0);
     assert!(inspected.stdout.contains("stale: taken without a quorum"));
-    let exported = run_command(&["backup", "export", &file])
+    let exported = run_program(&["backup", "export", &file])
         .expect_code(0)
         .json();
     assert_eq!(exported["topics"][0]["topic"], "orders");
@@ -317,9 +306,9 @@ fn damaged_and_newer_backups_are_refused_with_one_line() {
         let file = path_string(dir.path(), "bad.backup");
         std::fs::write(&file, bytes).unwrap();
         for refused in [
-            run_command(&["backup", "verify", &file]),
-            run_command(&["backup", "inspect", &file]),
-            run_command(&["backup", "export", &file]),
+            run_program(&["backup", "verify", &file]),
+            run_program(&["backup", "inspect", &file]),
+            run_program(&["backup", "export", &file]),
             restore(&member, &file),
         ] {
             let refused = refused.expect_code(74);
@@ -330,7 +319,7 @@ fn damaged_and_newer_backups_are_refused_with_one_line() {
         assert!(!member.data_path.exists());
     }
     let missing = path_string(dir.path(), "missing.backup");
-    run_command(&["backup", "verify", &missing]).expect_code(74);
+    run_program(&["backup", "verify", &missing]).expect_code(74);
     let nowhere = path_string(dir.path(), "missing/a.backup");
     backup(&cluster.members[0], &nowhere, &[]).expect_code(74);
 }
@@ -350,7 +339,7 @@ fn an_interrupted_download_keeps_the_old_file() {
             .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\nRLBACKUP")
             .unwrap();
     });
-    let broken = run_command(&["backup", &file, &endpoints]).expect_code(1);
+    let broken = run_program(&["backup", &file, &endpoints]).expect_code(1);
     server.join().unwrap();
     assert!(
         broken
@@ -360,7 +349,7 @@ fn an_interrupted_download_keeps_the_old_file() {
     );
     assert_eq!(std::fs::read(&file).unwrap(), b"old");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
-    run_command(&["backup", &file, &endpoints]).expect_code(3);
+    run_program(&["backup", &file, &endpoints]).expect_code(3);
 }
 
 /// Returns the backups in a directory, oldest first.
@@ -413,7 +402,7 @@ fn the_leader_takes_scheduled_backups_and_removes_old_ones() {
     wait_for_backups(2);
     wait_until("the newest can be used", || {
         let newest = list_backups(dir.path()).pop().unwrap();
-        let verified = run_command(&["backup", "verify", &newest.display().to_string()]);
+        let verified = run_program(&["backup", "verify", &newest.display().to_string()]);
         verified.code == Some(0)
     });
 }

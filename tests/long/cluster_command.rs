@@ -6,11 +6,6 @@ use crate::support::cli::run_cluster_command;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{free_port, wait_until};
-use serde_json::Value;
-
-fn http_ports(members: &[Member]) -> Vec<u16> {
-    members.iter().map(|member| member.http_port).collect()
-}
 
 /// Runs a command that must succeed.
 #[track_caller]
@@ -25,48 +20,31 @@ fn separate_clusters_are_not_healthy() {
     let mut members = ["a", "b"].map(|name| Member::new(name, dir.path()));
     members.iter_mut().for_each(Member::start);
     members.iter().for_each(Member::wait_ready);
-    assert_eq!(
-        run_successfully(&[members[0].http_port], &["status"])
-            .matches("healthy")
-            .count(),
-        1
-    );
-    let status = run_cluster_command(&http_ports(&members), &["status"]).expect_code(1);
-    let problem = format!(
-        "http://127.0.0.1:{} belongs to another cluster",
-        members[1].http_port
-    );
-    assert!(status.stdout.contains(&problem), "{status:?}");
+    let ports = members.each_ref().map(|member| member.http_port);
+    let alone = run_successfully(&ports[..1], &["status"]);
+    assert_eq!(alone.matches("healthy").count(), 1);
+    let problem = format!("http://127.0.0.1:{} belongs to another cluster", ports[1]);
+    run_cluster_command(&ports, &["status"]).expect_stdout(1, &problem);
 }
 
 #[test]
 fn cluster_commands_have_their_documented_exit_statuses() {
     let cluster = Cluster::start(3, &[]);
-    let all = http_ports(&cluster.members);
+    let all = cluster.http_ports();
     wait_until("healthy", || {
         run_cluster_command(&all, &["status"]).code == Some(0)
     });
-    let output = run_cluster_command(&all, &["members", "--output=json"]);
-    let output: Value = serde_json::from_str(&output.stdout).unwrap();
+    let output = run_cluster_command(&all, &["members", "--output=json"]).json();
     let roles = output["members"].as_array().unwrap().iter();
     assert!(roles.clone().all(|one| one["role"] == "voter"), "{output}");
     assert_eq!(roles.filter(|one| one["leader"] == true).count(), 1);
 
-    assert_eq!(run_cluster_command(&all, &["remove"]).code, Some(2));
+    run_cluster_command(&all, &["remove"]).expect_code(2);
     let unused_port = [free_port()];
-    assert_eq!(
-        run_cluster_command(&unused_port, &["members"]).code,
-        Some(3)
-    );
-    assert_eq!(run_cluster_command(&all, &["remove", "z"]).code, Some(5));
-    let refused = run_cluster_command(&all, &["remove", "c"]);
-    assert_eq!(refused.code, Some(6), "{}", refused.stderr);
-    assert!(
-        refused.stderr.contains("Add a member first"),
-        "{}",
-        refused.stderr
-    );
-    let taken = format!("127.0.0.1:{}", cluster.members[1].peer_port);
+    run_cluster_command(&unused_port, &["members"]).expect_code(3);
+    run_cluster_command(&all, &["remove", "z"]).expect_code(5);
+    run_cluster_command(&all, &["remove", "c"]).expect_stderr(6, "Add a member first");
+    let taken = cluster.members[1].peer_address();
     let free = format!("127.0.0.1:{}", unused_port[0]);
     for refused in [
         &["add", "d", &taken][..],
@@ -80,19 +58,11 @@ fn cluster_commands_have_their_documented_exit_statuses() {
     }
     run_cluster_command(&all, &["move", "z", &free]).expect_code(5);
     run_cluster_command(&all, &["replace", "z", "d", &free]).expect_code(5);
-    assert_eq!(
-        cluster.members[0].status().unwrap()["members"]
-            .as_array()
-            .unwrap()
-            .len(),
-        3
-    );
+    let members = cluster.members[0].status_field("members");
+    assert_eq!(members.as_array().unwrap().len(), 3);
+    // The command tries the next endpoint.
     let second = [unused_port[0], all[1]];
-    assert_eq!(
-        run_cluster_command(&second, &["members"]).code,
-        Some(0),
-        "the next is asked"
-    );
+    run_cluster_command(&second, &["members"]).expect_code(0);
 
     let names = ["a", "b", "c"];
     let transferee = names[(cluster.leader() + 1) % 3];
@@ -119,7 +89,7 @@ fn cluster_commands_have_their_documented_exit_statuses() {
 fn without_a_quorum_nothing_is_changed() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.members[1].kill();
-    let all = http_ports(&cluster.members);
+    let all = cluster.http_ports();
     wait_until("b is missed", || {
         run_cluster_command(&all, &["status"]).code == Some(1)
     });
@@ -127,15 +97,9 @@ fn without_a_quorum_nothing_is_changed() {
     wait_until("no quorum", || {
         run_cluster_command(&all[..1], &["status"]).code == Some(4)
     });
-    assert_eq!(
-        run_cluster_command(&all, &["add", "d", "127.0.0.1:1"]).code,
-        Some(4)
-    );
-    assert_eq!(
-        run_cluster_command(&all, &["members"]).code,
-        Some(0),
-        "what is known here"
-    );
+    run_cluster_command(&all, &["add", "d", "127.0.0.1:1"]).expect_code(4);
+    // A member shows the membership as far as it knows it.
+    run_cluster_command(&all, &["members"]).expect_code(0);
     wait_until("the table shows who is down", || {
         let table = run_successfully(&all, &["list"]);
         let rows = table.lines().skip(1);

@@ -1,21 +1,18 @@
 //! Tests that GET /events is the same at all three members, across kills, restarts and a snapshot.
 
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::cli::{run_cli, spawn_line_reader};
+use crate::support::cli::{run_cli, spawn_cli, spawn_line_reader};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
 
 /// Returns a member's events, with a linearizable read.
 fn events(member: &Member) -> Value {
-    wait_for("the events", || {
-        let response = member.get("/events?limit=1000&consistency=linearizable")?;
-        (response.status == 200).then(|| response.json()["events"].clone())
-    })
+    let response = member.get_with_retry("/events?limit=1000&consistency=linearizable");
+    response.json()["events"].clone()
 }
 
 fn assert_same_events(cluster: &Cluster) {
@@ -43,10 +40,8 @@ fn all_members_record_who_deleted_a_topic() {
     let output = run_cli(&ports, &["events", "--topic=orders"]).expect_code(0);
     let lines: Vec<&str> = output.stdout.lines().collect();
     assert!(lines.len() >= 2, "{output:?}");
-    assert!(
-        lines[0].ends_with("  channel billing of orders was created by nsqd h1:4150"),
-        "{output:?}"
-    );
+    let created = "  channel billing of orders was created by nsqd h1:4150";
+    assert!(lines[0].ends_with(created), "{output:?}");
     let deleted = "  topic orders was deleted by the HTTP client 127.0.0.1:";
     assert!(lines[lines.len() - 1].contains(deleted), "{output:?}");
     let explained = run_cli(&ports, &["explain", "orders"]).expect_code(5);
@@ -72,12 +67,8 @@ fn all_members_record_who_deleted_a_topic() {
 
 /// Checks that `raftlookupd events --follow` prints what happens after its start.
 fn assert_follow_prints_new_events(cluster: &Cluster) {
-    let endpoint = format!("--endpoints=127.0.0.1:{}", cluster.members[0].http_port);
-    let mut follower = Command::new(Member::current_binary())
-        .args(["events", "--follow", "--limit=1", &endpoint])
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let port = [cluster.members[0].http_port];
+    let mut follower = spawn_cli(&port, &["events", "--follow", "--limit=1"]);
     let line = spawn_line_reader(follower.stdout.take().unwrap());
     let first = line.recv_timeout(WAIT_TIMEOUT);
     let started = Instant::now();
@@ -105,11 +96,8 @@ fn a_removal_is_dated_when_it_happens_and_a_stale_member_keeps_the_cursor() {
     cluster.members[leader].post_with_retry(&format!("/cluster/remove?name={name}"));
     let time_of = |word: &str| {
         let events = events(&cluster.members[leader]);
-        events
-            .as_array()?
-            .iter()
-            .rfind(|event| event["event"] == word)?["at_ms"]
-            .as_u64()
+        let mut events = events.as_array()?.iter();
+        events.rfind(|event| event["event"] == word)?["at_ms"].as_u64()
     };
     let removed_at = wait_for("the removal is recorded", || time_of("removed"));
     assert!(Some(removed_at) >= time_of("deleted"));

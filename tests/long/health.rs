@@ -45,10 +45,8 @@ fn health(member: &Member) -> Value {
 
 /// Runs `raftlookupd health`.
 fn run_health_command(member: &Member, probe: &str) -> CommandOutput {
-    run_cli(
-        &[member.http_port],
-        &["health", &format!("--probe={probe}")],
-    )
+    let flag = format!("--probe={probe}");
+    run_cli(&[member.http_port], &["health", &flag])
 }
 
 /// Waits until a member's probes have these statuses.

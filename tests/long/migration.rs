@@ -1,37 +1,35 @@
 //! Tests `raftlookupd import` and `raftlookupd diff`.
 
-use std::path::Path;
-use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use tempfile::TempDir;
+
 use crate::access_control::new_token;
+use crate::support::cli::{CommandOutput, program_command, run_command, run_program};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
-use crate::support::{free_port, http, mock_http, wait_until};
+use crate::support::{assert_contains, free_port, http, mock_http, wait_until};
 
-/// The result of a command.
-struct SortedOutput {
-    code: Option<i32>,
-    /// Standard output, sorted, because an import prints items in the order of completion.
-    lines: Vec<String>,
-    stderr: String,
+/// Runs `import` or `diff` between these URLs.
+fn run(command: &str, from: &str, to: &str, flags: &[&str]) -> CommandOutput {
+    run_program(&[&[command, "--from", from, "--to", to], flags].concat())
 }
 
-fn run(args: &[&str]) -> SortedOutput {
-    let output = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
-        .args(args)
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    let stdout = String::from_utf8(output.stdout).unwrap();
-    let mut lines: Vec<String> = stdout.lines().map(ToString::to_string).collect();
+/// Returns the lines of the standard output, sorted, because an import prints items in the order of completion.
+fn sorted_lines(output: &CommandOutput) -> Vec<String> {
+    let mut lines = Vec::from_iter(output.stdout.lines().map(String::from));
     lines.sort();
-    SortedOutput {
-        code: output.status.code(),
-        lines,
-        stderr: String::from_utf8(output.stderr).unwrap(),
-    }
+    lines
+}
+
+#[track_caller]
+fn assert_no_differences(from: &str, to: &str) {
+    assert_eq!(run("diff", from, to, &[]).expect_code(0).stdout, "");
+}
+
+fn urls(cluster: &Cluster) -> String {
+    Vec::from_iter(cluster.http_ports().into_iter().map(url)).join(",")
 }
 
 fn url(port: u16) -> String {
@@ -39,37 +37,24 @@ fn url(port: u16) -> String {
 }
 
 /// Starts a cluster of one with long-lived tombstones.
-fn start_single_member(name: &str, dir: &Path) -> Member {
-    let mut member = Member::new(name, dir);
-    member.args.push("--tombstone-lifetime=1h".into());
-    member.start();
-    member.wait_ready();
-    member
-}
-
-fn post(member: &Member, target: &str) {
-    assert_eq!(member.post(target).unwrap().status, 200, "{target}");
+fn start_member() -> Member {
+    Member::start_single(&["--tombstone-lifetime=1h"])
 }
 
 #[test]
 fn an_import_creates_missing_items_and_can_be_repeated() {
-    let dir = tempfile::tempdir().unwrap();
-    let [old, new] = ["old", "new"].map(|name| start_single_member(name, dir.path()));
+    let [old, new] = [start_member(), start_member()];
     let (from, to) = (url(old.http_port), url(new.http_port));
-    let mut both = [old.connect_nsqd("both"), new.connect_nsqd("both")];
-    both.iter_mut()
-        .for_each(|nsqd| nsqd.register_with_retry("orders", "billing"));
+    let _both = [&old, &new].map(|member| member.register_nsqd("both", "orders", "billing"));
     let mut only_old = old.connect_nsqd("gone");
     only_old.register_with_retry("orders", "audit");
     only_old.register_with_retry("live#ephemeral", "");
-    post(&old, "/channel/create?topic=archive&channel=reader");
-    post(&old, "/topic/tombstone?topic=orders&node=both:4151");
-    post(&old, "/topic/tombstone?topic=orders&node=gone:4151");
-    post(&new, "/topic/create?topic=fresh");
+    old.post_ok("/channel/create?topic=archive&channel=reader");
+    old.post_ok("/topic/tombstone?topic=orders&node=both:4151");
+    old.post_ok("/topic/tombstone?topic=orders&node=gone:4151");
+    new.post_ok("/topic/create?topic=fresh");
 
-    let diff = || run(&["diff", "--from", &from, "--to", &to]);
-    let before = diff();
-    assert_eq!(before.code, Some(1), "{}", before.stderr);
+    let diff = || sorted_lines(&run("diff", &from, &to, &[]).expect_code(1));
     let only_at_source = |what: &str| format!("only at {from}: {what}");
     let remain = [
         only_at_source("producer live#ephemeral gone:4150"),
@@ -84,7 +69,7 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
     ];
     expected.extend(remain.clone());
     expected.sort();
-    assert_eq!(before.lines, expected);
+    assert_eq!(diff(), expected);
 
     let steps = [
         "+ channel archive/reader",
@@ -97,80 +82,57 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
         "skipped #ephemeral names: 1 (such names are removed with their last nsqd)",
         "skipped tombstones: 1 (import again after their nsqds have registered with the cluster)",
     ];
-    let dry_run = run(&["import", "-from", &from, "-to", &to, "-dry-run"]);
+    let dry_run = run_program(&["import", "-from", &from, "-to", &to, "-dry-run"]).expect_code(0);
     let title = "to be imported: topics 1, channels 2, tombstones 1";
-    let expected = [&steps[..], &remarks, &[title]].concat();
-    assert_eq!(dry_run.lines, expected, "{}", dry_run.stderr);
-    assert_eq!(dry_run.code, Some(0));
-    assert_eq!(diff().lines, before.lines, "a dry run changes nothing");
+    let planned = [&steps[..], &remarks, &[title]].concat();
+    assert_eq!(sorted_lines(&dry_run), planned);
+    assert_eq!(diff(), expected, "a dry run changes nothing");
 
-    let import = || run(&["import", &format!("--from={from}"), &format!("--to={to}")]);
-    let first = import();
+    let import = || run_program(&["import", &format!("--from={from}"), &format!("--to={to}")]);
+    let first = import().expect_code(0);
     let title = "imported: topics 1, channels 2, tombstones 1";
     let mut expected = [&steps[..], &[title], &remarks].concat();
     expected.sort_unstable();
-    assert_eq!(first.lines, expected, "{}", first.stderr);
-    assert_eq!((first.code, first.stderr.as_str()), (Some(0), ""));
+    assert_eq!(sorted_lines(&first), expected);
+    assert_eq!(first.stderr, "");
     assert_eq!(new.lookup("orders"), Some(vec![]), "the tombstone hides it");
 
-    let again = import();
     let expected = [
         "already there: topics 2, channels 3, tombstones 1",
         "imported: topics 0, channels 0, tombstones 0",
         remarks[1],
         remarks[2],
     ];
-    assert_eq!(
-        (again.code, &again.lines[..]),
-        (Some(0), &expected.map(String::from)[..])
-    );
-    assert_eq!(diff().lines, {
-        let mut remain = remain.to_vec();
-        remain.sort();
-        remain
-    });
+    assert_eq!(sorted_lines(&import().expect_code(0)), expected);
+    assert_eq!(diff(), remain);
 
     only_old.disconnect();
-    post(&new, "/topic/delete?topic=fresh");
-    let after = diff();
-    assert_eq!((after.code, after.lines), (Some(0), vec![]));
-    assert!(
-        after
-            .stderr
-            .contains("no differences: topics 2, channels 3"),
-        "{}",
-        after.stderr
-    );
+    new.post_ok("/topic/delete?topic=fresh");
+    let after = run("diff", &from, &to, &[]);
+    let after = after.expect_stderr(0, "no differences: topics 2, channels 3");
+    assert_eq!(after.stdout, "");
 }
 
 #[test]
 fn several_nsqlookupds_are_combined_and_any_member_works() {
-    let dir = tempfile::tempdir().unwrap();
-    let [one, two] = ["one", "two"].map(|name| start_single_member(name, dir.path()));
-    post(&one, "/channel/create?topic=t&channel=x");
-    post(&two, "/channel/create?topic=t&channel=y");
+    let [one, two] = [start_member(), start_member()];
+    one.post_ok("/channel/create?topic=t&channel=x");
+    two.post_ok("/channel/create?topic=t&channel=y");
     let mut cluster = Cluster::start(3, &[]);
     cluster.members[0].kill();
     let from = format!("{},{}", url(one.http_port), url(two.http_port));
-    let to: Vec<String> = cluster
-        .members
-        .iter()
-        .map(|member| url(member.http_port))
-        .collect();
-    let to = to.join(",");
+    let to = urls(&cluster);
 
-    let before = run(&["diff", "--from", &from, "--to", &to]);
+    let before = run("diff", &from, &to, &[]);
     let mut expected = [
         format!("only at {}: channel t/x", url(one.http_port)),
         format!("only at {}: channel t/y", url(two.http_port)),
         format!("only at {from}: topic t"),
     ];
     expected.sort();
-    assert_eq!(before.lines, expected, "{}", before.stderr);
-    let import = run(&["import", "--from", &from, "--to", &to]);
-    assert_eq!(import.code, Some(0), "{}", import.stderr);
-    let after = run(&["diff", "--from", &from, "--to", &to]);
-    assert_eq!((after.code, after.lines), (Some(0), vec![]));
+    assert_eq!(sorted_lines(&before), expected, "{}", before.stderr);
+    run("import", &from, &to, &[]).expect_code(0);
+    assert_no_differences(&from, &to);
 }
 
 #[test]
@@ -183,91 +145,68 @@ fn a_source_that_requires_a_token_gets_its_own() {
     old.args
         .push(format!("--auth-file={}", auth_file.display()));
     old.start();
-    let new = start_single_member("new", dir.path());
+    let new = start_member();
     wait_until("the source is ready", || {
         old.get("/readyz")
             .is_some_and(|response| response.status == 200)
     });
     let (from, to) = (url(old.http_port), url(new.http_port));
     let token_file = token_file.to_str().unwrap();
-    let import = |flag| run(&["import", "--from", &from, "--to", &to, flag, token_file]);
+    let import = |flag| run("import", &from, &to, &[flag, token_file]);
 
-    let refused = import("--token-file");
-    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
+    let refused = import("--token-file").expect_code(1);
     let advice = "provide a token with --from-token-file\n";
     assert!(refused.stderr.ends_with(advice), "{}", refused.stderr);
-    let accepted = import("--from-token-file");
-    assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
+    import("--from-token-file").expect_code(0);
 
-    let listed = run(&[
-        "topics",
-        "--declared",
-        "--from",
-        &from,
-        "--token-file",
-        token_file,
-    ]);
-    assert_eq!(listed.code, Some(1), "{}", listed.stderr);
-    assert!(listed.stderr.contains("--endpoints"), "{}", listed.stderr);
+    let mut topics = program_command(&["topics", "--declared", "--from", &from]);
+    run_command(topics.args(["--token-file", token_file])).expect_stderr(1, "--endpoints");
 }
 
 #[test]
 fn importing_from_a_member_without_a_quorum_requires_the_stale_flag() {
-    let dir = tempfile::tempdir().unwrap();
-    let new = start_single_member("new", dir.path());
+    let new = start_member();
     let mut old = Cluster::start(3, &[]);
-    post(&old.members[0], "/channel/create?topic=t&channel=x");
+    old.members[0].post_ok("/channel/create?topic=t&channel=x");
     old.assert_same_registry();
     old.members[1].kill();
     old.members[2].kill();
     let (from, to) = (url(old.members[0].http_port), url(new.http_port));
 
-    let refused = run(&["import", "--from", &from, "--to", &to]);
-    assert_eq!((refused.code, refused.lines), (Some(1), vec![]));
+    let refused = run("import", &from, &to, &[]);
+    assert_eq!((refused.code, &*refused.stdout), (Some(1), ""));
     let advice = "this member has no quorum, so its responses may be stale; \
                   use --stale to accept them\n";
     assert!(refused.stderr.ends_with(advice), "{}", refused.stderr);
     assert_eq!(refused.stderr.lines().count(), 1, "{}", refused.stderr);
 
-    let taken = run(&["import", "--from", &from, "--to", &to, "--stale"]);
-    assert_eq!(taken.code, Some(0), "{}", taken.stderr);
+    let taken = run("import", &from, &to, &["--stale"]).expect_code(0);
     assert!(taken.stderr.starts_with("stale: "), "{}", taken.stderr);
     assert_eq!(taken.stderr.lines().count(), 1, "{}", taken.stderr);
-    assert_eq!(taken.lines[..2], ["+ channel t/x", "+ topic t"]);
-    let diff = run(&["diff", "--from", &from, "--to", &to, "--stale"]);
-    assert_eq!((diff.code, diff.lines), (Some(0), vec![]));
+    assert_eq!(sorted_lines(&taken)[..2], ["+ channel t/x", "+ topic t"]);
+    let diff = run("diff", &from, &to, &["--stale"]);
+    assert_eq!((diff.code, &*diff.stdout), (Some(0), ""));
 }
 
 #[test]
 fn errors_are_one_line_and_an_exit_status() {
-    let dir = tempfile::tempdir().unwrap();
-    let member = start_single_member("there", dir.path());
+    let member = start_member();
     let running = url(member.http_port);
     let dead = url(free_port());
-    for (args, code, text) in [
-        (["import", &running, &dead], 1, format!("{dead}: ")),
-        (["import", &dead, &running], 1, format!("{dead}: ")),
-        (["diff", &running, &dead], 2, format!("{dead}: ")),
-        (
-            ["import", "ftp://x:1", &dead],
-            2,
-            "must be http://host:port".into(),
-        ),
-        (
-            ["diff", "nonsense", &dead],
-            2,
-            "'nonsense' for '--from".into(),
-        ),
-        (["diff", &dead, &dead], 2, format!("both name {dead}")),
+    let (unreachable, same) = (format!("{dead}: "), format!("both name {dead}"));
+    for (command, from, to, code, text) in [
+        ("import", &*running, &dead, 1, &*unreachable),
+        ("import", &dead, &running, 1, &unreachable),
+        ("diff", &running, &dead, 2, &unreachable),
+        ("import", "ftp://x:1", &dead, 2, "must be http://host:port"),
+        ("diff", "nonsense", &dead, 2, "'nonsense' for '--from"),
+        ("diff", &dead, &dead, 2, &same),
     ] {
-        let [command, from, to] = args;
-        let output = run(&[command, "--from", from, "--to", to]);
-        assert_eq!(output.code, Some(code), "{args:?}: {}", output.stderr);
-        assert!(output.stderr.contains(&text), "{args:?}: {}", output.stderr);
-        assert_eq!(output.lines, [""; 0], "{args:?}");
+        let output = run(command, from, to, &[]).expect_stderr(code, text);
+        assert_eq!(output.stdout, "");
         let advice = "(see --help)";
         let lines = output.stderr.lines().filter(|line| *line != advice);
-        assert_eq!(lines.count(), 1, "{args:?}: {}", output.stderr);
+        assert_eq!(lines.count(), 1, "{output:?}");
     }
 }
 
@@ -285,8 +224,7 @@ fn mock_lookupd_response(target: &str, channels: &str) -> (u16, String) {
 
 #[test]
 fn an_invalid_response_from_a_source_changes_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let new = start_single_member("new", dir.path());
+    let new = start_member();
     for (status, body, text) in [
         (
             200,
@@ -310,38 +248,27 @@ fn an_invalid_response_from_a_source_changes_nothing() {
             channels if channels.starts_with("/channels?") => (status, body.clone()),
             target => mock_lookupd_response(target, "[]"),
         });
-        let output = run(&[
-            "import",
-            "--from",
-            &url(source),
-            "--to",
-            &url(new.http_port),
-        ]);
-        let expected = format!("raftlookupd: {}: ", url(source));
-        assert!(output.stderr.contains(&expected), "{}", output.stderr);
-        assert!(output.stderr.contains(text), "{text}: {}", output.stderr);
-        assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
-        assert!(output.stderr.len() < 500, "{}", output.stderr);
-        assert_eq!((output.code, output.lines), (Some(1), vec![]));
+        let output = run("import", &url(source), &url(new.http_port), &[]).expect_stderr(1, text);
+        assert_contains(&output.stderr, &format!("raftlookupd: {}: ", url(source)));
+        assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
+        assert!(output.stderr.len() < 500, "{output:?}");
+        assert_eq!(output.stdout, "");
     }
     assert_eq!(new.get("/topics").unwrap().body, r#"{"topics":[]}"#);
 }
 
 #[test]
 fn invalid_names_are_skipped() {
-    let dir = tempfile::tempdir().unwrap();
-    let new = start_single_member("new", dir.path());
+    let new = start_member();
     let source = mock_http::serve(|_, target| match target {
         topics if topics.starts_with("/topics") => (200, r#"{"topics":["*","t","a b"]}"#.into()),
         target => mock_lookupd_response(target, r#"["x","\u001b[31m","x&y=1"]"#),
     });
-    let args = ["--from", &url(source), "--to", &url(new.http_port)];
-    let output = run(&[&["import"], &args[..]].concat());
-    assert_eq!(output.code, Some(0), "{}", output.stderr);
-    assert_eq!(output.lines[..2], ["+ channel t/x", "+ topic t"]);
+    let (from, to) = (url(source), url(new.http_port));
     let text = r#"skipped 4 invalid names, such as "*", "a b", "\u{1b}[31m", "x&y=1""#;
-    assert!(output.stderr.contains(text), "{}", output.stderr);
-    assert_eq!(run(&[&["diff"], &args[..]].concat()).code, Some(0));
+    let output = run("import", &from, &to, &[]).expect_stderr(0, text);
+    assert_eq!(sorted_lines(&output)[..2], ["+ channel t/x", "+ topic t"]);
+    assert_no_differences(&from, &to);
 }
 
 #[test]
@@ -357,14 +284,12 @@ fn an_unavailable_cluster_is_retried() {
         (_, topics) if topics.starts_with("/topics") => (200, r#"{"topics":[]}"#.into()),
         (_, target) => mock_lookupd_response(target, "[]"),
     });
-    let output = run(&["import", "--from", &url(source), "--to", &url(target)]);
+    let output = run("import", &url(source), &url(target), &[]);
     assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
+    let summary = "imported: topics 1, channels 1, tombstones 0";
     assert!(
-        output
-            .lines
-            .contains(&"imported: topics 1, channels 1, tombstones 0".into()),
-        "{:?}",
-        output.lines
+        sorted_lines(&output).contains(&summary.into()),
+        "{output:?}"
     );
 }
 
@@ -376,12 +301,11 @@ fn a_failed_import_reports_what_was_created() {
         topics if topics.starts_with("/topics") => (200, r#"{"topics":[]}"#.into()),
         target => mock_lookupd_response(target, "[]"),
     });
-    let output = run(&["import", "--from", &url(source), "--to", &url(target)]);
-    assert_eq!(output.code, Some(1));
+    let output = run("import", &url(source), &url(target), &[]).expect_code(1);
     let expected = "raftlookupd: cannot create channel t/x: NO\n";
     assert_eq!(output.stderr, expected);
     assert_eq!(
-        output.lines,
+        sorted_lines(&output),
         [
             "+ topic t",
             "already there: topics 0, channels 0, tombstones 0",
@@ -400,39 +324,25 @@ fn the_documented_migration_works_with_a_real_nsqlookupd() {
     let long_tombstones = || ["--tombstone-lifetime=1h".to_string()];
     let old = NsqProcess::start(&nsqlookupd, long_tombstones());
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let nsqds: Vec<NsqProcess> = dirs
-        .iter()
-        .map(|dir| NsqProcess::nsqd(&nsqd, dir.path(), &[old.tcp_port]))
-        .collect();
-    nsqds
-        .iter()
-        .for_each(|nsqd| nsqd.create_channel("orders", "billing"));
+    let start_nsqd = |dir: &TempDir| NsqProcess::nsqd(&nsqd, dir.path(), &[old.tcp_port]);
+    let nsqds = dirs.each_ref().map(start_nsqd);
+    for nsqd in &nsqds {
+        nsqd.create_channel("orders", "billing");
+    }
     nsqds[0].post("/topic/create?topic=live%23ephemeral");
     // Only the old nsqlookupd remembers these.
     old.post("/channel/create?topic=orders&channel=audit");
     old.post("/channel/create?topic=archive&channel=reader");
     let cluster = Cluster::start(3, &["--tombstone-lifetime=1h"]);
     let from = url(old.http_port);
-    let members: Vec<String> = cluster
-        .members
-        .iter()
-        .map(|member| url(member.http_port))
-        .collect();
-    let to = members.join(",");
-    let diff = || run(&["diff", "--from", &from, "--to", &to]);
+    let to = urls(&cluster);
+    let diff = || sorted_lines(&run("diff", &from, &to, &[]).expect_code(1));
     let set_lookupds = |ports: &[u16]| {
-        let addresses: Vec<String> = ports
-            .iter()
-            .map(|port| format!("127.0.0.1:{port}"))
-            .collect();
+        let addresses = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.1:{port}")));
+        let list = serde_json::to_string(&addresses).unwrap();
+        let target = "/config/nsqlookupd_tcp_addresses";
         for nsqd in &nsqds {
-            let list = serde_json::to_string(&addresses).unwrap();
-            let response = http::request_with_body(
-                nsqd.http_port,
-                "PUT",
-                "/config/nsqlookupd_tcp_addresses",
-                &list,
-            );
+            let response = http::request_with_body(nsqd.http_port, "PUT", target, &list);
             assert_eq!(response.unwrap().body, list);
         }
     };
@@ -444,31 +354,25 @@ fn the_documented_migration_works_with_a_real_nsqlookupd() {
         .collect();
     set_lookupds(&[&[old.tcp_port], &new[..]].concat());
     wait_until("every nsqd registers with both", || {
-        let output = diff();
-        assert_eq!(output.code, Some(1), "{}", output.stderr);
-        !output.lines.iter().any(|line| line.contains(": producer "))
+        !diff().iter().any(|line| line.contains(": producer "))
     });
-    old.post(&format!(
-        "/topic/tombstone?topic=orders&node=127.0.0.1:{}",
-        nsqds[1].http_port
-    ));
+    let node = format!("127.0.0.1:{}", nsqds[1].http_port);
+    old.post(&format!("/topic/tombstone?topic=orders&node={node}"));
     let missing = [
         "channel archive/reader".to_string(),
         "channel orders/audit".into(),
         format!("tombstone orders 127.0.0.1:{}", nsqds[1].tcp_port),
         "topic archive".into(),
     ];
-    assert_eq!(
-        diff().lines,
-        missing
-            .clone()
-            .map(|what| format!("only at {from}: {what}"))
-    );
+    let only_at_source = |what| format!("only at {from}: {what}");
+    assert_eq!(diff(), missing.each_ref().map(only_at_source));
 
-    let import = run(&["import", "--from", &from, "--to", &to]);
-    assert_eq!(import.code, Some(0), "{}", import.stderr);
-    assert_eq!(import.lines[..4], missing.map(|what| format!("+ {what}")));
-    assert_eq!((diff().code, diff().lines), (Some(0), vec![]));
+    let import = run("import", &from, &to, &[]).expect_code(0);
+    assert_eq!(
+        sorted_lines(&import)[..4],
+        missing.map(|what| format!("+ {what}"))
+    );
+    assert_no_differences(&from, &to);
     for member in &cluster.members {
         assert_eq!(member.lookup("orders").map(|hosts| hosts.len()), Some(1));
         let channels = member.get("/channels?topic=orders").unwrap().body;
@@ -481,19 +385,15 @@ fn the_documented_migration_works_with_a_real_nsqlookupd() {
         let nodes = http::request(old.http_port, "GET", "/nodes").unwrap();
         nodes.body == r#"{"producers":[]}"#
     });
-    assert_eq!(
-        cluster.members[1].lookup("orders").map(|hosts| hosts.len()),
-        Some(1)
-    );
+    assert_eq!(cluster.members[1].lookup("orders").unwrap().len(), 1);
 
     // Roll back to an empty nsqlookupd.
     drop(old);
     let old = NsqProcess::start(&nsqlookupd, long_tombstones());
     set_lookupds(&[&[old.tcp_port], &new[..]].concat());
-    let back = ["--from", &members[0], "--to", &url(old.http_port)];
+    let (from, to) = (url(cluster.members[0].http_port), url(old.http_port));
     wait_until("all is there", || {
-        let import = run(&[&["import"], &back[..]].concat());
-        assert_eq!(import.code, Some(0), "{}", import.stderr);
-        run(&[&["diff"], &back[..]].concat()).code == Some(0)
+        run("import", &from, &to, &[]).expect_code(0);
+        run("diff", &from, &to, &[]).code == Some(0)
     });
 }

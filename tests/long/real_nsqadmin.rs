@@ -33,13 +33,10 @@ fn perform_admin_actions(nsqadmin: &NsqProcess, nsqd: &NsqProcess) {
         };
         found("/api/topics/orders", "spare") && found("/api/topics/mails", "archive")
     });
-    let paused = |pointer: &str| {
-        let stats = http::request(nsqd.http_port, "GET", "/stats?format=json&topic=orders");
-        stats.unwrap().json().pointer(pointer) == Some(&Value::Bool(true))
-    };
+    let paused = |pointer: &str| nsqd.topic_stats("orders").pointer(pointer) == Some(&json!(true));
     for (target, pointer) in [
-        ("/api/topics/orders", "/topics/0/paused"),
-        ("/api/topics/orders/billing", "/topics/0/channels/0/paused"),
+        ("/api/topics/orders", "/paused"),
+        ("/api/topics/orders/billing", "/channels/0/paused"),
     ] {
         send("POST", target, json!({"action": "pause"}));
         assert!(paused(pointer), "{target}");
@@ -58,12 +55,7 @@ fn perform_admin_actions(nsqadmin: &NsqProcess, nsqd: &NsqProcess) {
 fn lists_remaining_names(lookupd_http: u16) -> bool {
     let get = |target: &str| http::request(lookupd_http, "GET", target).unwrap().json();
     let sorted = |list: &Value| {
-        let mut names: Vec<String> = list
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(ToString::to_string)
-            .collect();
+        let mut names = Vec::from_iter(list.as_array().unwrap().iter().map(Value::to_string));
         names.sort();
         names.join(" ")
     };

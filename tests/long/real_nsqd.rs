@@ -56,11 +56,8 @@ fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
 /// the lookupds know.
 fn first_message_reaches_channel(nsqd: &NsqProcess, number: u32) -> bool {
     publish(nsqd, &format!("orders{number}"), "first");
-    let target = format!("/stats?format=json&topic=orders{number}");
-    let stats = http::request(nsqd.http_port, "GET", &target)
-        .unwrap()
-        .json();
-    let channels = stats["topics"][0]["channels"].as_array().unwrap();
+    let stats = nsqd.topic_stats(&format!("orders{number}"));
+    let channels = stats["channels"].as_array().unwrap();
     channels.iter().any(|channel| {
         channel["channel_name"] == "billing" && channel["message_count"].as_u64() == Some(1)
     })

@@ -1,31 +1,13 @@
 //! Tests that topics and channels without nsqds are removed after `--registration-retention`. The simulation in the
 //! crate `raft` tests which time counts towards it.
 
-use std::time::Duration;
-
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
-use crate::support::{wait_for, wait_until};
-
-const RETENTION_PERIOD: Duration = Duration::from_secs(3);
-
-fn list_names(member: &Member, target: &str) -> Vec<String> {
-    let response = wait_for(target, || member.get(target));
-    let names = response
-        .json()
-        .as_object()
-        .unwrap()
-        .values()
-        .next()
-        .cloned();
-    serde_json::from_value(names.unwrap()).unwrap()
-}
+use crate::support::{assert_contains, wait_for, wait_until};
 
 #[test]
 fn names_without_nsqds_are_removed_after_the_retention() {
-    let retention = format!("--registration-retention={}s", RETENTION_PERIOD.as_secs());
-    let cluster = Cluster::start(3, &[&retention]);
+    let cluster = Cluster::start(3, &["--registration-retention=3s"]);
     let ports: Vec<u16> = cluster
         .members
         .iter()
@@ -57,9 +39,10 @@ fn names_without_nsqds_are_removed_after_the_retention() {
         names.any(|name| name["topic"] == "gone" && name["since_ms"].is_u64())
     });
     for member in &cluster.members {
+        let body = |target: &str| member.get_with_retry(target).body;
         wait_until("idle names are removed", || {
-            list_names(member, "/topics") == ["kept", "orders"]
-                && list_names(member, "/channels?topic=orders") == ["billing"]
+            body("/topics") == r#"{"topics":["kept","orders"]}"#
+                && body("/channels?topic=orders") == r#"{"channels":["billing"]}"#
         });
     }
     let events = cluster.members[2].get("/events?topic=gone").unwrap().json();
@@ -77,39 +60,20 @@ fn pin_and_unpin_report_when_they_have_no_effect() {
     let mut nsqd = member.connect_nsqd("h1");
     nsqd.register_with_retry("live#ephemeral", "billing");
     nsqd.register_with_retry("orders", "billing");
-    for names in [
-        "topic=live%23ephemeral",
-        "topic=orders&channel=tail%23ephemeral",
+    for target in [
+        "/declare?set=shop&topic=live%23ephemeral",
+        "/declare?set=shop&topic=orders&channel=tail%23ephemeral",
+        "/topic/pin?topic=live%23ephemeral",
     ] {
-        let declared = member.post(&format!("/declare?set=shop&{names}")).unwrap();
-        assert_eq!(declared.status, 400, "{names}");
+        assert_eq!(member.post(target).unwrap().status, 400, "{target}");
     }
     let refused = run("channel pin live#ephemeral billing");
-    assert!(
-        refused.code != Some(0) && refused.stderr.contains("cannot be pinned"),
-        "{refused:?}"
-    );
-    assert_eq!(
-        member
-            .post("/topic/pin?topic=live%23ephemeral")
-            .unwrap()
-            .status,
-        400
-    );
+    assert_ne!(refused.code, Some(0));
+    assert_contains(&refused.stderr, "cannot be pinned");
 
     run("topic pin orders").expect_code(0);
-    assert!(
-        run("topic unpin ordres")
-            .expect_code(0)
-            .stderr
-            .contains("was not pinned")
-    );
-    assert!(
-        run("channel unpin orders billing")
-            .expect_code(0)
-            .stderr
-            .contains("its topic is pinned")
-    );
+    run("topic unpin ordres").expect_stderr(0, "was not pinned");
+    run("channel unpin orders billing").expect_stderr(0, "its topic is pinned");
     assert_eq!(run("topic unpin orders").expect_code(0).stderr, "");
     assert_eq!(
         member
@@ -118,10 +82,5 @@ fn pin_and_unpin_report_when_they_have_no_effect() {
             .status,
         200
     );
-    assert!(
-        run("topic unpin orders")
-            .expect_code(0)
-            .stderr
-            .contains("the set shop")
-    );
+    run("topic unpin orders").expect_stderr(0, "the set shop");
 }

@@ -12,6 +12,7 @@ use rustls::ClientConfig;
 use tempfile::TempDir;
 
 use crate::support::certificates::{CertificateAuthority, CertificateFiles, connect_tls};
+use crate::support::cli::{program_command, run_command, run_program};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::identify_bytes;
@@ -406,55 +407,28 @@ fn secrets_and_certificates_are_rotated_without_a_failed_lookup() {
 #[test]
 fn commands_reach_a_cluster_over_https() {
     let secure = SecureCluster::start();
-    let endpoints = secure
-        .https_ports
-        .iter()
-        .map(|port| format!("https://127.0.0.1:{port}"))
-        .collect::<Vec<_>>()
-        .join(",");
-    let run = |args: &[&str]| {
-        let output = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
-            .args(args)
-            .output()
-            .unwrap();
-        let text = [output.stdout, output.stderr].concat();
-        (output.status.code(), String::from_utf8(text).unwrap())
-    };
+    let ports = secure.https_ports.iter();
+    let urls = Vec::from_iter(ports.map(|port| format!("https://127.0.0.1:{port}")));
+    let endpoints = urls.join(",");
     let ca = format!("--ca-file={}", secure.ca.file.display());
     let endpoints_flag = format!("--endpoints={endpoints}");
     wait_until("status reports a healthy cluster", || {
-        run(&["status", &endpoints_flag, &ca]).0 == Some(0)
+        run_program(&["status", &endpoints_flag, &ca]).code == Some(0)
     });
-    let (code, text) = run(&[
-        "health",
-        &format!("--endpoint={}", endpoints.split(',').next().unwrap()),
-        &ca,
-    ]);
-    assert_eq!(code, Some(0), "{text}");
+    run_program(&["health", &format!("--endpoint={}", urls[0]), &ca]).expect_code(0);
     let certificate = secure.dir.path().join("a.crt");
-    let found = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
-        .arg("health")
-        .env("RAFTLOOKUPD_HTTP_ADDRESS", "-")
-        .env(
-            "RAFTLOOKUPD_HTTPS_ADDRESS",
-            format!("0.0.0.0:{}", secure.https_ports[0]),
-        )
-        .env("RAFTLOOKUPD_TLS_CERT", &certificate)
-        .env("RAFTLOOKUPD_TLS_KEY", certificate.with_extension("key"))
-        .output()
-        .unwrap();
-    assert!(found.status.success(), "{found:?}");
-    let by_variable = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
-        .args(["topics", &endpoints_flag])
-        .env("SSL_CERT_FILE", &secure.ca.file)
-        .output()
-        .unwrap();
-    assert!(by_variable.status.success(), "{by_variable:?}");
+    let https_address = format!("0.0.0.0:{}", secure.https_ports[0]);
+    let mut health = program_command(&["health"]);
+    health.env("RAFTLOOKUPD_HTTP_ADDRESS", "-");
+    health.env("RAFTLOOKUPD_HTTPS_ADDRESS", https_address);
+    health.env("RAFTLOOKUPD_TLS_CERT", &certificate);
+    health.env("RAFTLOOKUPD_TLS_KEY", certificate.with_extension("key"));
+    run_command(&mut health).expect_code(0);
+    let mut topics = program_command(&["topics", &endpoints_flag]);
+    run_command(topics.env("SSL_CERT_FILE", &secure.ca.file)).expect_code(0);
     let other = CertificateAuthority::new(secure.dir.path(), "other");
     let wrong = format!("--ca-file={}", other.file.display());
-    let (code, text) = run(&["status", &endpoints_flag, &wrong]);
-    assert_eq!(code, Some(3), "{text}");
-    assert!(text.contains("from an unknown CA"), "{text}");
+    run_program(&["status", &endpoints_flag, &wrong]).expect_stderr(3, "from an unknown CA");
 
     let mut from = Member::new("old", secure.dir.path());
     from.peer_port = 0;
@@ -462,9 +436,8 @@ fn commands_reach_a_cluster_over_https() {
     from.wait_ready();
     assert_eq!(from.post("/topic/create?topic=moved").unwrap().status, 200);
     let source = format!("--from=127.0.0.1:{}", from.http_port);
-    let (code, text) = run(&["import", &source, &format!("--to={endpoints}"), &ca]);
-    assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("+ topic moved"), "{text}");
+    let import = run_program(&["import", &source, &format!("--to={endpoints}"), &ca]);
+    import.expect_stdout(0, "+ topic moved");
 }
 
 /// Runs the commands of docs/security.md, with 127.0.0.1 as the host.

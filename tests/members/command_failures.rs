@@ -3,29 +3,23 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use raftlookupd::api::ClusterHealth;
 
-use crate::support::cli::{CommandOutput, run_cli, spawn_cli, spawn_line_reader, wait_for_output};
+use crate::support::cli::{
+    program_command, run_cli, run_command, spawn_cli, spawn_line_reader, wait_for_output,
+};
 use crate::support::cluster::Cluster;
 use crate::support::{free_port, http, mock_http, wait_for, wait_until};
 
 /// A command with `RAFTLOOKUPD_ENDPOINTS` set to this port.
 fn command_with_endpoint(port: u16, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raftlookupd"));
+    let mut command = program_command(args);
+    command.env("RAFTLOOKUPD_ENDPOINTS", format!("127.0.0.1:{port}"));
     command
-        .args(args)
-        .env("RAFTLOOKUPD_ENDPOINTS", format!("127.0.0.1:{port}"))
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    command
-}
-
-fn run(command: &mut Command) -> CommandOutput {
-    wait_for_output(command.spawn().unwrap())
 }
 
 /// Starts a proxy that forwards every request to a member, and replaces the responses to POST requests with 502.
@@ -142,7 +136,7 @@ fn output_that_cannot_be_written_fails_the_command_unless_the_pipe_is_closed() {
         &["version"],
     ] {
         let full = File::options().write(true).open("/dev/full").unwrap();
-        let lost = run(command_with_endpoint(port, args).stdout(full)).expect_code(1);
+        let lost = run_command(command_with_endpoint(port, args).stdout(full)).expect_code(1);
         assert!(
             lost.stderr.contains("standard output"),
             "{args:?}: {lost:?}"
@@ -150,7 +144,7 @@ fn output_that_cannot_be_written_fails_the_command_unless_the_pipe_is_closed() {
 
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        let unread = run(command_with_endpoint(port, args).stdout(writer)).expect_code(0);
+        let unread = run_command(command_with_endpoint(port, args).stdout(writer)).expect_code(0);
         assert_eq!(unread.stderr, "", "{args:?}");
     }
 }
@@ -191,22 +185,15 @@ fn import_diff_and_health_use_the_endpoints_in_the_environment() {
     let (old, new) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
     let (old, new) = (&old.members[0], &new.members[0]);
     old.post("/topic/create?topic=orders").unwrap();
+    let run = |port, args: &[&str]| run_command(&mut command_with_endpoint(port, args));
     let from = format!("--from=127.0.0.1:{}", old.http_port);
-    run(&mut command_with_endpoint(new.http_port, &["diff", &from])).expect_code(1);
-    run(&mut command_with_endpoint(
-        new.http_port,
-        &["import", &from],
-    ))
-    .expect_code(0);
+    run(new.http_port, &["diff", &from]).expect_code(1);
+    run(new.http_port, &["import", &from]).expect_code(0);
     assert_eq!(new.lookup("orders"), Some(vec![]));
     run_cli(&[new.http_port], &["diff", &from]).expect_code(0);
-    let same = run(&mut command_with_endpoint(
-        old.http_port,
-        &["import", &from],
-    ))
-    .expect_code(2);
+    let same = run(old.http_port, &["import", &from]).expect_code(2);
     assert!(same.stderr.contains("RAFTLOOKUPD_ENDPOINTS"), "{same:?}");
 
-    run(&mut command_with_endpoint(new.http_port, &["health"])).expect_code(0);
-    run(&mut command_with_endpoint(free_port(), &["health"])).expect_code(3);
+    run(new.http_port, &["health"]).expect_code(0);
+    run(free_port(), &["health"]).expect_code(3);
 }

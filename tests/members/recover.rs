@@ -1,22 +1,24 @@
 //! Tests `raftlookupd recover`.
 
 use std::path::Path;
-use std::process::Command;
 
+use crate::support::cli::{CommandOutput, program_command, run_command};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::wait_until;
 
-/// Returns the exit status and the output.
-fn recover(data_paths: &[&Path], extra_args: &[&str]) -> (Option<i32>, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raftlookupd"));
-    command.arg("recover");
+fn recover(data_paths: &[&Path], extra_args: &[&str]) -> CommandOutput {
+    let mut command = program_command(&["recover"]);
     for data_path in data_paths {
         command.arg("--data-path").arg(data_path);
     }
-    let output = command.args(extra_args).output().unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8(text).unwrap())
+    run_command(command.args(extra_args))
+}
+
+/// Runs a `recover` that must succeed, and returns all of its output.
+fn recovery_report(data_paths: &[&Path], extra_args: &[&str]) -> String {
+    let output = recover(data_paths, extra_args).expect_code(0);
+    output.stdout + &output.stderr
 }
 
 fn create_topic_with_retry(member: &Member, topic: &str) {
@@ -49,31 +51,28 @@ fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
     });
     let survivors_path = cluster.members[survivor].data_path.clone();
     let laggings_path = cluster.members[lagging].data_path.clone();
-    let (code, text) = recover(&[&survivors_path], &[]);
-    assert_eq!(code, Some(74), "it is in use: {text}");
+    // The data path is in use.
+    recover(&[&survivors_path], &[]).expect_code(74);
     for member in &mut cluster.members {
         member.kill();
     }
 
-    let (code, text) = recover(&[&laggings_path, &survivors_path], &[]);
-    assert_eq!(code, Some(0), "{text}");
+    let text = recovery_report(&[&laggings_path, &survivors_path], &[]);
     let newest = format!("{} has the newest log", survivors_path.display());
     assert!(text.contains(&newest), "{text}");
     assert!(text.contains(&before), "{text}");
     for member in &cluster.members {
         assert!(text.contains(&format!("127.0.0.1:{}", member.peer_port)));
     }
-    let (code, text) = recover(&[&laggings_path, &survivors_path], &["--output=json"]);
-    assert_eq!(code, Some(0), "{text}");
-    let json: serde_json::Value = serde_json::from_str(&text).unwrap();
+    let output = recover(&[&laggings_path, &survivors_path], &["--output=json"]);
+    let json = output.expect_code(0).json();
     assert_eq!(json["newest"], survivors_path.display().to_string());
     let [older, newer] = [0, 1].map(|number| &json["data_paths"][number]);
     assert_eq!((&older["topics"], &newer["topics"]), (&1.into(), &2.into()));
     assert!(older["last_index"].as_u64() < newer["last_index"].as_u64());
     assert_eq!(newer["cluster_id"], before.as_str());
 
-    let (code, text) = recover(&[&survivors_path], &["--force-new-cluster"]);
-    assert_eq!(code, Some(0), "{text}");
+    let text = recovery_report(&[&survivors_path], &["--force-new-cluster"]);
     assert!(!text.contains(&before), "{text}");
 
     // A returning member of the old cluster is refused.
@@ -123,16 +122,14 @@ fn invalid_data_paths_are_refused() {
     let missing = dir.path().join("missing");
     for path in [dir.path(), &missing] {
         for flags in [&[][..], &["--force-new-cluster"]] {
-            let (code, text) = recover(&[path], flags);
-            assert_eq!(code, Some(1), "{text}");
+            let output = recover(&[path], flags).expect_stderr(1, "cannot be recovered");
+            let text = output.stdout + &output.stderr;
             assert_eq!(text.lines().count(), 1, "{text}");
-            assert!(text.contains("cannot be recovered"), "{text}");
         }
     }
     assert!(!missing.exists(), "nothing is created");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    let (code, text) = recover(&[], &[]);
-    assert_eq!(code, Some(2), "{text}");
+    recover(&[], &[]).expect_code(2);
 }
 
 #[test]
@@ -142,30 +139,24 @@ fn set_aside_leaves_the_files_of_other_programs_alone() {
     member.start();
     member.wait_ready();
     create_topic_with_retry(&member, "orders");
-    let (code, text) = recover(&[&member.data_path], &["--set-aside"]);
-    assert_eq!(code, Some(74), "it is in use: {text}");
+    // The data path is in use.
+    recover(&[&member.data_path], &["--set-aside"]).expect_code(74);
     member.terminate();
     let queue = member.data_path.join("orders.diskqueue.000000.dat");
     std::fs::write(&queue, "messages").unwrap();
-    let (code, text) = recover(&[&member.data_path], &["--set-aside"]);
-    assert_eq!(code, Some(0), "{text}");
+    let text = recovery_report(&[&member.data_path], &["--set-aside"]);
     let kept = member.data_path.join("set-aside-1");
     assert!(text.contains(&kept.display().to_string()), "{text}");
     assert_eq!(std::fs::read_to_string(&queue).unwrap(), "messages");
-    let (code, text) = recover(&[&member.data_path], &["--set-aside", "--output=json"]);
-    assert_eq!(code, Some(0), "{text}");
-    let response: serde_json::Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(
-        response["data_paths"][0]["set_aside"],
-        serde_json::Value::Null
-    );
+    let output = recover(&[&member.data_path], &["--set-aside", "--output=json"]);
+    let response = output.expect_code(0).json();
+    assert!(response["data_paths"][0]["set_aside"].is_null());
 
     member.start();
     member.wait_ready();
     assert!(has_topics(&member, &[]));
     member.terminate();
     // Nothing was lost.
-    let (code, text) = recover(&[&kept], &[]);
-    assert_eq!(code, Some(0), "{text}");
+    let text = recovery_report(&[&kept], &[]);
     assert!(text.contains("1 topic,"), "{text}");
 }

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
+use crate::support::cli::run_program;
 use crate::support::cluster::Cluster;
 use crate::support::copy::copy_dir;
 use crate::support::member::Member;
@@ -216,11 +216,8 @@ fn a_cluster_of_format_3_is_converted_on_request() {
     assert!(log.contains("--force-new-cluster"), "{log}");
     let path = member.data_path.display().to_string();
     let recover = |flags: &[&str]| {
-        let mut command = Command::new(Member::current_binary());
-        let command = command.args(["recover", "--data-path", &path]).args(flags);
-        let output = command.output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
+        let args = [&["recover", "--data-path", &path], flags].concat();
+        run_program(&args).expect_code(0).stdout
     };
     assert!(recover(&[]).contains("--force-new-cluster"));
     assert!(

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use super::cluster::Cluster;
+use super::member::Member;
 use super::nsq_programs::{NsqProcess, publish};
-use super::{http, wait_until};
+use super::wait_until;
 
 /// A consumer process, which is killed when dropped.
 pub struct Consumer {
@@ -68,19 +69,16 @@ pub struct ConsumerEnv<'a> {
 pub fn run_discovery_scenario(nsqd: &Path, start: impl FnOnce(&ConsumerEnv) -> Vec<Consumer>) {
     let mut cluster = Cluster::start(3, &[]);
     let dir = tempfile::tempdir().unwrap();
-    let create_dir = |name: &str| {
-        let create_dir = dir.path().join(name);
-        fs::create_dir(&create_dir).unwrap();
-        create_dir
-    };
     let victim = cluster.leader();
     let [survivor, other] = [(victim + 1) % 3, (victim + 2) % 3];
-    let first = NsqProcess::nsqd(
-        nsqd,
-        &create_dir("first"),
-        &[cluster.members[victim].tcp_port],
-    );
-    first.post("/topic/create?topic=orders");
+    let start_nsqd = |name: &str, member: &Member| {
+        let data_path = dir.path().join(name);
+        fs::create_dir(&data_path).unwrap();
+        let nsqd = NsqProcess::nsqd(nsqd, &data_path, &[member.tcp_port]);
+        nsqd.post("/topic/create?topic=orders");
+        nsqd
+    };
+    let first = start_nsqd("first", &cluster.members[victim]);
     let consumers = start(&ConsumerEnv {
         dir: dir.path(),
         http_ports: cluster
@@ -96,12 +94,7 @@ pub fn run_discovery_scenario(nsqd: &Path, start: impl FnOnce(&ConsumerEnv) -> V
 
     cluster.members[victim].kill();
     publish(&first, "orders", "during");
-    let second = NsqProcess::nsqd(
-        nsqd,
-        &create_dir("second"),
-        &[cluster.members[other].tcp_port],
-    );
-    second.post("/topic/create?topic=orders");
+    let second = start_nsqd("second", &cluster.members[other]);
     wait_until("all have found the new nsqd", || found_by_all(&second));
     publish(&second, "orders", "after");
 
@@ -116,9 +109,7 @@ pub fn run_discovery_scenario(nsqd: &Path, start: impl FnOnce(&ConsumerEnv) -> V
 
 /// Returns the number of channels of `orders`. A consumer that has created its channel misses no message.
 fn channel_count(nsqd: &NsqProcess) -> usize {
-    let stats = http::request(nsqd.http_port, "GET", "/stats?format=json&topic=orders")
-        .unwrap()
-        .json();
-    let channels = stats["topics"][0]["channels"].as_array();
+    let stats = nsqd.topic_stats("orders");
+    let channels = stats["channels"].as_array();
     channels.map_or(0, Vec::len)
 }

@@ -91,6 +91,13 @@ impl NsqProcess {
         assert_eq!(response.status, 200, "{target}: {}", response.body);
     }
 
+    /// Returns what an nsqd reports about a topic; null if it lacks the topic.
+    pub fn topic_stats(&self, topic: &str) -> serde_json::Value {
+        let target = format!("/stats?format=json&topic={topic}");
+        let response = http::request(self.http_port, "GET", &target).unwrap();
+        response.json()["topics"][0].clone()
+    }
+
     pub fn create_channel(&self, topic: &str, channel: &str) {
         self.post(&format!("/topic/create?topic={topic}"));
         self.post(&format!("/channel/create?topic={topic}&channel={channel}"));
@@ -105,12 +112,8 @@ pub fn lookupd_flags(http_ports: &[u16]) -> Vec<String> {
 
 /// Publishes a message to an nsqd.
 pub fn publish(nsqd: &NsqProcess, topic: &str, message: &str) {
-    let response = http::request_with_body(
-        nsqd.http_port,
-        "POST",
-        &format!("/pub?topic={topic}"),
-        message,
-    );
+    let target = format!("/pub?topic={topic}");
+    let response = http::request_with_body(nsqd.http_port, "POST", &target, message);
     assert_eq!(response.unwrap().status, 200);
 }
 
