@@ -4,13 +4,13 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use crate::support::cli::{CommandOutput, program_command, run_program};
+use crate::support::cli::{CommandOutput, program_command, run_command, run_program};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until, with_load};
 
 /// Runs `raftlookupd` with these arguments and this standard input.
 fn run_with_input(args: &[&str], input: &[u8]) -> (CommandOutput, Vec<u8>) {
@@ -36,56 +36,19 @@ fn backup(member: &Member, file: &str, extra_args: &[&str]) -> CommandOutput {
 fn restore(member: &Member, file: &str) -> CommandOutput {
     let data_path = format!("--data-path={}", member.data_path.display());
     let name = format!("--name={}", member.name);
-    let args = ["restore", file, &data_path, &name];
-    let list = member
-        .args
-        .iter()
-        .filter(|flag| flag.starts_with("--initial-cluster"));
-    let args: Vec<&str> = args.into_iter().chain(list.map(String::as_str)).collect();
-    run_program(&args)
+    let mut command = program_command(&["restore", file, &data_path, &name]);
+    let is_list = |flag: &&String| flag.starts_with("--initial-cluster");
+    run_command(command.args(member.args.iter().filter(is_list)))
+}
+
+fn export(file: &str) -> serde_json::Value {
+    let output = run_program(&["backup", "export", file]);
+    output.expect_code(0).json()
 }
 
 /// Returns the path of a file in a directory.
 fn path_string(dir: &Path, name: &str) -> String {
     dir.join(name).display().to_string()
-}
-
-fn create_topic(member: &Member, topic: &str) -> bool {
-    let response = member.post(&format!("/topic/create?topic={topic}"));
-    response.is_some_and(|response| response.status == 200)
-}
-
-fn cluster_id(member: &Member) -> String {
-    let status = member.status().unwrap();
-    status["cluster_id"].as_str().unwrap().to_string()
-}
-
-/// A workload that creates topics until it is stopped.
-struct Workload {
-    stop: AtomicBool,
-    created: AtomicUsize,
-}
-
-impl Workload {
-    fn run(&self, member: &Member) {
-        for number in 0.. {
-            if self.stop.load(Ordering::Relaxed) {
-                return;
-            }
-            if create_topic(member, &format!("load{number}")) {
-                self.created.fetch_add(1, Ordering::Relaxed);
-            }
-        }
-    }
-}
-
-/// Stops the workload when dropped, even if an assertion fails.
-struct StopGuard<'a>(&'a Workload);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.stop.store(true, Ordering::Relaxed);
-    }
 }
 
 #[test]
@@ -96,41 +59,30 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
     let mut nsqd = old.members[0].connect_nsqd("host");
     nsqd.register_with_retry("orders", "billing");
     let follower = &old.members[(old.leader() + 1) % 3];
-    let load = Workload {
-        stop: AtomicBool::new(false),
-        created: AtomicUsize::new(0),
+    let leader = &old.members[old.leader()];
+    let (created, mut numbers) = (AtomicUsize::new(0), 0..);
+    let create_next = || {
+        let target = format!("/topic/create?topic=load{}", numbers.next().unwrap());
+        if leader.try_post(&target) {
+            created.fetch_add(1, Ordering::Relaxed);
+        }
     };
-    let before = thread::scope(|scope| {
-        let stop_guard = StopGuard(&load);
-        scope.spawn(|| load.run(&old.members[old.leader()]));
-        wait_until("there is load", || {
-            load.created.load(Ordering::Relaxed) > 50
-        });
-        let before = load.created.load(Ordering::Relaxed);
-        let output = backup(follower, &file, &[]).expect_code(0);
-        drop(stop_guard);
-        assert!(output.stdout.contains(&cluster_id(follower)), "{output:?}");
+    let before = with_load(create_next, || {
+        wait_until("there is load", || created.load(Ordering::Relaxed) > 50);
+        let before = created.load(Ordering::Relaxed);
+        backup(follower, &file, &[]).expect_stdout(0, &follower.cluster_id());
         before
     });
     run_program(&["backup", "verify", &file]).expect_code(0);
     let inspected = run_program(&["backup", "inspect", &file, "--output=json"]).expect_code(0);
-    assert_eq!(inspected.json()["cluster_id"], cluster_id(follower));
+    assert_eq!(inspected.json()["cluster_id"], follower.cluster_id());
     assert_eq!(inspected.json()["consistency"], "linearizable");
-    let exported = run_program(&["backup", "export", &file])
-        .expect_code(0)
-        .json();
-    let exported_topics: Vec<&str> = exported["topics"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|topic| topic["topic"].as_str().unwrap())
-        .collect();
+    let exported = export(&file);
+    let topics = exported["topics"].as_array().unwrap().iter();
+    let exported_topics = Vec::from_iter(topics.map(|topic| topic["topic"].as_str().unwrap()));
     for number in 0..before {
         let topic = format!("load{number}");
-        assert!(
-            exported_topics.contains(&&*topic),
-            "{topic} was acknowledged before"
-        );
+        assert!(exported_topics.contains(&&*topic), "{topic} is missing");
     }
     assert_eq!(exported["producers"][0]["broadcast_address"], "host");
     assert_eq!(inspected.json()["topics"], exported_topics.len());
@@ -144,9 +96,9 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
         member.start();
     }
     new.wait_ready();
-    let ids: Vec<String> = new.members.iter().map(cluster_id).collect();
+    let ids: Vec<String> = new.members.iter().map(Member::cluster_id).collect();
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
-    assert_ne!(ids[0], cluster_id(follower));
+    assert_ne!(ids[0], follower.cluster_id());
     for member in &new.members {
         assert_eq!(member.wait_for_topics(), exported_topics);
         assert_eq!(member.lookup("orders"), Some(vec!["host".to_string()]));
@@ -159,7 +111,7 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
 
 /// Checks that the cluster accepts writes, keeps them over a restart, and replaces a lost disk.
 fn assert_cluster_works(cluster: &mut Cluster) {
-    assert!(create_topic(&cluster.members[0], "afterwards"));
+    cluster.members[0].post_ok("/topic/create?topic=afterwards");
     for member in &mut cluster.members {
         member.kill();
         member.start();
@@ -201,7 +153,7 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
     run_program(&args).expect_code(0);
     other.start();
     other.wait_ready();
-    assert_ne!(cluster_id(&other), cluster_id(&solo));
+    assert_ne!(other.cluster_id(), solo.cluster_id());
 }
 
 #[test]
@@ -250,28 +202,21 @@ fn without_a_quorum_only_stale_backups_are_possible() {
     let dir = tempfile::tempdir().unwrap();
     let file = path_string(dir.path(), "a.backup");
     let mut cluster = Cluster::start(3, &[]);
-    assert!(create_topic(&cluster.members[0], "orders"));
+    cluster.members[0].post_ok("/topic/create?topic=orders");
     wait_until("all have it", || {
         cluster.members[0].wait_for_topics() == ["orders"]
     });
     cluster.members[1].kill();
     cluster.members[2].kill();
     let alone = &cluster.members[0];
-    let mut refused = None;
-    wait_until("the quorum is missed", || {
-        let output = backup(alone, &file, &[]);
-        let missed = output.code == Some(4);
-        refused = Some(output);
-        missed
+    let refused = wait_for("the quorum is missed", || {
+        Some(backup(alone, &file, &[])).filter(|output| output.code == Some(4))
     });
-    let refused = refused.unwrap();
     assert!(refused.stderr.contains("--stale"), "{refused:?}");
     backup(alone, &file, &["--stale"]).expect_code(0);
     let inspected = run_program(&["backup", "inspect", &file]).expect_code(0);
     assert!(inspected.stdout.contains("stale: taken without a quorum"));
-    let exported = run_program(&["backup", "export", &file])
-        .expect_code(0)
-        .json();
+    let exported = export(&file);
     assert_eq!(exported["topics"][0]["topic"], "orders");
     // No other file is left behind.
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -282,7 +227,7 @@ fn damaged_and_newer_backups_are_refused_with_one_line() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(1, &[]);
     for number in 0..50 {
-        assert!(create_topic(&cluster.members[0], &format!("t{number}")));
+        cluster.members[0].post_ok(&format!("/topic/create?topic=t{number}"));
     }
     // Use standard output and input.
     let endpoints = format!("--endpoints=127.0.0.1:{}", cluster.members[0].http_port);
@@ -339,14 +284,9 @@ fn an_interrupted_download_keeps_the_old_file() {
             .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\nRLBACKUP")
             .unwrap();
     });
-    let broken = run_program(&["backup", &file, &endpoints]).expect_code(1);
+    run_program(&["backup", &file, &endpoints])
+        .expect_stderr(1, "was interrupted after 8 of 1000 bytes");
     server.join().unwrap();
-    assert!(
-        broken
-            .stderr
-            .contains("was interrupted after 8 of 1000 bytes"),
-        "{broken:?}"
-    );
     assert_eq!(std::fs::read(&file).unwrap(), b"old");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     run_program(&["backup", &file, &endpoints]).expect_code(3);
@@ -363,22 +303,13 @@ fn list_backups(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-fn metric(member: &Member, name: &str) -> f64 {
-    let text = member.get("/metrics").unwrap().body;
-    let line = text.lines().find_map(|line| line.strip_prefix(name));
-    line.unwrap_or_else(|| panic!("{name} in {text}"))
-        .trim()
-        .parse()
-        .unwrap()
-}
-
 #[test]
 fn the_leader_takes_scheduled_backups_and_removes_old_ones() {
     let dir = tempfile::tempdir().unwrap();
     let flag = format!("--backup-folder={}", dir.path().display());
     let flags = [&*flag, "--backup-interval=1s", "--backup-keep=2"];
     let mut cluster = Cluster::start(3, &flags);
-    assert!(create_topic(&cluster.members[0], "orders"));
+    cluster.members[0].post_ok("/topic/create?topic=orders");
     let mut seen = std::collections::BTreeSet::new();
     let mut wait_for_backups = |more: usize| {
         let wanted = seen.len() + more;
@@ -392,11 +323,8 @@ fn the_leader_takes_scheduled_backups_and_removes_old_ones() {
         list_backups(dir.path()).len() == 2
     });
     let leader = cluster.leader();
-    let last = metric(
-        &cluster.members[leader],
-        "nsqlookup_backup_last_success_timestamp_seconds",
-    );
-    assert!(last > 1.7e9, "{last}");
+    let last = cluster.members[leader].metric("nsqlookup_backup_last_success_timestamp_seconds");
+    assert!(last > 1_700_000_000, "{last}");
     cluster.members[leader].wait_for_log("scheduled backup written");
     cluster.members[leader].kill();
     wait_for_backups(2);
@@ -415,7 +343,7 @@ fn a_scheduled_backup_that_fails_is_counted_and_logged() {
     let cluster = Cluster::start(1, &[&flag, "--backup-interval=1s"]);
     let member = &cluster.members[0];
     wait_until("failures are counted", || {
-        metric(member, "nsqlookup_backup_failures_total") >= 2.0
+        member.metric("nsqlookup_backup_failures_total") >= 2
     });
     member.wait_for_log("a scheduled backup failed");
     std::fs::create_dir(&missing).unwrap();

@@ -2,32 +2,22 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use flate2::read::GzDecoder;
 use pprof::protos::{Message, Profile};
 
 use crate::support::cluster::Cluster;
 use crate::support::http::{self, Response};
-use crate::support::{wait_for, wait_until};
+use crate::support::{wait_for, wait_until, with_load};
 
 #[test]
 fn a_cpu_profile_names_the_busy_functions() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let is_stopped = AtomicBool::new(false);
-    let response = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let mut client = http::Client::new(member.http_port);
-            while !is_stopped.load(Ordering::Relaxed) {
-                client.get("/topics");
-            }
-        });
-        let response =
-            http::get_with_long_timeout(member.http_port, "/debug/pprof/profile?seconds=2");
-        is_stopped.store(true, Ordering::Relaxed);
-        response.expect("a profile")
-    });
+    let mut client = http::Client::new(member.http_port);
+    let request =
+        || http::get_with_long_timeout(member.http_port, "/debug/pprof/profile?seconds=2");
+    let response = with_load(|| drop(client.get("/topics")), request).expect("a profile");
     let profile = decode(&response, "profile");
     assert_eq!(sample_types(&profile), ["samples/count", "cpu/nanoseconds"]);
     let time: i64 = profile.sample.iter().map(|sample| sample.value[1]).sum();
@@ -96,10 +86,8 @@ fn the_other_pprof_endpoints_respond_as_expected() {
     let member = &cluster.members[0];
 
     let index = member.get("/debug/pprof").unwrap();
-    assert_eq!(
-        index.header("Content-Type"),
-        Some("text/html; charset=utf-8")
-    );
+    let content_type = index.header("Content-Type");
+    assert_eq!(content_type, Some("text/html; charset=utf-8"));
     for named in ["profile", "heap", "cmdline"] {
         let link = format!("<a href=\"/debug/pprof/{named}");
         assert!(index.body.contains(&link), "{named} in {}", index.body);
@@ -140,19 +128,15 @@ fn the_other_pprof_endpoints_respond_as_expected() {
 fn assert_plain_error(response: &Response, text: &str) {
     assert_eq!(response.body, text);
     assert_eq!(response.header("X-Go-Pprof"), Some("1"));
-    assert_eq!(
-        response.header("Content-Type"),
-        Some("text/plain; charset=utf-8")
-    );
+    let content_type = response.header("Content-Type");
+    assert_eq!(content_type, Some("text/plain; charset=utf-8"));
 }
 
 #[track_caller]
 fn decode(response: &Response, name: &str) -> Profile {
     assert_eq!(response.status, 200, "{response:?}");
-    assert_eq!(
-        response.header("Content-Type"),
-        Some("application/octet-stream")
-    );
+    let content_type = response.header("Content-Type");
+    assert_eq!(content_type, Some("application/octet-stream"));
     let disposition = format!("attachment; filename=\"{name}\"");
     assert_eq!(response.header("Content-Disposition"), Some(&*disposition));
     let mut bytes = Vec::new();
@@ -167,14 +151,9 @@ fn string_at(profile: &Profile, number: i64) -> &str {
 
 fn sample_types(profile: &Profile) -> Vec<String> {
     let types = profile.sample_type.iter();
+    let text = |number| string_at(profile, number);
     types
-        .map(|of| {
-            format!(
-                "{}/{}",
-                string_at(profile, of.ty),
-                string_at(profile, of.unit)
-            )
-        })
+        .map(|of| format!("{}/{}", text(of.ty), text(of.unit)))
         .collect()
 }
 

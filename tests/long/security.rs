@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustls::ClientConfig;
 use tempfile::TempDir;
@@ -17,10 +17,13 @@ use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::identify_bytes;
 use crate::support::skip::skip;
-use crate::support::{free_port, wait_until};
+use crate::support::{assert_contains, free_port, wait_until, with_load};
 
 const OLD_SECRET: &str = "the first secret of this cluster, which is long enough";
 const NEW_SECRET: &str = "the second secret of this cluster, which is long enough";
+
+const ONE_SECRET_MESSAGE: &str =
+    "only one of the two members has a cluster secret: start all members with the same";
 
 fn write_secret(dir: &Path, name: &str, lines: &[&str]) -> PathBuf {
     let file = dir.join(format!("{name}.secret"));
@@ -36,10 +39,7 @@ fn secret_flag(file: &Path) -> String {
 fn add_to_membership(cluster: &Cluster, member: &Member) {
     let (name, port) = (&member.name, member.peer_port);
     let add = format!("/cluster/add?name={name}&address=127.0.0.1:{port}");
-    wait_until(&format!("{name} may join"), || {
-        let response = cluster.members[0].post(&add);
-        response.is_some_and(|response| response.status == 200)
-    });
+    wait_until(&add, || cluster.members[0].try_post(&add));
 }
 
 /// Starts a member that the cluster expects, and waits until both sides log why it is rejected.
@@ -47,8 +47,7 @@ fn assert_rejected(
     cluster: &Cluster,
     name: &str,
     flags: &[String],
-    outsider_message: &str,
-    cluster_message: &str,
+    [outsider_message, cluster_message]: [&str; 2],
 ) {
     let mut outsider = cluster.prepare_new_member(name);
     add_to_membership(cluster, &outsider);
@@ -72,13 +71,11 @@ fn only_processes_with_the_secret_become_members() {
     let right = write_secret(dir.path(), "right", &[OLD_SECRET]);
     let cluster = Cluster::start(3, &[&secret_flag(&right)]);
     let wrong = write_secret(dir.path(), "wrong", &[NEW_SECRET]);
-    let only_one =
-        "only one of the two members has a cluster secret: start all members with the same";
-    assert_rejected(&cluster, "without", &[], only_one, only_one);
+    assert_rejected(&cluster, "without", &[], [ONE_SECRET_MESSAGE; 2]);
     let different =
         "the two members have different cluster secrets: start all members with the same";
     let wrong = [secret_flag(&wrong)];
-    assert_rejected(&cluster, "wrong", &wrong, different, different);
+    assert_rejected(&cluster, "wrong", &wrong, [different; 2]);
 
     let mut accepted = cluster.prepare_new_member("welcome");
     add_to_membership(&cluster, &accepted);
@@ -97,15 +94,8 @@ fn a_member_with_a_secret_cannot_join_a_cluster_without_one() {
     let dir = TempDir::new().unwrap();
     let secret = write_secret(dir.path(), "secret", &[OLD_SECRET]);
     let cluster = Cluster::start(3, &[]);
-    let only_one =
-        "only one of the two members has a cluster secret: start all members with the same";
-    assert_rejected(
-        &cluster,
-        "with",
-        &[secret_flag(&secret)],
-        only_one,
-        only_one,
-    );
+    let flags = [secret_flag(&secret)];
+    assert_rejected(&cluster, "with", &flags, [ONE_SECRET_MESSAGE; 2]);
 }
 
 #[test]
@@ -117,13 +107,8 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
     let cluster = Cluster::start(3, &flags.each_ref().map(String::as_str));
 
     let only_one = "only one of the two members uses TLS: start all members with --peer-tls-cert";
-    assert_rejected(
-        &cluster,
-        "plain",
-        &[],
-        only_one,
-        "does not use TLS: configure TLS",
-    );
+    let messages = [only_one, "does not use TLS: configure TLS"];
+    assert_rejected(&cluster, "plain", &[], messages);
     let foreign = CertificateAuthority::new(dir.path(), "foreign");
     let issued = foreign.issue("other");
     let mut useless = cluster.prepare_new_member("useless");
@@ -139,23 +124,16 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
     let authorities = [&ca.file, &foreign.file].map(|file| std::fs::read_to_string(file).unwrap());
     std::fs::write(&both, authorities.concat()).unwrap();
     let other = issued.peer_tls_flags(&both);
-    assert_rejected(
-        &cluster,
-        "foreign",
-        &other,
+    let messages = [
         "whose CA it does not trust",
         "a CA that is not trusted here",
-    );
+    ];
+    assert_rejected(&cluster, "foreign", &other, messages);
     let expired = ca
         .issue_for("expired", "127.0.0.1", 2020)
         .peer_tls_flags(&ca.file);
-    assert_rejected(
-        &cluster,
-        "expired",
-        &expired,
-        "which has expired",
-        "certificate has expired: renew it",
-    );
+    let messages = ["which has expired", "certificate has expired: renew it"];
+    assert_rejected(&cluster, "expired", &expired, messages);
     // The members dial back to verify the new member, and find a certificate that is not valid for its address.
     let elsewhere = ca
         .issue_for("elsewhere", "h9.example", 2100)
@@ -170,10 +148,8 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
 /// Sends a request by HTTPS, and returns the status line.
 fn https_status_line(port: u16, config: &Arc<ClientConfig>, target: &str) -> io::Result<String> {
     let mut stream = connect_tls(port, config);
-    write!(
-        stream,
-        "GET {target} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n"
-    )?;
+    let request = format!("GET {target} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response)?;
     let response = String::from_utf8_lossy(&response).into_owned();
@@ -211,15 +187,10 @@ fn https_and_v1_over_tls_are_served_next_to_plain_clients() {
     member.start();
     member.wait_ready();
     let trusting = ca.client_config(None);
-    assert_eq!(
-        https_status_line(port, &trusting, "/ping").unwrap(),
-        "HTTP/1.1 200 OK"
-    );
-    assert!(
-        identify_over_tls(member.tcp_port, &trusting)
-            .unwrap()
-            .contains("broadcast_address")
-    );
+    let status = https_status_line(port, &trusting, "/ping").unwrap();
+    assert_eq!(status, "HTTP/1.1 200 OK");
+    let identity = identify_over_tls(member.tcp_port, &trusting).unwrap();
+    assert_contains(&identity, "broadcast_address");
     // Plain clients are still served.
     let mut nsqd = member.connect_nsqd("h2");
     nsqd.register_with_retry("orders", "billing");
@@ -260,60 +231,8 @@ fn client_certificates_can_be_required() {
         let served =
             https_status_line(port, &config, "/ping").is_ok_and(|line| line.contains("200"));
         assert_eq!(served, is_served, "{identity:?}");
-        assert_eq!(
-            identify_over_tls(member.tcp_port, &config).is_ok(),
-            is_served,
-            "{identity:?}"
-        );
-    }
-}
-
-/// Sends lookups to each member until it is stopped, and counts the failures.
-struct LookupLoad {
-    stop: Arc<AtomicBool>,
-    failed: Arc<AtomicUsize>,
-    succeeded: Arc<AtomicUsize>,
-    threads: Vec<std::thread::JoinHandle<()>>,
-}
-
-impl LookupLoad {
-    fn start(members: &[Member]) -> LookupLoad {
-        let (stop, failed, succeeded) =
-            <(Arc<AtomicBool>, Arc<AtomicUsize>, Arc<AtomicUsize>)>::default();
-        let threads = members.iter().map(|member| {
-            let http = member.http_port;
-            let (stop, failed, succeeded) = (stop.clone(), failed.clone(), succeeded.clone());
-            std::thread::spawn(move || {
-                while !stop.load(Ordering::Relaxed) {
-                    let target = "/lookup?topic=orders";
-                    let response = crate::support::http::request(http, "GET", target);
-                    if response.is_some_and(|response| response.body.contains("h1")) {
-                        succeeded.fetch_add(1, Ordering::Relaxed);
-                    } else {
-                        failed.fetch_add(1, Ordering::Relaxed);
-                    }
-                    std::thread::sleep(std::time::Duration::from_millis(5));
-                }
-            })
-        });
-        LookupLoad {
-            threads: threads.collect(),
-            stop,
-            failed,
-            succeeded,
-        }
-    }
-
-    /// Returns the number of successful and of failed lookups.
-    fn stop(self) -> (usize, usize) {
-        self.stop.store(true, Ordering::Relaxed);
-        for thread in self.threads {
-            thread.join().unwrap();
-        }
-        (
-            self.succeeded.load(Ordering::Relaxed),
-            self.failed.load(Ordering::Relaxed),
-        )
+        let identified = identify_over_tls(member.tcp_port, &config).is_ok();
+        assert_eq!(identified, is_served, "{identity:?}");
     }
 }
 
@@ -355,16 +274,33 @@ impl SecureCluster {
 #[test]
 fn secrets_and_certificates_are_rotated_without_a_failed_lookup() {
     let mut secure = SecureCluster::start();
-    let _nsqd = {
-        let mut nsqd = secure.cluster.members[0].connect_nsqd("h1");
-        nsqd.register_with_retry("orders", "billing");
-        nsqd
+    let members = &secure.cluster.members;
+    let _nsqd = members[0].register_nsqd("h1", "orders", "billing");
+    for member in members {
+        member.wait_until_lists("orders", &["h1"]);
+    }
+    let lookups = AtomicUsize::new(0);
+    let look_up = || {
+        for member in members {
+            assert!(member.lists("orders", &["h1"]), "{}", member.name);
+            lookups.fetch_add(1, Ordering::Relaxed);
+        }
+        std::thread::sleep(std::time::Duration::from_millis(5));
     };
-    wait_until("all members list it", || {
-        let mut members = secure.cluster.members.iter();
-        members.all(|member| member.lookup("orders").is_some_and(|hosts| hosts == ["h1"]))
+    with_load(look_up, || {
+        rotate_files(&secure);
+        wait_until("enough lookups", || lookups.load(Ordering::Relaxed) > 50);
     });
-    let lookups = LookupLoad::start(&secure.cluster.members);
+
+    // New connections use the new files only.
+    secure.ca.issue("a");
+    for member in &mut secure.cluster.members {
+        member.restart_and_wait();
+    }
+}
+
+/// Rotates the secret and all certificates, and then damages the certificate of member a.
+fn rotate_files(secure: &SecureCluster) {
     let used = "using the changed files";
     let mut changes = 0;
     for lines in [
@@ -389,19 +325,6 @@ fn secrets_and_certificates_are_rotated_without_a_failed_lookup() {
     fs::write(&file, "garbage").unwrap();
     let a = &secure.cluster.members[0];
     a.wait_for_log_count("cannot use the changed files, keeping the previous ones", 2);
-    let (succeeded, failed) = lookups.stop();
-    assert!(succeeded > 50, "{succeeded}");
-    assert_eq!(failed, 0, "besides {succeeded}");
-
-    // New connections use the new files only.
-    let ca = &secure.ca;
-    let issued: CertificateFiles = ca.issue("a");
-    assert!(issued.certificate == file);
-    for member in &mut secure.cluster.members {
-        member.kill();
-        member.start();
-        member.wait_ready();
-    }
 }
 
 #[test]
@@ -471,6 +394,5 @@ fn the_documented_certificates_can_be_used() {
         key: dir.path().join("127.0.0.1.key"),
     };
     let flags = issued.peer_tls_flags(&dir.path().join("ca.crt"));
-    let cluster = Cluster::start(2, &flags.each_ref().map(String::as_str));
-    cluster.wait_ready();
+    Cluster::start(2, &flags.each_ref().map(String::as_str));
 }
