@@ -247,9 +247,8 @@ fn a_failed_write_stops_the_member_with_one_clear_error() {
     member.wait_ready();
     let mut nsqd = member.connect_nsqd("h1");
     for round in 0..5_000 {
-        let line = |number| format!("REGISTER t{round}-{number:050}\n");
-        let lines: String = (0..200).map(line).collect();
-        if nsqd.send(lines.as_bytes()).is_err() || (0..200).any(|_| nsqd.read_response().is_err()) {
+        let line = |number| format!("REGISTER t{round}-{number:050}");
+        if nsqd.pipeline((0..200).map(line)).is_err() {
             break;
         }
     }

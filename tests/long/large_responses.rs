@@ -38,23 +38,10 @@ fn start_member() -> Cluster {
 /// Registers topics with a channel each, pipelined. Retries while a busy machine has no quorum.
 fn register_topics(member: &Member) -> FakeNsqd {
     let mut nsqd = member.connect_nsqd("large");
-    let mut remaining: Vec<usize> = (0..TOPIC_COUNT).collect();
+    let line = |number| format!("REGISTER a_topic_with_some_name_{number} channel");
+    let mut remaining: Vec<String> = (0..TOPIC_COUNT).map(line).collect();
     while !remaining.is_empty() {
-        let mut unavailable = Vec::new();
-        for window in remaining.chunks(200) {
-            let line =
-                |number: &usize| format!("REGISTER a_topic_with_some_name_{number} channel\n");
-            let lines: String = window.iter().map(line).collect();
-            nsqd.send(lines.as_bytes()).unwrap();
-            for number in window {
-                let response = nsqd.read_response().unwrap();
-                if response != "OK" {
-                    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-                    unavailable.push(*number);
-                }
-            }
-        }
-        remaining = unavailable;
+        remaining = nsqd.pipeline_in_windows(&remaining, 200);
     }
     nsqd
 }
@@ -163,8 +150,9 @@ fn a_large_response_is_complete() {
     let cluster = start_member();
     let member = &cluster.members[0];
     let mut nsqd = register_topics(member);
+    let get = |target: &str| http::get_with_long_timeout(member.http_port, target).unwrap();
     for path in ["/nodes", "/debug"] {
-        let response = http::get_with_long_timeout(member.http_port, path).unwrap();
+        let response = get(path);
         assert_eq!(response.status, 200);
         assert_complete(path, &response.json());
         // The client has closed its sending side, but still waits for the response.
@@ -174,22 +162,15 @@ fn a_large_response_is_complete() {
         assert_eq!(same.status, 200, "{}", same.head);
         assert_eq!(same.bytes, response.bytes);
     }
-    let stale = http::get_with_long_timeout(member.http_port, "/topics?consistency=stale").unwrap();
+    let stale = get("/topics?consistency=stale");
     assert!(stale.is_stale());
-    assert_eq!(
-        stale.json()["topics"].as_array().unwrap().len(),
-        TOPIC_COUNT
-    );
+    let topics = &stale.json()["topics"];
+    assert_eq!(topics.as_array().unwrap().len(), TOPIC_COUNT);
 
     // After a change, a listing is not served from the cache.
     nsqd.register_with_retry("a_new_topic", "");
-    let topics = http::get_with_long_timeout(member.http_port, "/topics").unwrap();
-    assert!(topics.body.contains("a_new_topic"));
-    let nodes = || {
-        http::get_with_long_timeout(member.http_port, "/nodes")
-            .unwrap()
-            .body
-    };
+    assert!(get("/topics").body.contains("a_new_topic"));
+    let nodes = || get("/nodes").body;
     assert!(nodes().contains("a_new_topic") && !nodes().contains("true"));
     let hidden = "/topic/tombstone?topic=a_new_topic&node=large:4151";
     assert_eq!(member.post(hidden).unwrap().status, 200);
@@ -209,20 +190,11 @@ fn a_large_lookup_is_cached_until_its_topic_changes() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     let mut first = member.connect_nsqd("first");
-    let line = |number| format!("REGISTER orders channel{number}\n");
-    let lines: String = (0..CHANNEL_COUNT).map(line).collect();
-    first.send(lines.as_bytes()).unwrap();
-    for _ in 0..CHANNEL_COUNT {
-        first.read_response().unwrap();
-    }
+    let line = |number| format!("REGISTER orders channel{number}");
+    first.pipeline((0..CHANNEL_COUNT).map(line)).unwrap();
     // The names of a session are committed in order.
     first.register_with_retry("orders", "last");
-    let path = "/lookup?topic=orders&consistency=linearizable";
-    let lookup = || {
-        wait_for("a lookup", || {
-            member.get(path).filter(|response| response.status == 200)
-        })
-    };
+    let lookup = || member.get_with_retry("/lookup?topic=orders&consistency=linearizable");
     let before = lookup();
     let cached = member.metric("nsqlookup_http_cache_bytes");
     assert!(cached > before.bytes.len() as u64, "{cached}");

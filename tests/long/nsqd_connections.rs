@@ -197,16 +197,10 @@ fn register_until_closed(mut nsqd: FakeNsqd) -> usize {
     let window = 200;
     for round in 0.. {
         let numbers = round * window..(round + 1) * window;
-        let line = |number| format!("REGISTER flood{number:059} billing\n");
-        let lines: String = numbers.map(line).collect();
-        if nsqd.send(lines.as_bytes()).is_err() {
-            return round * window;
-        }
-        for _ in 0..window {
-            match nsqd.read_response() {
-                Ok(response) => assert!(response.starts_with("E_UNAVAILABLE"), "{response}"),
-                Err(_) => return round * window,
-            }
+        let line = |number| format!("REGISTER flood{number:059} billing");
+        match nsqd.pipeline(numbers.map(line)) {
+            Ok(unavailable) => assert_eq!(unavailable.len(), window),
+            Err(_) => return round * window,
         }
         assert!(round < 5_000, "a million is not too much");
     }

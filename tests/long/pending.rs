@@ -243,9 +243,8 @@ fn a_member_that_is_catching_up_lists_its_nsqds() {
     // More than three megabytes of log, which take the narrow link half a minute.
     let topic = "t".repeat(64);
     for page in 0..100 {
-        let lines = (0..200).map(|number| format!("REGISTER {topic} {page:032}{number:032}\n"));
-        large.send(lines.collect::<String>().as_bytes()).unwrap();
-        (0..200).for_each(|_| drop(large.read_response().unwrap()));
+        let line = |number| format!("REGISTER {topic} {page:032}{number:032}");
+        large.pipeline((0..200).map(line)).unwrap();
     }
     members.cluster.members[0].wait_until_nothing_is_pending();
     members

@@ -67,22 +67,10 @@ fn identify(nsqds: &mut [FakeNsqd]) {
 fn register(nsqds: &mut [FakeNsqd], topics: usize) -> u64 {
     let retries = AtomicU64::new(0);
     for_each_concurrent(nsqds, |number, nsqd| {
-        let mut remaining: Vec<usize> = (0..topics).collect();
+        let line = |topic| format!("REGISTER h{number}-t{topic} billing");
+        let mut remaining: Vec<String> = (0..topics).map(line).collect();
         while !remaining.is_empty() {
-            let mut unavailable = Vec::new();
-            for window in remaining.chunks(PIPELINE_DEPTH) {
-                let line = |topic: &usize| format!("REGISTER h{number}-t{topic} billing\n");
-                let lines: String = window.iter().map(line).collect();
-                nsqd.send(lines.as_bytes()).unwrap();
-                for topic in window {
-                    let response = nsqd.read_response().unwrap();
-                    if response != "OK" {
-                        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-                        unavailable.push(*topic);
-                    }
-                }
-            }
-            remaining = unavailable;
+            remaining = nsqd.pipeline_in_windows(&remaining, PIPELINE_DEPTH);
             retries.fetch_add(remaining.len() as u64, Relaxed);
             if !remaining.is_empty() {
                 // 200 immediate retries would leave no CPU time for an election.

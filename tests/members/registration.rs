@@ -96,17 +96,8 @@ fn a_session_with_many_topics_does_not_delay_others() {
     let cluster = Cluster::start(3, &[]);
     let member = &cluster.members[cluster.leader()];
     let mut nsqd = member.connect_nsqd("h1");
-    let mut sent = 0;
-    while sent < 20_000 {
-        let lines: String = (sent..sent + 200)
-            .map(|n| format!("REGISTER t{n}\n"))
-            .collect();
-        nsqd.send(lines.as_bytes()).unwrap();
-        for _ in 0..200 {
-            nsqd.read_response().unwrap();
-        }
-        sent += 200;
-    }
+    let lines = Vec::from_iter((0..20_000).map(|number| format!("REGISTER t{number}")));
+    nsqd.pipeline_in_windows(&lines, 200);
     assert_within(Duration::from_millis(200), "a PING and a lookup", || {
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
         let stale = member.get("/lookup?topic=t7&consistency=stale").unwrap();

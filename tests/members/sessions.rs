@@ -46,21 +46,9 @@ fn many_topics_of_an_nsqd_are_registered_quickly() {
     // The second time, everything is recorded already.
     for _ in 0..2 {
         let mut nsqd = cluster.members[0].connect_nsqd("h1");
-        for chunk in (0..count).collect::<Vec<u32>>().chunks(200) {
-            let lines: String = chunk
-                .iter()
-                .map(|number| format!("REGISTER t{number} c\n"))
-                .collect();
-            nsqd.send(lines.as_bytes()).unwrap();
-            for _ in chunk {
-                // Commands that time out on a busy machine are still recorded.
-                let response = nsqd.read_response().unwrap();
-                assert!(
-                    response == "OK" || response.starts_with("E_UNAVAILABLE"),
-                    "{response}"
-                );
-            }
-        }
+        let lines = Vec::from_iter((0..count).map(|number| format!("REGISTER t{number} c")));
+        // Commands that time out on a busy machine are still recorded.
+        nsqd.pipeline_in_windows(&lines, 200);
         nsqd.register_with_retry(&format!("t{}", count - 1), "c");
         let response = assert_within(Duration::from_millis(100), "the first PING", || {
             nsqd.command("PING").unwrap()
@@ -72,7 +60,7 @@ fn many_topics_of_an_nsqd_are_registered_quickly() {
     }
     wait_until("all topics are there", || {
         let topics = cluster.members[0].get("/topics").unwrap().json();
-        topics["topics"].as_array().unwrap().len() == count as usize
+        topics["topics"].as_array().unwrap().len() == count
     });
 }
 
