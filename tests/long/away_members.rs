@@ -4,17 +4,10 @@
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
 use crate::support::wait_until;
 
 /// nsqd 1.3.0 reconnects within this time.
 const NSQD_RECONNECT_DELAY: Duration = Duration::from_secs(30);
-
-fn lists_host(member: &Member, topic: &str, host: &str) -> bool {
-    member
-        .lookup(topic)
-        .is_some_and(|hosts| hosts.contains(&host.to_string()))
-}
 
 #[test]
 fn an_uncommitted_disconnect_survives_a_restart() {
@@ -22,9 +15,7 @@ fn an_uncommitted_disconnect_survives_a_restart() {
     let mut gone = cluster.members[0].connect_nsqd("gone");
     gone.register_with_retry("orders", "billing");
     assert_eq!(gone.command("PING").unwrap(), "OK");
-    for other in [1, 2] {
-        cluster.members[other].kill();
-    }
+    cluster.kill_majority();
     gone.disconnect_with_long_timeout();
     let record = cluster.members[0].data_path.join("departed");
     wait_until("the end is on disk", || record.exists());
@@ -34,9 +25,7 @@ fn an_uncommitted_disconnect_survives_a_restart() {
     }
     cluster.wait_ready();
     let restarted = Instant::now();
-    wait_until("it is unlisted", || {
-        !lists_host(&cluster.members[1], "orders", "gone")
-    });
+    cluster.members[1].wait_until_lists("orders", &[]);
     // Without the record on disk, the nsqd would have 45 seconds to reconnect.
     assert!(restarted.elapsed() < NSQD_RECONNECT_DELAY);
     wait_until("the record is empty", || {

@@ -10,7 +10,7 @@ use std::thread;
 use crate::support::cli::{CommandOutput, program_command, run_command, run_program};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::{wait_for, wait_until, with_load};
+use crate::support::{list_files, wait_for, wait_until, with_load};
 
 /// Runs `raftlookupd` with these arguments and this standard input.
 fn run_with_input(args: &[&str], input: &[u8]) -> (CommandOutput, Vec<u8>) {
@@ -294,13 +294,7 @@ fn an_interrupted_download_keeps_the_old_file() {
 
 /// Returns the backups in a directory, oldest first.
 fn list_backups(dir: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<PathBuf> = std::fs::read_dir(dir)
-        .unwrap()
-        .filter_map(|file| Some(file.ok()?.path()))
-        .filter(|path| path.extension().is_some_and(|kind| kind == "backup"))
-        .collect();
-    files.sort();
-    files
+    list_files(dir, "backup")
 }
 
 #[test]

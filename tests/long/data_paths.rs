@@ -6,48 +6,26 @@ mod forks;
 use std::path::Path;
 
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
 use crate::support::wait_until;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::wal::StoredVote;
 
 const COPY_MESSAGE: &str = "copy of the other's data path";
 
-/// Creates a topic, and returns whether it was acknowledged.
-fn create_topic(member: &Member, topic: &str) -> bool {
-    let response = member.post(&format!("/topic/create?topic={topic}"));
-    response.is_some_and(|response| response.status == 200)
-}
-
-#[track_caller]
-fn create_topic_with_retry(member: &Member, topic: &str) {
-    wait_until("a write", || create_topic(member, topic));
-}
-
-fn node_id(member: &Member) -> serde_json::Value {
-    member.status().unwrap()["id"].clone()
-}
-
-fn assert_same_state(cluster: &Cluster) {
-    cluster.assert_same_registry();
-}
-
 #[test]
 fn a_clone_of_a_running_member_exits_and_changes_nothing() {
     let cluster = Cluster::start(3, &[]);
     for number in 0..3 {
         let original = &cluster.members[number];
-        create_topic_with_retry(original, "before");
+        original.create_topic("before");
         let copy = original.copy_data(&format!("clone{number}"));
         let mut clone = original.clone_with_data_path(&copy);
-        let (code, log) = clone.run_until_exit();
-        assert_eq!(code, Some(1), "{log}");
+        let log = clone.expect_failed_start(1, COPY_MESSAGE);
         assert_eq!(log.matches("cannot start").count(), 1, "{log}");
-        assert!(log.contains(COPY_MESSAGE), "{log}");
         original.wait_for_log(COPY_MESSAGE);
-        create_topic_with_retry(original, &format!("after{number}"));
+        original.create_topic(&format!("after{number}"));
     }
-    assert_same_state(&cluster);
+    cluster.assert_same_registry();
 }
 
 /// Restores a member from a copy that is older than its last starts and writes.
@@ -66,30 +44,26 @@ fn a_member_restored_from_an_older_copy_rejoins_as_a_new_one() {
     for number in 0..2 {
         cluster.members[old].start();
         cluster.members[old].wait_ready();
-        create_topic_with_retry(&cluster.members[old], &format!("t{number}"));
+        cluster.members[old].create_topic(&format!("t{number}"));
         cluster.members[old].kill();
     }
-    let old_id = node_id(&cluster.members[other]);
+    let old_id = cluster.members[other].status_field("id");
     cluster.members[old].restore(&copy);
     cluster.members[old].start();
     cluster.wait_ready_supervised();
-    assert_eq!(node_id(&cluster.members[other]), old_id);
+    assert_eq!(cluster.members[other].status_field("id"), old_id);
     let restored = &cluster.members[old];
-    assert!(node_id(restored).as_u64() > Some(3));
+    assert!(restored.status_field("id").as_u64() > Some(3));
     assert!(restored.data_path.join("set-aside-1").is_dir());
     restored.expect_log_count("it was set aside", 1);
     assert_eq!(std::fs::read_to_string(&queue).unwrap(), "messages");
-    wait_until("all vote", || {
-        let status = cluster.members[other].status().unwrap();
-        let members = status["members"].as_array().unwrap();
-        members.len() == 3 && members.iter().all(|member| member["voter"] == true)
-    });
-    create_topic_with_retry(&cluster.members[old], "after");
+    cluster.wait_until_all_vote(other);
+    cluster.members[old].create_topic("after");
     assert_eq!(
         cluster.members[other].wait_for_topics(),
         ["after", "t0", "t1"]
     );
-    assert_same_state(&cluster);
+    cluster.assert_same_registry();
 }
 
 fn keep_only(data_path: &Path, kept: &[&str]) {
@@ -155,8 +129,8 @@ fn bootstrap_completes_after_a_power_failure_during_bootstrap() {
         member.start();
     }
     cluster.wait_ready();
-    create_topic_with_retry(&cluster.members[1], "orders");
-    assert_same_state(&cluster);
+    cluster.members[1].create_topic("orders");
+    cluster.assert_same_registry();
 }
 
 /// Single-member clusters that later get the same `--initial-cluster` report that they stay separate.
@@ -177,10 +151,7 @@ fn an_initial_cluster_that_differs_from_the_membership_is_reported() {
         member.kill();
         member.start();
         member.wait_ready();
-        wait_until("both are named", || {
-            let log = member.log();
-            log.contains("--initial-cluster differs from the recorded members")
-                && log.contains("lists a member of another cluster")
-        });
+        member.wait_for_log("--initial-cluster differs from the recorded members");
+        member.wait_for_log("lists a member of another cluster");
     }
 }

@@ -11,6 +11,20 @@ use crate::support::skip::skip;
 use crate::support::small_disk::SmallDisk;
 use crate::support::{wait_for, wait_until};
 
+fn mount_or_skip() -> Option<SmallDisk> {
+    let disk = SmallDisk::mount();
+    if disk.is_none() {
+        skip("run as root on Linux, to mount a small file system");
+    }
+    disk
+}
+
+fn wait_until_read_only_is(member: &Member, expected: bool) {
+    wait_until(&format!("read_only is {expected}"), || {
+        member.status_field("read_only") == expected
+    });
+}
+
 /// Otherwise, clients that register very many names could stop a member permanently, because it would need as much
 /// memory again after each start.
 #[test]
@@ -39,8 +53,7 @@ fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
 
 #[test]
 fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
-    let Some(disk) = SmallDisk::mount() else {
-        skip("run as root on Linux, to mount a small file system");
+    let Some(disk) = mount_or_skip() else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
@@ -55,10 +68,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     }
 
     disk.fill(2 << 20);
-    let status = |member: &Member, field: &str| member.status().unwrap()[field].clone();
-    wait_until("the member is read-only", || {
-        status(&member, "read_only") == true
-    });
+    wait_until_read_only_is(&member, true);
     let refused = member.post("/topic/create?topic=more").unwrap();
     assert_eq!(
         (refused.status, refused.body.as_str()),
@@ -69,8 +79,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
     let deleted = member.post("/topic/delete?topic=t0").unwrap();
     assert_eq!(deleted.status, 200, "a delete frees space: {deleted:?}");
-    let metrics = member.get("/metrics").unwrap().body;
-    assert!(metrics.lines().any(|line| line == "nsqlookup_read_only 1"));
+    assert_eq!(member.metric("nsqlookup_read_only"), 1);
     member.wait_for_log("disk almost full");
 
     disk.fill(0);
@@ -96,29 +105,22 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     disk.free_space();
     member.start();
     assert_eq!(member.wait_for_topics().len(), 119);
-    wait_until("the member is writable", || {
-        status(&member, "read_only") == false
-    });
-    assert_eq!(status(&member, "registry_rebuilt"), false);
+    wait_until_read_only_is(&member, false);
+    assert_eq!(member.status_field("registry_rebuilt"), false);
     let mut nsqd = member.connect_nsqd("h1");
     nsqd.register_with_retry("more", "");
 
     // The same without a restart.
     disk.fill(2 << 20);
-    wait_until("the member is read-only", || {
-        status(&member, "read_only") == true
-    });
+    wait_until_read_only_is(&member, true);
     disk.free_space();
-    wait_until("the member is writable", || {
-        status(&member, "read_only") == false
-    });
+    wait_until_read_only_is(&member, false);
     nsqd.register_with_retry("once-more", "");
 }
 
 #[test]
 fn a_member_that_cannot_start_on_a_full_disk_lists_its_nsqds_and_waits_for_space() {
-    let Some(disk) = SmallDisk::mount() else {
-        skip("run as root on Linux, to mount a small file system");
+    let Some(disk) = mount_or_skip() else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
@@ -146,8 +148,7 @@ fn a_member_that_cannot_start_on_a_full_disk_lists_its_nsqds_and_waits_for_space
 /// Every write goes through the leader, so its full disk must not affect the whole cluster.
 #[test]
 fn a_leader_whose_disk_fills_transfers_leadership() {
-    let Some(disk) = SmallDisk::mount() else {
-        skip("run as root on Linux, to mount a small file system");
+    let Some(disk) = mount_or_skip() else {
         return;
     };
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=50"]);
@@ -156,22 +157,13 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
         member.start();
     }
     cluster.wait_ready();
-    let transfer = || cluster.members[1].post("/cluster/transfer-leader?to=a");
-    wait_until("the leader has the small disk", || {
-        transfer().is_some_and(|response| response.status == 200) && cluster.leader() == 0
-    });
+    cluster.transfer_leadership_to(0);
     let mut topic = 0;
     let mut create = |member: &Member| {
         topic += 1;
-        let started = std::time::Instant::now();
-        let created = member
-            .post(&format!("/topic/create?topic=t{topic}"))
-            .unwrap();
-        assert!(
-            created.status == 200 || created.status == 503,
-            "a clear answer after {:?}: {created:?}",
-            started.elapsed()
-        );
+        let target = format!("/topic/create?topic=t{topic}");
+        let created = member.post(&target).unwrap();
+        assert!([200, 503].contains(&created.status), "{created:?}");
         created
     };
     assert_eq!(create(&cluster.members[1]).status, 200);
@@ -197,8 +189,7 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
 
 #[test]
 fn a_follower_whose_disk_is_full_causes_no_election() {
-    let Some(disk) = SmallDisk::mount() else {
-        skip("run as root on Linux, to mount a small file system");
+    let Some(disk) = mount_or_skip() else {
         return;
     };
     let mut cluster = Cluster::prepare(3, &[]);
@@ -207,10 +198,7 @@ fn a_follower_whose_disk_is_full_causes_no_election() {
         member.start();
     }
     cluster.wait_ready();
-    let transfer = || cluster.members[1].post("/cluster/transfer-leader?to=a");
-    wait_until("another member leads", || {
-        transfer().is_some_and(|response| response.status == 200) && cluster.leader() == 0
-    });
+    cluster.transfer_leadership_to(0);
     let term = || cluster.members[0].status().unwrap()["term"].clone();
     let (initial_term, full) = (term(), &cluster.members[2]);
     disk.fill(0);
@@ -254,10 +242,7 @@ fn a_failed_write_stops_the_member_with_one_clear_error() {
     }
     assert_eq!(member.wait_for_exit(), Some(74), "{}", member.log());
     let log = member.log();
-    let last: Vec<&str> = log
-        .lines()
-        .filter(|line| line.contains(" FATAL: "))
-        .collect();
+    let last = Vec::from_iter(log.lines().filter(|line| line.contains(" FATAL: ")));
     assert_eq!(last.len(), 1, "{log}");
     let (_, text) = last[0].split_once(" FATAL: ").unwrap();
     assert!(

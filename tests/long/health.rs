@@ -65,14 +65,8 @@ fn probes_reflect_each_state_from_loading_to_a_lost_quorum() {
         probe_statuses(&cluster.members[0]),
         [200, 503, 503, 503, 503]
     );
-    let missing = cluster.members[1..]
-        .iter()
-        .map(|member| {
-            let (name, port) = (&member.name, member.peer_port);
-            format!("{name} at 127.0.0.1:{port}: connection refused")
-        })
-        .collect::<Vec<_>>()
-        .join(", ");
+    let refused = |at: &Member| format!("{} at {}: connection refused", at.name, at.peer_address());
+    let missing = Vec::from_iter(cluster.members[1..].iter().map(refused)).join(", ");
     wait_for("it says whom it waits for", || {
         let loading = probe(&cluster.members[0], "/readyz").body;
         let named = loading.starts_with("[-]loaded failed: ") && loading.contains(&missing);
@@ -119,10 +113,8 @@ fn check_leader_and_quorum_loss(cluster: &mut Cluster) {
         wait_for("the others say who is missing", || {
             let health = health(member);
             let problems = health["complaints"].as_array()?;
-            let named = problems.iter().any(|problem| {
-                let problem = problem.as_str().unwrap_or_default();
-                problem.starts_with(&gone)
-            });
+            let mut problems = problems.iter().filter_map(Value::as_str);
+            let named = problems.any(|problem| problem.starts_with(&gone));
             let quorum = health["quorum"] == true && health["failure_tolerance"] == 0;
             (named && quorum && health["healthy"] == false).then_some(())
         });
@@ -138,20 +130,14 @@ fn check_leader_and_quorum_loss(cluster: &mut Cluster) {
     wait_for("it names the missing members", || {
         let health = probe(member, "/cluster/health").json();
         let problem = health["complaints"][0].as_str()?.to_string();
-        let others = cluster
-            .members
-            .iter()
-            .filter(|other| other.name != member.name);
-        let mut addresses =
-            others.map(|other| format!("{} at 127.0.0.1:{}", other.name, other.peer_port));
-        let named = addresses.all(|address| problem.contains(&address));
+        let others = [killed, next].map(|at| &cluster.members[at]);
+        let addresses = others.map(|other| format!("{} at {}", other.name, other.peer_address()));
+        let named = addresses.iter().all(|address| problem.contains(address));
         (named && problem.starts_with("there is no leader with a quorum")).then_some(())
     });
     assert_eq!(member.status().unwrap()["leader"], Value::Null);
-    let metrics = member.get("/metrics").unwrap().body;
-    for gauge in ["nsqlookup_raft_has_leader 0", "nsqlookup_raft_is_leader 0"] {
-        assert!(metrics.lines().any(|line| line == gauge), "{metrics}");
-    }
+    assert_eq!(member.metric("nsqlookup_raft_has_leader"), 0);
+    assert_eq!(member.metric("nsqlookup_raft_is_leader"), 0);
     let verbose = probe(member, "/readyz?sync").body;
     let lost = "there is no leader with a quorum";
     let failed = format!("[-]leader failed: {lost}");

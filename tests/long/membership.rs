@@ -1,44 +1,31 @@
 //! Tests the commands of the runbooks in docs/membership.md and docs/backup.md under load. The simulation in the crate
 //! `raft` tests members that move by themselves, or return after their removal.
 
-use crate::support::cli::{self, run_cluster_command};
+use crate::support::cli::{self, CommandOutput, run_cluster_command};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::traffic::Traffic;
 use crate::support::{free_port, wait_until};
-
-/// Exit status of a removed member, which supervisors must not restart.
-const EXIT_REMOVED: i32 = 77;
-
-fn peer_address(member: &Member) -> String {
-    format!("127.0.0.1:{}", member.peer_port)
-}
-
-fn http_ports(cluster: &Cluster) -> Vec<u16> {
-    cluster
-        .members
-        .iter()
-        .map(|member| member.http_port)
-        .collect()
-}
 
 fn position(cluster: &Cluster, name: &str) -> usize {
     let mut members = cluster.members.iter();
     members.position(|member| member.name == name).unwrap()
 }
 
-/// Announces a member, starts it, and waits until the command reports it as a voter.
-#[track_caller]
-fn add_member(cluster: &mut Cluster, traffic: &mut Traffic, name: &str) {
-    let mut member = cluster.prepare_new_member(name);
-    let args = ["add", name, &peer_address(&member), "--wait"];
-    let adding = cli::spawn_cluster_command(&http_ports(cluster), &args);
+/// Starts a new member while a command waits for it, and lets it serve traffic. Returns the output of the command.
+fn join(
+    cluster: &mut Cluster,
+    traffic: &mut Traffic,
+    mut member: Member,
+    args: &[&str],
+) -> CommandOutput {
+    let command = cli::spawn_cluster_command(&cluster.http_ports(), args);
     member.start();
-    let output = cli::wait_for_output(adding).expect_code(0);
-    assert!(output.stderr.contains("may join"), "{output:?}");
+    let output = cli::wait_for_output(command).expect_code(0);
     member.wait_ready();
     traffic.add_member(&member);
     cluster.members.push(member);
+    output
 }
 
 /// Removes a member, whose process must exit.
@@ -46,18 +33,13 @@ fn add_member(cluster: &mut Cluster, traffic: &mut Traffic, name: &str) {
 fn remove_member(cluster: &mut Cluster, traffic: &mut Traffic, name: &str) {
     let mut member = cluster.members.remove(position(cluster, name));
     traffic.withdraw_member(&member);
-    run_cluster_command(&http_ports(cluster), &["remove", name]).expect_code(0);
+    run_cluster_command(&cluster.http_ports(), &["remove", name]).expect_code(0);
     assert_exits_as_removed(&mut member);
 }
 
 #[track_caller]
 fn assert_exits_as_removed(member: &mut Member) {
-    assert_eq!(
-        member.wait_for_exit(),
-        Some(EXIT_REMOVED),
-        "{}",
-        member.log()
-    );
+    member.expect_exit_as_removed();
     member.expect_log_count("this member was removed from the cluster", 1);
 }
 
@@ -68,7 +50,7 @@ struct MemberNames {
 }
 
 fn member_names(cluster: &Cluster) -> MemberNames {
-    let listed = run_cluster_command(&http_ports(cluster), &["members", "--output=json"])
+    let listed = run_cluster_command(&cluster.http_ports(), &["members", "--output=json"])
         .expect_code(0)
         .json();
     let listed = listed["members"].as_array().unwrap();
@@ -84,7 +66,7 @@ fn member_names(cluster: &Cluster) -> MemberNames {
 
 fn wait_healthy(cluster: &Cluster) {
     wait_until("the cluster is healthy", || {
-        run_cluster_command(&http_ports(cluster), &["status"]).code == Some(0)
+        run_cluster_command(&cluster.http_ports(), &["status"]).code == Some(0)
     });
 }
 
@@ -93,7 +75,9 @@ fn a_cluster_grows_from_one_to_five_members_and_shrinks_to_three() {
     let mut cluster = Cluster::start(1, &[]);
     let mut traffic = Traffic::start(&cluster.members);
     for name in ["b", "c", "d", "e"] {
-        add_member(&mut cluster, &mut traffic, name);
+        let member = cluster.prepare_new_member(name);
+        let args = ["add", name, &member.peer_address(), "--wait"];
+        join(&mut cluster, &mut traffic, member, &args).expect_stderr(0, "may join");
     }
     assert_eq!(member_names(&cluster).all, ["a", "b", "c", "d", "e"]);
     wait_healthy(&cluster);
@@ -111,21 +95,13 @@ fn all_machines_are_replaced_one_after_the_other() {
     let mut cluster = Cluster::start(3, &[]);
     let mut traffic = Traffic::start(&cluster.members);
     for (new_name, old_name) in [("x", "a"), ("y", "b"), ("z", "c")] {
-        let mut member = cluster.prepare_new_member(new_name);
-        let args = ["replace", old_name, new_name, &peer_address(&member)];
+        let member = cluster.prepare_new_member(new_name);
+        let args = ["replace", old_name, new_name, &member.peer_address()];
         let mut leaving = cluster.members.remove(position(&cluster, old_name));
         traffic.withdraw_member(&leaving);
-        let replacing = cli::spawn_cluster_command(&http_ports(&cluster), &args);
-        member.start();
-        let output = cli::wait_for_output(replacing).expect_code(0);
-        assert!(
-            output.stdout.contains("is a voter and replaces"),
-            "{output:?}"
-        );
+        let output = join(&mut cluster, &mut traffic, member, &args);
+        output.expect_stdout(0, "is a voter and replaces");
         assert_exits_as_removed(&mut leaving);
-        member.wait_ready();
-        traffic.add_member(&member);
-        cluster.members.push(member);
     }
     assert_eq!(member_names(&cluster).all, ["x", "y", "z"]);
     traffic.finish(&cluster.members);
@@ -137,17 +113,13 @@ fn all_machines_are_replaced_one_after_the_other() {
 fn an_interrupted_replacement_is_completed_when_it_is_retried() {
     let mut cluster = Cluster::start(3, &[]);
     let mut member = cluster.prepare_new_member("d");
-    let address = peer_address(&member);
-    run_cluster_command(&http_ports(&cluster), &["add", "d", &address]).expect_code(0);
+    let address = member.peer_address();
+    run_cluster_command(&cluster.http_ports(), &["add", "d", &address]).expect_code(0);
     member.start();
     member.wait_ready();
     cluster.members.push(member);
-    let output =
-        run_cluster_command(&http_ports(&cluster), &["replace", "a", "d", &address]).expect_code(0);
-    assert!(
-        output.stdout.contains("is a voter and replaces a"),
-        "{output:?}"
-    );
+    let output = run_cluster_command(&cluster.http_ports(), &["replace", "a", "d", &address]);
+    output.expect_stdout(0, "is a voter and replaces a");
     assert_exits_as_removed(&mut cluster.members[0]);
 }
 
@@ -162,7 +134,7 @@ fn replace_does_not_advise_emptying_a_data_path_without_a_quorum() {
         members.json()["leader"].is_null()
     });
     let args = ["replace", "b", "b", "127.0.0.1:1"];
-    let refused = run_cluster_command(&http_ports(&cluster)[..1], &args).expect_code(4);
+    let refused = run_cluster_command(&cluster.http_ports()[..1], &args).expect_code(4);
     assert!(!refused.stderr.contains("may join"), "{refused:?}");
 }
 
@@ -190,8 +162,8 @@ fn a_stopped_member_is_moved() {
     traffic.withdraw_member(&cluster.members[2]);
     assert_eq!(cluster.members[2].terminate(), Some(0));
     cluster.members[2].peer_port = free_port();
-    let wanted = peer_address(&cluster.members[2]);
-    let others = &http_ports(&cluster)[..2];
+    let wanted = cluster.members[2].peer_address();
+    let others = &cluster.http_ports()[..2];
     run_cluster_command(others, &["move", "c", &wanted]).expect_code(0);
     let listed = run_cluster_command(others, &["members"]).expect_code(0);
     assert!(listed.stdout.contains(&wanted), "{listed:?}");
@@ -213,15 +185,10 @@ fn a_dead_machine_is_replaced_under_its_name() {
     let mut again = cluster.prepare_new_member(&dead.name);
     again.data_path = dead.data_path.with_file_name("b.on-another-machine");
     wait_until("it is missed", || {
-        run_cluster_command(&http_ports(&cluster), &["status"]).code == Some(1)
+        run_cluster_command(&cluster.http_ports(), &["status"]).code == Some(1)
     });
-    let args = ["replace", &dead.name, &dead.name, &peer_address(&again)];
-    let replacing = cli::spawn_cluster_command(&http_ports(&cluster), &args);
-    again.start();
-    cli::wait_for_output(replacing).expect_code(0);
-    again.wait_ready();
-    traffic.add_member(&again);
-    cluster.members.push(again);
+    let args = ["replace", &dead.name, &dead.name, &again.peer_address()];
+    join(&mut cluster, &mut traffic, again, &args);
     wait_healthy(&cluster);
     assert_eq!(member_names(&cluster).all, ["a", "b", "c"]);
     traffic.finish(&cluster.members);
@@ -234,7 +201,7 @@ fn leadership_is_transferred() {
     for _ in 0..3 {
         let MemberNames { all, leader } = member_names(&cluster);
         let to = all.iter().find(|name| **name != leader).unwrap();
-        let output = run_cluster_command(&http_ports(&cluster), &["transfer-leader", "--to", to])
+        let output = run_cluster_command(&cluster.http_ports(), &["transfer-leader", "--to", to])
             .expect_code(0);
         assert!(output.stdout.contains(to), "{output:?}");
         wait_until("the others follow it", || {

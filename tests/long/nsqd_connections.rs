@@ -4,25 +4,17 @@
 use std::io::ErrorKind;
 
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::timing::assert_within;
-use crate::support::wait_until;
 use crate::support::workload::NSQD_COMMAND_TIMEOUT;
-
-fn only_h1() -> Option<Vec<String>> {
-    Some(vec!["h1".to_string()])
-}
-
-fn no_producers() -> Option<Vec<String>> {
-    Some(vec![])
-}
+use crate::support::{assert_contains, wait_for, wait_until};
 
 /// Asserts that every member lists these producers for a topic.
 #[track_caller]
-fn assert_all_members_list(cluster: &Cluster, topic: &str, expected: &Option<Vec<String>>) {
+fn assert_all_members_list(cluster: &Cluster, topic: &str, expected: &[&str]) {
     for member in &cluster.members {
-        assert_eq!(member.lookup(topic), *expected, "{topic}, {}", member.name);
+        let listed = member.lookup(topic).unwrap();
+        assert_eq!(listed, expected, "{topic}, {}", member.name);
     }
 }
 
@@ -38,9 +30,9 @@ fn a_topic_registered_while_another_connection_ends_stays() {
             threads.spawn(|| older.disconnect());
             newer.register_with_retry(&topic, "billing");
         });
-        assert_eq!(member.lookup(&topic), only_h1(), "{topic}");
+        assert_eq!(member.lookup(&topic).unwrap(), ["h1"], "{topic}");
         newer.disconnect();
-        assert_eq!(member.lookup(&topic), no_producers(), "{topic}");
+        assert!(member.lists(&topic, &[]), "{topic}");
     }
 }
 
@@ -55,26 +47,20 @@ fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
         for nsqd in [&mut one, &mut other] {
             assert_eq!(nsqd.command("PING").unwrap(), "OK");
         }
-        assert_all_members_list(&cluster, "orders", &only_h1());
-        assert_all_members_list(&cluster, "mails", &only_h1());
+        assert_all_members_list(&cluster, "orders", &["h1"]);
+        assert_all_members_list(&cluster, "mails", &["h1"]);
         [&mut one, &mut other][round % 2].command_with_retry("UNREGISTER orders");
         // A session that has not registered the topic cannot remove it.
-        let expected = if round % 2 == 0 {
-            no_producers()
-        } else {
-            only_h1()
-        };
-        assert_all_members_list(&cluster, "orders", &expected);
+        let expected: &[&str] = if round % 2 == 0 { &[] } else { &["h1"] };
+        assert_all_members_list(&cluster, "orders", expected);
     }
     let message = "two connections identify as the same nsqd; their registrations are combined";
     cluster.members[0].expect_log_count(message, 1);
-    assert_eq!(
-        cluster.members[0].metric("nsqlookup_nsqd_sessions_surplus"),
-        1
-    );
+    let surplus = cluster.members[0].metric("nsqlookup_nsqd_sessions_surplus");
+    assert_eq!(surplus, 1);
     one.disconnect();
-    assert_all_members_list(&cluster, "orders", &no_producers());
-    assert_all_members_list(&cluster, "mails", &only_h1());
+    assert_all_members_list(&cluster, "orders", &[]);
+    assert_all_members_list(&cluster, "mails", &["h1"]);
 }
 
 #[test]
@@ -87,11 +73,11 @@ fn a_silent_connection_is_closed_if_another_one_is_active() {
     let mut nsqd = member.connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
     assert_eq!(silent.command("PING").unwrap(), "OK");
-    assert_all_members_list(&cluster, "dropped", &only_h1());
+    assert_all_members_list(&cluster, "dropped", &["h1"]);
     wait_until("what only the silent connection has is gone", || {
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        assert_eq!(member.lookup("orders"), only_h1());
-        member.lookup("dropped") == no_producers()
+        assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
+        member.lists("dropped", &[])
     });
     let ended = silent.command("PING").unwrap_err();
     let endings = [
@@ -105,37 +91,20 @@ fn a_silent_connection_is_closed_if_another_one_is_active() {
     assert_eq!(member.metric("nsqlookup_nsqd_sessions_surplus"), 0);
 }
 
-/// Returns a cluster of three without a quorum, and the index of its running member.
-fn cluster_without_quorum() -> (Cluster, usize) {
-    let mut cluster = Cluster::start(3, &[]);
-    let survivor = cluster.leader();
-    for other in (0..3).filter(|member| *member != survivor) {
-        cluster.members[other].kill();
-    }
-    (cluster, survivor)
-}
-
 #[test]
 fn identify_succeeds_before_the_cluster_is_bootstrapped() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.members[0].start();
-    wait_until("it listens", || {
-        FakeNsqd::connect(cluster.members[0].tcp_port).is_ok()
+    let port = cluster.members[0].tcp_port;
+    let mut nsqd = wait_for("it listens", || FakeNsqd::connect(port).ok());
+    let limit = NSQD_COMMAND_TIMEOUT;
+    let response = assert_within(limit, "IDENTIFY", || nsqd.identify("h1").unwrap());
+    assert_contains(&response, "broadcast_address");
+    assert_within(limit, "REGISTER", || {
+        nsqd.register_unavailable("orders", "billing");
     });
-    let mut nsqd = FakeNsqd::connect(cluster.members[0].tcp_port).unwrap();
-    let assert_in_time = |what: &str, command: &mut dyn FnMut() -> String| {
-        assert_within(NSQD_COMMAND_TIMEOUT, what, command)
-    };
-    let response = assert_in_time("IDENTIFY", &mut || nsqd.identify("h1").unwrap());
-    assert!(response.contains("broadcast_address"), "{response}");
-    let response = assert_in_time("REGISTER", &mut || {
-        nsqd.register("orders", "billing").unwrap()
-    });
-    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-    assert_eq!(
-        assert_in_time("PING", &mut || nsqd.command("PING").unwrap()),
-        "OK"
-    );
+    let response = assert_within(limit, "PING", || nsqd.command("PING").unwrap());
+    assert_eq!(response, "OK");
     // nsqd requests the channels, and would trust an empty response.
     let channels = cluster.members[0].get("/channels?topic=orders").unwrap();
     assert_eq!(channels.status, 503, "{}", channels.body);
@@ -143,19 +112,19 @@ fn identify_succeeds_before_the_cluster_is_bootstrapped() {
     for member in &mut cluster.members[1..] {
         member.start();
     }
-    wait_until("what it registered is recorded", || {
-        let lookup = |member: &Member| member.lookup("orders") == only_h1();
-        cluster.members.iter().all(lookup)
-    });
+    for member in &cluster.members {
+        member.wait_until_lists("orders", &["h1"]);
+    }
     nsqd.register_with_retry("orders", "billing");
     nsqd.disconnect();
-    assert_eq!(cluster.members[1].lookup("orders"), no_producers());
+    assert!(cluster.members[1].lists("orders", &[]));
 }
 
 #[test]
 fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
-    let (mut cluster, survivor) = cluster_without_quorum();
-    let member = &cluster.members[survivor];
+    let mut cluster = Cluster::start_with_leader_first(3, &[]);
+    cluster.kill_majority();
+    let member = &cluster.members[0];
     let mut nsqd = member.connect_nsqd("h1");
     let flood = member.connect_nsqd("flood");
     let sent = std::thread::scope(|threads| {
@@ -179,14 +148,13 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
     let message = "too many registrations from this client are waiting for a quorum";
     member.expect_log_count(message, 1);
 
-    let other = (survivor + 1) % 3;
-    cluster.members[other].start();
-    cluster.members[other].wait_ready();
+    cluster.members[1].start();
+    cluster.members[1].wait_ready();
     wait_until("the other's topics are recorded", || {
-        cluster.members[other].lookup("own0") == only_h1()
+        cluster.members[1].lists("own0", &["h1"])
     });
     nsqd.register_with_retry("after", "");
-    let topics = cluster.members[other].get("/topics").unwrap().json();
+    let topics = cluster.members[1].get("/topics").unwrap().json();
     let topics = topics["topics"].as_array().unwrap().len();
     // Only the registrations that were in a batch when the connection ended are recorded.
     assert!(topics < 5_000, "{topics} topics of {sent}");

@@ -4,7 +4,7 @@ use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
-use crate::support::{free_port, http, wait_until};
+use crate::support::{assert_contains, free_port, http, wait_until};
 
 fn configured_lookupds(nsqd: &NsqProcess) -> Vec<String> {
     let response = http::request(nsqd.http_port, "GET", "/config/nsqlookupd_tcp_addresses");
@@ -38,24 +38,15 @@ fn running_nsqds_get_the_members_that_they_lack() {
     });
     let before = configured_lookupds(&nsqd);
     let planned = run_nsqds(&["update", "--replace"]);
-    assert!(
-        planned.contains(" + b (") && planned.contains(" + c ("),
-        "{planned}"
-    );
-    assert!(
-        planned.contains(&format!(" - 127.0.0.1:{gone}")),
-        "{planned}"
-    );
+    for change in [" + b (", " + c (", &format!(" - 127.0.0.1:{gone}")] {
+        assert_contains(&planned, change);
+    }
     assert_eq!(configured_lookupds(&nsqd), before);
 
     run_nsqds(&["update", "--replace", "--yes"]);
     let list = configured_lookupds(&nsqd);
-    let tcp = cluster
-        .members
-        .iter()
-        .map(|member| member.tcp_port.to_string());
-    for (address, port) in list.iter().zip(tcp) {
-        assert!(address.ends_with(&port), "{list:?}");
+    for (address, port) in list.iter().zip(cluster.tcp_ports()) {
+        assert!(address.ends_with(&port.to_string()), "{list:?}");
     }
     assert_eq!(list.len(), 3, "{list:?}");
     assert!(run_nsqds(&[]).trim_end().ends_with("  a, b, c"));
@@ -105,19 +96,13 @@ fn an_entry_with_an_uncertain_target_is_kept() {
 #[test]
 fn a_removal_names_the_nsqds_that_lose_their_only_member() {
     let cluster = Cluster::start(3, &[]);
-    let mut sessions =
-        [(2, "h1"), (2, "h2"), (0, "h2")].map(|(at, host)| cluster.members[at].connect_nsqd(host));
-    sessions
-        .iter_mut()
-        .for_each(|nsqd| nsqd.register_with_retry("orders", "billing"));
+    let _sessions = [(2, "h1"), (2, "h2"), (0, "h2")]
+        .map(|(at, host)| cluster.members[at].register_nsqd(host, "orders", "billing"));
     let port = [cluster.members[0].http_port];
     let stderr = run_cli(&port, &["cluster", "remove", "c", "--force"])
         .expect_code(0)
         .stderr;
-    assert!(
-        stderr.contains("h1:4150 was connected only to c"),
-        "{stderr}"
-    );
+    assert_contains(&stderr, "h1:4150 was connected only to c");
     assert!(!stderr.contains("h2:4150"), "{stderr}");
 }
 
@@ -133,19 +118,13 @@ fn an_nsqd_whose_only_member_is_down_is_named_and_brought_back() {
     // No command dials this address.
     let mut stopped = cluster.members[2].connect_nsqd("0.0.0.0");
     stopped.register_with_retry("mails", "");
-    wait_until("the nsqd is recorded", || {
-        let explained = cluster.members[0].get("/explain?topic=orders");
-        explained.is_some_and(|it| it.status == 200)
-    });
+    cluster.members[0].get_with_retry("/explain?topic=orders");
     cluster.members[2].kill();
     let member = &cluster.members[0];
+    let body = |target: &str| member.get_with_retry(target).body;
     wait_until("both nsqds are hidden", || {
-        member
-            .get("/nsqds")
-            .is_some_and(|it| it.body == r#"{"nsqds":[]}"#)
-            && member
-                .get("/nsqds?hidden=true")
-                .is_some_and(|it| it.body.contains(r#""members":[],"absent_members":["c"]"#))
+        body("/nsqds") == r#"{"nsqds":[]}"#
+            && body("/nsqds?hidden=true").contains(r#""members":[],"absent_members":["c"]"#)
     });
     let ports = [member.http_port, cluster.members[1].http_port];
     let finding = format!("127.0.0.1:{}: is hidden from consumers", nsqd.tcp_port);
@@ -166,10 +145,7 @@ fn an_nsqd_whose_only_member_is_down_is_named_and_brought_back() {
     let stderr = run_cli(&ports, &["cluster", "remove", "c"])
         .expect_code(0)
         .stderr;
-    assert!(
-        stderr.contains("0.0.0.0:4150 was connected only to c"),
-        "{stderr}"
-    );
+    assert_contains(&stderr, "0.0.0.0:4150 was connected only to c");
     assert_eq!(stderr.matches("was connected only").count(), 1, "{stderr}");
 }
 
@@ -193,11 +169,7 @@ fn members_that_announce_one_address_cannot_be_added_to_nsqds() {
 fn the_list_can_be_limited_to_one_nsqd() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let _nsqds = ["h1", "h2"].map(|host| {
-        let mut nsqd = member.connect_nsqd(host);
-        nsqd.register_with_retry("orders", "billing");
-        nsqd
-    });
+    let _nsqds = ["h1", "h2"].map(|host| member.register_nsqd(host, "orders", "billing"));
     for (query, expected) in [
         ("", [true, true]),
         ("?producer=h1:4150", [true, false]),

@@ -25,35 +25,29 @@ fn apply_everywhere(cluster: &Cluster, target: &str) {
 fn assert_all_messages_arrive_after(outage: impl FnOnce(&mut [Member])) {
     let mut cluster = Cluster::start(3, &[]);
     for channel in CHANNELS {
-        apply_everywhere(
-            &cluster,
-            &format!("/channel/create?topic=orders&channel={channel}"),
-        );
+        let target = format!("/channel/create?topic=orders&channel={channel}");
+        apply_everywhere(&cluster, &target);
     }
     // A member that restarts without a quorum applies only the entries that it has recorded as committed. It records
     // that lazily, but at the latest with the next entry.
     apply_everywhere(&cluster, "/topic/create?topic=later");
     outage(&mut cluster.members);
-    let running: Vec<&Member> = cluster
-        .members
-        .iter()
-        .filter(|member| member.pid().is_some())
-        .collect();
+    let mut running = Vec::from_iter(&cluster.members);
+    running.retain(|member| member.pid().is_some());
     for member in &running {
         wait_until("the member has loaded", || member.status().is_some());
     }
     match (find_program("nsqd"), find_program("nsq_tail")) {
         (Some(nsqd), Some(nsq_tail)) => {
-            consume_with_nsq(&cluster.members, &running, &nsqd, &nsq_tail);
+            consume_with_nsq(&cluster, &running, &nsqd, &nsq_tail);
         }
         _ => consume_without_nsq(&running),
     }
 }
 
-fn consume_with_nsq(all: &[Member], running: &[&Member], nsqd: &Path, nsq_tail: &Path) {
+fn consume_with_nsq(cluster: &Cluster, running: &[&Member], nsqd: &Path, nsq_tail: &Path) {
     let directory = tempfile::tempdir().unwrap();
-    let tcp_ports: Vec<u16> = all.iter().map(|member| member.tcp_port).collect();
-    let nsqd = NsqProcess::nsqd(nsqd, directory.path(), &tcp_ports);
+    let nsqd = NsqProcess::nsqd(nsqd, directory.path(), &cluster.tcp_ports());
     wait_until("the nsqd has connected", || {
         running
             .iter()
@@ -63,25 +57,18 @@ fn consume_with_nsq(all: &[Member], running: &[&Member], nsqd: &Path, nsq_tail: 
     // it connects, but not the second.
     for probe in ["first", "second"] {
         nsqd.post(&format!("/topic/create?topic={probe}"));
-        wait_until("the nsqd registers a topic", || {
-            running
-                .iter()
-                .all(|member| member.lookup(probe).is_some_and(|hosts| !hosts.is_empty()))
-        });
+        for member in running {
+            member.wait_until_lists(probe, &["127.0.0.1"]);
+        }
     }
     for message in 0..MESSAGE_COUNT {
         publish(&nsqd, "orders", &message.to_string());
     }
-    let http_ports: Vec<u16> = all.iter().map(|member| member.http_port).collect();
     let consumers = CHANNELS.map(|channel| {
         let mut tail = Command::new(nsq_tail);
-        tail.args([
-            "--topic=orders",
-            "--channel",
-            channel,
-            "--consumer-opt=lookupd_poll_interval,100ms",
-        ])
-        .args(lookupd_flags(&http_ports));
+        tail.args(["--topic=orders", "--channel", channel]);
+        tail.arg("--consumer-opt=lookupd_poll_interval,100ms");
+        tail.args(lookupd_flags(&cluster.http_ports()));
         Consumer::start(&mut tail, directory.path().join(channel))
     });
     wait_until("all messages have arrived", || {
@@ -111,11 +98,7 @@ fn consume_without_nsq(running: &[&Member]) {
         }
     }
     for member in running {
-        wait_until("a consumer finds the nsqd", || {
-            member
-                .lookup("orders")
-                .is_some_and(|hosts| hosts == ["new"])
-        });
+        member.wait_until_lists("orders", &["new"]);
     }
 }
 

@@ -11,6 +11,8 @@ use crate::support::timing::{MAX_PING_TIME, assert_within};
 use crate::support::wait_until;
 use crate::support::workload::{NSQD_COMMAND_TIMEOUT, lists_host};
 
+use LookupResult::{Hidden, Listed, Stale};
+
 /// A member waits for a quorum for 900 ms, and then gives a stale response.
 const MAX_LOOKUP_TIME: Duration = Duration::from_secs(1);
 
@@ -31,11 +33,11 @@ fn look_up(member: &Member, topic: &str, host: &str) -> LookupResult {
     let response = assert_within(MAX_LOOKUP_TIME, &target, || member.get(&target).unwrap());
     assert!([200, 404].contains(&response.status), "{}", response.head);
     if response.is_stale() {
-        LookupResult::Stale
+        Stale
     } else if lists_host(&response, host) {
-        LookupResult::Listed
+        Listed
     } else {
-        LookupResult::Hidden
+        Hidden
     }
 }
 
@@ -46,19 +48,6 @@ enum LookupResult {
     Hidden,
     /// Marked stale, so it may be outdated.
     Stale,
-}
-
-/// Connects a new nsqd, whose registration must be acknowledged within this time.
-#[track_caller]
-fn register_within(limit: Duration, member: &Member, host: &str, topic: &str) -> FakeNsqd {
-    let mut nsqd = member.connect_nsqd(host);
-    assert_within(limit, "REGISTER", || nsqd.register_with_retry(topic, ""));
-    nsqd
-}
-
-#[track_caller]
-fn assert_same_state(faulty: &FaultyCluster) {
-    faulty.cluster.assert_same_registry();
 }
 
 /// Deletes a topic at a member that is isolated during the request. Retries until the outcome is unknown to the client,
@@ -90,10 +79,7 @@ fn delete_with_unknown_outcome(
         let was_lost = deleted == 504 && listed.unwrap().status == 200;
         if !was_lost {
             faulty.links.heal();
-            wait_until("the member is back", || {
-                let read = members[isolated].get("/topics?consistency=linearizable");
-                read.unwrap().status == 200
-            });
+            members[isolated].wait_ready();
         }
         was_lost
     });
@@ -108,14 +94,8 @@ fn a_delete_that_no_client_waits_for_is_not_retried() {
     let mut nsqd = members[leader].connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
     faulty.links.heal();
-    wait_until("the member writes again", || {
-        let created = members[isolated].post("/topic/create?topic=after");
-        created.unwrap().status == 200
-    });
-    assert_eq!(
-        look_up(&members[leader], "orders", "h1"),
-        LookupResult::Listed
-    );
+    members[isolated].create_topic("after");
+    assert_eq!(look_up(&members[leader], "orders", "h1"), Listed);
 }
 
 #[test]
@@ -128,17 +108,12 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
         .links
         .set_links_of(leader, LinkState::Cut, LinkState::Cut);
     // A response that is not marked stale must include writes that were acknowledged elsewhere.
-    let _nsqd = register_within(
-        MAX_FAILOVER_TIME,
-        &members[(leader + 1) % 3],
-        "h2",
-        "during",
-    );
+    let mut new = members[(leader + 1) % 3].connect_nsqd("h2");
+    assert_within(MAX_FAILOVER_TIME, "REGISTER", || {
+        new.register_with_retry("during", "");
+    });
     for _ in 0..5 {
-        assert_eq!(
-            look_up(&members[leader], "during", "h2"),
-            LookupResult::Stale
-        );
+        assert_eq!(look_up(&members[leader], "during", "h2"), Stale);
     }
     let strict = members[leader]
         .get("/lookup?topic=before&consistency=linearizable")
@@ -155,16 +130,13 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
 
     faulty.links.heal();
     wait_until("it is back, and records what it could not before", || {
-        let listed = |member| look_up(member, "later", "h1") == LookupResult::Listed;
+        let listed = |member| look_up(member, "later", "h1") == Listed;
         members.iter().all(listed)
     });
     let refused = members[leader].get("/lookup?topic=refused").unwrap();
     assert_eq!(refused.status, 404, "nothing half done");
-    assert_eq!(
-        look_up(&members[leader], "during", "h2"),
-        LookupResult::Listed
-    );
-    assert_same_state(&faulty);
+    assert_eq!(look_up(&members[leader], "during", "h2"), Listed);
+    faulty.cluster.assert_same_registry();
 }
 
 /// Asserts that this member responds to every command in time, and to PING immediately.
@@ -200,19 +172,12 @@ fn nsqd_gets_its_responses_in_time_in_every_state() {
     let mut nsqd = faulty.cluster.members[follower].connect_nsqd("h1");
     nsqd.register_with_retry("orders", "");
 
-    faulty
-        .links
-        .set_links_of(follower, LinkState::Cut, LinkState::Cut);
-    assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, "cut off");
-    faulty.links.heal();
-    nsqd.register_with_retry("between", "");
-
-    faulty
-        .links
-        .set_links_of(follower, LinkState::Stall, LinkState::Stall);
-    assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, "stalled");
-    faulty.links.heal();
-    nsqd.register_with_retry("again", "");
+    for (link, state) in [(LinkState::Cut, "cut"), (LinkState::Stall, "stalled")] {
+        faulty.links.set_links_of(follower, link, link);
+        assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, state);
+        faulty.links.heal();
+        nsqd.register_with_retry(&format!("after-{state}"), "");
+    }
 
     for other in [leader, third] {
         faulty.pause(other);

@@ -37,21 +37,29 @@ fn shows_new_names(response: &Response) -> bool {
         .any(|name| response.body.contains(name))
 }
 
+#[track_caller]
+fn assert_shows_new_names(member: &Member, target: &str, reason: &str) {
+    let response = member.get(target).unwrap();
+    assert!(shows_new_names(&response), "{target}: {response:?}");
+    assert_eq!(stale_reason(&response), Some(reason), "{target}");
+}
+
+/// Asserts that the response lacks the new names, and is not marked as stale.
+#[track_caller]
+fn assert_shows_only_committed_names(member: &Member, target: &str) {
+    let response = member.get(target).unwrap();
+    assert!(!shows_new_names(&response), "{target}: {response:?}");
+    assert!(!response.is_stale(), "{target}: {response:?}");
+}
+
 /// Starts a single member that has a quorum, and the topic `orders` with a channel, but refuses registrations.
-fn start_read_only_member() -> Cluster {
-    let mut cluster = Cluster::start(1, &[]);
-    let member = &mut cluster.members[0];
+fn start_read_only_member() -> Member {
+    let mut member = Member::start_single(&[]);
+    drop(member.register_nsqd("old", "orders", "billing"));
+    member.wait_until_lists("orders", &[]);
+    member.add_flag("--max-memory-bytes=1");
+    member.restart_and_wait();
     member
-        .connect_nsqd("old")
-        .register_with_retry("orders", "billing");
-    wait_until("the old nsqd is unlisted", || {
-        member.lookup("orders") == Some(Vec::new())
-    });
-    member.kill();
-    member.args.push("--max-memory-bytes=1".into());
-    member.start();
-    member.wait_ready();
-    cluster
 }
 
 #[test]
@@ -63,14 +71,10 @@ fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committ
     cluster.members[1..].iter_mut().for_each(Member::kill);
     let member = &cluster.members[0];
     let mut new = member.connect_nsqd("new");
-    for (topic, channel) in [("orders", "audit"), ("mails", "")] {
-        let response = new.register(topic, channel).unwrap();
-        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-    }
+    new.register_unavailable("orders", "audit");
+    new.register_unavailable("mails", "");
     for target in AFFECTED_TARGETS {
-        let response = member.get(target).unwrap();
-        assert!(shows_new_names(&response), "{target}: {response:?}");
-        assert_eq!(stale_reason(&response), Some("no-quorum"), "{target}");
+        assert_shows_new_names(member, target, "no-quorum");
     }
     assert_eq!(member.lookup("orders").unwrap(), ["new", "old"]);
     let explained = run_cli(&[member.http_port], &["explain", "orders", "new:4151"]).stdout;
@@ -98,8 +102,7 @@ fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committ
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
 fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
-    let cluster = start_read_only_member();
-    let member = &cluster.members[0];
+    let member = &start_read_only_member();
     // These responses are cached now.
     for target in AFFECTED_TARGETS {
         assert!(!member.get(target).unwrap().is_stale());
@@ -108,16 +111,8 @@ fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
     new.register("orders", "audit").unwrap();
     new.register("mails", "").unwrap();
     for target in AFFECTED_TARGETS {
-        let response = member.get(target).unwrap();
-        assert!(shows_new_names(&response), "{target}: {response:?}");
-        assert_eq!(stale_reason(&response), Some("pending"), "{target}");
-        let committed = member
-            .get(&format!("{target}&consistency=linearizable"))
-            .unwrap();
-        assert!(
-            !shows_new_names(&committed) && !committed.is_stale(),
-            "{target}: {committed:?}"
-        );
+        assert_shows_new_names(member, target, "pending");
+        assert_shows_only_committed_names(member, &format!("{target}&consistency=linearizable"));
     }
     for target in [
         "/channels?topic=mails",
@@ -125,21 +120,12 @@ fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
         "/debug",
         "/events",
     ] {
-        let response = member.get(target).unwrap();
-        assert!(
-            !shows_new_names(&response) && !response.is_stale(),
-            "{target}: {response:?}"
-        );
+        assert_shows_only_committed_names(member, target);
     }
-    assert_eq!(
-        member.metric("nsqlookup_reads_total{consistency=\"degraded\"}"),
-        0
-    );
-    let lookup = run_cli(&[member.http_port], &["lookup", "orders"]).expect_code(0);
-    assert!(
-        lookup.stdout.contains("new") && !lookup.stderr.contains("quorum"),
-        "{lookup:?}"
-    );
+    let degraded = member.metric("nsqlookup_reads_total{consistency=\"degraded\"}");
+    assert_eq!(degraded, 0);
+    let lookup = run_cli(&[member.http_port], &["lookup", "orders"]).expect_stdout(0, "new");
+    assert!(!lookup.stderr.contains("quorum"), "{lookup:?}");
     let status = run_cli(&[member.http_port], &["status"]);
     assert!(
         status.stdout.contains("pending at a: 4 registrations"),
@@ -151,28 +137,21 @@ fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
         .unwrap();
     assert_eq!(deleted.status, 200, "{deleted:?}");
     let channels = member.get("/channels?topic=orders").unwrap();
-    assert_eq!(
-        (channels.body.as_str(), channels.is_stale()),
-        (r#"{"channels":["billing"]}"#, false)
-    );
+    assert_eq!(channels.body, r#"{"channels":["billing"]}"#);
+    assert!(!channels.is_stale());
     new.disconnect();
     assert_eq!(member.lookup("mails"), Some(Vec::new()));
     let deleted = member.post("/topic/delete?topic=mails").unwrap();
     assert_eq!(deleted.status, 200, "{deleted:?}");
     for target in AFFECTED_TARGETS {
-        let response = member.get(target).unwrap();
-        assert!(
-            !shows_new_names(&response) && !response.is_stale(),
-            "{target}: {response:?}"
-        );
+        assert_shows_only_committed_names(member, target);
     }
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
 fn long_polls_and_stale_streams_follow_pending_registrations() {
-    let cluster = start_read_only_member();
-    let member = &cluster.members[0];
+    let member = &start_read_only_member();
     let mut stream = Watcher::start(member.http_port, "orders&consistency=stale", "");
     stream.wait_for_producers(&[]);
     let mut committed = Watcher::start(member.http_port, "orders", "");
@@ -213,9 +192,7 @@ fn a_member_without_a_registry_lists_its_nsqds_but_never_an_empty_list() {
     wait_until("the nsqd is listed", || member.lookup("orders").is_some());
     for target in AFFECTED_TARGETS {
         if !target.starts_with("/explain") {
-            let response = member.get(target).unwrap();
-            assert!(shows_new_names(&response), "{target}: {response:?}");
-            assert_eq!(stale_reason(&response), Some("no-quorum"), "{target}");
+            assert_shows_new_names(member, target, "no-quorum");
         }
     }
     for target in [
@@ -284,11 +261,8 @@ fn a_member_that_restarts_on_a_full_disk_serves_its_registry_and_its_nsqds() {
 #[test]
 fn without_a_quorum_an_unregistered_topic_is_hidden_and_a_stopped_nsqd_comes_last() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut nsqds = ["stopped", "retired", "running"].map(|host| {
-        let mut nsqd = cluster.members[0].connect_nsqd(host);
-        nsqd.register_with_retry("orders", "");
-        nsqd
-    });
+    let mut nsqds = ["stopped", "retired", "running"]
+        .map(|host| cluster.members[0].register_nsqd(host, "orders", ""));
     cluster.wait_ready();
     cluster.members[1..].iter_mut().for_each(Member::kill);
     let member = &cluster.members[0];
@@ -307,11 +281,8 @@ fn without_a_quorum_an_unregistered_topic_is_hidden_and_a_stopped_nsqd_comes_las
 #[test]
 fn a_topic_that_was_unregistered_in_an_outage_is_not_listed_when_the_quorum_returns() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut sessions = [0, 1, 2].map(|index| {
-        let mut session = cluster.members[index].connect_nsqd("retired");
-        session.register_with_retry("orders", "");
-        session
-    });
+    let mut sessions =
+        [0, 1, 2].map(|at| cluster.members[at].register_nsqd("retired", "orders", ""));
     cluster.members[1..].iter_mut().for_each(Member::kill);
     sessions[0].command("UNREGISTER orders").unwrap();
     wait_until("the member has been without a quorum for seconds", || {

@@ -8,14 +8,6 @@ use crate::support::timing::assert_within;
 use crate::support::workload::NSQD_COMMAND_TIMEOUT;
 use crate::support::{wait_for, wait_until};
 
-fn listed() -> Option<Vec<String>> {
-    Some(vec!["h1".to_string()])
-}
-
-fn hidden() -> Option<Vec<String>> {
-    Some(vec![])
-}
-
 const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn start_cluster_with_short_timeout() -> Cluster {
@@ -26,9 +18,9 @@ fn start_cluster_with_short_timeout() -> Cluster {
 /// Asserts that the nsqd is listed, unless the machine is so slow that its timeout may have passed since this time.
 #[track_caller]
 fn assert_listed_until_timeout(member: &Member, topic: &str, since: Instant) {
-    let hosts = member.lookup(topic);
+    let is_listed = member.lists(topic, &["h1"]);
     let may_have_expired = since.elapsed() > INACTIVE_PRODUCER_TIMEOUT;
-    assert!(hosts == listed() || may_have_expired, "{hosts:?}");
+    assert!(is_listed || may_have_expired, "{topic} is not listed");
 }
 
 #[test]
@@ -50,12 +42,11 @@ fn an_nsqd_that_does_not_reconnect_is_detached() {
         let member = &cluster.members[1];
         // The nsqd is not merely hidden.
         member.status().unwrap()["attachments"] == 1
-            && member.lookup("orders") == hidden()
+            && member.lists("orders", &[])
             && member.lookup("mails") == Some(vec!["h2".to_string()])
     });
-    let metrics = cluster.members[0].get("/metrics").unwrap().body;
-    let counted = r#"nsqlookup_nsqd_session_events_total{event="abandoned"} 1"#;
-    assert!(metrics.lines().any(|line| line == counted), "{metrics}");
+    let counted = r#"nsqlookup_nsqd_session_events_total{event="abandoned"}"#;
+    assert_eq!(cluster.members[0].metric(counted), 1);
 }
 
 #[test]
@@ -70,25 +61,24 @@ fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
     let pinged = wait_for("the nsqd is active", || {
         let pinged = Instant::now();
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        (cluster.members[present].lookup("t7") == listed()).then_some(pinged)
+        let is_listed = cluster.members[present].lists("t7", &["h1"]);
+        is_listed.then_some(pinged)
     });
     let before = log_index(&cluster, present);
     cluster.members[away].kill();
     let absent = |kind: &str| {
-        let metrics = cluster.members[present].get("/metrics").unwrap().body;
-        let name = format!(r#"nsqlookup_members_absent{{state="{kind}"}} "#);
-        let found = metrics.lines().find_map(|line| line.strip_prefix(&name));
-        found.unwrap().to_string()
+        let name = format!(r#"nsqlookup_members_absent{{state="{kind}"}}"#);
+        cluster.members[present].metric(&name)
     };
     cluster.members[present].wait_for_log("member away: its nsqds stay listed for now");
     let counts = [absent("away"), absent("hidden")];
     assert!(
-        counts == ["1", "0"] || pinged.elapsed() > INACTIVE_PRODUCER_TIMEOUT,
+        counts == [1, 0] || pinged.elapsed() > INACTIVE_PRODUCER_TIMEOUT,
         "{counts:?}"
     );
     assert_listed_until_timeout(&cluster.members[present], "t7", pinged);
     wait_until("it is away for too long", || {
-        cluster.members[present].lookup("t7") == hidden() && absent("hidden") == "1"
+        cluster.members[present].lists("t7", &[]) && absent("hidden") == 1
     });
     // One event for the absence, none for hiding. On a busy machine, other members may be recorded
     // as away as well.
@@ -99,11 +89,7 @@ fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
 
     let restarted = Instant::now();
     cluster.members[away].start();
-    wait_until("it says so", || {
-        cluster.members[present]
-            .log()
-            .contains("a member that was away responds again")
-    });
+    cluster.members[present].wait_for_log("a member that was away responds again");
     assert_listed_until_timeout(&cluster.members[present], "t7", restarted);
     // Its nsqd reconnects after the restart, like a real nsqd.
     let connected = Instant::now();
@@ -120,39 +106,22 @@ fn log_index(cluster: &Cluster, member: usize) -> u64 {
 
 #[test]
 fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
-    let mut cluster = Cluster::start(3, &[]);
-    let survivor = cluster.leader();
-    let mut nsqd = cluster.members[survivor].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
-    let others: Vec<usize> = (0..3).filter(|member| *member != survivor).collect();
-    for other in &others {
-        cluster.members[*other].kill();
-    }
-    let member = &cluster.members[survivor];
+    let mut cluster = Cluster::start_with_leader_first(3, &[]);
+    let mut nsqd = cluster.members[0].register_nsqd("h1", "orders", "");
+    cluster.kill_majority();
+    let member = &cluster.members[0];
     let timed = |target: &str| {
         assert_within(Duration::from_secs(1), target, || {
             member.get(target).unwrap()
         })
     };
     let stale = timed("/lookup?topic=orders");
-    assert_eq!(
-        (stale.status, stale.is_stale()),
-        (200, true),
-        "{}",
-        stale.head
-    );
-    assert!(
-        stale
-            .header("X-Raftlookupd-Staleness-Ms")
-            .unwrap()
-            .parse::<u64>()
-            .is_ok()
-    );
+    assert!(stale.status == 200 && stale.is_stale(), "{}", stale.head);
+    let staleness = stale.header("X-Raftlookupd-Staleness-Ms").unwrap();
+    assert!(staleness.parse::<u64>().is_ok(), "{staleness}");
     assert!(stale.body.contains("h1"));
-    assert_eq!(
-        timed("/lookup?topic=orders&consistency=linearizable").status,
-        503
-    );
+    let strict = timed("/lookup?topic=orders&consistency=linearizable");
+    assert_eq!(strict.status, 503);
     // Until the member knows that it has no quorum, it cannot tell the outcome of a write.
     wait_until("it no longer claims to lead", || {
         member.status().unwrap()["leader"].is_null()
@@ -163,18 +132,17 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
         (503, r#"{"message":"NO_QUORUM"}"#)
     );
 
-    let response = assert_within(NSQD_COMMAND_TIMEOUT, "REGISTER", || {
-        nsqd.register("later", "").unwrap()
+    assert_within(NSQD_COMMAND_TIMEOUT, "REGISTER", || {
+        nsqd.register_unavailable("later", "");
     });
-    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
     // The registration is recorded as soon as there is a quorum, without a new connection.
-    cluster.members[others[0]].start();
+    cluster.members[1].start();
     wait_until("the registration arrives", || {
-        cluster.members[others[0]].lookup("later") == listed()
+        cluster.members[1].lists("later", &["h1"])
     });
     nsqd.register_with_retry("after", "");
-    let topics = cluster.members[survivor].get("/topics").unwrap();
+    let topics = cluster.members[0].get("/topics").unwrap();
     assert_eq!(
         topics.body, r#"{"topics":["after","later","orders"]}"#,
         "nothing half done"

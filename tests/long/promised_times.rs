@@ -12,18 +12,10 @@ const MAX_FAILOVER_TIME: Duration = Duration::from_millis(600);
 /// The time in which a leader stops, and another member accepts a write. No election timeout passes meanwhile.
 const MAX_HANDOVER_TIME: Duration = Duration::from_millis(250);
 
-/// Starts three members, and moves the leader to the front.
-fn start_cluster() -> Cluster {
-    let mut cluster = Cluster::start(3, &[DEFAULT_ELECTION_TIMEOUT_FLAG]);
-    let leader = cluster.leader();
-    cluster.members.swap(0, leader);
-    cluster
-}
-
 #[test]
 fn writes_resume_when_the_leader_is_killed() {
     assert_best_within(MAX_FAILOVER_TIME, || {
-        let mut cluster = start_cluster();
+        let mut cluster = Cluster::start_with_leader_first(3, &[DEFAULT_ELECTION_TIMEOUT_FLAG]);
         cluster.members[1].post_with_retry("/topic/create?topic=before");
         let started = Instant::now();
         cluster.members[0].kill();
@@ -35,7 +27,7 @@ fn writes_resume_when_the_leader_is_killed() {
 #[test]
 fn writes_resume_when_the_leader_stops_gracefully() {
     assert_best_within(MAX_HANDOVER_TIME, || {
-        let mut cluster = start_cluster();
+        let mut cluster = Cluster::start_with_leader_first(3, &[DEFAULT_ELECTION_TIMEOUT_FLAG]);
         let mut nsqds = [0, 1].map(|at| cluster.members[at].connect_nsqd(&format!("h{at}")));
         nsqds[0].register_with_retry("orders", "");
         // A leader that was elected within the last 400 ms waits for the end of its own lease before it hands over.
@@ -50,7 +42,7 @@ fn writes_resume_when_the_leader_stops_gracefully() {
 #[test]
 fn a_ping_does_not_wait_for_a_quorum() {
     assert_best_within(MAX_PING_TIME, || {
-        let cluster = start_cluster();
+        let cluster = Cluster::start_with_leader_first(3, &[DEFAULT_ELECTION_TIMEOUT_FLAG]);
         let mut nsqd = cluster.members[2].connect_nsqd("h1");
         nsqd.register_with_retry("orders", "");
         cluster.members[0].pause();

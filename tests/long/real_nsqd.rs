@@ -1,17 +1,12 @@
 //! Tests the real nsqd, if it is on `PATH` or in `NSQ_BIN_DIR`.
 
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program, publish};
 use crate::support::{http, wait_until};
 
-const IDENTIFY_MESSAGE: &str = ": IDENTIFY Address:";
+const LOCALHOST: [&str; 1] = ["127.0.0.1"];
 
-fn lists_the_nsqd(member: &Member, topic: &str) -> bool {
-    member
-        .lookup(topic)
-        .is_some_and(|hosts| hosts == ["127.0.0.1"])
-}
+const IDENTIFY_MESSAGE: &str = ": IDENTIFY Address:";
 
 #[test]
 fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
@@ -24,9 +19,8 @@ fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
     nsqd.create_channel("orders", "billing");
     nsqd.post("/topic/create?topic=dropped");
     for member in &cluster.members {
-        wait_until("every member lists it", || {
-            lists_the_nsqd(member, "orders") && lists_the_nsqd(member, "dropped")
-        });
+        member.wait_until_lists("orders", &LOCALHOST);
+        member.wait_until_lists("dropped", &LOCALHOST);
         wait_until("every member knows the channel", || {
             let channels = member.get("/channels?topic=orders");
             channels.is_some_and(|response| response.body == r#"{"channels":["billing"]}"#)
@@ -34,15 +28,15 @@ fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
     }
     cluster.members[0].wait_for_log(IDENTIFY_MESSAGE);
     cluster.members[0].kill();
-    assert!(lists_the_nsqd(&cluster.members[1], "orders"));
+    assert!(cluster.members[1].lists("orders", &LOCALHOST));
     nsqd.post("/topic/delete?topic=dropped");
     cluster.members[0].start();
     cluster.members[0].wait_ready();
     // nsqd reconnects at one of its next two PINGs, and stays listed until then. The PING after its registrations shows
     // that they are complete.
     wait_until("nsqd has come back, without the topic", || {
-        assert!(lists_the_nsqd(&cluster.members[0], "orders"));
-        assert!(lists_the_nsqd(&cluster.members[2], "orders"));
+        assert!(cluster.members[0].lists("orders", &LOCALHOST));
+        assert!(cluster.members[2].lists("orders", &LOCALHOST));
         cluster.members[2].lookup("dropped") == Some(vec![])
     });
     cluster.members[0].expect_log_count(IDENTIFY_MESSAGE, 2);

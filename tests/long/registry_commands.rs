@@ -14,10 +14,7 @@ fn commands_show_and_change_the_registry() {
         .iter()
         .map(|member| member.http_port)
         .collect();
-    let run = |line: &str| {
-        let args: Vec<&str> = line.split(' ').collect();
-        run_cli(&ports, &args)
-    };
+    let run = |line: &str| run_cli(&ports, &Vec::from_iter(line.split(' ')));
     let stdout_of = |line: &str| run(line).expect_code(0).stdout;
     let mut h1 = cluster.members[1].connect_nsqd("h1");
     h1.register_with_retry("orders", "billing");
@@ -85,10 +82,8 @@ fn without_a_quorum_responses_are_stale_and_nothing_is_changed() {
 #[test]
 fn commands_say_whether_they_changed_anything() {
     let cluster = Cluster::start(1, &[]);
-    let run = |line: &str| {
-        let args: Vec<&str> = line.split(' ').collect();
-        run_cli(&[cluster.members[0].http_port], &args).expect_code(0)
-    };
+    let port = [cluster.members[0].http_port];
+    let run = |line: &str| run_cli(&port, &Vec::from_iter(line.split(' '))).expect_code(0);
     for (line, first, second) in [
         (
             "topic create t",
@@ -118,11 +113,8 @@ fn commands_say_whether_they_changed_anything() {
 fn nsqds_are_shown_in_the_order_of_their_addresses() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let _nsqds = ["zeta", "alpha", "mid"].map(|host| {
-        let mut nsqd = member.connect_nsqd(host);
-        nsqd.register_with_retry("orders", "billing");
-        nsqd
-    });
+    let _nsqds =
+        ["zeta", "alpha", "mid"].map(|host| member.register_nsqd(host, "orders", "billing"));
     for args in [
         &["nodes"][..],
         &["nsqds"],

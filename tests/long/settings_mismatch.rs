@@ -1,20 +1,10 @@
 //! Tests settings that must be the same at all members.
 
-use serde_json::Value;
-
 use crate::access_control::new_token;
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
+use crate::support::health_claims::wait_for_complaint;
 use crate::support::wait_until;
-
-/// Returns the problems that a member reports for the cluster.
-fn health_problems(member: &Member) -> String {
-    let health = member.get("/cluster/health");
-    health.map_or(String::new(), |health| {
-        health.json()["complaints"].to_string()
-    })
-}
 
 #[test]
 fn every_member_reports_a_differing_setting_until_it_is_corrected() {
@@ -32,7 +22,7 @@ fn every_member_reports_a_differing_setting_until_it_is_corrected() {
             "b" => "--tombstone-lifetime is 1m0s at b, but 45s at a, c".into(),
             name => format!("--tombstone-lifetime is 45s at {name}, but 1m0s at b"),
         };
-        wait_until(&expected, || health_problems(member).contains(&expected));
+        wait_for_complaint(member, &expected);
     }
     for message in ["peer=b", "flag=--tombstone-lifetime", "own=45s", "its=1m0s"] {
         cluster.members[0].wait_for_log(message);
@@ -41,12 +31,7 @@ fn every_member_reports_a_differing_setting_until_it_is_corrected() {
     wrong.terminate();
     wrong.args.pop();
     wrong.start();
-    for member in &cluster.members {
-        wait_until("the cluster is healthy", || {
-            let health = member.get("/cluster/health").map(|health| health.json());
-            health.is_some_and(|health| health["healthy"] == Value::Bool(true))
-        });
-    }
+    cluster.wait_until_healthy();
 }
 
 #[test]
@@ -70,9 +55,8 @@ fn differing_security_settings_are_reported_while_the_cluster_stays_healthy() {
         });
         wait_until("the log warns", || member.log().contains(warning));
         let differs = |name| {
-            member.metric(&format!(
-                "nsqlookup_security_settings_differ{{member=\"{name}\"}}"
-            ))
+            let metric = format!("nsqlookup_security_settings_differ{{member=\"{name}\"}}");
+            member.metric(&metric)
         };
         assert_eq!(["a", "b", "c"].map(differs), [0, 0, 1]);
     }
@@ -85,7 +69,7 @@ fn differing_security_settings_are_reported_while_the_cluster_stays_healthy() {
         open.log().contains("the tokens in --auth-file")
     });
 
-    let address = format!("127.0.0.1:{}", cluster.prepare_new_member("d").peer_port);
+    let address = cluster.prepare_new_member("d").peer_address();
     let added = run_cli(&[open.http_port], &["cluster", "add", "d", &address]);
     assert!(
         added.stdout.contains(" --auth-file=FILE"),

@@ -1,7 +1,5 @@
 //! Tests the web UI in a browser, including while the leader is killed.
 
-use std::path::Path;
-
 use crate::access_control::new_token;
 use crate::support::browser::Browser;
 use crate::support::cluster::Cluster;
@@ -108,8 +106,9 @@ fn the_ui_names_alarms() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
-    let dir = tempfile::tempdir().unwrap();
-    let member = start_single_member(dir.path(), &["--max-memory-bytes=1".into()]);
+    let mut member = Member::single(&["--max-memory-bytes=1"]);
+    member.start();
+    member.get_with_retry("/readyz");
     browser.open(&ui_url(&member, ""));
     browser.wait_for_texts(&["memory almost full (read-only)", "lookups still work"]);
 }
@@ -119,8 +118,7 @@ fn the_ui_shows_who_changed_what() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
-    let dir = tempfile::tempdir().unwrap();
-    let member = start_single_member(dir.path(), &[]);
+    let member = Member::start_single(&[]);
     member.wait_for_history();
     for target in [
         "/topic/create?topic=reports",
@@ -160,8 +158,7 @@ fn addresses_that_are_not_hosts_are_shown_as_plain_text() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
-    let dir = tempfile::tempdir().unwrap();
-    let member = start_single_member(dir.path(), &[]);
+    let member = Member::start_single(&[]);
     let hosts = [
         "h1",
         "::1",
@@ -201,7 +198,9 @@ fn the_ui_prompts_for_a_token() {
     let file = dir.path().join("auth.toml");
     std::fs::write(&file, "anonymous = []\n").unwrap();
     let token = new_token(&file, "operator", "read");
-    let member = start_single_member(dir.path(), &[format!("--auth-file={}", file.display())]);
+    let mut member = Member::single(&[&format!("--auth-file={}", file.display())]);
+    member.start();
+    member.get_with_retry("/readyz");
     let mut nsqd = member.connect_nsqd("h1");
     nsqd.register_with_retry("orders", "billing");
     browser.open(&ui_url(&member, "#/topics/orders"));
@@ -220,18 +219,6 @@ fn the_ui_prompts_for_a_token() {
     browser.wait_for_texts(&["That token is invalid or has expired."]);
     browser.evaluate(&submit(&token));
     browser.wait_for_texts(&["healthy", "live", "h1:4150", "billing"]);
-}
-
-/// Starts a cluster of one, and waits until it is ready.
-fn start_single_member(dir: &Path, flags: &[String]) -> Member {
-    let mut member = Member::new("a", dir);
-    member.args = flags.to_vec();
-    member.start();
-    wait_until("it is ready", || {
-        let response = member.get("/readyz");
-        response.is_some_and(|response| response.status == 200)
-    });
-    member
 }
 
 fn ui_url(member: &Member, view: &str) -> String {

@@ -58,10 +58,7 @@ fn watchers_follow_a_topic_through_the_death_of_the_leader() {
         "nothing was repeated before the end"
     );
     // Without a leader, no stream begins.
-    wait_until("there is a new leader", || {
-        let response = cluster.members[other].get("/topics?consistency=linearizable");
-        response.is_some_and(|response| response.status == 200)
-    });
+    cluster.members[other].wait_ready();
     let mut resumed = Watcher::start(ports[2], "orders", &lost.last_event_id);
     let mut fresh = Watcher::start(ports[2], "orders", "");
     assert_eq!(fresh.wait_for_producers(&["h1"]), 1);
@@ -81,11 +78,9 @@ fn watchers_follow_a_topic_through_the_death_of_the_leader() {
     assert!(follower.next_event().is_none());
 }
 
-fn wait_for_watchers(member: &Member, count: usize) {
-    let line = format!("\nnsqlookup_watchers {count}\n");
+fn wait_for_watchers(member: &Member, count: u64) {
     wait_until(&format!("{count} clients wait for changes"), || {
-        let metrics = member.get("/metrics");
-        metrics.is_some_and(|metrics| metrics.body.contains(&line))
+        member.metric("nsqlookup_watchers") == count
     });
 }
 
@@ -114,7 +109,7 @@ fn a_stream_ends_if_its_client_disconnects_before_a_large_event() {
     let streams: Vec<TcpStream> = (0..5)
         .map(|_| open_watch_stream(member.http_port))
         .collect();
-    wait_for_watchers(member, streams.len());
+    wait_for_watchers(member, streams.len() as u64);
     nsqd.register_with_retry("orders", "another");
     for stream in streams {
         assert!(member.lookup("orders").is_some());

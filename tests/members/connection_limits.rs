@@ -20,23 +20,14 @@ fn connect_from(address: Ipv4Addr, port: u16) -> TcpStream {
     socket.into()
 }
 
-fn metric(member: &Member, name: &str) -> u64 {
-    let text = wait_for("metrics", || member.get("/metrics")).body;
-    let value = text.lines().find_map(|line| line.strip_prefix(name));
-    value.map_or(0, |value| value.trim().parse().unwrap())
-}
-
 /// Returns how many connections were displaced or refused.
 fn denied_connections(member: &Member, interface: &str) -> u64 {
-    let reasons = ["displaced", "refused"].into_iter();
-    let count = |how| {
-        let name = "nsqlookup_connections_denied_total";
-        metric(
-            member,
-            &format!("{name}{{interface=\"{interface}\",how=\"{how}\"}}"),
-        )
-    };
-    reasons.map(count).sum()
+    let page = wait_for("metrics", || member.get("/metrics"));
+    let counts = ["displaced", "refused"].map(|how| {
+        let labels = format!("interface=\"{interface}\",how=\"{how}\"");
+        page.metric(&format!("nsqlookup_connections_denied_total{{{labels}}}"))
+    });
+    counts.into_iter().flatten().sum()
 }
 
 #[test]

@@ -7,11 +7,9 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tempfile::TempDir;
 
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
-use crate::support::wait_for;
 
 /// Kills during a start for each start that is allowed to complete.
 const KILLS_PER_START: usize = 9;
@@ -34,20 +32,14 @@ struct Victim {
     member: Member,
     rng: StdRng,
     acknowledged: BTreeMap<String, usize>,
-    // Dropped last, because the member writes to it.
-    _dir: TempDir,
 }
 
 impl Victim {
     fn new(seed: u64) -> Victim {
-        let dir = tempfile::tempdir().unwrap();
-        let mut member = Member::new("a", dir.path());
-        member.args = vec!["--snapshot-count=200".into()];
         Victim {
-            member,
+            member: Member::single(&["--snapshot-count=200"]),
             rng: StdRng::seed_from_u64(seed),
             acknowledged: BTreeMap::new(),
-            _dir: dir,
         }
     }
 
@@ -77,11 +69,7 @@ impl Victim {
 
     /// Returns a sorted list from the member's response.
     fn list(&self, target: &str, key: &str) -> Vec<String> {
-        let response = wait_for("a response", || {
-            self.member
-                .get(target)
-                .filter(|response| response.status == 200)
-        });
+        let response = self.member.get_with_retry(target);
         let mut names: Vec<String> = serde_json::from_value(response.json()[key].clone()).unwrap();
         names.sort();
         names

@@ -39,12 +39,7 @@ fn damaged_tables_are_rebuilt() {
     damage_largest_file(&member.data_path.join("sled"));
     member.start();
     for number in [0, 100, 199] {
-        let path = format!("/channels?topic=t{number}");
-        wait_until("the registry is there", || {
-            member
-                .get(&path)
-                .is_some_and(|response| response.status == 200)
-        });
+        member.get_with_retry(&format!("/channels?topic=t{number}"));
     }
     member.wait_for_log("rebuilt");
     let kept = read_all_files(&member.data_path.join("sled.damaged"));

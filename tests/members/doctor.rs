@@ -1,15 +1,13 @@
 //! Tests `raftlookupd doctor` with nsqds that announce correct and incorrect addresses.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{Shutdown, TcpListener};
-use std::thread;
+use std::net::TcpListener;
 
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{free_port, mock_http, wait_for, wait_until};
+use crate::support::{assert_contains, free_port, mock_http, wait_for, wait_until};
 
 /// Announces an nsqd at 127.0.0.1 to these members.
 fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> {
@@ -30,34 +28,21 @@ fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> 
 
 /// Starts a server that responds to every request like nsqd's /info. Returns its port.
 fn serve_info(tcp_port: u16) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    thread::spawn(move || {
-        for stream in listener.incoming() {
-            let mut stream = stream.unwrap();
-            let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
-            while lines
-                .next()
-                .is_some_and(|line| line.is_ok_and(|line| !line.is_empty()))
-            {}
-            let info = format!(
-                r#"{{"version":"1.3.0","broadcast_address":"127.0.0.1","tcp_port":{tcp_port}}}"#
-            );
-            let _ = write!(
-                stream,
-                "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{info}",
-                info.len()
-            );
-            let _ = stream.shutdown(Shutdown::Write);
-        }
-    });
-    port
+    let info =
+        format!(r#"{{"version":"1.3.0","broadcast_address":"127.0.0.1","tcp_port":{tcp_port}}}"#);
+    mock_http::serve(move |_, _| (200, info.clone()))
 }
 
 fn finding_kinds(output: &CommandOutput) -> Vec<String> {
     let found = output.json()["findings"].as_array().unwrap().clone();
     let kinds = found.iter().map(|found| found["kind"].as_str().unwrap());
     kinds.map(String::from).collect()
+}
+
+/// Runs `doctor`, which must find something, and returns the kinds of its findings.
+#[track_caller]
+fn diagnose(ports: &[u16]) -> Vec<String> {
+    finding_kinds(&run_cli(ports, &["doctor", "--output=json"]).expect_code(1))
 }
 
 #[test]
@@ -79,8 +64,7 @@ fn doctor_dials_the_addresses_that_nsqds_announce() {
     assert_eq!(output.stdout, "nothing is wrong: 3 members and 1 nsqd\n");
 
     let twin = announce(&cluster.members, tcp_port, http_port);
-    let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
-    assert_eq!(finding_kinds(&output), ["one-address"], "{output:?}");
+    assert_eq!(diagnose(&ports), ["one-address"]);
     drop(twin);
     wait_until("the twin is gone", || {
         finding_kinds(&run_cli(&ports, &["doctor", "--output=json"])).is_empty()
@@ -88,30 +72,17 @@ fn doctor_dials_the_addresses_that_nsqds_announce() {
 
     // Another nsqd has taken over the HTTP port, and nothing listens on the TCP port.
     let other = announce(&cluster.members[..1], free_port(), http_port);
-    let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
-    assert_eq!(
-        finding_kinds(&output),
-        ["unreachable", "one-member"],
-        "{output:?}"
-    );
+    assert_eq!(diagnose(&ports), ["unreachable", "one-member"]);
     drop(other);
 
     let mistaken = TcpListener::bind("127.0.0.1:0").unwrap();
     let mistaken_port = mistaken.local_addr().unwrap().port();
     let other = announce(&cluster.members, mistaken_port, http_port);
-    let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
-    assert!(
-        finding_kinds(&output).contains(&"another-nsqd".into()),
-        "{output:?}"
-    );
+    assert!(diagnose(&ports).contains(&"another-nsqd".into()));
     drop((right, other));
 
     cluster.members[2].kill();
-    let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
-    assert!(
-        finding_kinds(&output).contains(&"member-silent".into()),
-        "{output:?}"
-    );
+    assert!(diagnose(&ports).contains(&"member-silent".into()));
     run_cli(&[free_port()], &["doctor"]).expect_code(3);
 }
 
@@ -129,12 +100,7 @@ fn doctor_checks_the_broadcast_address_of_members() {
     let member = &cluster.members[0];
     let output = run_cli(&[member.http_port], &["doctor", "--output=json"]).expect_code(1);
     assert_eq!(finding_kinds(&output), ["member-address"], "{output:?}");
-    assert!(
-        output
-            .stdout
-            .contains(&format!("127.0.0.2:{}", member.http_port)),
-        "{output:?}"
-    );
+    assert_contains(&output.stdout, &format!("127.0.0.2:{}", member.http_port));
 }
 
 #[test]
@@ -156,15 +122,10 @@ fn a_real_nsqd_behind_a_port_mapping_is_healthy_until_it_is_tombstoned() {
     ];
     let nsqd = NsqProcess::start(&program, flags);
     nsqd.create_channel("orders", "billing");
-    wait_until("it is listed", || {
-        member
-            .lookup("orders")
-            .is_some_and(|hosts| hosts.len() == 1)
-    });
+    member.wait_until_lists("orders", &["127.0.0.1"]);
     run_cli(&[member.http_port], &["doctor", "orders"]).expect_code(0);
 
     let address = format!("127.0.0.1:{}", nsqd.http_port);
     run_cli(&[member.http_port], &["tombstone", "orders", &address]).expect_code(0);
-    let output = run_cli(&[member.http_port], &["doctor", "--output=json"]).expect_code(1);
-    assert_eq!(finding_kinds(&output), ["tombstoned"], "{output:?}");
+    assert_eq!(diagnose(&[member.http_port]), ["tombstoned"]);
 }

@@ -2,7 +2,7 @@
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_until;
 
 #[test]
 fn the_registry_survives_the_death_of_all_members() {
@@ -77,12 +77,12 @@ fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
     cluster.members[lost].wait_ready();
     assert_eq!(cluster.members[lost].lookup("t150").unwrap(), ["h1"]);
 
-    let status = wait_for("it votes in place of what it was", || {
-        let status = cluster.members[present].status()?;
-        let members = status["members"].as_array()?;
-        let all_vote = members.iter().all(|member| member["voter"] == true);
-        (members.len() == 3 && all_vote && members.iter().all(|member| member["id"] != old_id))
-            .then_some(status)
+    wait_until("it votes in place of what it was", || {
+        let members = cluster.members[present].status_field("members");
+        let members = members.as_array().unwrap();
+        let is_current =
+            |member: &serde_json::Value| member["voter"] == true && member["id"] != old_id;
+        members.len() == 3 && members.iter().all(is_current)
     });
     assert_ne!(cluster.members[lost].status().unwrap()["id"], old_id);
     for member in &cluster.members {
@@ -90,15 +90,11 @@ fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
         assert!(!member.log().contains("ERROR"), "{}", member.log());
     }
     // Its vote counts: the cluster survives the loss of another member.
-    let other = (0..3)
-        .find(|other| ![lost, present].contains(other))
-        .unwrap();
-    cluster.members[other].kill();
+    cluster.members[(present + 1) % 3].kill();
     let mut nsqd = cluster.members[lost].connect_nsqd("h2");
     wait_until("a write with the new member's vote", || {
         nsqd.register("after", "").unwrap() == "OK"
     });
-    drop(status);
 }
 
 /// Makes enough registrations, one log entry each, to have the log purged a few times.

@@ -19,12 +19,6 @@ fn empty_files(dir: &Path) {
     }
 }
 
-fn create_topics(member: &Member, topics: std::ops::Range<usize>) {
-    for number in topics {
-        member.post_with_retry(&format!("/topic/create?topic=t{number}"));
-    }
-}
-
 /// Harms the data path at one instant, so that the member has nothing to repair after it has reported a repair.
 fn harm_while_paused(member: &Member, harm: impl Fn(&Path)) {
     member.pause();
@@ -43,7 +37,7 @@ fn a_member_repairs_what_a_clean_up_does_to_its_files() {
     ];
     let mut cluster = Cluster::start(1, &[]);
     let member = &mut cluster.members[0];
-    create_topics(member, 0..5);
+    member.create_topics(0..5);
     for (count, harm) in (1..).zip(harms) {
         harm_while_paused(member, harm);
         member.wait_for_log_count(REPAIRED, count);
@@ -61,7 +55,7 @@ fn a_member_repairs_what_a_clean_up_does_to_its_files() {
 fn a_member_that_is_stopped_right_after_a_clean_up_keeps_its_registry() {
     let mut cluster = Cluster::start(1, &[]);
     let member = &mut cluster.members[0];
-    create_topics(member, 0..5);
+    member.create_topics(0..5);
     empty_files(&member.data_path.join("log"));
     assert_eq!(member.terminate(), Some(0));
     member.start();
@@ -71,7 +65,7 @@ fn a_member_that_is_stopped_right_after_a_clean_up_keeps_its_registry() {
 #[test]
 fn a_cluster_survives_a_clean_up_on_all_machines() {
     let mut cluster = Cluster::start(3, &[]);
-    create_topics(&cluster.members[0], 0..5);
+    cluster.members[0].create_topics(0..5);
     for member in &cluster.members {
         empty_files(&member.data_path.join("log"));
     }
@@ -89,7 +83,7 @@ fn a_cluster_survives_a_clean_up_on_all_machines() {
 fn cluster_with_lagging_member() -> Cluster {
     let mut cluster = Cluster::start(3, &[]);
     cluster.members[2].kill();
-    create_topics(&cluster.members[0], 0..5);
+    cluster.members[0].create_topics(0..5);
     // After a restart, the entries are no longer in memory.
     for member in &mut cluster.members[..2] {
         member.kill();
@@ -116,7 +110,7 @@ fn a_follower_that_needs_lost_entries_gets_a_snapshot() {
 #[test]
 fn a_lagging_follower_gets_a_snapshot_although_the_last_damaged_entry_is_not_committed() {
     let mut cluster = cluster_with_lagging_member();
-    create_topics(&cluster.members[0], 5..6);
+    cluster.members[0].create_topics(5..6);
     let leader = cluster.leader();
     cluster.members[1 - leader].kill();
     let undecided = cluster.members[leader].post("/topic/create?topic=undecided");

@@ -20,10 +20,8 @@ fn with_log_format_json_every_line_is_an_object() {
     send_invalid_bytes(port, b"  V1ESC\x1b[2J\xc2\x9b\x07 \"quoted\\ \xff\n");
     send_invalid_bytes(port, b"GET / HTTP/1.1\r\n\r\n");
     // Unwritten lines are lost with the process.
-    wait_until("both are in the log", || {
-        let log = cluster.members[0].log();
-        log.contains("E_INVALID") && log.contains("HTTP request on the TCP port")
-    });
+    cluster.members[0].wait_for_log("E_INVALID");
+    cluster.members[0].wait_for_log("HTTP request on the TCP port");
 
     let leader = cluster.leader();
     cluster.members[leader].kill();
@@ -67,9 +65,7 @@ fn shared_log_lines_have_nsqlookupds_wording() {
     send_invalid_bytes(member.tcp_port, b"  V1BOGUS\n");
     member.get("/lookup?topic=unknown");
     drop(nsqd);
-    wait_until("the nsqd is gone", || {
-        member.log().matches("exiting ioloop").count() == 2
-    });
+    member.expect_log_count("exiting ioloop", 2);
     let log = member.log();
     let port = |line: &str| {
         let (_, port) = line.split_once("127.0.0.1:").unwrap();
@@ -223,9 +219,7 @@ fn a_closed_log_does_not_stop_a_member() {
 /// Two members are left. The follower still hears from its leader, which has no quorum.
 #[test]
 fn every_member_logs_the_beginning_and_the_end_of_an_outage() {
-    let mut cluster = Cluster::start(4, &[]);
-    let leader = cluster.leader();
-    cluster.members.rotate_left(leader);
+    let mut cluster = Cluster::start_with_leader_first(4, &[]);
     let (survivors, others) = cluster.members.split_at_mut(2);
     let counts = |text| [0, 1].map(|index| survivors[index].log().matches(text).count());
     // A slow start can count as an outage, too.

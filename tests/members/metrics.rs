@@ -12,20 +12,13 @@ use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::skip::skip;
-use crate::support::{wait_for, wait_until};
-
-/// Whether a word in an alert or dashboard is the name of a metric.
-fn is_metric(word: &str) -> bool {
-    word.starts_with("nsqlookup_") || word.starts_with("process_")
-}
+use crate::support::{assert_contains, wait_until};
 
 /// Returns the metrics that a text mentions.
 fn mentioned_metrics(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    words
-        .filter(|word| is_metric(word))
-        .map(Into::into)
-        .collect()
+    let is_metric = |word: &&str| word.starts_with("nsqlookup_") || word.starts_with("process_");
+    words.filter(is_metric).map(Into::into).collect()
 }
 
 /// The metrics that a member exposes.
@@ -42,28 +35,20 @@ fn deploy_path(file: &str) -> PathBuf {
         .join(file)
 }
 
-/// Runs promtool with this input; `None` if it is not installed.
+/// Runs promtool with this input, and asserts that it succeeds; `None` if it is not installed.
 fn promtool(arguments: &[&str], input: &str) -> Option<Output> {
     let mut command = Command::new("promtool");
-    let command = command.args(arguments).stdin(Stdio::piped());
-    let started = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn();
-    let Ok(mut tool) = started else {
+    command.args(arguments).stdin(Stdio::piped());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let Ok(mut tool) = command.spawn() else {
         skip("install promtool, which is part of Prometheus");
         return None;
     };
-    tool.stdin
-        .take()
-        .unwrap()
-        .write_all(input.as_bytes())
-        .unwrap();
-    Some(tool.wait_with_output().unwrap())
-}
-
-fn assert_passed(output: &Output) {
+    let stdin = tool.stdin.as_mut().unwrap();
+    stdin.write_all(input.as_bytes()).unwrap();
+    let output = tool.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");
+    Some(output)
 }
 
 #[test]
@@ -86,7 +71,6 @@ fn alerts_and_dashboards_use_metrics_that_exist() {
         exposed.append(&mut exposed_metrics(member));
         let text = member.get("/metrics").unwrap().body;
         if let Some(checked) = promtool(&["check", "metrics"], &text) {
-            assert_passed(&checked);
             assert_eq!(String::from_utf8_lossy(&checked.stderr), "");
         }
     }
@@ -128,7 +112,6 @@ fn prometheus_finds_the_nsqds() {
     let file = file.path().to_str().unwrap();
     let check = ["check", "service-discovery", "--timeout=3s", file, "nsqd"];
     if let Some(found) = promtool(&check, "") {
-        assert_passed(&found);
         let text = String::from_utf8_lossy(&found.stdout);
         let found: serde_json::Value = serde_json::from_str(&text).expect(&text);
         assert_eq!(found[0]["labels"]["instance"], "h1:9117", "{text}");
@@ -141,9 +124,7 @@ fn each_alert_fires_when_it_should() {
     let mut tests = String::new();
     for file in ["alerts_test.yml", "alerts_long_test.yml"] {
         let path = deploy_path(&format!("prometheus/{file}"));
-        if let Some(tested) = promtool(&["test", "rules", path.to_str().unwrap()], "") {
-            assert_passed(&tested);
-        }
+        promtool(&["test", "rules", path.to_str().unwrap()], "");
         tests += &std::fs::read_to_string(path).unwrap();
     }
     let alerts = std::fs::read_to_string(deploy_path("prometheus/alerts.yml")).unwrap();
@@ -155,14 +136,8 @@ fn each_alert_fires_when_it_should() {
         .collect();
     assert!(names.len() > 10, "{names:?}");
     for name in names {
-        assert!(
-            tests.contains(&format!("alertname: {name}\n")),
-            "{name} is not tested"
-        );
-        assert!(
-            guide.contains(&format!("`{name}`")),
-            "{name} is not explained"
-        );
+        assert_contains(&tests, &format!("alertname: {name}\n"));
+        assert_contains(&guide, &format!("`{name}`"));
     }
 }
 
@@ -186,9 +161,7 @@ fn each_alarm_fires_exactly_one_alert() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let content = json!({ "rule_files": [rules], "tests": tests });
     std::fs::write(file.path(), content.to_string()).unwrap();
-    if let Some(tested) = promtool(&["test", "rules", file.path().to_str().unwrap()], "") {
-        assert_passed(&tested);
-    }
+    promtool(&["test", "rules", file.path().to_str().unwrap()], "");
 }
 
 #[test]
@@ -198,15 +171,9 @@ fn members_compare_their_registries() {
         .connect_nsqd("h1")
         .register_with_retry("orders", "billing");
     for member in &cluster.members {
-        let compared = |result: &str| -> u64 {
-            let name = format!("nsqlookup_state_comparisons_total{{result=\"{result}\"}} ");
-            let text = member.get("/metrics").unwrap().body;
-            let count = text.lines().find_map(|line| line.strip_prefix(&name));
-            count.unwrap().parse().unwrap()
-        };
-        wait_for("both others were compared", || {
-            (compared("same") >= 2).then_some(())
-        });
+        let name = "nsqlookup_state_comparisons_total";
+        let compared = |result: &str| member.metric(&format!("{name}{{result=\"{result}\"}}"));
+        wait_until("both others were compared", || compared("same") >= 2);
         assert_eq!(compared("different"), 0);
     }
 }
@@ -218,9 +185,8 @@ fn nsqds_are_counted_by_state() {
     let mut h1 = member.connect_nsqd("h1");
     h1.register_with_retry("orders", "billing");
     let counted = |state: &str| {
-        let line = format!("nsqlookup_producers{{state=\"{state}\"}} 1");
-        let text = member.get("/metrics").unwrap().body;
-        text.lines().any(|one| one == line)
+        let name = format!("nsqlookup_producers{{state=\"{state}\"}}");
+        member.get("/metrics").unwrap().metric(&name) == Some(1)
     };
     wait_until("it is listed", || counted("listed"));
     let hidden = member.post("/topic/tombstone?topic=orders&node=h1:4151");

@@ -21,34 +21,18 @@ fn recovery_report(data_paths: &[&Path], extra_args: &[&str]) -> String {
     output.stdout + &output.stderr
 }
 
-fn create_topic_with_retry(member: &Member, topic: &str) {
-    member.post_with_retry(&format!("/topic/create?topic={topic}"));
-}
-
-fn has_topics(member: &Member, expected: &[&str]) -> bool {
-    member
-        .linearizable_topics()
-        .is_some_and(|topics| topics == expected)
-}
-
-fn cluster_id(member: &Member) -> String {
-    let status = member.status().unwrap();
-    status["cluster_id"].as_str().unwrap().to_string()
-}
-
 #[test]
 fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
     let mut cluster = Cluster::start(3, &[]);
-    create_topic_with_retry(&cluster.members[0], "first");
+    cluster.members[0].create_topic("first");
     cluster.wait_ready();
     let survivor = (cluster.leader() + 1) % 3;
     let lagging = (survivor + 1) % 3;
-    let before = cluster_id(&cluster.members[survivor]);
+    let before = cluster.members[survivor].cluster_id();
     cluster.members[lagging].kill();
-    create_topic_with_retry(&cluster.members[survivor], "second");
-    wait_until("the survivor has it", || {
-        has_topics(&cluster.members[survivor], &["first", "second"])
-    });
+    cluster.members[survivor].create_topic("second");
+    let topics = cluster.members[survivor].wait_for_topics();
+    assert_eq!(topics, ["first", "second"]);
     let survivors_path = cluster.members[survivor].data_path.clone();
     let laggings_path = cluster.members[lagging].data_path.clone();
     // The data path is in use.
@@ -81,8 +65,8 @@ fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
         cluster.members[survivor].wait_for_topics(),
         ["first", "second"]
     );
-    create_topic_with_retry(&cluster.members[survivor], "third");
-    let after = cluster_id(&cluster.members[survivor]);
+    cluster.members[survivor].create_topic("third");
+    let after = cluster.members[survivor].cluster_id();
     assert_ne!(after, before);
     cluster.members[lagging].start();
     wait_until("it says that it belongs elsewhere", || {
@@ -93,27 +77,17 @@ fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
     assert_eq!(status["members"].as_array().unwrap().len(), 1);
     for number in (0..3).filter(|number| *number != survivor) {
         let member = &cluster.members[number];
-        let announced = format!(
-            "/cluster/add?name={}&address=127.0.0.1:{}",
-            member.name, member.peer_port
-        );
-        let response = cluster.members[survivor].post(&announced).unwrap();
-        assert_eq!(response.status, 200, "{}", response.body);
+        let (name, address) = (&member.name, member.peer_address());
+        cluster.members[survivor].post_ok(&format!("/cluster/add?name={name}&address={address}"));
         cluster.members[number].wipe();
         cluster.members[number].start();
     }
     cluster.wait_ready();
     for member in &cluster.members {
-        wait_until("all have it", || {
-            has_topics(member, &["first", "second", "third"])
-        });
-        assert_eq!(cluster_id(member), after);
+        assert_eq!(member.wait_for_topics(), ["first", "second", "third"]);
+        assert_eq!(member.cluster_id(), after);
     }
-    wait_until("all vote", || {
-        let status = cluster.members[survivor].status().unwrap();
-        let members = status["members"].as_array().unwrap();
-        members.len() == 3 && members.iter().all(|member| member["voter"] == true)
-    });
+    cluster.wait_until_all_vote(survivor);
 }
 
 #[test]
@@ -134,11 +108,8 @@ fn invalid_data_paths_are_refused() {
 
 #[test]
 fn set_aside_leaves_the_files_of_other_programs_alone() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
-    member.start();
-    member.wait_ready();
-    create_topic_with_retry(&member, "orders");
+    let mut member = Member::start_single(&[]);
+    member.create_topic("orders");
     // The data path is in use.
     recover(&[&member.data_path], &["--set-aside"]).expect_code(74);
     member.terminate();
@@ -153,8 +124,7 @@ fn set_aside_leaves_the_files_of_other_programs_alone() {
     assert!(response["data_paths"][0]["set_aside"].is_null());
 
     member.start();
-    member.wait_ready();
-    assert!(has_topics(&member, &[]));
+    assert!(member.wait_for_topics().is_empty());
     member.terminate();
     // Nothing was lost.
     let text = recovery_report(&[&kept], &[]);

@@ -4,14 +4,8 @@
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
 use crate::support::timing::assert_within;
 use crate::support::{http, wait_until};
-
-fn lists_host(member: &Member, topic: &str, host: &str) -> bool {
-    let hosts = member.lookup(topic);
-    hosts.is_some_and(|hosts| hosts.iter().any(|listed| listed == host))
-}
 
 #[test]
 #[ignore = "depends on the speed of the machine: run tests/timed"]
@@ -23,12 +17,10 @@ fn a_ping_relists_an_inactive_nsqd_before_the_response() {
     nsqd.register_with_retry("orders", "");
     let mut in_time = 0;
     wait_until("five PINGs are answered in time", || {
-        wait_until("the silent nsqd is hidden", || {
-            !lists_host(&cluster.members[1], "orders", "h1")
-        });
+        cluster.members[1].wait_until_lists("orders", &[]);
         let started = Instant::now();
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        let is_listed = lists_host(&cluster.members[2], "orders", "h1");
+        let is_listed = cluster.members[2].lists("orders", &["h1"]);
         // On a busy machine, the PING may not wait for long enough, or the nsqd is silent again.
         if started.elapsed() < PING_TIMEOUT {
             assert!(is_listed);

@@ -14,10 +14,7 @@ fn member_without_peer_address(name: &str, dir: &std::path::Path) -> Member {
 #[test]
 fn single_member_clusters_can_share_a_host() {
     let dir = tempfile::tempdir().unwrap();
-    let mut members = [
-        member_without_peer_address("a", dir.path()),
-        member_without_peer_address("b", dir.path()),
-    ];
+    let mut members = ["a", "b"].map(|name| member_without_peer_address(name, dir.path()));
     for member in &mut members {
         member.start();
     }
@@ -116,7 +113,7 @@ fn a_single_member_cluster_can_grow() {
     first.wait_ready();
     first.post("/topic/create?topic=kept").unwrap();
     let mut second = Member::new("b", dir.path());
-    let address = second.initial_cluster_entry().split_off(2);
+    let address = second.peer_address();
     let refused = run_cluster_command(&[first.http_port], &["add", "b", &address]).expect_code(6);
     assert!(refused.stderr.contains("--peer-address"), "{refused:?}");
 

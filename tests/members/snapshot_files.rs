@@ -1,22 +1,7 @@
 //! Tests that a member replaces damaged snapshot files, and keeps those that it merely cannot open.
 
-use std::path::{Path, PathBuf};
-
 use crate::support::member::Member;
 use crate::support::wait_until;
-
-fn snapshot_files(data_path: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<PathBuf> = std::fs::read_dir(data_path.join("snapshots"))
-        .unwrap()
-        .filter_map(|file| Some(file.ok()?.path()))
-        .filter(|path| {
-            path.extension()
-                .is_some_and(|extension| extension == "snapshot")
-        })
-        .collect();
-    files.sort();
-    files
-}
 
 #[test]
 fn a_damaged_newest_snapshot_is_replaced() {
@@ -27,20 +12,20 @@ fn a_damaged_newest_snapshot_is_replaced() {
     member.wait_ready();
     // In three steps, because a fast member would cover all topics with one snapshot, and have none to delete.
     for numbers in [0..40, 40..80, 80..120] {
-        let previous = snapshot_files(&member.data_path).pop();
+        let previous = member.snapshot_files().pop();
         for number in numbers {
             let created = member.post(&format!("/topic/create?topic=t{number}"));
             assert_eq!(created.unwrap().status, 200);
         }
         wait_until("there is another snapshot", || {
-            snapshot_files(&member.data_path).pop() > previous
+            member.snapshot_files().pop() > previous
         });
     }
     wait_until("only two snapshots are kept", || {
-        snapshot_files(&member.data_path).len() == 2
+        member.snapshot_files().len() == 2
     });
     member.kill();
-    let newest = snapshot_files(&member.data_path).pop().unwrap();
+    let newest = member.snapshot_files().pop().unwrap();
     let mut bytes = std::fs::read(&newest).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -50,7 +35,7 @@ fn a_damaged_newest_snapshot_is_replaced() {
     member.wait_ready();
     // The new snapshot may have the same index, if no entry has been applied since.
     wait_until("another snapshot is there", || {
-        let newer = snapshot_files(&member.data_path).pop();
+        let newer = member.snapshot_files().pop();
         newer.is_some_and(|newer| {
             newer >= newest && std::fs::read(newer).is_ok_and(|newer| newer != bytes)
         })
@@ -86,7 +71,7 @@ fn a_lack_of_file_descriptors_postpones_snapshots_and_scrubs() {
         });
     };
     register_until("there is a snapshot", &|| {
-        !snapshot_files(&member.data_path).is_empty()
+        !member.snapshot_files().is_empty()
     });
 
     let pid = member.pid().and_then(|pid| Pid::from_raw(pid as i32));

@@ -23,7 +23,7 @@ use crate::support::cluster::Cluster;
 use crate::support::copy::copy_dir;
 use crate::support::member::Member;
 use crate::support::strace::{Syscall, can_trace, read_trace, strace_prelude};
-use crate::support::wait_until;
+use crate::support::{list_files, wait_until};
 
 /// `-y` prints the path of each descriptor. Some architectures lack the calls that are marked with `?`.
 const STRACE_OPTIONS: &str = "-y -e 'trace=write,writev,pwrite64,ftruncate,copy_file_range,fsync,fdatasync,\
@@ -343,8 +343,7 @@ fn a_backup_is_synced_before_it_gets_its_name() {
         let endpoints = format!("--endpoints=127.0.0.1:{}", member.http_port);
         trace_command(&dir, &["backup", &file, &endpoints]).assert_renamed_to("manual.backup");
         wait_until("a scheduled backup is written", || {
-            let mut files = std::fs::read_dir(&backups).unwrap();
-            files.any(|file| file.unwrap().path().to_str().unwrap().ends_with(".backup"))
+            !list_files(&backups, "backup").is_empty()
         });
     });
     scheduled.assert_renamed_to("backups/");

@@ -13,7 +13,7 @@ use crate::support::copy::copy_dir;
 use crate::support::member::Member;
 use crate::support::skip::skip;
 use crate::support::traffic::Traffic;
-use crate::support::{cli, read_all_files, wait_for, wait_until};
+use crate::support::{cli, read_all_files, wait_until};
 use raftlookupd_storage::data_dir::{FORMAT_FILE, FORMAT_VERSION};
 use raftlookupd_storage::feature_level::CURRENT_LEVEL;
 use raftlookupd_storage::record_file::RecordFile;
@@ -56,18 +56,15 @@ fn registry_contents(member: &Member) -> RegistryContents {
     let nodes = get("/nodes")["producers"].clone();
     let nodes = nodes.as_array().unwrap().iter().map(|node| {
         let address = node["broadcast_address"].as_str().unwrap();
-        (
-            format!("{address}:{}", node["tcp_port"]),
-            sorted_names(&node["topics"]),
-        )
+        let topics = sorted_names(&node["topics"]);
+        (format!("{address}:{}", node["tcp_port"]), topics)
     });
-    let topics = sorted_names(&get("/topics")["topics"])
-        .into_iter()
-        .map(|topic| {
-            let encoded = topic.replace('#', "%23");
-            let channels = sorted_names(&get(&format!("/channels?topic={encoded}"))["channels"]);
-            (topic, channels)
-        });
+    let topics = sorted_names(&get("/topics")["topics"]);
+    let topics = topics.into_iter().map(|topic| {
+        let encoded = topic.replace('#', "%23");
+        let channels = sorted_names(&get(&format!("/channels?topic={encoded}"))["channels"]);
+        (topic, channels)
+    });
     RegistryContents {
         nodes: nodes.collect(),
         topics: topics.collect(),
@@ -152,11 +149,7 @@ fn data_of_every_earlier_format_opens() {
     for format in 5..=FORMAT_VERSION {
         let name = format!("format-{format}");
         let (_dir, member) = open_fixture(&name, &[]);
-        assert_eq!(
-            member.status().unwrap()["registry_rebuilt"],
-            false,
-            "{name}"
-        );
+        assert_eq!(member.status_field("registry_rebuilt"), false, "{name}");
         // Without the tables, the registry is rebuilt from the snapshot file and the log.
         let (_dir, member) = open_fixture(&name, &["sled"]);
         assert_eq!(member.status().unwrap()["registry_rebuilt"], true, "{name}");
@@ -262,27 +255,11 @@ fn data_of_a_newer_version_is_refused_with_one_line() {
 fn assert_all_accept_writes(cluster: &Cluster, stage: &str) {
     for writer in &cluster.members {
         let topic = format!("{stage}-at-{}", writer.name);
-        wait_until(&format!("a write at {} {stage}", writer.name), || {
-            let response = writer.post(&format!("/topic/create?topic={topic}"));
-            response.is_some_and(|response| response.status == 200)
-        });
+        writer.create_topic(&topic);
         for reader in &cluster.members {
-            wait_until(&format!("{} shows {topic}", reader.name), || {
-                let response = reader.get("/topics?consistency=linearizable");
-                response.is_some_and(|response| {
-                    response.status == 200 && response.body.contains(&topic)
-                })
-            });
+            assert!(reader.wait_for_topics().contains(&topic), "{}", reader.name);
         }
     }
-}
-
-fn transfer_leadership_to(cluster: &Cluster, name: &str) {
-    let target = format!("/cluster/transfer-leader?to={name}");
-    wait_for(&format!("{name} leads"), || {
-        let response = cluster.members[0].post(&target)?;
-        (response.status == 200).then_some(())
-    });
 }
 
 /// Stops a member, changes it, and starts it again.
@@ -308,7 +285,7 @@ fn switch_program(cluster: &mut Cluster, traffic: &mut Traffic, stage: &str, pro
         });
         assert_all_accept_writes(cluster, &format!("{stage}-switched-{at}"));
         // This version leads members of the other version, and replicates all data to one of them after a wipe.
-        transfer_leadership_to(cluster, &cluster.members[at].name);
+        cluster.transfer_leadership_to(at);
         assert_all_accept_writes(cluster, &format!("{stage}-led-{at}"));
         if at == 0 {
             restart(cluster, traffic, 1, Member::wipe);

@@ -19,6 +19,14 @@ impl Cluster {
         cluster
     }
 
+    /// Like [`start`](Self::start), but moves the leader to the front.
+    pub fn start_with_leader_first(size: usize, args: &[&str]) -> Cluster {
+        let mut cluster = Cluster::start(size, args);
+        let leader = cluster.leader();
+        cluster.members.rotate_left(leader);
+        cluster
+    }
+
     /// Prepares members without starting them.
     pub fn prepare(size: usize, args: &[&str]) -> Cluster {
         let dir = tempfile::tempdir().unwrap();
@@ -132,6 +140,14 @@ impl Cluster {
                     .position(|member| node["name"] == *member.name)
             })
         })
+    }
+
+    /// Requests a transfer of leadership until this member leads.
+    pub fn transfer_leadership_to(&self, member: usize) {
+        let target = format!("/cluster/transfer-leader?to={}", self.members[member].name);
+        wait_until(&target, || {
+            self.members[0].try_post(&target) && self.leader() == member
+        });
     }
 
     /// Waits until all members have applied the same index, and checks that their state hashes are equal.

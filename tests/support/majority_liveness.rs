@@ -91,14 +91,8 @@ pub fn time_to_steady_writes(members: [&Member; 2]) -> Option<Duration> {
         while !is_found.load(Ordering::Relaxed)
             && since.unwrap_or(started.elapsed()) < time_limit(RECOVERY_TIMEOUT)
         {
-            let target = format!(
-                "/topic/create?topic={}-{}",
-                member.name,
-                started.elapsed().as_millis()
-            );
-            let is_accepted = member
-                .post(&target)
-                .is_some_and(|response| response.status == 200);
+            let topic = format!("{}-{}", member.name, started.elapsed().as_millis());
+            let is_accepted = member.try_post(&format!("/topic/create?topic={topic}"));
             since = is_accepted.then(|| since.unwrap_or(started.elapsed()));
             if since.is_some_and(|since| started.elapsed() >= since + STEADY_WRITE_PERIOD) {
                 is_found.store(true, Ordering::Relaxed);

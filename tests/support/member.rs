@@ -13,7 +13,7 @@ use super::copy::copy_dir;
 use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
 use super::timing::{LONG_ELECTION_TIMEOUT_FLAG, is_timed_run};
-use super::{assert_contains, free_port, wait_for, wait_until};
+use super::{assert_contains, free_port, list_files, wait_for, wait_until};
 
 /// By how many the POSTs that needed a retry may outnumber those that did not. A fault or a starved machine costs one
 /// POST its first attempt, however long the interruption lasts.
@@ -216,6 +216,12 @@ impl Member {
         status.code()
     }
 
+    /// Waits for the exit of a removed member, whose status tells supervisors not to restart it.
+    #[track_caller]
+    pub fn expect_exit_as_removed(&mut self) {
+        assert_eq!(self.wait_for_exit(), Some(77), "{}", self.log());
+    }
+
     pub fn is_running(&mut self) -> bool {
         let process = self.process.as_mut();
         process.is_some_and(|process| process.try_wait().unwrap().is_none())
@@ -223,6 +229,14 @@ impl Member {
 
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Child::id)
+    }
+
+    pub fn snapshot_files(&self) -> Vec<PathBuf> {
+        list_files(&self.data_path.join("snapshots"), "snapshot")
+    }
+
+    pub fn wal_files(&self) -> Vec<PathBuf> {
+        list_files(&self.data_path.join("log"), "log")
     }
 
     /// Removes the member's data.

@@ -32,9 +32,6 @@ pub enum MembershipFault {
     TransferLeader,
 }
 
-/// Exit status of a removed member.
-const EXIT_REMOVED: i32 = 77;
-
 /// Exit status of a command for an unknown member.
 const EXIT_NOT_FOUND: i32 = 5;
 
@@ -104,7 +101,8 @@ impl FaultyCluster {
 
     /// Returns the name, address and role of each member, as reported by any member.
     fn current_members(&self) -> Option<Vec<String>> {
-        let output = cli::run_cluster_command(&self.endpoints(), &["members", "--output=json"]);
+        let output =
+            cli::run_cluster_command(&self.cluster.http_ports(), &["members", "--output=json"]);
         if output.code != Some(0) {
             return None;
         }
@@ -118,16 +116,11 @@ impl FaultyCluster {
         Some(members)
     }
 
-    fn endpoints(&self) -> Vec<u16> {
-        let members = self.cluster.members.iter();
-        members.map(|member| member.http_port).collect()
-    }
-
     /// Retries a command until it succeeds, because members on a busy machine sometimes respond too late.
     fn retry_command(&self, args: &[&str]) {
         let mut attempts = 0;
         wait_until(&args.join(" "), || {
-            let output = cli::run_cluster_command(&self.endpoints(), args);
+            let output = cli::run_cluster_command(&self.cluster.http_ports(), args);
             attempts += 1;
             // An earlier attempt that got no response may have removed the member.
             let is_gone =
@@ -145,21 +138,19 @@ impl FaultyCluster {
             self.kill(victim);
         }
         run.block_sessions(victim);
-        let (name, address) = (
-            self.cluster.members[victim].name.clone(),
-            self.address(victim),
-        );
+        let name = self.cluster.members[victim].name.clone();
+        let address = self.address(victim);
         self.retry_command(&["remove", &name, "--force"]);
         if is_dead {
             // The lost disk comes back.
             self.start_member(victim);
         }
-        assert_exits_as_removed(&mut self.cluster.members[victim]);
+        self.cluster.members[victim].expect_exit_as_removed();
         self.links.mark_down(victim);
         std::thread::sleep(duration);
         self.cluster.members[victim].wipe();
         let args = ["add", &name, &address, "--wait"];
-        let adding = cli::spawn_cluster_command(&self.endpoints(), &args);
+        let adding = cli::spawn_cluster_command(&self.cluster.http_ports(), &args);
         self.start_member(victim);
         cli::wait_for_output(adding).expect_code(0);
         self.cluster.members[victim].wait_ready();
@@ -181,15 +172,13 @@ impl FaultyCluster {
             self.move_to_new_address(victim);
             self.update_initial_cluster();
         }
-        let (name, address) = (
-            self.cluster.members[victim].name.clone(),
-            self.address(victim),
-        );
+        let name = self.cluster.members[victim].name.clone();
+        let address = self.address(victim);
         wait_until("it is missed", || {
-            cli::run_cluster_command(&self.endpoints(), &["status"]).code == Some(1)
+            cli::run_cluster_command(&self.cluster.http_ports(), &["status"]).code == Some(1)
         });
         let args = ["replace", &name, &name, &address];
-        let replacing = cli::spawn_cluster_command(&self.endpoints(), &args);
+        let replacing = cli::spawn_cluster_command(&self.cluster.http_ports(), &args);
         self.start_member(victim);
         cli::wait_for_output(replacing).expect_code(0);
         self.cluster.members[victim].wait_ready();
@@ -198,12 +187,10 @@ impl FaultyCluster {
 
     /// Prepares a member with a new name and an empty data path, to replace another one.
     fn prepare_replacement(&mut self, replaced: usize) -> Member {
-        let before = &self.cluster.members[replaced];
-        let base = before.name.trim_end_matches(|c: char| c.is_ascii_digit());
-        let (base, dir) = (base.to_string(), before.data_path.parent().unwrap());
-        let dir = dir.to_path_buf();
-        let name = format!("{base}{}", self.next_id());
-        Member::new(&name, &dir)
+        let number = self.next_id();
+        let old = &self.cluster.members[replaced];
+        let base = old.name.trim_end_matches(|c: char| c.is_ascii_digit());
+        Member::new(&format!("{base}{number}"), old.data_path.parent().unwrap())
     }
 
     fn replace_dead(&mut self, victim: usize, duration: Duration, run: &FaultRun) {
@@ -211,11 +198,8 @@ impl FaultyCluster {
         run.block_sessions(victim);
         std::thread::sleep(duration);
         let mut new_member = self.prepare_replacement(victim);
-        let (tcp, http) = (
-            self.cluster.members[victim].tcp_port,
-            self.cluster.members[victim].http_port,
-        );
-        (new_member.tcp_port, new_member.http_port) = (tcp, http);
+        let old = &self.cluster.members[victim];
+        (new_member.tcp_port, new_member.http_port) = (old.tcp_port, old.http_port);
         let mut dead = self.swap_member(victim, new_member);
         self.move_to_new_address(victim);
         self.update_initial_cluster();
@@ -231,7 +215,7 @@ impl FaultyCluster {
         let before = self.add_new_address(victim);
         self.update_initial_cluster();
         self.replace(victim, &leaving.name);
-        assert_exits_as_removed(&mut leaving);
+        leaving.expect_exit_as_removed();
         self.links.close_port(before);
         // Clients keep using its old address.
         self.links.mark_down(victim);
@@ -246,12 +230,10 @@ impl FaultyCluster {
 
     /// Starts the replacement of this member, and waits until the new member is a voter.
     fn replace(&mut self, victim: usize, before: &str) {
-        let (name, address) = (
-            self.cluster.members[victim].name.clone(),
-            self.address(victim),
-        );
+        let name = self.cluster.members[victim].name.clone();
+        let address = self.address(victim);
         let args = ["replace", before, &name, &address];
-        let replacing = cli::spawn_cluster_command(&self.endpoints(), &args);
+        let replacing = cli::spawn_cluster_command(&self.cluster.http_ports(), &args);
         self.start_member(victim);
         let output = cli::wait_for_output(replacing);
         if output.code != Some(0) {
@@ -291,10 +273,8 @@ impl FaultyCluster {
             clone.args.push(address);
         }
         std::thread::sleep(duration);
-        let (code, log) = clone.run_until_exit();
-        assert_eq!(code, Some(1), "{log}");
+        let log = clone.expect_failed_start(1, COPY_MESSAGE);
         assert_eq!(log.matches("cannot start").count(), 1, "{log}");
-        assert!(log.contains(COPY_MESSAGE), "{log}");
         clone.wipe();
         let original = &mut self.cluster.members[victim];
         assert!(original.is_running(), "{}", original.log());
@@ -311,11 +291,9 @@ impl FaultyCluster {
             self.cluster.members[victim].wait_ready();
         }
         std::thread::sleep(duration);
-        let old_id = self.node_id(victim);
-        let set_aside_count = self.cluster.members[victim]
-            .log()
-            .matches(SET_ASIDE_MESSAGE)
-            .count();
+        let old_id = self.cluster.members[victim].status_field("id");
+        let log = self.cluster.members[victim].log();
+        let set_aside_count = log.matches(SET_ASIDE_MESSAGE).count();
         self.kill(victim);
         run.block_sessions(victim);
         self.cluster.members[victim].restore(&copy);
@@ -323,13 +301,9 @@ impl FaultyCluster {
         self.cluster.wait_ready_supervised();
         let member = &self.cluster.members[victim];
         member.expect_log_count(SET_ASIDE_MESSAGE, set_aside_count + 1);
-        assert_ne!(self.node_id(victim), old_id);
+        assert_ne!(member.status_field("id"), old_id);
         self.unblock_nsqds(victim, run);
         std::fs::remove_dir_all(copy).unwrap();
-    }
-
-    fn node_id(&self, member: usize) -> serde_json::Value {
-        self.cluster.members[member].status().unwrap()["id"].clone()
     }
 
     fn transfer_leader(&self, duration: Duration, rng: &mut StdRng) {
@@ -340,14 +314,4 @@ impl FaultyCluster {
             self.retry_command(&["transfer-leader", &to]);
         }
     }
-}
-
-#[track_caller]
-fn assert_exits_as_removed(member: &mut Member) {
-    assert_eq!(
-        member.wait_for_exit(),
-        Some(EXIT_REMOVED),
-        "{}",
-        member.log()
-    );
 }

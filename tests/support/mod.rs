@@ -59,6 +59,15 @@ pub fn signal(name: &str, pid: u32) {
     assert!(status.unwrap().success());
 }
 
+/// Returns the files in a directory that have this extension, sorted by name.
+pub fn list_files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).unwrap();
+    let mut files = Vec::from_iter(entries.filter_map(|entry| Some(entry.ok()?.path())));
+    files.retain(|path| path.extension().is_some_and(|found| found == extension));
+    files.sort();
+    files
+}
+
 /// Returns all files below a directory, with their contents.
 pub fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();

@@ -3,37 +3,32 @@
 
 use std::path::PathBuf;
 
-use super::create_topic_with_retry;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::wait_until;
-
-fn kill_all(cluster: &mut Cluster) {
-    cluster.members.iter_mut().for_each(Member::kill);
-}
 
 /// Returns a cluster in which a and b are running, and have written the topic `restored` after they were restored. Member
 /// c is down, and has the topic `lost` instead. Both histories begin with an election between a and b, so their terms are
 /// equal.
 fn forked_cluster() -> Cluster {
     let mut cluster = Cluster::start(3, &[]);
-    create_topic_with_retry(&cluster.members[0], "common");
-    kill_all(&mut cluster);
+    cluster.members[0].create_topic("common");
+    cluster.kill_all();
     let copies: Vec<PathBuf> = cluster.members[..2]
         .iter()
         .map(|member| member.copy_data(&format!("copy-{}", member.name)))
         .collect();
     cluster.members[..2].iter_mut().for_each(Member::start);
-    create_topic_with_retry(&cluster.members[0], "lost");
+    cluster.members[0].create_topic("lost");
     cluster.members[2].start();
     cluster.wait_ready();
     cluster.wait_until_all_have_met();
-    kill_all(&mut cluster);
+    cluster.kill_all();
     for (member, copy) in cluster.members.iter_mut().zip(&copies) {
         member.restore(copy);
         member.start();
     }
-    create_topic_with_retry(&cluster.members[0], "restored");
+    cluster.members[0].create_topic("restored");
     cluster
 }
 
@@ -60,7 +55,7 @@ fn a_forked_member_without_known_peers_is_fenced_at_every_start() {
     outlier.start();
     wait_until_fenced(outlier, 1);
     // The fenced member may have the longest log, but it must not become the leader.
-    kill_all(&mut cluster);
+    cluster.kill_all();
     let message_count = cluster.members[2]
         .log()
         .matches("recover --set-aside")
