@@ -61,7 +61,7 @@ fn tokens_decide_who_may_write() {
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, "anonymous = \"all\"").unwrap();
     let message = "cannot use the changed files, keeping the previous ones: correct them";
-    wait_until("it is reported", || member.log().contains(message));
+    member.wait_for_log(message);
     let health = run_with_token(member, &reader, &["status"]).expect_code(1);
     let alarm = "a cannot load the changed file for --auth-file, and keeps the previous one until it restarts";
     assert!(health.stdout.contains(alarm), "{health:?}");
@@ -108,9 +108,7 @@ fn a_watch_stream_ends_when_its_token_is_revoked() {
 
 #[test]
 fn requests_are_rate_limited_per_client() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
-    member.args = vec!["--max-request-rate-per-client=1".into()];
+    let mut member = Member::single(&["--max-request-rate-per-client=1"]);
     member.start();
     let refused = wait_for("a request is refused", || {
         member
@@ -151,23 +149,19 @@ fn try_identify(member: &Member, host: &str) -> Option<String> {
 
 #[test]
 fn allowlists_restrict_tcp_clients_and_broadcast_addresses() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
-    member.args = vec!["--announce-allow=127.0.0.0/8=10.0.0.0/8,127.0.0.1=*.example.com".into()];
-    member.start();
-    member.wait_ready();
+    let mut member =
+        Member::start_single(&["--announce-allow=127.0.0.0/8=10.0.0.0/8,127.0.0.1=*.example.com"]);
     for host in ["10.1.2.3", "h1.example.com"] {
         member.connect_nsqd(host);
     }
     let refusal = "E_INVALID IDENTIFY broadcast address is not allowed from here";
     assert_eq!(try_identify(&member, "elsewhere").unwrap(), refusal);
     let message = "refused an nsqd: --announce-allow does not permit its broadcast address";
-    wait_until("it is reported", || member.log().contains(message));
+    member.wait_for_log(message);
 
     member.terminate();
     member.args = vec!["--tcp-allow=10.0.0.0/8,::1".into()];
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     for _ in 0..3 {
         assert_eq!(try_identify(&member, "10.1.2.3"), None);
     }
@@ -178,16 +172,10 @@ fn allowlists_restrict_tcp_clients_and_broadcast_addresses() {
 #[test]
 fn the_peer_allowlist_refuses_other_networks() {
     let mut cluster = Cluster::prepare(3, &["--peer-allow=127.0.0.0/8"]);
-    cluster.members[2]
-        .args
-        .push("--peer-allow=10.0.0.0/8".into());
-    for member in &mut cluster.members {
-        member.start();
-    }
+    cluster.members[2].add_flag("--peer-allow=10.0.0.0/8");
+    cluster.start_all();
     let message = "the address is not in --peer-allow";
-    wait_until("a refusal is reported", || {
-        cluster.members[2].log().contains(message)
-    });
+    cluster.members[2].wait_for_log(message);
 }
 
 #[test]

@@ -24,11 +24,7 @@ fn channels(member: &Member, topic: &str) -> String {
 #[test]
 fn names_are_kept_for_as_long_as_a_set_declares_them() {
     let cluster = Cluster::start(3, &["--registration-retention=2s"]);
-    let ports: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.http_port)
-        .collect();
+    let ports = cluster.http_ports();
     let dir = tempfile::tempdir().unwrap();
     let apply = |file: &Path, flag: &str| {
         let output = run_cli(&ports, &["apply", file.to_str().unwrap(), flag]).expect_code(0);
@@ -101,20 +97,12 @@ fn the_first_message_reaches_every_declared_channel() {
         return;
     };
     let cluster = Cluster::start(3, &[]);
-    let ports: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.http_port)
-        .collect();
+    let ports = cluster.http_ports();
     let dir = tempfile::tempdir().unwrap();
     let file = write_set(dir.path(), "shop", "orders = ['billing', 'shipping']");
     let args = ["apply", file.to_str().unwrap(), "--wait"];
     run_cli(&ports, &args).expect_code(0);
-    let tcp: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.tcp_port)
-        .collect();
+    let tcp = cluster.tcp_ports();
     let nsqd = NsqProcess::nsqd(&program, dir.path(), &tcp);
     // nsqd asks only the lookupds that it is connected to.
     for member in &cluster.members {

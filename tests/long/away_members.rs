@@ -12,18 +12,14 @@ const NSQD_RECONNECT_DELAY: Duration = Duration::from_secs(30);
 #[test]
 fn an_uncommitted_disconnect_survives_a_restart() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut gone = cluster.members[0].connect_nsqd("gone");
-    gone.register_with_retry("orders", "billing");
+    let mut gone = cluster.members[0].register_nsqd("gone", "orders", "billing");
     assert_eq!(gone.command("PING").unwrap(), "OK");
     cluster.kill_majority();
     gone.disconnect_with_long_timeout();
     let record = cluster.members[0].data_path.join("departed");
     wait_until("the end is on disk", || record.exists());
     cluster.members[0].kill();
-    for member in &mut cluster.members {
-        member.start();
-    }
-    cluster.wait_ready();
+    cluster.start_and_wait();
     let restarted = Instant::now();
     cluster.members[1].wait_until_lists("orders", &[]);
     // Without the record on disk, the nsqd would have 45 seconds to reconnect.

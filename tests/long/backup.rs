@@ -56,8 +56,7 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let file = path_string(dir.path(), "a.backup");
     let old = Cluster::start(3, &[]);
-    let mut nsqd = old.members[0].connect_nsqd("host");
-    nsqd.register_with_retry("orders", "billing");
+    let _nsqd = old.members[0].register_nsqd("host", "orders", "billing");
     let follower = &old.members[(old.leader() + 1) % 3];
     let leader = &old.members[old.leader()];
     let (created, mut numbers) = (AtomicUsize::new(0), 0..);
@@ -131,19 +130,15 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
     let dir = tempfile::tempdir().unwrap();
     let file = path_string(dir.path(), "a.backup");
     let old = Cluster::start(3, &[]);
-    let mut nsqd = old.members[0].connect_nsqd("host");
-    nsqd.register_with_retry("orders", "billing");
+    let _nsqd = old.members[0].register_nsqd("host", "orders", "billing");
     backup(&old.members[1], &file, &[]).expect_code(0);
     let mut solo = Member::new("solo", dir.path());
     restore(&solo, &file).expect_code(0);
     solo.start();
     assert_eq!(solo.wait_for_topics(), ["orders"]);
     // The nsqd was connected to a member that is not part of the new cluster, so it may not be running.
-    wait_until("the nsqd is unlisted", || {
-        solo.lookup("orders") == Some(Vec::new())
-    });
-    let mut nsqd = solo.connect_nsqd("host");
-    nsqd.register_with_retry("orders", "billing");
+    solo.wait_until_lists("orders", &[]);
+    let _nsqd = solo.register_nsqd("host", "orders", "billing");
     assert_eq!(solo.lookup("orders"), Some(vec!["host".to_string()]));
     // A different cluster from the same backup.
     let mut other = Member::new("solo", dir.path());
@@ -151,15 +146,13 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
     let data_path = format!("--data-path={}", other.data_path.display());
     let args = ["restore", &file, &data_path, "--name=solo", "--token=2"];
     run_program(&args).expect_code(0);
-    other.start();
-    other.wait_ready();
+    other.start_and_wait();
     assert_ne!(other.cluster_id(), solo.cluster_id());
 }
 
 #[test]
 fn an_interrupted_restore_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
+    let mut member = Member::single(&[]);
     restore(&member, FORMAT_1_BACKUP).expect_code(0);
     // The identity is written last.
     std::fs::remove_file(member.data_path.join("identity")).unwrap();
@@ -183,8 +176,7 @@ fn a_backup_of_the_first_format_is_restored() {
         run_program(&["backup", "inspect", FORMAT_1_BACKUP, "--output=json"]).expect_code(0);
     let hash = "a847cf40718f380f2b74cc62d7ab5488";
     assert_eq!(inspected.json()["state_hash"], hash);
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
+    let mut member = Member::single(&[]);
     restore(&member, FORMAT_1_BACKUP).expect_code(0);
     member.start();
     assert_eq!(
@@ -206,8 +198,7 @@ fn without_a_quorum_only_stale_backups_are_possible() {
     wait_until("all have it", || {
         cluster.members[0].wait_for_topics() == ["orders"]
     });
-    cluster.members[1].kill();
-    cluster.members[2].kill();
+    cluster.kill_majority();
     let alone = &cluster.members[0];
     let refused = wait_for("the quorum is missed", || {
         Some(backup(alone, &file, &[])).filter(|output| output.code == Some(4))

@@ -15,12 +15,10 @@ fn every_member_warns_about_an_expiry_without_failing() {
     for (member, expiry_year) in cluster.members.iter_mut().zip([2100, 2020]) {
         let issued = ca.issue_for(&member.name, "127.0.0.1", expiry_year);
         member.args.extend(issued.client_tls_flags());
-        member
-            .args
-            .push(format!("--https-address=127.0.0.1:{}", free_port()));
+        member.add_flag(&format!("--https-address=127.0.0.1:{}", free_port()));
         member.start();
     }
-    let ports = Vec::from_iter(cluster.members.iter().map(|member| member.http_port));
+    let ports = cluster.http_ports();
     let wait_for_warning = |command, is_expected| {
         wait_until(
             &format!("{command} succeeds, with a warning: {is_expected}"),

@@ -83,8 +83,7 @@ fn example_path(name: &str) -> PathBuf {
 /// Runs an example of docs/watching.md, and kills the first member in its list of endpoints.
 fn assert_example_follows_a_topic(command: &mut Command) {
     let mut cluster = Cluster::start(3, &[]);
-    let mut h1 = cluster.members[1].connect_nsqd("h1");
-    h1.register_with_retry("orders", "");
+    let _h1 = cluster.members[1].register_nsqd("h1", "orders", "");
     let dir = tempfile::tempdir().unwrap();
     let members = cluster
         .members
@@ -96,8 +95,7 @@ fn assert_example_follows_a_topic(command: &mut Command) {
         follower.has_received("h1:4150")
     });
     cluster.members[0].kill();
-    let mut h2 = cluster.members[2].connect_nsqd("h2");
-    h2.register_with_retry("orders", "");
+    let _h2 = cluster.members[2].register_nsqd("h2", "orders", "");
     wait_until("it prints the new one", || {
         follower.has_received("h1:4150 h2:4150")
     });

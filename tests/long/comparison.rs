@@ -26,7 +26,6 @@ use crate::support::faults::FaultyCluster;
 use crate::support::http::{self, Response};
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
-use crate::support::proxy::LinkState;
 use crate::support::timing::DEFAULT_ELECTION_TIMEOUT_FLAG;
 use crate::support::wait_until;
 
@@ -287,9 +286,7 @@ fn inject_fault(members: &mut FaultyCluster, step: &Step) {
             members.cluster.members[member].wipe();
         }
         Step::Start(member) => members.start_member(member),
-        Step::Isolate(member) => members
-            .links
-            .set_links_of(member, LinkState::Cut, LinkState::Cut),
+        Step::Isolate(member) => members.isolate(member),
         Step::LoseQuorum(member) => {
             members.cluster.members[member].wait_until_nothing_is_pending();
             inject_fault(members, &Step::Isolate(member));

@@ -42,8 +42,7 @@ fn a_member_restored_from_an_older_copy_rejoins_as_a_new_one() {
     std::fs::write(&queue, "messages").unwrap();
     let copy = cluster.members[old].copy_data("older");
     for number in 0..2 {
-        cluster.members[old].start();
-        cluster.members[old].wait_ready();
+        cluster.members[old].start_and_wait();
         cluster.members[old].create_topic(&format!("t{number}"));
         cluster.members[old].kill();
     }
@@ -103,13 +102,8 @@ fn bootstrap_completes_after_a_power_failure_during_bootstrap() {
     }
     let fresh =
         [1, 2].map(|number: usize| cluster.members[number].copy_data(&format!("f{number}")));
-    for member in &mut cluster.members {
-        member.start();
-    }
-    cluster.wait_ready();
-    for member in &mut cluster.members {
-        member.kill();
-    }
+    cluster.start_and_wait();
+    cluster.kill_all();
     cluster.members[1].restore(&fresh[0]);
     cluster.members[2].restore(&fresh[1]);
     let bootstrap_path = cluster.members[0].data_path.clone();
@@ -125,10 +119,7 @@ fn bootstrap_completes_after_a_power_failure_during_bootstrap() {
     store.log().save_vote(vote).unwrap();
     store.close().unwrap();
     std::fs::write(bootstrap_path.join("identity"), identity).unwrap();
-    for member in &mut cluster.members {
-        member.start();
-    }
-    cluster.wait_ready();
+    cluster.start_and_wait();
     cluster.members[1].create_topic("orders");
     cluster.assert_same_registry();
 }
@@ -139,18 +130,14 @@ fn an_initial_cluster_that_differs_from_the_membership_is_reported() {
     let mut cluster = Cluster::prepare(2, &[]);
     for member in &mut cluster.members {
         let list = member.args.pop().unwrap();
-        member.start();
-        member.wait_ready();
+        member.start_and_wait();
         member.terminate();
         member.args.push(list);
     }
     // A member contacts the listed members only once, at its start, so the other member must be running by then.
-    cluster.members[1].start();
-    cluster.members[1].wait_ready();
+    cluster.members[1].start_and_wait();
     for member in &mut cluster.members {
-        member.kill();
-        member.start();
-        member.wait_ready();
+        member.restart_and_wait();
         member.wait_for_log("--initial-cluster differs from the recorded members");
         member.wait_for_log("lists a member of another cluster");
     }

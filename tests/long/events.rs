@@ -27,16 +27,11 @@ fn assert_same_events(cluster: &Cluster) {
 fn all_members_record_who_deleted_a_topic() {
     let mut cluster = Cluster::start(3, &["--snapshot-count=20"]);
     cluster.members[0].wait_for_history();
-    let mut h1 = cluster.members[1].connect_nsqd("h1");
-    h1.register_with_retry("orders", "billing");
+    let _h1 = cluster.members[1].register_nsqd("h1", "orders", "billing");
     cluster.members[2].post_with_retry("/topic/delete?topic=orders");
     assert_same_events(&cluster);
 
-    let ports: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.http_port)
-        .collect();
+    let ports = cluster.http_ports();
     let output = run_cli(&ports, &["events", "--topic=orders"]).expect_code(0);
     let lines: Vec<&str> = output.stdout.lines().collect();
     assert!(lines.len() >= 2, "{output:?}");
@@ -48,9 +43,7 @@ fn all_members_record_who_deleted_a_topic() {
     assert!(explained.stderr.contains(deleted.trim()), "{explained:?}");
 
     // One member restarts, and another one loses its disk.
-    cluster.members[0].kill();
-    cluster.members[0].start();
-    cluster.members[0].wait_ready();
+    cluster.members[0].restart_and_wait();
     cluster.members[1].wipe();
     for number in 0..30 {
         let target = format!("/topic/create?topic=later-{number}");

@@ -16,8 +16,7 @@ fn explain(member: &Member, target: &str) -> Value {
 #[test]
 fn a_producer_whose_member_is_down_is_explained() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut h1 = cluster.members[0].connect_nsqd("h1");
-    h1.register_with_retry("orders", "billing");
+    let _h1 = cluster.members[0].register_nsqd("h1", "orders", "billing");
     let h1_target = "/explain?topic=orders&producer=h1:4150";
     for (at, member) in cluster.members.iter().enumerate() {
         let explained = explain(member, h1_target);
@@ -60,9 +59,7 @@ fn without_a_quorum_no_dead_member_counts_as_connected() {
     at_a.register_with_retry("orders", "billing");
     at_b.register_with_retry("orders", "billing");
     cluster.wait_ready();
-    for member in &mut cluster.members[1..] {
-        member.kill();
-    }
+    cluster.kill_majority();
     let port = [cluster.members[0].http_port];
     let stdout_of = |args: &[&str]| run_cli(&port, args).expect_code(0).stdout;
     let summary = "it is connected to a; it was connected to b, which has been away for ";

@@ -30,23 +30,16 @@ fn wait_until_read_only_is(member: &Member, expected: bool) {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
 fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
-    member.start();
-    member.wait_ready();
-    member.connect_nsqd("h1").register_with_retry("orders", "");
-    let created = member.post("/topic/create?topic=mails").unwrap();
-    assert_eq!(created.status, 200);
+    let mut member = Member::start_single(&[]);
+    member.register_nsqd("h1", "orders", "");
+    member.post_ok("/topic/create?topic=mails");
     member.kill();
     member.args = vec!["--max-memory-bytes=1".into()];
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     let refused = member.post("/topic/create?topic=more").unwrap();
     assert_eq!(refused.status, 503, "{refused:?}");
-    let response = member.connect_nsqd("h1").register("more", "").unwrap();
-    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
-    let deleted = member.post("/topic/delete?topic=mails").unwrap();
-    assert_eq!(deleted.status, 200, "{deleted:?}");
+    member.connect_nsqd("h1").register_unavailable("more", "");
+    member.post_ok("/topic/delete?topic=mails");
     assert_eq!(member.wait_for_topics(), ["orders"]);
     member.wait_for_log("memory almost full");
 }
@@ -56,15 +49,12 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     let Some(disk) = mount_or_skip() else {
         return;
     };
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
+    let mut member = Member::single(&[]);
     member.data_path = disk.dir.join("data");
     member.args = vec!["--snapshot-count=50".into()];
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     for number in 0..120 {
-        let created = member.post(&format!("/topic/create?topic=t{number}"));
-        assert_eq!(created.unwrap().status, 200);
+        member.post_ok(&format!("/topic/create?topic=t{number}"));
     }
 
     disk.fill(2 << 20);
@@ -75,8 +65,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
         (503, r#"{"message":"DISK_FULL"}"#)
     );
     let mut nsqd = member.connect_nsqd("h1");
-    let response = nsqd.register("more", "").unwrap();
-    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+    nsqd.register_unavailable("more", "");
     let deleted = member.post("/topic/delete?topic=t0").unwrap();
     assert_eq!(deleted.status, 200, "a delete frees space: {deleted:?}");
     assert_eq!(member.metric("nsqlookup_read_only"), 1);
@@ -107,8 +96,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     assert_eq!(member.wait_for_topics().len(), 119);
     wait_until_read_only_is(&member, false);
     assert_eq!(member.status_field("registry_rebuilt"), false);
-    let mut nsqd = member.connect_nsqd("h1");
-    nsqd.register_with_retry("more", "");
+    let mut nsqd = member.register_nsqd("h1", "more", "");
 
     // The same without a restart.
     disk.fill(2 << 20);
@@ -123,16 +111,14 @@ fn a_member_that_cannot_start_on_a_full_disk_lists_its_nsqds_and_waits_for_space
     let Some(disk) = mount_or_skip() else {
         return;
     };
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
+    let mut member = Member::single(&[]);
     member.data_path = disk.dir.join("data");
     // A new member has no log that could release space.
     disk.fill(0);
     member.start();
     member.wait_for_log("registry is not loaded until space is freed");
     let mut nsqd = member.connect_nsqd("h1");
-    let response = nsqd.register("orders", "").unwrap();
-    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+    nsqd.register_unavailable("orders", "");
     let hosts = wait_for("the nsqd is listed", || member.lookup("orders"));
     assert_eq!(hosts, ["h1"]);
     let refused = member.get("/lookup?topic=mails").unwrap();
@@ -153,10 +139,7 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
     };
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=50"]);
     cluster.members[0].data_path = disk.dir.join("data");
-    for member in &mut cluster.members {
-        member.start();
-    }
-    cluster.wait_ready();
+    cluster.start_and_wait();
     cluster.transfer_leadership_to(0);
     let mut topic = 0;
     let mut create = |member: &Member| {
@@ -194,15 +177,12 @@ fn a_follower_whose_disk_is_full_causes_no_election() {
     };
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.members[2].data_path = disk.dir.join("data");
-    for member in &mut cluster.members {
-        member.start();
-    }
-    cluster.wait_ready();
+    cluster.start_and_wait();
     cluster.transfer_leadership_to(0);
-    let term = || cluster.members[0].status().unwrap()["term"].clone();
+    let term = || cluster.members[0].status_field("term");
     let (initial_term, full) = (term(), &cluster.members[2]);
     disk.fill(0);
-    wait_until("nothing is appended", || full.log().contains("disk full"));
+    full.wait_for_log("disk full");
     wait_until("the others report it", || {
         let health = cluster.members[1].get("/cluster/health").unwrap().json();
         let alarm = health["alarms"][0].clone();
@@ -216,8 +196,7 @@ fn a_follower_whose_disk_is_full_causes_no_election() {
     let mut topic = 0;
     while started.elapsed() < Duration::from_secs(8) {
         topic += 1;
-        let created = cluster.members[0].post(&format!("/topic/create?topic=t{topic}"));
-        assert_eq!(created.unwrap().status, 200);
+        cluster.members[0].post_ok(&format!("/topic/create?topic=t{topic}"));
     }
     disk.free_space();
     assert_eq!(full.wait_for_topics().len(), topic);
@@ -227,12 +206,10 @@ fn a_follower_whose_disk_is_full_causes_no_election() {
 
 #[test]
 fn a_failed_write_stops_the_member_with_one_clear_error() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
+    let mut member = Member::single(&[]);
     // Limits the size of files. SIGXFSZ is ignored, because a full disk does not send it.
     member.shell_prelude = "trap '' XFSZ; ulimit -f 4096".into();
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     let mut nsqd = member.connect_nsqd("h1");
     for round in 0..5_000 {
         let line = |number| format!("REGISTER t{round}-{number:050}");

@@ -86,7 +86,7 @@ fn slow_readers_do_not_delay_others() {
     let cluster = start_member();
     let member = &cluster.members[0];
     let mut nsqd = register_topics(member);
-    let term = member.status().unwrap()["term"].clone();
+    let term = member.status_field("term");
     let path = |number: usize| ["/debug", "/nodes"][number % 2];
     // On a busy machine, only the first request gets the build permit in time.
     let mut readers = vec![send_request(member, path(0))];
@@ -173,7 +173,7 @@ fn a_large_response_is_complete() {
     let nodes = || get("/nodes").body;
     assert!(nodes().contains("a_new_topic") && !nodes().contains("true"));
     let hidden = "/topic/tombstone?topic=a_new_topic&node=large:4151";
-    assert_eq!(member.post(hidden).unwrap().status, 200);
+    member.post_ok(hidden);
     assert!(nodes().contains("true"));
 
     // Another request follows on the same connection.
@@ -199,13 +199,12 @@ fn a_large_lookup_is_cached_until_its_topic_changes() {
     let cached = member.metric("nsqlookup_http_cache_bytes");
     assert!(cached > before.bytes.len() as u64, "{cached}");
 
-    let mut second = member.connect_nsqd("second");
-    second.register_with_retry("mails", "");
+    let mut second = member.register_nsqd("second", "mails", "");
     assert_eq!(lookup().body, before.body);
     second.register_with_retry("orders", "");
     assert_eq!(lookup().json()["producers"][1]["hostname"], "second");
     let tombstone = "/topic/tombstone?topic=orders&node=second:4151";
-    assert_eq!(member.post(tombstone).unwrap().status, 200);
+    member.post_ok(tombstone);
     assert_eq!(lookup().body, before.body);
     assert!(
         buffered_bytes(member) <= cached,

@@ -115,8 +115,7 @@ fn an_interrupted_replacement_is_completed_when_it_is_retried() {
     let mut member = cluster.prepare_new_member("d");
     let address = member.peer_address();
     run_cluster_command(&cluster.http_ports(), &["add", "d", &address]).expect_code(0);
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     cluster.members.push(member);
     let output = run_cluster_command(&cluster.http_ports(), &["replace", "a", "d", &address]);
     output.expect_stdout(0, "is a voter and replaces a");
@@ -126,9 +125,7 @@ fn an_interrupted_replacement_is_completed_when_it_is_retried() {
 #[test]
 fn replace_does_not_advise_emptying_a_data_path_without_a_quorum() {
     let mut cluster = Cluster::start(3, &[]);
-    for member in &mut cluster.members[1..] {
-        member.kill();
-    }
+    cluster.kill_majority();
     wait_until("the quorum is lost", || {
         let members = cluster.members[0].get("/cluster/members").unwrap();
         members.json()["leader"].is_null()
@@ -146,8 +143,7 @@ fn all_members_are_restarted_one_after_the_other() {
         let member = &mut cluster.members[at];
         traffic.withdraw_member(member);
         assert_eq!(member.terminate(), Some(0));
-        member.start();
-        member.wait_ready();
+        member.start_and_wait();
         traffic.add_member(member);
         wait_healthy(&cluster);
     }
@@ -167,8 +163,7 @@ fn a_stopped_member_is_moved() {
     run_cluster_command(others, &["move", "c", &wanted]).expect_code(0);
     let listed = run_cluster_command(others, &["members"]).expect_code(0);
     assert!(listed.stdout.contains(&wanted), "{listed:?}");
-    cluster.members[2].start();
-    cluster.members[2].wait_ready();
+    cluster.members[2].start_and_wait();
     traffic.add_member(&cluster.members[2]);
     traffic.finish(&cluster.members);
     wait_healthy(&cluster);

@@ -46,8 +46,7 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
     let [old, new] = [start_member(), start_member()];
     let (from, to) = (url(old.http_port), url(new.http_port));
     let _both = [&old, &new].map(|member| member.register_nsqd("both", "orders", "billing"));
-    let mut only_old = old.connect_nsqd("gone");
-    only_old.register_with_retry("orders", "audit");
+    let mut only_old = old.register_nsqd("gone", "orders", "audit");
     only_old.register_with_retry("live#ephemeral", "");
     old.post_ok("/channel/create?topic=archive&channel=reader");
     old.post_ok("/topic/tombstone?topic=orders&node=both:4151");
@@ -142,14 +141,10 @@ fn a_source_that_requires_a_token_gets_its_own() {
     std::fs::write(&auth_file, "anonymous = []\n").unwrap();
     std::fs::write(&token_file, new_token(&auth_file, "reader", "read")).unwrap();
     let mut old = Member::new("old", dir.path());
-    old.args
-        .push(format!("--auth-file={}", auth_file.display()));
+    old.add_flag(&format!("--auth-file={}", auth_file.display()));
     old.start();
     let new = start_member();
-    wait_until("the source is ready", || {
-        old.get("/readyz")
-            .is_some_and(|response| response.status == 200)
-    });
+    old.get_with_retry("/readyz");
     let (from, to) = (url(old.http_port), url(new.http_port));
     let token_file = token_file.to_str().unwrap();
     let import = |flag| run("import", &from, &to, &[flag, token_file]);
@@ -169,8 +164,7 @@ fn importing_from_a_member_without_a_quorum_requires_the_stale_flag() {
     let mut old = Cluster::start(3, &[]);
     old.members[0].post_ok("/channel/create?topic=t&channel=x");
     old.assert_same_registry();
-    old.members[1].kill();
-    old.members[2].kill();
+    old.kill_majority();
     let (from, to) = (url(old.members[0].http_port), url(new.http_port));
 
     let refused = run("import", &from, &to, &[]);
@@ -347,11 +341,7 @@ fn the_documented_migration_works_with_a_real_nsqlookupd() {
         }
     };
 
-    let new: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.tcp_port)
-        .collect();
+    let new = cluster.tcp_ports();
     set_lookupds(&[&[old.tcp_port], &new[..]].concat());
     wait_until("every nsqd registers with both", || {
         !diff().iter().any(|line| line.contains(": producer "))

@@ -23,8 +23,7 @@ fn a_topic_registered_while_another_connection_ends_stays() {
     let cluster = Cluster::start(3, &[]);
     for (number, member) in cluster.members.iter().cycle().take(30).enumerate() {
         let topic = format!("t{number}");
-        let mut older = member.connect_nsqd("h1");
-        older.register_with_retry(&topic, "billing");
+        let older = member.register_nsqd("h1", &topic, "billing");
         let mut newer = member.connect_nsqd("h1");
         std::thread::scope(|threads| {
             threads.spawn(|| older.disconnect());
@@ -67,11 +66,9 @@ fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
 fn a_silent_connection_is_closed_if_another_one_is_active() {
     let cluster = Cluster::start(3, &["--inactive-producer-timeout=3s"]);
     let member = &cluster.members[0];
-    let mut silent = member.connect_nsqd("h1");
-    silent.register_with_retry("orders", "");
+    let mut silent = member.register_nsqd("h1", "orders", "");
     silent.register_with_retry("dropped", "");
-    let mut nsqd = member.connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
+    let mut nsqd = member.register_nsqd("h1", "orders", "");
     assert_eq!(silent.command("PING").unwrap(), "OK");
     assert_all_members_list(&cluster, "dropped", &["h1"]);
     wait_until("what only the silent connection has is gone", || {
@@ -148,11 +145,8 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
     let message = "too many registrations from this client are waiting for a quorum";
     member.expect_log_count(message, 1);
 
-    cluster.members[1].start();
-    cluster.members[1].wait_ready();
-    wait_until("the other's topics are recorded", || {
-        cluster.members[1].lists("own0", &["h1"])
-    });
+    cluster.members[1].start_and_wait();
+    cluster.members[1].wait_until_lists("own0", &["h1"]);
     nsqd.register_with_retry("after", "");
     let topics = cluster.members[1].get("/topics").unwrap().json();
     let topics = topics["topics"].as_array().unwrap().len();

@@ -17,11 +17,7 @@ fn running_nsqds_get_the_members_that_they_lack() {
         return;
     };
     let cluster = Cluster::start(3, &[]);
-    let ports: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.http_port)
-        .collect();
+    let ports = cluster.http_ports();
     let dir = tempfile::tempdir().unwrap();
     let gone = free_port();
     let nsqd = NsqProcess::nsqd(&program, dir.path(), &[cluster.members[0].tcp_port, gone]);
@@ -116,8 +112,7 @@ fn an_nsqd_whose_only_member_is_down_is_named_and_brought_back() {
     let nsqd = NsqProcess::nsqd(&program, directory.path(), &[cluster.members[2].tcp_port]);
     nsqd.create_channel("orders", "billing");
     // No command dials this address.
-    let mut stopped = cluster.members[2].connect_nsqd("0.0.0.0");
-    stopped.register_with_retry("mails", "");
+    let _stopped = cluster.members[2].register_nsqd("0.0.0.0", "mails", "");
     cluster.members[0].get_with_retry("/explain?topic=orders");
     cluster.members[2].kill();
     let member = &cluster.members[0];
@@ -154,9 +149,7 @@ fn members_that_announce_one_address_cannot_be_added_to_nsqds() {
     let mut cluster = Cluster::prepare(3, &[]);
     let port = cluster.members[0].tcp_port;
     for (member, host) in cluster.members.iter_mut().zip(1..) {
-        member
-            .args
-            .push(format!("--tcp-address=127.0.0.{host}:{port}"));
+        member.add_flag(&format!("--tcp-address=127.0.0.{host}:{port}"));
         member.start();
     }
     cluster.wait_ready();

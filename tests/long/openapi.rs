@@ -236,20 +236,16 @@ fn responses_match_the_openapi_document() {
     let mut cluster = Cluster::start(3, &[]);
     let member = &cluster.members[0];
     let document = OpenApiDocument::fetch(member);
-    let mut h1 = member.connect_nsqd("h1");
-    h1.register_with_retry("orders", "billing");
-    let mut h2 = member.connect_nsqd("h2");
-    h2.register_with_retry("orders", "gone");
+    let _h1 = member.register_nsqd("h1", "orders", "billing");
+    let h2 = member.register_nsqd("h2", "orders", "gone");
     drop(h2);
-    wait_until("h2 is not listed", || {
-        member.lookup("orders") == Some(vec!["h1".into()])
-    });
+    member.wait_until_lists("orders", &["h1"]);
     for target in [
         "/topic/pin?topic=orders",
         "/channel/delete?topic=orders&channel=gone",
         "/topic/create?topic=idle",
     ] {
-        assert_eq!(member.post(target).unwrap().status, 200, "{target}");
+        member.post_ok(target);
     }
 
     // Reads come first, because the writes delete what the reads return.
@@ -269,8 +265,7 @@ fn responses_match_the_openapi_document() {
         document.assert_documented(operation, &operation.send(member, ""));
     }
 
-    cluster.members[1].kill();
-    cluster.members[2].kill();
+    cluster.kill_majority();
     let member = &cluster.members[0];
     wait_until("the quorum is gone", || {
         member

@@ -136,7 +136,7 @@ fn messages_arrive_if_all_disks_are_almost_full() {
             .unwrap();
         for member in members {
             member.terminate();
-            member.args.push(format!("--min-free-bytes={}", 2 * free));
+            member.add_flag(&format!("--min-free-bytes={}", 2 * free));
             member.start();
         }
     });

@@ -61,8 +61,7 @@ fn delete_with_unknown_outcome(
     const LINK_DELAY: Duration = Duration::from_millis(80);
     let members = &faulty.cluster.members;
     wait_until("the delete is sent, but does not arrive", || {
-        let created = members[leader].post(&format!("/topic/create?topic={topic}"));
-        assert_eq!(created.unwrap().status, 200);
+        members[leader].post_ok(&format!("/topic/create?topic={topic}"));
         let slow = LinkState::Slow(LINK_DELAY);
         faulty.links.set_links_of(isolated, slow, slow);
         let deleted = std::thread::scope(|scope| {
@@ -70,9 +69,7 @@ fn delete_with_unknown_outcome(
             let deleted = scope.spawn(delete);
             // The barrier takes one round trip. Then the event is on its way.
             std::thread::sleep(LINK_DELAY * 5 / 2);
-            faulty
-                .links
-                .set_links_of(isolated, LinkState::Cut, LinkState::Cut);
+            faulty.isolate(isolated);
             deleted.join().unwrap().unwrap().status
         });
         let listed = members[leader].get(&format!("/lookup?topic={topic}"));
@@ -91,8 +88,7 @@ fn a_delete_that_no_client_waits_for_is_not_retried() {
     let members = &faulty.cluster.members;
     let isolated = (leader + 1) % 3;
     delete_with_unknown_outcome(&faulty, isolated, leader, "orders");
-    let mut nsqd = members[leader].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
+    let _nsqd = members[leader].register_nsqd("h1", "orders", "");
     faulty.links.heal();
     members[isolated].create_topic("after");
     assert_eq!(look_up(&members[leader], "orders", "h1"), Listed);
@@ -102,11 +98,8 @@ fn a_delete_that_no_client_waits_for_is_not_retried() {
 fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
     let (faulty, leader) = start_cluster();
     let members = &faulty.cluster.members;
-    let mut old = members[leader].connect_nsqd("h1");
-    old.register_with_retry("before", "");
-    faulty
-        .links
-        .set_links_of(leader, LinkState::Cut, LinkState::Cut);
+    let mut old = members[leader].register_nsqd("h1", "before", "");
+    faulty.isolate(leader);
     // A response that is not marked stale must include writes that were acknowledged elsewhere.
     let mut new = members[(leader + 1) % 3].connect_nsqd("h2");
     assert_within(MAX_FAILOVER_TIME, "REGISTER", || {
@@ -125,8 +118,7 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
     });
     let refused = members[leader].post("/topic/create?topic=refused").unwrap();
     assert_eq!(refused.status, 503, "{}", refused.body);
-    let response = old.register("later", "").unwrap();
-    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+    old.register_unavailable("later", "");
 
     faulty.links.heal();
     wait_until("it is back, and records what it could not before", || {
@@ -169,8 +161,7 @@ fn nsqd_gets_its_responses_in_time_in_every_state() {
     let (mut faulty, leader) = start_cluster();
     let follower = (leader + 1) % 3;
     let third = (leader + 2) % 3;
-    let mut nsqd = faulty.cluster.members[follower].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
+    let mut nsqd = faulty.cluster.members[follower].register_nsqd("h1", "orders", "");
 
     for (link, state) in [(LinkState::Cut, "cut"), (LinkState::Stall, "stalled")] {
         faulty.links.set_links_of(follower, link, link);

@@ -65,10 +65,9 @@ fn start_read_only_member() -> Member {
 #[test]
 fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committed() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut old = cluster.members[0].connect_nsqd("old");
-    old.register_with_retry("orders", "billing");
+    let _old = cluster.members[0].register_nsqd("old", "orders", "billing");
     cluster.wait_ready();
-    cluster.members[1..].iter_mut().for_each(Member::kill);
+    cluster.kill_majority();
     let member = &cluster.members[0];
     let mut new = member.connect_nsqd("new");
     new.register_unavailable("orders", "audit");
@@ -132,17 +131,13 @@ fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
         "{status:?}"
     );
 
-    let deleted = member
-        .post("/channel/delete?topic=orders&channel=audit")
-        .unwrap();
-    assert_eq!(deleted.status, 200, "{deleted:?}");
+    member.post_ok("/channel/delete?topic=orders&channel=audit");
     let channels = member.get("/channels?topic=orders").unwrap();
     assert_eq!(channels.body, r#"{"channels":["billing"]}"#);
     assert!(!channels.is_stale());
     new.disconnect();
     assert_eq!(member.lookup("mails"), Some(Vec::new()));
-    let deleted = member.post("/topic/delete?topic=mails").unwrap();
-    assert_eq!(deleted.status, 200, "{deleted:?}");
+    member.post_ok("/topic/delete?topic=mails");
     for target in AFFECTED_TARGETS {
         assert_shows_only_committed_names(member, target);
     }
@@ -215,8 +210,7 @@ fn a_member_that_is_catching_up_lists_its_nsqds() {
     let mut members = FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG]);
     members.kill(2);
     members.cluster.members[2].wipe();
-    let mut large = members.cluster.members[0].connect_nsqd("large");
-    large.register_with_retry("large", "");
+    let mut large = members.cluster.members[0].register_nsqd("large", "large", "");
     // More than three megabytes of log, which take the narrow link half a minute.
     let topic = "t".repeat(64);
     for page in 0..100 {
@@ -239,19 +233,14 @@ fn a_member_that_is_catching_up_lists_its_nsqds() {
 #[test]
 fn a_member_that_restarts_on_a_full_disk_serves_its_registry_and_its_nsqds() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut old = cluster.members[0].connect_nsqd("old");
-    old.register_with_retry("orders", "billing");
+    let _old = cluster.members[0].register_nsqd("old", "orders", "billing");
     cluster.wait_ready();
     cluster.members[2].terminate();
     cluster.members[0].post_with_retry("/topic/create?topic=missed");
     let member = &mut cluster.members[2];
-    member
-        .args
-        .push(format!("--min-free-bytes={}", 1_u64 << 60));
+    member.add_flag(&format!("--min-free-bytes={}", 1_u64 << 60));
     member.start();
-    wait_until("the member is ready", || {
-        member.get("/readyz").is_some_and(|it| it.status == 200)
-    });
+    member.get_with_retry("/readyz");
     let mut new = member.connect_nsqd("new");
     new.register("orders", "").unwrap();
     assert_eq!(member.lookup("orders").unwrap(), ["new", "old"]);
@@ -264,7 +253,7 @@ fn without_a_quorum_an_unregistered_topic_is_hidden_and_a_stopped_nsqd_comes_las
     let mut nsqds = ["stopped", "retired", "running"]
         .map(|host| cluster.members[0].register_nsqd(host, "orders", ""));
     cluster.wait_ready();
-    cluster.members[1..].iter_mut().for_each(Member::kill);
+    cluster.kill_majority();
     let member = &cluster.members[0];
     nsqds[1].command("UNREGISTER orders").unwrap();
     assert_eq!(member.lookup("orders").unwrap(), ["running", "stopped"]);
@@ -283,7 +272,7 @@ fn a_topic_that_was_unregistered_in_an_outage_is_not_listed_when_the_quorum_retu
     let mut cluster = Cluster::start(3, &[]);
     let mut sessions =
         [0, 1, 2].map(|at| cluster.members[at].register_nsqd("retired", "orders", ""));
-    cluster.members[1..].iter_mut().for_each(Member::kill);
+    cluster.kill_majority();
     sessions[0].command("UNREGISTER orders").unwrap();
     wait_until("the member has been without a quorum for seconds", || {
         let response = cluster.members[0].get("/topics").unwrap();

@@ -27,23 +27,18 @@ fn assert_listed_until_timeout(member: &Member, topic: &str, since: Instant) {
 fn an_nsqd_that_does_not_reconnect_is_detached() {
     let mut cluster = start_cluster_with_short_timeout();
     let connected = Instant::now();
-    let mut gone = cluster.members[0].connect_nsqd("h1");
-    gone.register_with_retry("orders", "");
-    let mut back = cluster.members[0].connect_nsqd("h2");
-    back.register_with_retry("mails", "");
-    cluster.members[0].kill();
-    cluster.members[0].start();
-    cluster.members[0].wait_ready();
+    let _gone = cluster.members[0].register_nsqd("h1", "orders", "");
+    let _back = cluster.members[0].register_nsqd("h2", "mails", "");
+    cluster.members[0].restart_and_wait();
     assert_listed_until_timeout(&cluster.members[1], "orders", connected);
-    let mut back = cluster.members[0].connect_nsqd("h2");
-    back.register_with_retry("mails", "");
+    let mut back = cluster.members[0].register_nsqd("h2", "mails", "");
     wait_until("the abandoned producer is detached", || {
         assert_eq!(back.command("PING").unwrap(), "OK");
         let member = &cluster.members[1];
         // The nsqd is not merely hidden.
         member.status().unwrap()["attachments"] == 1
             && member.lists("orders", &[])
-            && member.lookup("mails") == Some(vec!["h2".to_string()])
+            && member.lists("mails", &["h2"])
     });
     let counted = r#"nsqlookup_nsqd_session_events_total{event="abandoned"}"#;
     assert_eq!(cluster.members[0].metric(counted), 1);
@@ -93,8 +88,7 @@ fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
     assert_listed_until_timeout(&cluster.members[present], "t7", restarted);
     // Its nsqd reconnects after the restart, like a real nsqd.
     let connected = Instant::now();
-    let mut nsqd = cluster.members[away].connect_nsqd("h1");
-    nsqd.register_with_retry("t19", "");
+    let _nsqd = cluster.members[away].register_nsqd("h1", "t19", "");
     assert_listed_until_timeout(&cluster.members[present], "t19", connected);
 }
 
@@ -138,9 +132,7 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
     // The registration is recorded as soon as there is a quorum, without a new connection.
     cluster.members[1].start();
-    wait_until("the registration arrives", || {
-        cluster.members[1].lists("later", &["h1"])
-    });
+    cluster.members[1].wait_until_lists("later", &["h1"]);
     nsqd.register_with_retry("after", "");
     let topics = cluster.members[0].get("/topics").unwrap();
     assert_eq!(

@@ -43,8 +43,7 @@ fn writes_resume_when_the_leader_stops_gracefully() {
 fn a_ping_does_not_wait_for_a_quorum() {
     assert_best_within(MAX_PING_TIME, || {
         let cluster = Cluster::start_with_leader_first(3, &[DEFAULT_ELECTION_TIMEOUT_FLAG]);
-        let mut nsqd = cluster.members[2].connect_nsqd("h1");
-        nsqd.register_with_retry("orders", "");
+        let mut nsqd = cluster.members[2].register_nsqd("h1", "orders", "");
         cluster.members[0].pause();
         cluster.members[1].pause();
         // The session has an uncommitted change, for which its PING must not wait.

@@ -5,7 +5,6 @@ use std::process::Command;
 use crate::support::cluster::Cluster;
 use crate::support::consumer::{Consumer, run_discovery_scenario};
 use crate::support::nsq_programs::{NsqProcess, find_program, lookupd_flags, publish};
-use crate::support::wait_until;
 
 #[test]
 fn consumers_find_old_and_new_nsqds_while_a_member_dies() {
@@ -46,9 +45,7 @@ fn nsq_stat_finds_the_channel() {
     for message in 0..7 {
         publish(&nsqd, "orders", &message.to_string());
     }
-    wait_until("the last member lists it", || {
-        cluster.members[2].lookup("orders") == Some(vec!["127.0.0.1".into()])
-    });
+    cluster.members[2].wait_until_lists("orders", &["127.0.0.1"]);
     let stat = Command::new(&nsq_stat)
         .args(["--topic=orders", "--channel=billing"])
         .args(["--interval=100ms", "--count=1"])

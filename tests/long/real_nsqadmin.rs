@@ -82,16 +82,8 @@ fn nsqadmins_changes_apply_at_every_member() {
     };
     let cluster = Cluster::start(3, &[]);
     let dir = tempfile::tempdir().unwrap();
-    let tcp: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.tcp_port)
-        .collect();
-    let http: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.http_port)
-        .collect();
+    let tcp = cluster.tcp_ports();
+    let http = cluster.http_ports();
     let nsqd = NsqProcess::nsqd(&nsqd, dir.path(), &tcp);
     let nsqadmin = NsqProcess::nsqadmin(&nsqadmin, &http);
     perform_admin_actions(&nsqadmin, &nsqd);

@@ -30,20 +30,17 @@ fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
     cluster.members[0].kill();
     assert!(cluster.members[1].lists("orders", &LOCALHOST));
     nsqd.post("/topic/delete?topic=dropped");
-    cluster.members[0].start();
-    cluster.members[0].wait_ready();
+    cluster.members[0].start_and_wait();
     // nsqd reconnects at one of its next two PINGs, and stays listed until then. The PING after its registrations shows
     // that they are complete.
     wait_until("nsqd has come back, without the topic", || {
         assert!(cluster.members[0].lists("orders", &LOCALHOST));
         assert!(cluster.members[2].lists("orders", &LOCALHOST));
-        cluster.members[2].lookup("dropped") == Some(vec![])
+        cluster.members[2].lists("dropped", &[])
     });
     cluster.members[0].expect_log_count(IDENTIFY_MESSAGE, 2);
     drop(nsqd);
-    wait_until("nsqd is gone", || {
-        cluster.members[1].lookup("orders") == Some(vec![])
-    });
+    cluster.members[1].wait_until_lists("orders", &[]);
 }
 
 /// Publishes the first message of a new topic, and returns whether it reaches a channel that only
@@ -74,19 +71,10 @@ fn the_first_message_reaches_a_channel_that_only_the_registry_knows() {
     let mut cluster = Cluster::start(3, &[]);
     create_channels(cluster.members[1].http_port);
     // Restart the whole cluster.
-    for member in &mut cluster.members {
-        member.kill();
-    }
-    for member in &mut cluster.members {
-        member.start();
-    }
-    cluster.wait_ready();
+    cluster.kill_all();
+    cluster.start_and_wait();
     let dir = tempfile::tempdir().unwrap();
-    let ports: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.tcp_port)
-        .collect();
+    let ports = cluster.tcp_ports();
     let nsqd = NsqProcess::nsqd(&program, dir.path(), &ports);
     for member in &cluster.members {
         member.wait_for_log(IDENTIFY_MESSAGE);

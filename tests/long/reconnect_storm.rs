@@ -94,9 +94,7 @@ fn repeated_claims_add_no_log_entries() {
     register(&mut nsqds, topics);
     let filled = log_position(&cluster, present);
 
-    cluster.members[restarted].kill();
-    cluster.members[restarted].start();
-    cluster.members[restarted].wait_ready();
+    cluster.members[restarted].restart_and_wait();
     let back = log_position(&cluster, present);
     let mut again = connect(cluster.members[restarted].tcp_port);
     identify(&mut again);

@@ -3,21 +3,15 @@
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::faults::FaultyCluster;
-use crate::support::proxy::LinkState;
 use crate::support::wait_until;
 
 #[test]
 fn commands_show_and_change_the_registry() {
     let cluster = Cluster::start(3, &[]);
-    let ports: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.http_port)
-        .collect();
+    let ports = cluster.http_ports();
     let run = |line: &str| run_cli(&ports, &Vec::from_iter(line.split(' ')));
     let stdout_of = |line: &str| run(line).expect_code(0).stdout;
-    let mut h1 = cluster.members[1].connect_nsqd("h1");
-    h1.register_with_retry("orders", "billing");
+    let _h1 = cluster.members[1].register_nsqd("h1", "orders", "billing");
 
     assert_eq!(stdout_of("topics"), "orders\n");
     assert_eq!(stdout_of("channels orders"), "billing\n");
@@ -63,9 +57,7 @@ fn without_a_quorum_responses_are_stale_and_nothing_is_changed() {
     let mut cluster = Cluster::start(3, &[]);
     let port = [cluster.members[0].http_port];
     run_cli(&port, &["topic", "create", "orders"]).expect_code(0);
-    for member in &mut cluster.members[1..] {
-        member.kill();
-    }
+    cluster.kill_majority();
     wait_until("the answer is stale", || {
         let topics = run_cli(&port, &["topics"]).expect_code(0);
         assert_eq!(topics.stdout, "orders\n");
@@ -136,9 +128,7 @@ fn members_with_a_quorum_are_preferred() {
     let members = &faulty.cluster.members;
     let isolated = faulty.cluster.leader();
     let other = (isolated + 1) % 3;
-    faulty
-        .links
-        .set_links_of(isolated, LinkState::Cut, LinkState::Cut);
+    faulty.isolate(isolated);
     let only = [members[isolated].http_port];
     wait_until("it has no quorum", || {
         let topics = run_cli(&only, &["topics"]).expect_code(0);
@@ -162,8 +152,7 @@ fn an_ipv6_nsqd_is_printed_with_brackets_and_accepted_with_or_without_them() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     member.wait_for_history();
-    let mut nsqd = member.connect_nsqd("fd00::7");
-    nsqd.register_with_retry("orders", "billing");
+    let _nsqd = member.register_nsqd("fd00::7", "orders", "billing");
     let stdout_of = |args: &[&str]| run_cli(&[member.http_port], args).expect_code(0).stdout;
     for args in [&["nsqds"][..], &["nodes"], &["lookup", "orders"]] {
         assert!(stdout_of(args).contains("[fd00::7]:4150"), "{args:?}");

@@ -8,14 +8,9 @@ use crate::support::{assert_contains, wait_for, wait_until};
 #[test]
 fn names_without_nsqds_are_removed_after_the_retention() {
     let cluster = Cluster::start(3, &["--registration-retention=3s"]);
-    let ports: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.http_port)
-        .collect();
+    let ports = cluster.http_ports();
     let run = |line: &str| run_cli(&ports, &line.split(' ').collect::<Vec<_>>());
-    let mut h1 = cluster.members[1].connect_nsqd("h1");
-    h1.register_with_retry("orders", "billing");
+    let _h1 = cluster.members[1].register_nsqd("h1", "orders", "billing");
     // Pins need the support of all members, which must first have contacted each other. Until then, the topic may
     // expire.
     wait_until("the topic is pinned", || {
@@ -57,8 +52,7 @@ fn pin_and_unpin_report_when_they_have_no_effect() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     let run = |line: &str| run_cli(&[member.http_port], &line.split(' ').collect::<Vec<_>>());
-    let mut nsqd = member.connect_nsqd("h1");
-    nsqd.register_with_retry("live#ephemeral", "billing");
+    let mut nsqd = member.register_nsqd("h1", "live#ephemeral", "billing");
     nsqd.register_with_retry("orders", "billing");
     for target in [
         "/declare?set=shop&topic=live%23ephemeral",
@@ -75,12 +69,6 @@ fn pin_and_unpin_report_when_they_have_no_effect() {
     run("topic unpin ordres").expect_stderr(0, "was not pinned");
     run("channel unpin orders billing").expect_stderr(0, "its topic is pinned");
     assert_eq!(run("topic unpin orders").expect_code(0).stderr, "");
-    assert_eq!(
-        member
-            .post("/declare?set=shop&topic=orders")
-            .unwrap()
-            .status,
-        200
-    );
+    member.post_ok("/declare?set=shop&topic=orders");
     run("topic unpin orders").expect_stderr(0, "the set shop");
 }

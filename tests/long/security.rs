@@ -80,8 +80,7 @@ fn only_processes_with_the_secret_become_members() {
     let mut accepted = cluster.prepare_new_member("welcome");
     add_to_membership(&cluster, &accepted);
     accepted.args.push(secret_flag(&right));
-    accepted.start();
-    accepted.wait_ready();
+    accepted.start_and_wait();
     for member in &cluster.members {
         assert!(!member.log().contains(OLD_SECRET));
         let cmdline = member.get("/debug/pprof/cmdline").unwrap().body;
@@ -173,9 +172,7 @@ fn member_with_https(dir: &Path, ca: &CertificateAuthority) -> (Member, u16) {
     let mut member = Member::new("a", dir);
     let port = free_port();
     member.args.extend(ca.issue("a").client_tls_flags());
-    member
-        .args
-        .push(format!("--https-address=127.0.0.1:{port}"));
+    member.add_flag(&format!("--https-address=127.0.0.1:{port}"));
     (member, port)
 }
 
@@ -184,16 +181,14 @@ fn https_and_v1_over_tls_are_served_next_to_plain_clients() {
     let dir = TempDir::new().unwrap();
     let ca = CertificateAuthority::new(dir.path(), "ca");
     let (mut member, port) = member_with_https(dir.path(), &ca);
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     let trusting = ca.client_config(None);
     let status = https_status_line(port, &trusting, "/ping").unwrap();
     assert_eq!(status, "HTTP/1.1 200 OK");
     let identity = identify_over_tls(member.tcp_port, &trusting).unwrap();
     assert_contains(&identity, "broadcast_address");
     // Plain clients are still served.
-    let mut nsqd = member.connect_nsqd("h2");
-    nsqd.register_with_retry("orders", "billing");
+    let _nsqd = member.register_nsqd("h2", "orders", "billing");
     assert_eq!(member.lookup("orders").unwrap(), ["h2"]);
     // As in plain HTTP, a # in a target is data.
     let other_topic = https_status_line(port, &trusting, "/lookup?topic=orders#ephemeral");
@@ -211,14 +206,9 @@ fn client_certificates_can_be_required() {
     let dir = TempDir::new().unwrap();
     let ca = CertificateAuthority::new(dir.path(), "ca");
     let (mut member, port) = member_with_https(dir.path(), &ca);
-    member
-        .args
-        .push("--tls-client-auth-policy=require-verify".into());
-    member
-        .args
-        .push(format!("--tls-root-ca-file={}", ca.file.display()));
-    member.start();
-    member.wait_ready();
+    member.add_flag("--tls-client-auth-policy=require-verify");
+    member.add_flag(&format!("--tls-root-ca-file={}", ca.file.display()));
+    member.start_and_wait();
     let foreign = CertificateAuthority::new(dir.path(), "foreign");
     let right = ca.issue("right");
     for (identity, is_served) in [
@@ -256,9 +246,7 @@ impl SecureCluster {
             member.args.push(secret_flag(&secret));
             member.args.extend(issued.peer_tls_flags(&ca.file));
             member.args.extend(issued.client_tls_flags());
-            member
-                .args
-                .push(format!("--https-address=127.0.0.1:{port}"));
+            member.add_flag(&format!("--https-address=127.0.0.1:{port}"));
             member.start();
         }
         cluster.wait_ready();
@@ -355,9 +343,8 @@ fn commands_reach_a_cluster_over_https() {
 
     let mut from = Member::new("old", secure.dir.path());
     from.peer_port = 0;
-    from.start();
-    from.wait_ready();
-    assert_eq!(from.post("/topic/create?topic=moved").unwrap().status, 200);
+    from.start_and_wait();
+    from.post_ok("/topic/create?topic=moved");
     let source = format!("--from=127.0.0.1:{}", from.http_port);
     let import = run_program(&["import", &source, &format!("--to={endpoints}"), &ca]);
     import.expect_stdout(0, "+ topic moved");

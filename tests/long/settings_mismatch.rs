@@ -9,13 +9,8 @@ use crate::support::wait_until;
 #[test]
 fn every_member_reports_a_differing_setting_until_it_is_corrected() {
     let mut cluster = Cluster::prepare(3, &[]);
-    cluster.members[1]
-        .args
-        .push("--tombstone-lifetime=1m".into());
-    for member in &mut cluster.members {
-        member.start();
-    }
-    cluster.wait_ready();
+    cluster.members[1].add_flag("--tombstone-lifetime=1m");
+    cluster.start_and_wait();
     for member in &cluster.members {
         // Each member names its own value first.
         let expected = match &*member.name {
@@ -41,19 +36,16 @@ fn differing_security_settings_are_reported_while_the_cluster_stays_healthy() {
     let mut cluster = Cluster::prepare(3, &[]);
     for (member, file) in cluster.members.iter_mut().zip(&files) {
         std::fs::write(file, "anonymous = ['read', 'cluster']\n").unwrap();
-        member.args.push(format!("--auth-file={}", file.display()));
+        member.add_flag(&format!("--auth-file={}", file.display()));
     }
-    for member in &mut cluster.members {
-        member.start();
-    }
-    cluster.wait_ready();
+    cluster.start_and_wait();
     let warning = "--auth-file is not set at c, but set at a, b";
     for member in &cluster.members {
         wait_until("status warns and succeeds", || {
             let status = run_cli(&[member.http_port], &["status"]);
             status.code == Some(0) && status.stdout.contains(warning)
         });
-        wait_until("the log warns", || member.log().contains(warning));
+        member.wait_for_log(warning);
         let differs = |name| {
             let metric = format!("nsqlookup_security_settings_differ{{member=\"{name}\"}}");
             member.metric(&metric)
@@ -65,9 +57,7 @@ fn differing_security_settings_are_reported_while_the_cluster_stays_healthy() {
     assert!(doctor.contains(warning), "{doctor}");
 
     new_token(&files[0], "ci", "write");
-    wait_until("a token that only one member has is noticed", || {
-        open.log().contains("the tokens in --auth-file")
-    });
+    open.wait_for_log("the tokens in --auth-file");
 
     let address = cluster.prepare_new_member("d").peer_address();
     let added = run_cli(&[open.http_port], &["cluster", "add", "d", &address]);

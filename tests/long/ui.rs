@@ -14,8 +14,7 @@ fn the_ui_follows_the_cluster() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
     let (here, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let mut h1 = cluster.members[here].connect_nsqd("h1");
-    h1.register_with_retry("orders", "billing");
+    let _h1 = cluster.members[here].register_nsqd("h1", "orders", "billing");
 
     let page = format!("http://127.0.0.1:{}/ui", cluster.members[here].http_port);
     browser.open(&page);
@@ -27,8 +26,7 @@ fn the_ui_follows_the_cluster() {
     browser.wait_for_texts(&["live", "billing", "it is connected to"]);
 
     cluster.members[leader].kill();
-    let mut h2 = cluster.members[other].connect_nsqd("h2");
-    h2.register_with_retry("orders", "");
+    let _h2 = cluster.members[other].register_nsqd("h2", "orders", "");
     browser.wait_for_texts(&["live", "h1:4150", "h2:4150"]);
     browser.evaluate(
         "document.querySelector('#explain input').value = 'h2:4150'; \
@@ -73,8 +71,7 @@ fn the_ui_marks_pending_nsqds_in_every_view() {
     let [mut h1, mut h2] = ["h1", "h2"].map(|host| cluster.members[0].connect_nsqd(host));
     h1.register_with_retry("orders", "");
     h2.register_with_retry("orders", "");
-    cluster.members[1].kill();
-    cluster.members[2].kill();
+    cluster.kill_majority();
     // h1 is committed, h2 has a pending topic, and nothing of h3 is committed.
     let mut h3 = cluster.members[0].connect_nsqd("h3");
     h2.register("refunds", "").unwrap();
@@ -126,7 +123,7 @@ fn the_ui_shows_who_changed_what() {
         "/topic/pin?topic=archive",
         "/declare?set=shop&topic=orders&channel=billing",
     ] {
-        assert_eq!(member.post(target).unwrap().status, 200, "{target}");
+        member.post_ok(target);
     }
     browser.open(&ui_url(&member, "#/events"));
     browser.wait_for_texts(&[
@@ -201,8 +198,7 @@ fn the_ui_prompts_for_a_token() {
     let mut member = Member::single(&[&format!("--auth-file={}", file.display())]);
     member.start();
     member.get_with_retry("/readyz");
-    let mut nsqd = member.connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "billing");
+    let _nsqd = member.register_nsqd("h1", "orders", "billing");
     browser.open(&ui_url(&member, "#/topics/orders"));
     browser.wait_for_texts(&[
         "token required",

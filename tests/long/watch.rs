@@ -39,8 +39,7 @@ fn watchers_follow_a_topic_through_the_death_of_the_leader() {
         http::get_with_long_timeout(ports[2], &target).unwrap()
     });
 
-    let mut h1 = cluster.members[second].connect_nsqd("h1");
-    h1.register_with_retry("orders", "");
+    let _h1 = cluster.members[second].register_nsqd("h1", "orders", "");
     for watcher in &mut watchers {
         watcher.wait_for_producers(&["h1"]);
     }
@@ -63,8 +62,7 @@ fn watchers_follow_a_topic_through_the_death_of_the_leader() {
     let mut fresh = Watcher::start(ports[2], "orders", "");
     assert_eq!(fresh.wait_for_producers(&["h1"]), 1);
     assert!(resumed.has_no_event(), "it has this state already");
-    let mut h2 = cluster.members[other].connect_nsqd("h2");
-    h2.register_with_retry("orders", "");
+    let _h2 = cluster.members[other].register_nsqd("h2", "orders", "");
     for watcher in [&mut follower, &mut last, &mut resumed, &mut fresh] {
         assert_eq!(watcher.wait_for_producers(&["h1", "h2"]), 1);
     }

@@ -13,9 +13,7 @@ fn unreachable_members_are_logged_with_the_reason() {
     let message = format!(
         "missing=\"b at 127.0.0.1:{b}: connection refused, c at 127.0.0.1:{c}: connection refused\""
     );
-    wait_until("it says who is missing", || {
-        cluster.members[0].log().contains(&message)
-    });
+    cluster.members[0].wait_for_log(&message);
 }
 
 #[test]
@@ -34,16 +32,14 @@ fn members_of_two_clusters_refuse_each_other() {
             .any(|member| member.log().contains(message))
             && other.members[2].log().contains(message)
     });
-    let mut nsqd = one.members[0].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
+    let _nsqd = one.members[0].register_nsqd("h1", "orders", "");
     assert_eq!(one.members[1].lookup("orders").unwrap(), ["h1"]);
 }
 
 #[test]
 fn a_running_member_is_not_replaced_by_one_with_its_name() {
     let cluster = Cluster::start(3, &[]);
-    let mut nsqd = cluster.members[1].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
+    let _nsqd = cluster.members[1].register_nsqd("h1", "orders", "");
     let dir = tempfile::tempdir().unwrap();
     let mut duplicate = Member::new("b", dir.path());
     duplicate.args.clone_from(&cluster.members[1].args);

@@ -44,8 +44,7 @@ fn other_clients_are_served_during_a_flood_from_one_address() {
     cluster.wait_ready();
     let (flooded, other) = (cluster.leader(), (cluster.leader() + 1) % 3);
     let member = &cluster.members[flooded];
-    let mut early = member.connect_nsqd("early");
-    early.register_with_retry("orders", "");
+    let mut early = member.register_nsqd("early", "orders", "");
     let flood = [member.http_port, member.tcp_port, member.peer_port].map(|port| {
         let connections = (0..200).map(|_| connect_from(FLOOD_SOURCE, port));
         connections.collect::<Vec<TcpStream>>()
@@ -66,9 +65,7 @@ fn other_clients_are_served_during_a_flood_from_one_address() {
     assert_eq!(member.lookup("orders").unwrap().len(), 21);
     assert_eq!(early.command("PING").unwrap(), "OK");
     // Peers still reach the flooded member, also after a restart.
-    cluster.members[other].kill();
-    cluster.members[other].start();
-    cluster.members[other].wait_ready();
+    cluster.members[other].restart_and_wait();
     assert_eq!(cluster.members[other].lookup("orders").unwrap().len(), 21);
 
     let member = &cluster.members[flooded];
@@ -86,13 +83,10 @@ fn other_clients_are_served_during_a_flood_from_one_address() {
     ignore = "needs Linux: many loopback addresses"
 )]
 fn other_clients_are_served_despite_idle_connections_from_many_addresses() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
+    let mut member = Member::single(&[]);
     member.shell_prelude = "ulimit -n 300".into();
-    member.start();
-    member.wait_ready();
-    let mut early = member.connect_nsqd("early");
-    early.register_with_retry("orders", "");
+    member.start_and_wait();
+    let mut early = member.register_nsqd("early", "orders", "");
     let addresses = (1..=250).map(|last| Ipv4Addr::new(127, 0, 1, last));
     let connect =
         |address| [member.http_port, member.tcp_port].map(|port| connect_from(address, port));
@@ -114,11 +108,9 @@ fn other_clients_are_served_despite_idle_connections_from_many_addresses() {
 
 #[test]
 fn the_client_with_the_most_connections_is_refused_at_the_limit() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
+    let mut member = Member::single(&[]);
     member.shell_prelude = "ulimit -n 80".into();
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     let limit = member.metric("nsqlookup_connections_limit{interface=\"tcp\"}");
     assert!((1..80).contains(&limit), "{limit}");
     let connect = || TcpStream::connect(("127.0.0.1", member.tcp_port)).unwrap();
@@ -136,8 +128,7 @@ fn the_client_with_the_most_connections_is_refused_at_the_limit() {
     wait_until("the connections have ended", || {
         member.metric("nsqlookup_connections{interface=\"tcp\"}") == 0
     });
-    let mut nsqd = member.connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
+    let _nsqd = member.register_nsqd("h1", "orders", "");
     assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
     member.expect_log_count("WARNING: TCP: connection limit reached", 1);
 }

@@ -46,8 +46,7 @@ impl Victim {
     /// Starts the member, and checks that it has all acknowledged registrations. Returns how long the start took.
     fn start(&mut self) -> Duration {
         let started = Instant::now();
-        self.member.start();
-        self.member.wait_ready();
+        self.member.start_and_wait();
         let took = started.elapsed();
         let topics = self.list("/topics", "topics");
         // A topic without an acknowledged channel may or may not exist.
@@ -86,8 +85,8 @@ impl Victim {
     fn kill_under_load(&mut self, round: usize) {
         while self.acknowledged.len() > MAX_KEPT_TOPICS {
             let (oldest, _) = self.acknowledged.pop_first().unwrap();
-            let deleted = self.member.post(&format!("/topic/delete?topic={oldest}"));
-            assert_eq!(deleted.unwrap().status, 200);
+            self.member
+                .post_ok(&format!("/topic/delete?topic={oldest}"));
         }
         let port = self.member.tcp_port;
         let writers: Vec<_> = (0..WRITER_COUNT)

@@ -1,7 +1,7 @@
 //! Tests starts with a damaged WAL or damaged tables.
 
 use crate::support::cluster::Cluster;
-use crate::support::{read_all_files, wait_until};
+use crate::support::read_all_files;
 
 /// Starts a member and registers 200 topics.
 fn start_with_topics(snapshot_count: &str) -> Cluster {
@@ -34,7 +34,7 @@ fn damaged_tables_are_rebuilt() {
     let mut cluster = start_with_topics("--snapshot-count=50");
     let member = &mut cluster.members[0];
     // Before the first snapshot, the tables are almost empty.
-    wait_until("a snapshot", || member.log().contains("snapshot taken"));
+    member.wait_for_log("snapshot taken");
     assert_eq!(member.terminate(), Some(0));
     damage_largest_file(&member.data_path.join("sled"));
     member.start();

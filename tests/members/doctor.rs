@@ -48,11 +48,7 @@ fn diagnose(ports: &[u16]) -> Vec<String> {
 #[test]
 fn doctor_dials_the_addresses_that_nsqds_announce() {
     let mut cluster = Cluster::start(3, &[]);
-    let ports: Vec<u16> = cluster
-        .members
-        .iter()
-        .map(|member| member.http_port)
-        .collect();
+    let ports = cluster.http_ports();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let tcp_port = listener.local_addr().unwrap().port();
     let http_port = serve_info(tcp_port);

@@ -11,12 +11,8 @@ fn the_registry_survives_the_death_of_all_members() {
     for number in 0..50 {
         nsqd.register_with_retry(&format!("t{number}"), "billing");
     }
-    for member in &mut cluster.members {
-        member.kill();
-    }
-    for member in &mut cluster.members {
-        member.start();
-    }
+    cluster.kill_all();
+    cluster.start_all();
     for member in &cluster.members {
         member.wait_ready();
         // No nsqd has reconnected.
@@ -33,8 +29,7 @@ fn a_graceful_stop_of_the_leader_detaches_nothing() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
     let survivor = (leader + 1) % 3;
-    let mut nsqd = cluster.members[leader].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
+    let _nsqd = cluster.members[leader].register_nsqd("h1", "orders", "");
     let mut writer = cluster.members[survivor].connect_nsqd("h2");
     assert_eq!(cluster.members[leader].terminate(), Some(0));
     writer.register_with_retry("mails", "");
@@ -70,11 +65,10 @@ fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
     let mut cluster = Cluster::start(3, &["--snapshot-count=40"]);
     let lost = (cluster.leader() + 1) % 3;
     let present = (lost + 1) % 3;
-    let old_id = cluster.members[lost].status().unwrap()["id"].clone();
+    let old_id = cluster.members[lost].status_field("id");
     fill_log(&cluster.members[present]);
     cluster.members[lost].wipe();
-    cluster.members[lost].start();
-    cluster.members[lost].wait_ready();
+    cluster.members[lost].start_and_wait();
     assert_eq!(cluster.members[lost].lookup("t150").unwrap(), ["h1"]);
 
     wait_until("it votes in place of what it was", || {

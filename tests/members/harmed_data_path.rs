@@ -72,8 +72,8 @@ fn a_cluster_survives_a_clean_up_on_all_machines() {
     for member in &cluster.members {
         member.wait_for_log(REPAIRED);
     }
-    cluster.members.iter_mut().for_each(Member::kill);
-    cluster.members.iter_mut().for_each(Member::start);
+    cluster.kill_all();
+    cluster.start_all();
     for member in &cluster.members {
         assert_eq!(member.wait_for_topics().len(), 5);
     }

@@ -14,8 +14,7 @@ use crate::support::wait_until;
 #[test]
 fn with_log_format_json_every_line_is_an_object() {
     let mut cluster = Cluster::start(3, &["--log-format=json", "--log-level=debug"]);
-    let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "billing");
+    let _nsqd = cluster.members[0].register_nsqd("h1", "orders", "billing");
     let port = cluster.members[0].tcp_port;
     send_invalid_bytes(port, b"  V1ESC\x1b[2J\xc2\x9b\x07 \"quoted\\ \xff\n");
     send_invalid_bytes(port, b"GET / HTTP/1.1\r\n\r\n");
@@ -27,7 +26,7 @@ fn with_log_format_json_every_line_is_an_object() {
     cluster.members[leader].kill();
     let others = (leader + 1) % 3;
     wait_until("another leader", || {
-        let known = cluster.members[others].status().unwrap()["leader"].clone();
+        let known = cluster.members[others].status_field("leader");
         known.is_u64() && known != (leader as u64 + 1)
     });
     cluster.members[leader].start();
@@ -60,8 +59,7 @@ fn with_log_format_json_every_line_is_an_object() {
 fn shared_log_lines_have_nsqlookupds_wording() {
     let mut cluster = Cluster::start(1, &["--log-level=debug"]);
     let member = &mut cluster.members[0];
-    let mut nsqd = member.connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "billing");
+    let nsqd = member.register_nsqd("h1", "orders", "billing");
     send_invalid_bytes(member.tcp_port, b"  V1BOGUS\n");
     member.get("/lookup?topic=unknown");
     drop(nsqd);
@@ -164,8 +162,7 @@ fn the_level_is_changed_over_http_as_in_nsqd() {
         assert_eq!(lines, expected, "{text} in\n{log}");
     }
 
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     assert_eq!(log_level(member), "2");
 }
 
@@ -209,9 +206,8 @@ fn a_closed_log_does_not_stop_a_member() {
     for prelude in ["exec 2>&-", "exec 2>/dev/full"] {
         let mut member = Member::new("a", dir.path());
         member.shell_prelude = prelude.into();
-        member.start();
-        member.wait_ready();
-        member.connect_nsqd("h1").register_with_retry("orders", "");
+        member.start_and_wait();
+        member.register_nsqd("h1", "orders", "");
         assert_eq!(member.terminate(), Some(0), "{prelude}");
     }
 }
@@ -252,13 +248,12 @@ fn an_unread_log_does_not_block_a_member() {
     // The shell holds both ends of the pipe.
     let pipe = member.data_path.with_extension("pipe");
     member.shell_prelude = format!("mkfifo {0}; exec 9<>{0} 2>&9", pipe.display());
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     // Each request logs a line, and a pipe holds 64 KiB.
     for _ in 0..1000 {
         member.get("/lookup?topic=unknown").unwrap();
     }
-    member.connect_nsqd("h1").register_with_retry("orders", "");
+    member.register_nsqd("h1", "orders", "");
     assert_eq!(member.metric("nsqlookup_log_lines_lost_total"), 0);
     assert_eq!(member.terminate(), Some(0));
 }

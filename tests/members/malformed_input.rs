@@ -45,7 +45,6 @@ fn garbage_on_any_port_does_no_harm() {
     }
     let log = member.log();
     assert!(!log.contains("panicked"), "{log}");
-    let mut nsqd = member.connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
+    let _nsqd = member.register_nsqd("h1", "orders", "");
     assert!(cluster.members[0].is_running());
 }

@@ -57,9 +57,7 @@ fn alerts_and_dashboards_use_metrics_that_exist() {
     let dir = tempfile::tempdir().unwrap();
     let issued = CertificateAuthority::new(dir.path(), "ca").issue("members");
     let cluster = Cluster::start(3, &issued.client_tls_flags().each_ref().map(String::as_str));
-    cluster.members[0]
-        .connect_nsqd("h1")
-        .register_with_retry("orders", "billing");
+    cluster.members[0].register_nsqd("h1", "orders", "billing");
     let mut exposed = BTreeSet::new();
     for member in &cluster.members {
         member.get("/lookup?topic=orders").unwrap();
@@ -93,8 +91,7 @@ fn alerts_and_dashboards_use_metrics_that_exist() {
 fn prometheus_finds_the_nsqds() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let mut nsqd = member.connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "billing");
+    let _nsqd = member.register_nsqd("h1", "orders", "billing");
     let listed = member.get("/prometheus/targets").unwrap().json();
     assert_eq!(listed[0]["targets"][0], "h1:4151", "{listed}");
     let config = format!(
@@ -167,9 +164,7 @@ fn each_alarm_fires_exactly_one_alert() {
 #[test]
 fn members_compare_their_registries() {
     let cluster = Cluster::start(3, &[]);
-    cluster.members[0]
-        .connect_nsqd("h1")
-        .register_with_retry("orders", "billing");
+    cluster.members[0].register_nsqd("h1", "orders", "billing");
     for member in &cluster.members {
         let name = "nsqlookup_state_comparisons_total";
         let compared = |result: &str| member.metric(&format!("{name}{{result=\"{result}\"}}"));
@@ -182,15 +177,13 @@ fn members_compare_their_registries() {
 fn nsqds_are_counted_by_state() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let mut h1 = member.connect_nsqd("h1");
-    h1.register_with_retry("orders", "billing");
+    let _h1 = member.register_nsqd("h1", "orders", "billing");
     let counted = |state: &str| {
         let name = format!("nsqlookup_producers{{state=\"{state}\"}}");
         member.get("/metrics").unwrap().metric(&name) == Some(1)
     };
     wait_until("it is listed", || counted("listed"));
-    let hidden = member.post("/topic/tombstone?topic=orders&node=h1:4151");
-    assert_eq!(hidden.unwrap().status, 200);
+    member.post_ok("/topic/tombstone?topic=orders&node=h1:4151");
     wait_until("it is tombstoned", || counted("tombstoned"));
     assert!(!counted("listed"));
 }

@@ -18,8 +18,7 @@ fn a_start_drops_cached_data_before_it_reads_a_file() {
     member.kill();
     let trace = member.data_path.with_extension("trace");
     member.shell_prelude = strace_prelude(&trace, "-e trace=openat,close,read,pread64,fadvise64");
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     let data_path = format!("{}/", member.data_path.display());
     // The file of each descriptor, until its cached data is dropped.
     let mut cached: BTreeMap<&str, &str> = BTreeMap::new();

@@ -37,9 +37,7 @@ fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
     let laggings_path = cluster.members[lagging].data_path.clone();
     // The data path is in use.
     recover(&[&survivors_path], &[]).expect_code(74);
-    for member in &mut cluster.members {
-        member.kill();
-    }
+    cluster.kill_all();
 
     let text = recovery_report(&[&laggings_path, &survivors_path], &[]);
     let newest = format!("{} has the newest log", survivors_path.display());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::timing::assert_within;
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_for;
 
 #[test]
 fn an_nsqd_at_all_members_is_one_producer() {
@@ -41,8 +41,7 @@ fn a_channel_can_be_deleted_once_at_each_member() {
     };
     let ok = || (200, String::new());
     let unknown = || (404, r#"{"message":"CHANNEL_NOT_FOUND"}"#.to_string());
-    let mut nsqd = cluster.members[2].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "billing");
+    let mut nsqd = cluster.members[2].register_nsqd("h1", "orders", "billing");
     for member in &cluster.members {
         assert_eq!(delete(member, "billing"), ok(), "{}", member.name);
         assert_eq!(delete(member, "unknown"), unknown(), "{}", member.name);
@@ -62,16 +61,13 @@ fn a_channel_can_be_deleted_once_at_each_member() {
 #[test]
 fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    nsqd.register_with_retry("kept", "");
+    let mut nsqd = cluster.members[0].register_nsqd("h1", "kept", "");
     nsqd.register_with_retry("dropped", "");
-    cluster.members[0].kill();
-    cluster.members[0].start();
-    cluster.members[0].wait_ready();
+    cluster.members[0].restart_and_wait();
     assert_eq!(cluster.members[1].lookup("dropped").unwrap(), ["h1"]);
 
     let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    let index = || cluster.members[0].status().unwrap()["last_log_index"].clone();
+    let index = || cluster.members[0].status_field("last_log_index");
     let (before, after) = wait_for("it is answered in time", || {
         cluster.members[0].wait_until_nothing_is_pending();
         let before = index();
@@ -84,9 +80,7 @@ fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
         "a claim that is there already costs no log entry"
     );
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    wait_until("the claim that was not repeated is released", || {
-        cluster.members[1].lookup("dropped") == Some(vec![])
-    });
+    cluster.members[1].wait_until_lists("dropped", &[]);
     assert_eq!(cluster.members[1].lookup("kept").unwrap(), ["h1"]);
 }
 

@@ -73,11 +73,7 @@ fn a_damaged_wal_file_is_removed_after_a_snapshot() {
 
 #[test]
 fn wal_damage_that_a_snapshot_covers_loses_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
-    member.args = vec!["--snapshot-count=30".into()];
-    member.start();
-    member.wait_ready();
+    let mut member = Member::start_single(&["--snapshot-count=30"]);
     member.create_topics(0..40);
     wait_until("there is a snapshot", || {
         !member.snapshot_files().is_empty()
@@ -85,16 +81,13 @@ fn wal_damage_that_a_snapshot_covers_loses_nothing() {
     member.create_topics(40..45);
     member.terminate();
     flip_bit(&member.wal_files()[0], 600);
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     assert!(has_found_damage(&member, "log"));
     member.wait_for_log("but a snapshot covers every entry");
     member.create_topics(45..50);
     for _ in 0..2 {
         assert_eq!(member.wait_for_topics().len(), 50);
-        member.kill();
-        member.start();
-        member.wait_ready();
+        member.restart_and_wait();
     }
 }
 

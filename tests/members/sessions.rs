@@ -13,8 +13,7 @@ fn a_ping_relists_an_inactive_nsqd_before_the_response() {
     /// How long a PING waits until the nsqd is listed.
     const PING_TIMEOUT: Duration = Duration::from_millis(250);
     let cluster = Cluster::start(3, &["--inactive-producer-timeout=300ms"]);
-    let mut nsqd = cluster.members[0].connect_nsqd("h1");
-    nsqd.register_with_retry("orders", "");
+    let mut nsqd = cluster.members[0].register_nsqd("h1", "orders", "");
     let mut in_time = 0;
     wait_until("five PINGs are answered in time", || {
         cluster.members[1].wait_until_lists("orders", &[]);
@@ -46,9 +45,7 @@ fn many_topics_of_an_nsqd_are_registered_quickly() {
             nsqd.command("PING").unwrap()
         });
         assert_eq!(response, "OK");
-        cluster.members[0].kill();
-        cluster.members[0].start();
-        cluster.members[0].wait_ready();
+        cluster.members[0].restart_and_wait();
     }
     wait_until("all topics are there", || {
         let topics = cluster.members[0].get("/topics").unwrap().json();
@@ -62,8 +59,7 @@ fn requests_with_oversized_names_add_no_log_entries() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     // Wait for the member's first batch.
-    let mut other = member.connect_nsqd("h1");
-    other.register_with_retry("mails", "");
+    let _other = member.register_nsqd("h1", "mails", "");
     let last_index = || member.status().unwrap()["last_log_index"].as_u64().unwrap();
     let before = last_index();
     let long = "x".repeat(30_000);

@@ -20,7 +20,7 @@ fn single_member_clusters_can_share_a_host() {
     }
     for member in &mut members {
         member.wait_ready();
-        member.connect_nsqd("h1").register_with_retry("orders", "");
+        member.register_nsqd("h1", "orders", "");
         assert!(!member.log().contains("PEERS"), "{}", member.log());
     }
     let [first, second] = &mut members;
@@ -49,16 +49,14 @@ fn member_with_working_dir(dir: &std::path::Path, name: &str) -> Member {
 fn a_member_that_is_restarted_at_once_finds_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = member_with_working_dir(dir.path(), "a");
-    member.start();
-    member.wait_ready();
-    let created = member.post("/topic/create?topic=kept");
-    assert_eq!(created.unwrap().status, 200);
+    member.start_and_wait();
+    member.post_ok("/topic/create?topic=kept");
     member.terminate();
 
     let old_lock = std::fs::File::open(dir.path().join("raftlookupd-data/LOCK")).unwrap();
     old_lock.lock().unwrap();
     member.start();
-    wait_until("it waits", || member.log().contains("to release /"));
+    member.wait_for_log("to release /");
     drop(old_lock);
     member.wait_ready();
     let topics = member.get("/topics").unwrap().json();
@@ -76,8 +74,7 @@ fn members_started_in_one_directory_use_separate_data_paths() {
         for member in &members {
             member.wait_ready();
             if round == 0 {
-                let created = member.post(&format!("/topic/create?topic={}", member.name));
-                assert_eq!(created.unwrap().status, 200);
+                member.post_ok(&format!("/topic/create?topic={}", member.name));
             }
             let topics = member.get("/topics").unwrap().json();
             assert_eq!(topics["topics"], serde_json::json!([member.name]));
@@ -95,8 +92,7 @@ fn members_started_in_one_directory_use_separate_data_paths() {
 fn sighup_does_not_stop_a_member() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = member_without_peer_address("a", dir.path());
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     let mut nsqd = member.connect_nsqd("h1");
     member.signal("HUP");
     nsqd.register_with_retry("orders", "");
@@ -109,8 +105,7 @@ fn sighup_does_not_stop_a_member() {
 fn a_single_member_cluster_can_grow() {
     let dir = tempfile::tempdir().unwrap();
     let mut first = member_without_peer_address("a", dir.path());
-    first.start();
-    first.wait_ready();
+    first.start_and_wait();
     first.post("/topic/create?topic=kept").unwrap();
     let mut second = Member::new("b", dir.path());
     let address = second.peer_address();
@@ -119,8 +114,7 @@ fn a_single_member_cluster_can_grow() {
 
     first.terminate();
     first.peer_port = free_port();
-    first.start();
-    first.wait_ready();
+    first.start_and_wait();
     let adding = cli::spawn_cluster_command(&[first.http_port], &["add", "b", &address, "--wait"]);
     let list = format!(
         "--initial-cluster={},{}",

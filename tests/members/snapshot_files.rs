@@ -5,17 +5,12 @@ use crate::support::wait_until;
 
 #[test]
 fn a_damaged_newest_snapshot_is_replaced() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
-    member.args = vec!["--snapshot-count=20".into()];
-    member.start();
-    member.wait_ready();
+    let mut member = Member::start_single(&["--snapshot-count=20"]);
     // In three steps, because a fast member would cover all topics with one snapshot, and have none to delete.
     for numbers in [0..40, 40..80, 80..120] {
         let previous = member.snapshot_files().pop();
         for number in numbers {
-            let created = member.post(&format!("/topic/create?topic=t{number}"));
-            assert_eq!(created.unwrap().status, 200);
+            member.post_ok(&format!("/topic/create?topic=t{number}"));
         }
         wait_until("there is another snapshot", || {
             member.snapshot_files().pop() > previous
@@ -31,8 +26,7 @@ fn a_damaged_newest_snapshot_is_replaced() {
     bytes[middle] ^= 1;
     std::fs::write(&newest, &bytes).unwrap();
 
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     // The new snapshot may have the same index, if no entry has been applied since.
     wait_until("another snapshot is there", || {
         let newer = member.snapshot_files().pop();
@@ -55,11 +49,7 @@ fn a_damaged_newest_snapshot_is_replaced() {
 fn a_lack_of_file_descriptors_postpones_snapshots_and_scrubs() {
     use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
-    member.args = vec!["--snapshot-count=5".into(), "--scrub-interval=50ms".into()];
-    member.start();
-    member.wait_ready();
+    let member = Member::start_single(&["--snapshot-count=5", "--scrub-interval=50ms"]);
     // The connection is opened first, because the member cannot accept one later.
     let mut nsqd = member.connect_nsqd("h1");
     let mut registered = 0;

@@ -20,10 +20,7 @@ fn assert_refused_without_changes(member: &mut Member, expected: &str) {
 
 #[test]
 fn a_start_that_fails_changes_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", dir.path());
-    member.start();
-    member.wait_ready();
+    let mut member = Member::start_single(&[]);
     assert_eq!(member.terminate(), Some(0));
 
     let peers = member.data_path.join("peers");
@@ -104,8 +101,7 @@ fn a_data_path_with_a_tilde_is_used_only_if_it_exists() {
     assert_start_fails(&mut member, 2, "a ~ that no shell has expanded");
     assert!(!dir.path().join("~").exists());
     std::fs::create_dir_all(dir.path().join("~/data")).unwrap();
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     member.wait_for_log("is probably not the intended one");
 }
 

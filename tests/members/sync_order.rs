@@ -243,8 +243,7 @@ fn trace_member(dir: &Path, args: &[&str], work: impl FnOnce(&Member)) -> Trace 
 
 fn trace_run(member: &mut Member, dir: &Path, work: impl FnOnce(&Member)) -> Trace {
     member.shell_prelude = strace_prelude(&dir.join("trace"), STRACE_OPTIONS);
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     work(member);
     // The member may exit in the middle of a snapshot or a backup.
     wait_until("all changed directories are synced", || {

@@ -88,8 +88,7 @@ fn trim_trailing_zeros(dir: &Path) {
 fn write_fixture() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = fixture_member(dir.path());
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     let mut nsqd = member.connect_nsqd("h1");
     for number in 0..30 {
         nsqd.register_with_retry(&format!("orders-{number}"), "billing");
@@ -101,8 +100,7 @@ fn write_fixture() {
         "topic/delete?topic=deleted",
         "topic/tombstone?topic=orders-2&node=h1:4151",
     ] {
-        let response = member.post(&format!("/{request}")).unwrap();
-        assert_eq!(response.status, 200, "{request}: {response:?}");
+        member.post_ok(&format!("/{request}"));
     }
     let mut number = 30;
     wait_until("a log that is purged behind a snapshot", || {
@@ -134,13 +132,11 @@ fn open_fixture(name: &str, without: &[&str]) -> (TempDir, Member) {
     for part in without {
         std::fs::remove_dir_all(member.data_path.join(part)).unwrap();
     }
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     let expected = std::fs::read_to_string(fixture.join("contents.json")).unwrap();
     let expected: RegistryContents = serde_json::from_str(&expected).unwrap();
     assert_eq!(registry_contents(&member), expected, "{name}");
-    let created = member.post("/topic/create?topic=written-by-this-version");
-    assert_eq!(created.unwrap().status, 200);
+    member.post_ok("/topic/create?topic=written-by-this-version");
     (dir, member)
 }
 
@@ -174,9 +170,7 @@ fn data_of_format_3_is_converted_and_kept() {
     let idle = cli::run_cli(&[member.http_port], &["idle"]).expect_code(0);
     assert!(idle.stdout.contains("only-1"), "{idle:?}");
     let before = registry_contents(&member);
-    member.kill();
-    member.start();
-    member.wait_ready();
+    member.restart_and_wait();
     assert_eq!(registry_contents(&member), before);
 }
 
@@ -219,8 +213,7 @@ fn a_cluster_of_format_3_is_converted_on_request() {
     );
 
     recover(&["--force-new-cluster"]);
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     let expected = std::fs::read_to_string(fixture.join("contents.json")).unwrap();
     let expected: RegistryContents = serde_json::from_str(&expected).unwrap();
     assert_eq!(registry_contents(&member).topics, expected.topics);
@@ -230,8 +223,7 @@ fn a_cluster_of_format_3_is_converted_on_request() {
 fn data_of_a_newer_version_is_refused_with_one_line() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = fixture_member(dir.path());
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     member.terminate();
     let format = RecordFile::new(member.data_path.join(FORMAT_FILE));
     format.save(&(FORMAT_VERSION + 1).to_be_bytes()).unwrap();
@@ -247,8 +239,7 @@ fn data_of_a_newer_version_is_refused_with_one_line() {
         assert!(lines[0].contains("start the newer version"), "{log}");
     }
     format.save(&FORMAT_VERSION.to_be_bytes()).unwrap();
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
 }
 
 /// Asserts that every member accepts a write, which is visible at all members.
@@ -268,8 +259,7 @@ fn restart(cluster: &mut Cluster, traffic: &mut Traffic, at: usize, change: impl
     traffic.withdraw_member(member);
     assert_eq!(member.terminate(), Some(0), "{}", member.log());
     change(member);
-    member.start();
-    member.wait_ready();
+    member.start_and_wait();
     traffic.add_member(member);
     wait_until("the cluster is healthy", || {
         let health = cluster.members[at].get("/cluster/health");

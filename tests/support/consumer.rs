@@ -81,11 +81,7 @@ pub fn run_discovery_scenario(nsqd: &Path, start: impl FnOnce(&ConsumerEnv) -> V
     let first = start_nsqd("first", &cluster.members[victim]);
     let consumers = start(&ConsumerEnv {
         dir: dir.path(),
-        http_ports: cluster
-            .members
-            .iter()
-            .map(|member| member.http_port)
-            .collect(),
+        http_ports: cluster.http_ports(),
         survivor_port: cluster.members[survivor].http_port,
     });
     let found_by_all = |nsqd: &NsqProcess| channel_count(nsqd) == consumers.len();

@@ -67,8 +67,7 @@ impl Traffic {
 
     /// Adds a serving member: the nsqd connects to it, and clients send it requests.
     pub fn add_member(&mut self, member: &Member) {
-        let mut nsqd = member.connect_nsqd("h1");
-        nsqd.register_with_retry("orders", "billing");
+        let mut nsqd = member.register_nsqd("h1", "orders", "billing");
         nsqd.command("PING").unwrap();
         self.sessions.insert(member.tcp_port, nsqd);
         self.state
