@@ -40,13 +40,11 @@ fn tokens_decide_who_may_write() {
     let member = &cluster.members[0];
     let create = ["topic", "create", "orders"];
 
-    let none = run_cli(&[member.http_port], &create).expect_code(1);
     let advice = "this request requires a token with the scope write; provide a token with --token-file or \
                   RAFTLOOKUPD_TOKEN";
-    assert!(none.stderr.contains(advice), "{none:?}");
-    let stolen = run_with_token(member, &reader, &create).expect_code(1);
+    run_cli(&[member.http_port], &create).expect_stderr(1, advice);
     let message = "the token reader does not have the scope write";
-    assert!(stolen.stderr.contains(message), "{stolen:?}");
+    run_with_token(member, &reader, &create).expect_stderr(1, message);
     run_with_token(member, &writer, &create).expect_code(0);
     // A cross-site form cannot send the header, whatever its body contains.
     let form = format!("Authorization=Bearer+{writer}");
@@ -62,9 +60,8 @@ fn tokens_decide_who_may_write() {
     fs::write(&file, "anonymous = \"all\"").unwrap();
     let message = "cannot use the changed files, keeping the previous ones: correct them";
     member.wait_for_log(message);
-    let health = run_with_token(member, &reader, &["status"]).expect_code(1);
     let alarm = "a cannot load the changed file for --auth-file, and keeps the previous one until it restarts";
-    assert!(health.stdout.contains(alarm), "{health:?}");
+    run_with_token(member, &reader, &["status"]).expect_stdout(1, alarm);
     run_with_token(member, &writer, &["topic", "create", "mails"]).expect_code(0);
     let renamed = text.replace("tokens.writer", "tokens.gone");
     fs::write(&file, renamed.replace("\"write\"", "")).unwrap();
@@ -133,13 +130,9 @@ fn an_unusable_auth_file_prevents_the_start() {
     let mut member = Member::new("a", dir.path());
     let file = dir.path().join("auth.toml");
     member.args = vec![format!("--auth-file={}", file.display())];
-    let (code, log) = member.run_until_exit();
-    assert_eq!(code, Some(1), "{log}");
-    assert!(log.contains("--auth-file: cannot read "), "{log}");
+    member.expect_failed_start(1, "--auth-file: cannot read ");
     fs::write(&file, "[tokens.a]\n").unwrap();
-    let (code, log) = member.run_until_exit();
-    assert_eq!(code, Some(1), "{log}");
-    assert!(log.contains("--auth-file: line 1: missing field"), "{log}");
+    member.expect_failed_start(1, "--auth-file: line 1: missing field");
 }
 
 /// Sends an IDENTIFY, and returns the response; `None` if the connection was closed instead.

@@ -88,10 +88,8 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
 
     let mut new = Cluster::prepare(3, &[]);
     for member in &mut new.members {
-        let output = restore(member, &file).expect_code(0);
-        assert!(output.stdout.contains("of the new cluster"), "{output:?}");
-        let again = restore(member, &file).expect_code(1);
-        assert!(again.stderr.contains("is not empty"), "{again:?}");
+        restore(member, &file).expect_stdout(0, "of the new cluster");
+        restore(member, &file).expect_stderr(1, "is not empty");
         member.start();
     }
     new.wait_ready();
@@ -157,9 +155,7 @@ fn an_interrupted_restore_is_refused() {
     // The identity is written last.
     std::fs::remove_file(member.data_path.join("identity")).unwrap();
     for _ in 0..2 {
-        let (code, log) = member.run_until_exit();
-        assert_eq!(code, Some(74), "{log}");
-        assert!(log.contains("its identity is missing"), "{log}");
+        member.expect_failed_start(74, "its identity is missing");
     }
 }
 
@@ -247,8 +243,7 @@ fn damaged_and_newer_backups_are_refused_with_one_line() {
             run_program(&["backup", "export", &file]),
             restore(&member, &file),
         ] {
-            let refused = refused.expect_code(74);
-            assert!(refused.stderr.contains(message), "{refused:?}");
+            let refused = refused.expect_stderr(74, message);
             assert_eq!(refused.stderr.lines().count(), 1, "{refused:?}");
             assert_eq!(refused.stdout, "");
         }

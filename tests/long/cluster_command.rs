@@ -80,8 +80,7 @@ fn cluster_commands_have_their_documented_exit_statuses() {
         &["move", "b", &taken],
         &["add", "d", &free],
     ] {
-        let output = run_cluster_command(&at_leader, repeated).expect_code(0);
-        assert!(output.stderr.contains(" already "), "{output:?}");
+        run_cluster_command(&at_leader, repeated).expect_stderr(0, " already ");
     }
 }
 

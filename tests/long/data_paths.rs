@@ -84,9 +84,7 @@ fn an_identity_without_log_and_votes_is_refused() {
     let member = &mut cluster.members[lost];
     member.kill();
     keep_only(&member.data_path, &["identity", "starts", "peers"]);
-    let (code, log) = member.run_until_exit();
-    assert_eq!(code, Some(74), "{log}");
-    assert!(log.contains("neither its log nor its votes"), "{log}");
+    let log = member.expect_failed_start(74, "neither its log nor its votes");
     assert!(log.contains("empty --data-path"), "{log}");
 }
 

@@ -39,8 +39,7 @@ fn all_members_record_who_deleted_a_topic() {
     assert!(lines[0].ends_with(created), "{output:?}");
     let deleted = "  topic orders was deleted by the HTTP client 127.0.0.1:";
     assert!(lines[lines.len() - 1].contains(deleted), "{output:?}");
-    let explained = run_cli(&ports, &["explain", "orders"]).expect_code(5);
-    assert!(explained.stderr.contains(deleted.trim()), "{explained:?}");
+    run_cli(&ports, &["explain", "orders"]).expect_stderr(5, deleted.trim());
 
     // One member restarts, and another one loses its disk.
     cluster.members[0].restart_and_wait();

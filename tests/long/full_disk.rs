@@ -60,10 +60,8 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     disk.fill(2 << 20);
     wait_until_read_only_is(&member, true);
     let refused = member.post("/topic/create?topic=more").unwrap();
-    assert_eq!(
-        (refused.status, refused.body.as_str()),
-        (503, r#"{"message":"DISK_FULL"}"#)
-    );
+    assert_eq!(refused.status, 503);
+    assert_eq!(refused.body, r#"{"message":"DISK_FULL"}"#);
     let mut nsqd = member.connect_nsqd("h1");
     nsqd.register_unavailable("more", "");
     let deleted = member.post("/topic/delete?topic=t0").unwrap();
@@ -188,9 +186,8 @@ fn a_follower_whose_disk_is_full_causes_no_election() {
         let alarm = health["alarms"][0].clone();
         alarm["member"] == "c" && alarm["type"] == "no_space"
     });
-    let status = run_cluster_command(&[cluster.members[1].http_port], &["status"]).expect_code(1);
     let alarm = "\nthe disk of c is almost full\n";
-    assert!(status.stdout.contains(alarm), "{status:?}");
+    run_cluster_command(&[cluster.members[1].http_port], &["status"]).expect_stdout(1, alarm);
     // Write for several election timeouts.
     let started = Instant::now();
     let mut topic = 0;

@@ -72,8 +72,7 @@ fn probes_reflect_each_state_from_loading_to_a_lost_quorum() {
         let named = loading.starts_with("[-]loaded failed: ") && loading.contains(&missing);
         named.then_some(())
     });
-    let status = run_cli(&[cluster.members[0].http_port], &["status"]).expect_code(3);
-    assert!(status.stderr.contains(&missing), "{status:?}");
+    run_cli(&[cluster.members[0].http_port], &["status"]).expect_stderr(3, &missing);
     run_health_command(&cluster.members[0], "live").expect_code(0);
     let loading = run_health_command(&cluster.members[0], "ready")
         .expect_code(1)

@@ -161,8 +161,7 @@ fn a_stopped_member_is_moved() {
     let wanted = cluster.members[2].peer_address();
     let others = &cluster.http_ports()[..2];
     run_cluster_command(others, &["move", "c", &wanted]).expect_code(0);
-    let listed = run_cluster_command(others, &["members"]).expect_code(0);
-    assert!(listed.stdout.contains(&wanted), "{listed:?}");
+    run_cluster_command(others, &["members"]).expect_stdout(0, &wanted);
     cluster.members[2].start_and_wait();
     traffic.add_member(&cluster.members[2]);
     traffic.finish(&cluster.members);
@@ -196,9 +195,8 @@ fn leadership_is_transferred() {
     for _ in 0..3 {
         let MemberNames { all, leader } = member_names(&cluster);
         let to = all.iter().find(|name| **name != leader).unwrap();
-        let output = run_cluster_command(&cluster.http_ports(), &["transfer-leader", "--to", to])
-            .expect_code(0);
-        assert!(output.stdout.contains(to), "{output:?}");
+        run_cluster_command(&cluster.http_ports(), &["transfer-leader", "--to", to])
+            .expect_stdout(0, to);
         wait_until("the others follow it", || {
             member_names(&cluster).leader == *to
         });

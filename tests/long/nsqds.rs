@@ -80,11 +80,7 @@ fn an_entry_with_an_uncertain_target_is_kept() {
     wait_until("both list the nsqd", || is_listed(member) && is_listed(old));
 
     let args = ["nsqds", "update", "--replace", "--yes"];
-    let output = run_cli(&[member.http_port], &args).expect_code(0);
-    assert!(
-        output.stderr.contains(&format!("keeps {}", kept[0])),
-        "{output:?}"
-    );
+    run_cli(&[member.http_port], &args).expect_stderr(0, &format!("keeps {}", kept[0]));
     assert_eq!(configured_lookupds(&nsqd), kept);
     assert!(is_listed(old));
 }
@@ -134,8 +130,7 @@ fn an_nsqd_whose_only_member_is_down_is_named_and_brought_back() {
         assert!(!output.stderr.contains("cannot check"), "{output:?}");
     }
 
-    let output = run_cli(&ports, &["nsqds", "update", "--yes"]).expect_code(0);
-    assert!(output.stderr.contains("skipping 0.0.0.0"), "{output:?}");
+    run_cli(&ports, &["nsqds", "update", "--yes"]).expect_stderr(0, "skipping 0.0.0.0");
     assert_eq!(configured_lookupds(&nsqd).len(), 3);
     let stderr = run_cli(&ports, &["cluster", "remove", "c"])
         .expect_code(0)

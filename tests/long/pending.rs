@@ -12,7 +12,7 @@ use crate::support::member::Member;
 use crate::support::proxy::LinkState;
 use crate::support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, time_limit};
 use crate::support::watcher::Watcher;
-use crate::support::{wait_for, wait_until};
+use crate::support::{assert_contains, wait_for, wait_until};
 
 /// The responses that show the nsqd `new`, its topic `mails` or its channel `audit`.
 const AFFECTED_TARGETS: [&str; 7] = [
@@ -126,10 +126,7 @@ fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
     let lookup = run_cli(&[member.http_port], &["lookup", "orders"]).expect_stdout(0, "new");
     assert!(!lookup.stderr.contains("quorum"), "{lookup:?}");
     let status = run_cli(&[member.http_port], &["status"]);
-    assert!(
-        status.stdout.contains("pending at a: 4 registrations"),
-        "{status:?}"
-    );
+    assert_contains(&status.stdout, "pending at a: 4 registrations");
 
     member.post_ok("/channel/delete?topic=orders&channel=audit");
     let channels = member.get("/channels?topic=orders").unwrap();

@@ -121,10 +121,8 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
         member.status().unwrap()["leader"].is_null()
     });
     let refused = member.post("/topic/create?topic=mails").unwrap();
-    assert_eq!(
-        (refused.status, refused.body.as_str()),
-        (503, r#"{"message":"NO_QUORUM"}"#)
-    );
+    assert_eq!(refused.status, 503);
+    assert_eq!(refused.body, r#"{"message":"NO_QUORUM"}"#);
 
     assert_within(NSQD_COMMAND_TIMEOUT, "REGISTER", || {
         nsqd.register_unavailable("later", "");

@@ -40,11 +40,9 @@ fn commands_show_and_change_the_registry() {
     stdout_of("channel delete mails archive");
     run("channel delete mails archive").expect_code(5);
     stdout_of("topic delete mails");
-    let gone = run("explain mails").expect_code(5);
     let deleted = "topic mails was deleted by the HTTP client 127.0.0.1:";
-    assert!(gone.stderr.contains(deleted), "{gone:?}");
-    let unknown = run("explain unknown").expect_code(5);
-    assert!(unknown.stderr.contains("no such topic"), "{unknown:?}");
+    run("explain mails").expect_stderr(5, deleted);
+    run("explain unknown").expect_stderr(5, "no such topic");
 
     wait_until("healthy", || run("status").code == Some(0));
     let status = stdout_of("status");
@@ -143,8 +141,7 @@ fn members_with_a_quorum_are_preferred() {
     run_cli(&both, &["lookup", "orders"]).expect_code(0);
     run_cli(&only, &["lookup", "orders"]).expect_code(5);
     // One member is missing, but there is a quorum.
-    let status = run_cli(&both, &["status"]).expect_code(1);
-    assert!(status.stdout.contains("registry: 1 topic,"), "{status:?}");
+    run_cli(&both, &["status"]).expect_stdout(1, "registry: 1 topic,");
 }
 
 #[test]

@@ -112,12 +112,7 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
     let issued = foreign.issue("other");
     let mut useless = cluster.prepare_new_member("useless");
     useless.args.extend(issued.peer_tls_flags(&ca.file));
-    let (code, log) = useless.run_until_exit();
-    assert_eq!(code, Some(1), "{log}");
-    assert!(
-        log.contains("the other members would refuse this certificate"),
-        "{log}"
-    );
+    useless.expect_failed_start(1, "the other members would refuse this certificate");
     // The new member trusts both authorities, but the existing members trust only their own.
     let both = dir.path().join("both.pem");
     let authorities = [&ca.file, &foreign.file].map(|file| std::fs::read_to_string(file).unwrap());

@@ -4,7 +4,7 @@ use crate::access_control::new_token;
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::health_claims::wait_for_complaint;
-use crate::support::wait_until;
+use crate::support::{assert_contains, wait_until};
 
 #[test]
 fn every_member_reports_a_differing_setting_until_it_is_corrected() {
@@ -61,9 +61,5 @@ fn differing_security_settings_are_reported_while_the_cluster_stays_healthy() {
 
     let address = cluster.prepare_new_member("d").peer_address();
     let added = run_cli(&[open.http_port], &["cluster", "add", "d", &address]);
-    assert!(
-        added.stdout.contains(" --auth-file=FILE"),
-        "{}",
-        added.stdout
-    );
+    assert_contains(&added.stdout, " --auth-file=FILE");
 }

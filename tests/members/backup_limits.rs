@@ -4,7 +4,7 @@ use tempfile::TempDir;
 
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
-use crate::support::{mock_http, wait_until};
+use crate::support::{assert_contains, mock_http, wait_until};
 
 #[test]
 fn frequent_backups_do_not_keep_the_log_from_being_purged() {
@@ -30,9 +30,6 @@ fn frequent_backups_do_not_keep_the_log_from_being_purged() {
 fn a_response_that_is_not_a_backup_is_not_written() {
     let port = mock_http::serve(|_, _| (200, "<html>".repeat(10_000)));
     let output = run_cli(&[port], &["backup", "-"]);
-    assert!(
-        output.stderr.contains("it is not a raftlookupd backup"),
-        "{output:?}"
-    );
+    assert_contains(&output.stderr, "it is not a raftlookupd backup");
     assert_eq!((output.code == Some(0), &*output.stdout), (false, ""));
 }

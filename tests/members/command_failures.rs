@@ -44,16 +44,15 @@ fn a_change_whose_response_is_lost_is_retried_only_if_that_is_safe() {
     let [one, two] = [(); 2].map(|()| start_lossy_proxy(member.http_port, &changes));
 
     run_cli(&[one, member.http_port], &["topic", "create", "orders"]).expect_code(0);
-    let create = run_cli(&[one, free_port()], &["topic", "create", "orders"]).expect_code(1);
-    assert!(create.stderr.contains("may have been made"), "{create:?}");
+    run_cli(&[one, free_port()], &["topic", "create", "orders"])
+        .expect_stderr(1, "may have been made");
 
     for args in [
         &["topic", "delete", "orders"][..],
         &["cluster", "transfer-leader"],
     ] {
         changes.store(0, Ordering::SeqCst);
-        let output = run_cli(&[one, two], args).expect_code(1);
-        assert!(output.stderr.contains("may have been made"), "{output:?}");
+        run_cli(&[one, two], args).expect_stderr(1, "may have been made");
         assert_eq!(changes.load(Ordering::SeqCst), 1, "{args:?}");
     }
     assert_eq!(member.lookup("orders"), None);
@@ -191,8 +190,7 @@ fn import_diff_and_health_use_the_endpoints_in_the_environment() {
     run(new.http_port, &["import", &from]).expect_code(0);
     assert_eq!(new.lookup("orders"), Some(vec![]));
     run_cli(&[new.http_port], &["diff", &from]).expect_code(0);
-    let same = run(old.http_port, &["import", &from]).expect_code(2);
-    assert!(same.stderr.contains("RAFTLOOKUPD_ENDPOINTS"), "{same:?}");
+    run(old.http_port, &["import", &from]).expect_stderr(2, "RAFTLOOKUPD_ENDPOINTS");
 
     run(new.http_port, &["health"]).expect_code(0);
     run(free_port(), &["health"]).expect_code(3);

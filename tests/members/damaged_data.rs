@@ -21,9 +21,7 @@ fn a_damaged_wal_is_refused_if_no_snapshot_covers_it() {
     assert_eq!(member.terminate(), Some(0));
     let files = read_all_files(&member.data_path);
     damage_largest_file(&member.data_path.join("log"));
-    let (code, lines) = member.run_until_exit();
-    assert_eq!(code, Some(74), "{lines}");
-    assert!(lines.contains("damaged"), "{lines}");
+    let lines = member.expect_failed_start(74, "damaged");
     assert!(!lines.contains("panicked"), "{lines}");
     let left = read_all_files(&member.data_path);
     assert!(left.keys().eq(files.keys()), "{:?}", left.keys());

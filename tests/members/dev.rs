@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::support::skip::skip;
-use crate::support::{http, signal, wait_for, wait_until};
+use crate::support::{assert_contains, http, signal, wait_for, wait_until};
 
 /// A running `raftlookupd dev`.
 struct DevProcess {
@@ -118,10 +118,7 @@ fn a_killed_member_is_restarted_by_the_printed_command() {
     let stdout_path = dev.stdout_path.clone();
     assert_eq!(dev.stop_with_signal("TERM"), Some(0));
     let stdout = std::fs::read_to_string(stdout_path).unwrap();
-    assert!(
-        stdout.contains("n2 was started by hand and is still running"),
-        "{stdout}"
-    );
+    assert_contains(&stdout, "n2 was started by hand and is still running");
     signal("TERM", by_hand.id());
     assert_eq!(by_hand.wait().unwrap().code(), Some(0));
     assert!(are_ports_closed(base_port));

@@ -85,8 +85,7 @@ fn doctor_dials_the_addresses_that_nsqds_announce() {
 #[test]
 fn a_member_that_requires_a_token_is_not_unreachable() {
     let port = mock_http::serve(|_, _| (401, r#"{"message":"UNAUTHORIZED"}"#.into()));
-    let output = run_cli(&[port, free_port()], &["doctor"]).expect_code(1);
-    assert!(output.stderr.contains("--token-file"), "{output:?}");
+    run_cli(&[port, free_port()], &["doctor"]).expect_stderr(1, "--token-file");
 }
 
 #[test]

@@ -101,9 +101,7 @@ fn a_member_with_a_damaged_wal_refuses_to_start_and_recovers_from_its_peers() {
     member.terminate();
     flip_bit(&member.wal_files()[0], 600);
     for _ in 0..2 {
-        let (code, log) = member.run_until_exit();
-        assert_eq!(code, Some(74), "{log}");
-        assert!(log.contains("empty --data-path"), "{log}");
+        member.expect_failed_start(74, "empty --data-path");
     }
     member.wipe();
     member.start();

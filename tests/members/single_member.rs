@@ -27,9 +27,7 @@ fn single_member_clusters_can_share_a_host() {
     // A second process on the first one's data path.
     second.terminate();
     second.data_path = first.data_path.clone();
-    let (code, log) = second.run_until_exit();
-    assert_eq!(code, Some(74), "{log}");
-    assert!(log.contains("--data-path"), "{log}");
+    second.expect_failed_start(74, "--data-path");
     // The first one continues unaffected.
     first.terminate();
     first.start();
@@ -109,8 +107,8 @@ fn a_single_member_cluster_can_grow() {
     first.post("/topic/create?topic=kept").unwrap();
     let mut second = Member::new("b", dir.path());
     let address = second.peer_address();
-    let refused = run_cluster_command(&[first.http_port], &["add", "b", &address]).expect_code(6);
-    assert!(refused.stderr.contains("--peer-address"), "{refused:?}");
+    run_cluster_command(&[first.http_port], &["add", "b", &address])
+        .expect_stderr(6, "--peer-address");
 
     first.terminate();
     first.peer_port = free_port();
@@ -133,8 +131,6 @@ fn a_single_member_cluster_can_grow() {
     first.terminate();
     first.peer_port = 0;
     for _ in 0..5 {
-        let (code, log) = first.run_until_exit();
-        assert_eq!(code, Some(1), "{log}");
-        assert!(log.contains("start it with --peer-address"), "{log}");
+        first.expect_failed_start(1, "start it with --peer-address");
     }
 }

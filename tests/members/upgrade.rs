@@ -167,8 +167,7 @@ fn data_of_format_3_is_converted_and_kept() {
     let kept = files_by_relative_path(&member.data_path.join("set-aside-1"));
     assert!(kept == files_by_relative_path(&fixtures_dir().join("format-3/data")));
     // Names without nsqds are never removed, as in that version.
-    let idle = cli::run_cli(&[member.http_port], &["idle"]).expect_code(0);
-    assert!(idle.stdout.contains("only-1"), "{idle:?}");
+    cli::run_cli(&[member.http_port], &["idle"]).expect_stdout(0, "only-1");
     let before = registry_contents(&member);
     member.restart_and_wait();
     assert_eq!(registry_contents(&member), before);
@@ -184,9 +183,7 @@ fn damaged_data_of_format_3_is_refused() {
     let bytes = std::fs::read(&tables).unwrap();
     std::fs::write(&tables, &bytes[..bytes.len() / 2]).unwrap();
     let before = files_by_relative_path(&member.data_path);
-    let (code, log) = member.run_until_exit();
-    assert_eq!(code, Some(74), "{log}");
-    assert!(log.contains("but the log begins after entry"), "{log}");
+    member.expect_failed_start(74, "but the log begins after entry");
     assert!(files_by_relative_path(&member.data_path) == before);
 }
 
@@ -198,9 +195,7 @@ fn a_cluster_of_format_3_is_converted_on_request() {
     let mut member = fixture_member(dir.path());
     copy_dir(&fixture.join("data"), &member.data_path);
     let before = files_by_relative_path(&member.data_path);
-    let (code, log) = member.run_until_exit();
-    assert_eq!(code, Some(74), "{log}");
-    assert!(log.contains("--force-new-cluster"), "{log}");
+    member.expect_failed_start(74, "--force-new-cluster");
     let path = member.data_path.display().to_string();
     let recover = |flags: &[&str]| {
         let args = [&["recover", "--data-path", &path], flags].concat();
