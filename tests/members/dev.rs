@@ -3,24 +3,21 @@
 use std::fs::File;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::support::skip::skip;
-use crate::support::{assert_contains, http, signal, wait_for, wait_until};
+use crate::support::{KillOnDrop, assert_contains, http, signal, wait_for, wait_until};
 
 /// A running `raftlookupd dev`.
 struct DevProcess {
-    process: Child,
+    /// The members stop with it.
+    process: KillOnDrop,
     stdout_path: PathBuf,
 }
 
 impl DevProcess {
-    fn start(dir: &Path, base_port: u16) -> DevProcess {
-        DevProcess::start_with(dir, base_port, &[])
-    }
-
-    fn start_with(dir: &Path, base_port: u16, flags: &[&str]) -> DevProcess {
+    fn start(dir: &Path, base_port: u16, flags: &[&str]) -> DevProcess {
         let stdout_path = dir.join("screen");
         let process = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
             .arg("dev")
@@ -32,7 +29,7 @@ impl DevProcess {
             .stderr(File::create(dir.join("stderr")).unwrap())
             .spawn();
         DevProcess {
-            process: process.unwrap(),
+            process: KillOnDrop(process.unwrap()),
             stdout_path,
         }
     }
@@ -56,16 +53,8 @@ impl DevProcess {
     }
 
     fn stop_with_signal(mut self, signal_name: &str) -> Option<i32> {
-        signal(signal_name, self.process.id());
-        wait_for("dev ends", || self.process.try_wait().unwrap()).code()
-    }
-}
-
-impl Drop for DevProcess {
-    fn drop(&mut self) {
-        // The members stop with it.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        signal(signal_name, self.process.0.id());
+        wait_for("dev ends", || self.process.0.try_wait().unwrap()).code()
     }
 }
 
@@ -92,7 +81,7 @@ fn are_ports_closed(base_port: u16) -> bool {
 fn a_killed_member_is_restarted_by_the_printed_command() {
     let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
-    let dev = DevProcess::start(dir.path(), base_port);
+    let dev = DevProcess::start(dir.path(), base_port, &[]);
     dev.wait_for_output("==> ready: ");
     wait_until("the topic is created", || {
         let created = http::request(base_port + 201, "POST", "/topic/create?topic=orders");
@@ -123,7 +112,7 @@ fn a_killed_member_is_restarted_by_the_printed_command() {
     assert_eq!(by_hand.wait().unwrap().code(), Some(0));
     assert!(are_ports_closed(base_port));
 
-    let again = DevProcess::start(dir.path(), base_port);
+    let again = DevProcess::start(dir.path(), base_port, &[]);
     again.wait_for_output("==> ready: ");
     wait_until("the topic is still there", || {
         topics().is_some_and(|response| response.body.contains("orders"))
@@ -135,7 +124,7 @@ fn a_killed_member_is_restarted_by_the_printed_command() {
 fn the_printed_commands_reach_a_secure_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
-    let dev = DevProcess::start_with(dir.path(), base_port, &["--secure"]);
+    let dev = DevProcess::start(dir.path(), base_port, &["--secure"]);
     dev.wait_for_output("==> ready: ");
     let stdout = dev.stdout();
     let run = |start: &str, rest: &str| {
@@ -163,7 +152,7 @@ fn the_printed_commands_reach_a_secure_cluster() {
 fn the_members_stop_even_if_dev_is_killed() {
     let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
-    let dev = DevProcess::start(dir.path(), base_port);
+    let dev = DevProcess::start(dir.path(), base_port, &[]);
     dev.wait_for_output("==> ready: ");
     assert_eq!(dev.stop_with_signal("KILL"), None);
     wait_until("the members end", || are_ports_closed(base_port));
@@ -174,8 +163,8 @@ fn a_port_in_use_is_reported_before_anything_starts() {
     let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
     let _taken = TcpListener::bind(("127.0.0.1", base_port + 102)).unwrap();
-    let mut dev = DevProcess::start(dir.path(), base_port);
-    let status = wait_for("dev ends", || dev.process.try_wait().unwrap());
+    let mut dev = DevProcess::start(dir.path(), base_port, &[]);
+    let status = wait_for("dev ends", || dev.process.0.try_wait().unwrap());
     assert_eq!(status.code(), Some(1));
     let stderr = std::fs::read_to_string(dir.path().join("stderr")).unwrap();
     let text = format!("{} (n2 peers: address already in use)", base_port + 102);

@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::skip::skip;
-use super::{WAIT_TIMEOUT, wait_until};
+use super::{KillOnDrop, WAIT_TIMEOUT, wait_until};
 
 /// Starts the browser with its debugging pipe, which is file descriptors 3 and 4.
 const LAUNCH_SCRIPT: &str = r#"exec chromium "$@" 3<"$COMMANDS" 4>"$ANSWERS""#;
 
 /// A browser with one tab.
 pub struct Browser {
-    process: Child,
+    _process: KillOnDrop,
     commands: File,
     responses: Receiver<Value>,
     session: Option<String>,
@@ -45,7 +45,7 @@ impl Browser {
         let process = spawn_chromium(&profile, &commands, &responses);
         let commands = File::options().write(true).open(commands).unwrap();
         let mut browser = Browser {
-            process,
+            _process: KillOnDrop(process),
             commands,
             responses: spawn_reader(File::open(responses).unwrap()),
             session: None,
@@ -114,23 +114,11 @@ impl Browser {
 
 fn spawn_chromium(profile: &Path, commands: &Path, responses: &Path) -> Child {
     let mut browser = Command::new("sh");
-    browser.args([
-        "-c",
-        LAUNCH_SCRIPT,
-        "sh",
-        "--headless",
-        "--remote-debugging-pipe",
-    ]);
-    browser.args([
-        "--disable-gpu",
-        "--disable-quic",
-        "--disable-sync",
-        "--no-first-run",
-    ]);
-    browser.args([
-        "--disable-background-networking",
-        "--disable-component-update",
-    ]);
+    browser.args(["-c", LAUNCH_SCRIPT, "sh"]);
+    browser.args(["--headless", "--remote-debugging-pipe", "--no-first-run"]);
+    browser.args(["--disable-gpu", "--disable-quic", "--disable-sync"]);
+    browser.arg("--disable-background-networking");
+    browser.arg("--disable-component-update");
     browser.arg(format!("--user-data-dir={}", profile.display()));
     // The sandbox works neither for root nor without unprivileged user namespaces, which Ubuntu
     // 24.04 restricts. This browser opens only the pages of the test's own members.
@@ -152,11 +140,4 @@ fn spawn_reader(responses: File) -> Receiver<Value> {
         }
     });
     received
-}
-
-impl Drop for Browser {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
 }

@@ -1,10 +1,10 @@
 //! Runs NSQ's own programs, if they are on `PATH` or in `NSQ_BIN_DIR`.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use super::skip::skip;
-use super::{free_port, http, wait_until};
+use super::{KillOnDrop, free_port, http, wait_until};
 
 /// Finds a program, or prints that the test is skipped.
 pub fn find_program(program: &str) -> Option<PathBuf> {
@@ -23,7 +23,7 @@ pub fn find_program(program: &str) -> Option<PathBuf> {
 
 /// A real nsqd, nsqlookupd or nsqadmin, which is killed when dropped.
 pub struct NsqProcess {
-    process: Child,
+    _process: KillOnDrop,
     /// 0 for nsqadmin.
     pub tcp_port: u16,
     pub http_port: u16,
@@ -76,7 +76,7 @@ impl NsqProcess {
             .spawn()
             .unwrap();
         let nsq_process = NsqProcess {
-            process,
+            _process: KillOnDrop(process),
             tcp_port: tcp,
             http_port: http,
         };
@@ -115,11 +115,4 @@ pub fn publish(nsqd: &NsqProcess, topic: &str, message: &str) {
     let target = format!("/pub?topic={topic}");
     let response = http::request_with_body(nsqd.http_port, "POST", &target, message);
     assert_eq!(response.unwrap().status, 200);
-}
-
-impl Drop for NsqProcess {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
 }
