@@ -1,8 +1,8 @@
-//! Tests the output, refusals and exit statuses of `raftlookupd cluster`.
+//! Tests the output, refusals and exit statuses of `raftlookupd cluster`, and of other commands without a quorum.
 
 use std::thread;
 
-use crate::support::cli::run_cluster_command;
+use crate::support::cli::{run_cli, run_cluster_command};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{free_port, wait_until};
@@ -85,18 +85,33 @@ fn cluster_commands_have_their_documented_exit_statuses() {
 }
 
 #[test]
-fn without_a_quorum_nothing_is_changed() {
+fn without_a_quorum_responses_are_stale_and_nothing_is_changed() {
     let mut cluster = Cluster::start(3, &[]);
-    cluster.members[1].kill();
     let all = cluster.http_ports();
+    run_cli(&all[..1], &["topic", "create", "orders"]).expect_code(0);
+    cluster.members[1].kill();
     wait_until("b is missed", || {
         run_cluster_command(&all, &["status"]).code == Some(1)
     });
     cluster.members[2].kill();
+    wait_until("the response is stale", || {
+        let topics = run_cli(&all[..1], &["topics"]).expect_code(0);
+        assert_eq!(topics.stdout, "orders\n");
+        let note = "stale: there is no leader with a quorum";
+        topics.stderr.starts_with(note)
+    });
+    run_cli(&all[..1], &["topic", "create", "mails"]).expect_code(4);
+    wait_until("status says so", || {
+        run_cli(&all[..1], &["status"]).code == Some(4)
+    });
     wait_until("no quorum", || {
         run_cluster_command(&all[..1], &["status"]).code == Some(4)
     });
     run_cluster_command(&all, &["add", "d", "127.0.0.1:1"]).expect_code(4);
+    // `replace` must not advise emptying a data path.
+    let replace = ["replace", "b", "b", "127.0.0.1:1"];
+    let refused = run_cluster_command(&all[..1], &replace).expect_code(4);
+    assert!(!refused.stderr.contains("may join"), "{refused:?}");
     // A member shows the membership as far as it knows it.
     run_cluster_command(&all, &["members"]).expect_code(0);
     wait_until("the table shows who is down", || {

@@ -123,19 +123,6 @@ fn an_interrupted_replacement_is_completed_when_it_is_retried() {
 }
 
 #[test]
-fn replace_does_not_advise_emptying_a_data_path_without_a_quorum() {
-    let mut cluster = Cluster::start(3, &[]);
-    cluster.kill_majority();
-    wait_until("the quorum is lost", || {
-        let members = cluster.members[0].get("/cluster/members").unwrap();
-        members.json()["leader"].is_null()
-    });
-    let args = ["replace", "b", "b", "127.0.0.1:1"];
-    let refused = run_cluster_command(&cluster.http_ports()[..1], &args).expect_code(4);
-    assert!(!refused.stderr.contains("may join"), "{refused:?}");
-}
-
-#[test]
 fn all_members_are_restarted_one_after_the_other() {
     let mut cluster = Cluster::start(3, &[]);
     let mut traffic = Traffic::start(&cluster.members);

@@ -51,25 +51,6 @@ fn commands_show_and_change_the_registry() {
 }
 
 #[test]
-fn without_a_quorum_responses_are_stale_and_nothing_is_changed() {
-    let mut cluster = Cluster::start(3, &[]);
-    let port = [cluster.members[0].http_port];
-    run_cli(&port, &["topic", "create", "orders"]).expect_code(0);
-    cluster.kill_majority();
-    wait_until("the answer is stale", || {
-        let topics = run_cli(&port, &["topics"]).expect_code(0);
-        assert_eq!(topics.stdout, "orders\n");
-        topics
-            .stderr
-            .starts_with("stale: there is no leader with a quorum")
-    });
-    run_cli(&port, &["topic", "create", "mails"]).expect_code(4);
-    wait_until("status says so", || {
-        run_cli(&port, &["status"]).code == Some(4)
-    });
-}
-
-#[test]
 fn commands_say_whether_they_changed_anything() {
     let cluster = Cluster::start(1, &[]);
     let port = [cluster.members[0].http_port];
