@@ -1,24 +1,19 @@
 //! Checks that links between pages, and to files, have a target. Does not use the network.
 
-use std::path::Path;
-
 use crate::markdown::Page;
 use crate::{page_paths, parse_page, read_repo_file, repo_root};
 
 #[test]
 fn links_have_targets() {
-    let broken: Vec<String> = page_paths()
-        .iter()
-        .flat_map(|file| {
-            let page = parse_page(file);
-            let broken = page
-                .links
-                .iter()
-                .filter(|(_, link)| !has_target(file, &page, link));
-            let messages = broken.map(|(line, link)| format!("{file}:{line}: {link}"));
-            messages.collect::<Vec<_>>()
-        })
-        .collect();
+    let mut broken = Vec::new();
+    for file in page_paths() {
+        let page = parse_page(&file);
+        for (line, link) in &page.links {
+            if !has_target(&file, &page, link) {
+                broken.push(format!("{file}:{line}: {link}"));
+            }
+        }
+    }
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
@@ -46,19 +41,12 @@ fn has_target(from: &str, page: &Page, link: &str) -> bool {
         ("", anchor) => has_anchor(page, anchor),
         (_, "") => target.exists(),
         (_, anchor) => {
-            is_page(&target) && has_anchor(&Page::parse(&read_or_empty(&target)), anchor)
+            let text = std::fs::read_to_string(&target).unwrap_or_default();
+            file.ends_with(".md") && has_anchor(&Page::parse(&text), anchor)
         }
     }
 }
 
 fn has_anchor(page: &Page, anchor: &str) -> bool {
     page.anchors.iter().any(|known| known == anchor)
-}
-
-fn is_page(file: &Path) -> bool {
-    file.extension().is_some_and(|extension| extension == "md")
-}
-
-fn read_or_empty(file: &Path) -> String {
-    std::fs::read_to_string(file).unwrap_or_default()
 }

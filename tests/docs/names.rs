@@ -243,16 +243,10 @@ fn endpoints_and_metrics_exist() {
     let names: Vec<String> = names.into_iter().collect();
     let dir = tempfile::tempdir().unwrap();
     let story = dir.path().join("names.sh");
-    std::fs::write(
-        &story,
-        format!("names='{}'\n{PRINT_UNKNOWN_SCRIPT}", names.join(" ")),
-    )
-    .unwrap();
-    if let Some(unknown) = run_story(
-        "the names of endpoints and metrics",
-        &Page::default(),
-        &story,
-    ) {
+    let script = format!("names='{}'\n{PRINT_UNKNOWN_SCRIPT}", names.join(" "));
+    std::fs::write(&story, script).unwrap();
+    let title = "the names of endpoints and metrics";
+    if let Some(unknown) = run_story(title, &Page::default(), &story) {
         assert_eq!(unknown, "");
     }
 }
@@ -286,12 +280,8 @@ fn source_files_exist() {
             let name = code
                 .rsplit_once('*')
                 .map_or(code.as_str(), |(_, name)| name);
-            let is_known = || {
-                files
-                    .iter()
-                    .any(|file| file.ends_with(name.trim_start_matches('/')))
-            };
-            if !is_file || code.contains(' ') || is_known() {
+            let name = name.trim_start_matches('/');
+            if !is_file || code.contains(' ') || files.iter().any(|file| file.ends_with(name)) {
                 Ok(())
             } else {
                 Err(code.clone())

@@ -69,23 +69,13 @@ stories! {
 
 #[test]
 fn every_page_with_commands_has_a_story() {
-    let has_commands = |file: &&String| {
-        let page = parse_page(file);
-        page.blocks
-            .iter()
-            .any(|(_, block)| block.commands().is_some())
-    };
-    let has_story = |file: &&String| {
-        [STORIES, &PAGES_WITHOUT_STORY]
-            .concat()
-            .contains(&file.as_str())
-    };
-    let pages = page_paths();
-    let missing: Vec<_> = pages
-        .iter()
-        .filter(has_commands)
-        .filter(|file| !has_story(file))
-        .collect();
+    let mut missing = page_paths();
+    missing.retain(|file| {
+        let blocks = parse_page(file).blocks;
+        let has_commands = blocks.iter().any(|(_, block)| block.commands().is_some());
+        let file = file.as_str();
+        has_commands && !STORIES.contains(&file) && !PAGES_WITHOUT_STORY.contains(&file)
+    });
     assert!(missing.is_empty(), "{missing:?}");
 }
 

@@ -109,10 +109,8 @@ fn group_by_dir(files: &Graph) -> BTreeMap<String, Graph> {
                 continue;
             };
             let graph = dirs.entry(from[..shared].join("/")).or_default();
-            graph
-                .entry((*one).into())
-                .or_default()
-                .insert((*other).into());
+            let successors = graph.entry((*one).into()).or_default();
+            successors.insert((*other).into());
         }
     }
     dirs

@@ -5,14 +5,9 @@ use std::collections::BTreeSet;
 /// Returns the modules that a module imports.
 pub fn imported_modules(code: &str, module: &str, known: &BTreeSet<String>) -> BTreeSet<String> {
     let here: Vec<&str> = module.split("::").filter(|part| !part.is_empty()).collect();
-    let mut found = BTreeSet::new();
-    for path in find_paths(&tokenize(code)) {
-        if let Some(to) = resolve(&path, &here, known) {
-            found.insert(to);
-        }
-    }
-    found.remove(module);
-    found
+    let paths = find_paths(&tokenize(code));
+    let modules = paths.iter().filter_map(|path| resolve(path, &here, known));
+    modules.filter(|to| to != module).collect()
 }
 
 /// Splits code into words, `::`, and other single characters.

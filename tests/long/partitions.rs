@@ -171,11 +171,11 @@ fn nsqd_gets_its_responses_in_time_in_every_state() {
     }
 
     for other in [leader, third] {
-        faulty.pause(other);
+        faulty.cluster.members[other].pause();
     }
     assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, "paused");
     for other in [leader, third] {
-        faulty.resume(other);
+        faulty.cluster.members[other].resume();
     }
     nsqd.register_with_retry("afterwards", "");
 

@@ -212,9 +212,11 @@ impl FaultRun {
         self.fault_state.lock().is_healed = true;
     }
 
-    /// Records the start or the end of a fault of this member.
-    pub fn toggle_member_fault(&self, member: usize) {
-        self.fault_counters[member].fetch_add(1, Ordering::Relaxed);
+    /// Records the start or the end of a fault of these members.
+    pub fn toggle_member_faults(&self, members: &[usize]) {
+        for member in members {
+            self.fault_counters[*member].fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Records that the member's process is about to exit. The registrations of its nsqds stay.

@@ -260,16 +260,6 @@ impl FaultyCluster {
             .set_links_of(member, LinkState::Cut, LinkState::Cut);
     }
 
-    /// SIGSTOP.
-    pub fn pause(&self, member: usize) {
-        self.cluster.members[member].pause();
-    }
-
-    /// SIGCONT.
-    pub fn resume(&self, member: usize) {
-        self.cluster.members[member].resume();
-    }
-
     pub fn ports(&self) -> Vec<MemberPorts> {
         let members = self.cluster.members.iter().enumerate();
         members
@@ -295,9 +285,7 @@ impl FaultyCluster {
             _ => vec![victim],
         };
         run.begin_fault(fault.name());
-        disturbed
-            .iter()
-            .for_each(|member| run.toggle_member_fault(*member));
+        run.toggle_member_faults(&disturbed);
         let wait_out = || std::thread::sleep(duration);
         match fault {
             Fault::KillLeader | Fault::KillFollower | Fault::Away | Fault::Absent => {
@@ -318,9 +306,9 @@ impl FaultyCluster {
                 self.inject_membership_fault(change, victim, duration, run, rng);
             }
             Fault::PauseLeader | Fault::PauseFollower => {
-                self.pause(victim);
+                self.cluster.members[victim].pause();
                 wait_out();
-                self.resume(victim);
+                self.cluster.members[victim].resume();
             }
             Fault::RestartAll => {
                 (0..3).for_each(|member| run.record_exit(member));
@@ -338,9 +326,7 @@ impl FaultyCluster {
         if self.start_count > start_count {
             run.record_start();
         }
-        disturbed
-            .iter()
-            .for_each(|member| run.toggle_member_fault(*member));
+        run.toggle_member_faults(&disturbed);
         run.end_fault();
     }
 

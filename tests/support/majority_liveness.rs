@@ -35,7 +35,7 @@ impl FaultyCluster {
                 ("dead".into(), false)
             }
             1 => {
-                self.pause(victim);
+                self.cluster.members[victim].pause();
                 ("paused".into(), false)
             }
             2 => {

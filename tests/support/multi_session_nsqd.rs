@@ -216,10 +216,9 @@ impl<'a> MultiSessionNsqd<'a> {
     pub fn quit(&mut self, slot: usize) {
         if let Some(_session_guard) = self.slots[slot].session_guard.take() {
             self.record_session_end(slot);
-            let session = self.slots[slot].session.take();
-            session
-                .into_iter()
-                .for_each(FakeNsqd::disconnect_with_long_timeout);
+            if let Some(nsqd) = self.slots[slot].session.take() {
+                nsqd.disconnect_with_long_timeout();
+            }
         }
     }
 
@@ -235,14 +234,12 @@ impl<'a> MultiSessionNsqd<'a> {
         let is_wanted = |topic: usize| self.slots.iter().any(|slot| slot.wanted[topic]);
         let topics = self.topics.iter().enumerate();
         let is_wanted = topics.map(|(number, topic)| (topic.clone(), is_wanted(number)));
+        let registered = is_wanted.collect();
+        let sessions = self.slots.into_iter().filter_map(|slot| slot.session);
         FinalRegistrations {
-            registered: is_wanted.collect(),
+            registered,
             host: self.host,
-            _sessions: self
-                .slots
-                .into_iter()
-                .filter_map(|slot| slot.session)
-                .collect(),
+            _sessions: sessions.collect(),
         }
     }
 
@@ -318,12 +315,10 @@ pub fn run_two_session_nsqd(run: &FaultRun, ports: MemberPorts, seed: u64) -> Fi
 fn send_late_identify(mut stream: TcpStream, nsqd: &MultiSessionNsqd<'_>, slot: usize) {
     let mut bytes = b"  V1".to_vec();
     bytes.extend(identify_bytes(&nsqd.host));
-    let wanted_topic = nsqd.slots[slot]
-        .wanted
-        .iter()
-        .position(|wanted_topic| *wanted_topic);
-    if let Some(topic) =
-        wanted_topic.filter(|topic| nsqd.is_alive(slot) && nsqd.is_certainly_listed(*topic))
+    let wanted = nsqd.slots[slot].wanted.iter().position(|wanted| *wanted);
+    if let Some(topic) = wanted
+        && nsqd.is_alive(slot)
+        && nsqd.is_certainly_listed(topic)
     {
         bytes.extend(format!("REGISTER {}\n", nsqd.topics[topic]).bytes());
     }

@@ -55,12 +55,11 @@ impl Traffic {
         }
         for client in 0..3 {
             let state = traffic.state.clone();
-            traffic
-                .clients
-                .push(std::thread::spawn(move || match client {
-                    0 => state.run_writer(),
-                    client => state.run_consumer(client),
-                }));
+            let thread = std::thread::spawn(move || match client {
+                0 => state.run_writer(),
+                client => state.run_consumer(client),
+            });
+            traffic.clients.push(thread);
         }
         traffic
     }
@@ -70,10 +69,8 @@ impl Traffic {
         let mut nsqd = member.register_nsqd("h1", "orders", "billing");
         nsqd.command("PING").unwrap();
         self.sessions.insert(member.tcp_port, nsqd);
-        self.state
-            .serving
-            .lock()
-            .insert(member.http_port, Arc::default());
+        let mut serving = self.state.serving.lock();
+        serving.insert(member.http_port, Arc::default());
     }
 
     /// Withdraws a member that is about to stop: clients no longer send it requests. The nsqd stays
@@ -99,10 +96,8 @@ impl Traffic {
         let acknowledged_topics = self.state.acknowledged_topics.lock().clone();
         for member in members {
             let listed = member.wait_for_topics();
-            let lost: Vec<&String> = acknowledged_topics
-                .iter()
-                .filter(|topic| !listed.contains(topic))
-                .collect();
+            let mut lost = acknowledged_topics.clone();
+            lost.retain(|topic| !listed.contains(topic));
             assert!(lost.is_empty(), "lost at {}: {lost:?}", member.name);
         }
         let lookups = self.state.lookups.load(Ordering::Relaxed);

@@ -42,13 +42,8 @@ impl Watcher {
                     id = value.into();
                 } else if let Some(data) = line.strip_prefix("data: ") {
                     let lookup = serde_json::from_str(data).unwrap();
-                    if sender
-                        .send(Event {
-                            id: id.clone(),
-                            lookup,
-                        })
-                        .is_err()
-                    {
+                    let id = id.clone();
+                    if sender.send(Event { id, lookup }).is_err() {
                         return;
                     }
                 }

@@ -183,9 +183,7 @@ impl<'a> NsqdWriter<'a> {
                 self.sync_topic(topic);
             }
         }
-        if self.session.is_some() {
-            self.ping();
-        }
+        self.ping();
     }
 
     fn ping(&mut self) {
@@ -262,10 +260,9 @@ impl<'a> NsqdWriter<'a> {
     fn quit(&mut self) {
         if let Some(_session_guard) = self.session_guard.take() {
             self.record_possible_unlisting();
-            self.session
-                .take()
-                .into_iter()
-                .for_each(FakeNsqd::disconnect);
+            if let Some(nsqd) = self.session.take() {
+                nsqd.disconnect();
+            }
         }
     }
 
