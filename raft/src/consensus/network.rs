@@ -23,7 +23,7 @@ use crate::config::SNAPSHOT_CHUNK_TIMEOUT;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::read_state::ReadState;
 use crate::consensus::replication::{
-    AppendRequest, AppendResponse, ReadSignals, ReplicationStream, SendAppend,
+    AppendRequest, AppendResponse, ReadSignals, ReplicationStream, SendAppend, last_log_id,
 };
 use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
 use crate::peer::identity::boot_history::AckWatermark;
@@ -283,12 +283,6 @@ pub(crate) fn acknowledged_end(response: &AppendResponse, sent: Option<LogId>) -
         AppendResponse::PartialSuccess(last) => last.next_index(),
         AppendResponse::Conflict | AppendResponse::HigherVote(_) => 0,
     }
-}
-
-/// The entry up to which a follower has the leader's log after it has accepted this request.
-pub(crate) fn last_log_id(request: &AppendRequest) -> Option<LogId> {
-    let last = request.entries.last().map(|entry| entry.log_id);
-    last.or(request.prev_log_id)
 }
 
 async fn call<Q, T, E>(

@@ -23,7 +23,6 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::consensus::network::last_log_id;
 use crate::types::{LogId, TypeConfig, Vote};
 
 /// The AppendEntries calls to one follower. Dropping the stream cancels them.
@@ -134,6 +133,12 @@ impl<E: Send + 'static> ReplicationStream<E> {
         heartbeats.schedule(request, &self.send_append, &self.read_signal);
         AppendResponse::Success
     }
+}
+
+/// The entry up to which a follower has the leader's log after it has accepted this request.
+pub(crate) fn last_log_id(request: &AppendRequest) -> Option<LogId> {
+    let last = request.entries.last().map(|entry| entry.log_id);
+    last.or(request.prev_log_id)
 }
 
 /// The heartbeat that openraft would send if it had no entries.

@@ -15,7 +15,8 @@ use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::StepDown;
 use crate::consensus::durable_index::DurableIndex;
-use crate::consensus::network::{acknowledged_end, announced_watermark, last_log_id};
+use crate::consensus::network::{acknowledged_end, announced_watermark};
+use crate::consensus::replication::last_log_id;
 use crate::consensus::validation::{
     InvalidMessage, applied_range, check_entries, check_snapshot, check_vote,
 };
