@@ -1,6 +1,6 @@
 //! Reads flags from environment variables: `--data-path` from `RAFTLOOKUPD_DATA_PATH`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 
 use crate::config::SourceSettings;
@@ -76,7 +76,7 @@ pub(super) fn read(
 
 /// The warning about a variable that matches no flag.
 fn unknown_variable_warning<'a>(variable: &str, known: impl Iterator<Item = &'a String>) -> String {
-    let known: Vec<String> = known.map(|name| name.to_lowercase()).collect();
+    let known: BTreeSet<String> = known.map(|name| name.to_lowercase()).collect();
     let hint = match closest_match(&variable.to_lowercase(), known.iter().map(String::as_str)) {
         Some(suggestion) => format!("did you mean {}?", suggestion.to_uppercase()),
         None => "each flag in --help has a corresponding variable".into(),
@@ -131,6 +131,7 @@ mod tests {
                 "INITAL_CLUSTER",
                 "did you mean RAFTLOOKUPD_INITIAL_CLUSTER?",
             ),
+            ("HTTP", "did you mean RAFTLOOKUPD_HTTP_ADDRESS?"),
             ("DATAPATH", "did you mean RAFTLOOKUPD_DATA_PATH?"),
             ("TCP_ADDRES", "did you mean RAFTLOOKUPD_TCP_ADDRESS?"),
             ("SEEDS", "each flag in --help has a corresponding variable"),
