@@ -114,7 +114,7 @@ impl Clients {
             for topic in db.topics() {
                 match topic.strip_prefix(cycles::TOPIC_PREFIX) {
                     Some(index) => _ = cycled.insert(index.parse().unwrap()),
-                    None => created.extend(find_writes(topic.as_bytes())),
+                    None => created.push(find_writes(topic.as_bytes()).next().unwrap()),
                 }
             }
         });
