@@ -105,6 +105,9 @@ impl Response {
                 .read_until(b'\n', &mut line)
                 .await
                 .map_err(read_error)?;
+            if !line.ends_with(b"\n") && limited.limit() > 0 {
+                return Err(Error::ConnectionClosed);
+            }
             let Ok(httparse::Status::Complete((_, size))) = httparse::parse_chunk_size(&line)
             else {
                 return Err(invalid_response("an invalid chunk size"));
