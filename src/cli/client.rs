@@ -169,8 +169,10 @@ impl ClusterClient {
 
     /// Checks that an endpoint responds.
     pub(super) async fn ping(&self) -> Result<(), CliError> {
-        let (kind, limit) = (RequestKind::Read, MAX_RESPONSE_BYTES);
-        self.request(kind, "/ping", &[], limit, |_| Ok(())).await
+        self.request(RequestKind::Read, "/ping", &[], MAX_RESPONSE_BYTES, |_| {
+            Ok(())
+        })
+        .await
     }
 
     /// Sends a change to the first endpoint that responds and has a quorum. It is made at most once.
@@ -179,8 +181,14 @@ impl ClusterClient {
         path: &str,
         params: &[(&str, &str)],
     ) -> Result<Value, CliError> {
-        let (kind, limit) = (RequestKind::Change, MAX_RESPONSE_BYTES);
-        self.request(kind, path, params, limit, decode_change).await
+        self.request(
+            RequestKind::Change,
+            path,
+            params,
+            MAX_RESPONSE_BYTES,
+            decode_change,
+        )
+        .await
     }
 
     /// Like [`post`](Self::post), for a change that is safe to repeat: if the response is lost, the next endpoint is
@@ -190,8 +198,14 @@ impl ClusterClient {
         path: &str,
         params: &[(&str, &str)],
     ) -> Result<Value, CliError> {
-        let (kind, limit) = (RequestKind::IdempotentChange, MAX_RESPONSE_BYTES);
-        self.request(kind, path, params, limit, decode_change).await
+        self.request(
+            RequestKind::IdempotentChange,
+            path,
+            params,
+            MAX_RESPONSE_BYTES,
+            decode_change,
+        )
+        .await
     }
 
     async fn request<T>(
@@ -497,6 +511,7 @@ mod tests {
         assert_eq!(error.kind, FailureKind::WrongServer);
         assert!(error.reason.contains("it is an nsqd"), "{error}");
         drop(client);
+        // The connection is closed by a task of this runtime.
         let joined = tokio::task::spawn_blocking(move || server.join().unwrap());
         assert_eq!(joined.await.unwrap(), "");
     }

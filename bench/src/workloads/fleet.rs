@@ -30,20 +30,25 @@ const NSQD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the workloads that are possible with a program, in the order in which they run.
 pub(super) fn workloads(kind: TargetKind) -> Vec<&'static str> {
-    let mut all = vec![
-        CONNECT_WORKLOAD,
-        LOOKUP_WORKLOAD,
-        CHURN_WORKLOAD,
-        MEMORY_WORKLOAD,
-        CHURN_ALL_TOPICS_WORKLOAD,
-        PENDING_WORKLOAD,
-    ];
-    all.retain(|workload| match *workload {
-        LOOKUP_WORKLOAD => kind != TargetKind::Etcd,
-        PENDING_WORKLOAD => kind == TargetKind::Raftlookupd,
-        _ => kind.is_lookupd(),
-    });
-    all
+    match kind {
+        TargetKind::Raftlookupd => vec![
+            CONNECT_WORKLOAD,
+            LOOKUP_WORKLOAD,
+            CHURN_WORKLOAD,
+            MEMORY_WORKLOAD,
+            CHURN_ALL_TOPICS_WORKLOAD,
+            PENDING_WORKLOAD,
+        ],
+        TargetKind::Nsqlookupd => vec![
+            CONNECT_WORKLOAD,
+            LOOKUP_WORKLOAD,
+            CHURN_WORKLOAD,
+            MEMORY_WORKLOAD,
+            CHURN_ALL_TOPICS_WORKLOAD,
+        ],
+        TargetKind::Floor => vec![LOOKUP_WORKLOAD],
+        TargetKind::Etcd => Vec::new(),
+    }
 }
 
 pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Result<()> {

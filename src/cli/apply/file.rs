@@ -156,14 +156,18 @@ impl Validator {
             let channels = match item {
                 RawValue::List(channels) => channels,
                 one @ RawValue::Text(_) => vec![one],
-                other => {
-                    let hint = match other {
-                        RawValue::Table(_) => {
-                            "; a name with dots needs quotes, as in \"orders.eu\" = []"
-                        }
-                        _ => ", such as [\"billing\"]",
-                    };
-                    self.add_error(&location, &format!("must be a list of channels{hint}"));
+                RawValue::Table(_) => {
+                    self.add_error(
+                        &location,
+                        "must be a list of channels; a name with dots needs quotes, as in \"orders.eu\" = []",
+                    );
+                    continue;
+                }
+                RawValue::Other => {
+                    self.add_error(
+                        &location,
+                        "must be a list of channels, such as [\"billing\"]",
+                    );
                     continue;
                 }
             };

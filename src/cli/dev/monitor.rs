@@ -88,13 +88,12 @@ impl Monitor {
 
     /// Lists the members that the user has to stop.
     pub(super) fn manual_stop_reminders(&self) -> Vec<String> {
-        let advice = "stop it in the terminal where it was started";
         self.members
             .iter()
             .filter(|member| matches!(member.state, ProcessState::StartedManually { .. }))
             .map(|member| {
                 format!(
-                    "{} was started by hand and is still running; {advice}",
+                    "{} was started by hand and is still running; stop it in the terminal where it was started",
                     member.name
                 )
             })

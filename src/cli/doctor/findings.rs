@@ -180,6 +180,7 @@ pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
         check_member(member, &survey.nsqds, &mut findings);
     }
     check_cluster(survey, &mut findings);
+    check_security(survey, &mut findings);
     check_names(survey, &mut findings);
     check_tombstones(survey, &mut findings);
     // Loopback addresses are fine if everything runs on one machine. The endpoints are no evidence of that: operators
@@ -308,11 +309,22 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
         let advice = "List the HTTP addresses of all members with --endpoints.";
         add("members-unasked", problem, advice);
     }
-    let warnings: BTreeSet<&String> = reports().flat_map(|report| &report.warnings).collect();
+}
+
+fn check_security(survey: &Survey, findings: &mut Vec<Finding>) {
+    let warnings: BTreeSet<&String> = survey
+        .reports()
+        .flat_map(|report| &report.warnings)
+        .collect();
     let advice = "One member may allow requests that other members refuse: give all members the same flags and auth \
                   file.";
     for warning in warnings {
-        add("security-differs", warning.clone(), advice);
+        findings.push(Finding::new(
+            "security-differs",
+            "cluster",
+            warning.clone(),
+            advice,
+        ));
     }
 }
 
