@@ -106,7 +106,7 @@ impl Request<'_> {
                 AlmostFull => world.fill_disk(host, Space::AlmostFull),
                 SlowDisk(latency) => world.slow_disk(host, latency),
                 Mute => {
-                    (0..HOSTS).for_each(|other| world.break_link(host, other, LinkFault::Block))
+                    (0..HOSTS).for_each(|other| world.break_link(host, other, LinkFault::Block));
                 }
                 Cut => (0..HOSTS)
                     .filter(|other| *other != leader)
@@ -159,6 +159,8 @@ impl Request<'_> {
     fn remove(&mut self, host: HostId) {
         let (member, force) = (name(host), false);
         self.world.hosts[host].expected_error = Some(REMOVED_ERROR);
+        // A removal takes effect before its response arrives.
+        self.world.min_voters -= 1;
         if self
             .send(MembershipChange::Remove { member, force }, Some(host))
             .is_some()
@@ -167,6 +169,7 @@ impl Request<'_> {
             self.require_healthy_leader();
         } else {
             self.world.hosts[host].expected_error = None;
+            self.world.min_voters += 1;
             let illness = self.ill.get(&host);
             assert!(
                 !illness.is_some_and(|it| STORES_NOTHING.contains(it)),
