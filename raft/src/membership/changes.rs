@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
+use openraft::{ChangeMembers, LogIdOptionExt};
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::Mutex;
@@ -65,6 +65,9 @@ impl MembershipCoordinator {
             .iter()
             .find(|(_, existing)| existing.instance == node.instance)
         {
+            if !self.is_admission_committed(node.instance) {
+                return Err(RemoteError::NotLeader);
+            }
             return Ok(JoinResponse { cluster, id: *id });
         }
         if !self.read_index_client.confirm_leadership().await {
@@ -103,6 +106,20 @@ impl MembershipCoordinator {
         );
         self.add_learner(id, node).await?;
         Ok(JoinResponse { cluster, id })
+    }
+
+    /// Whether the entry that has admitted this instance can no longer be rolled back. Only then may the new member learn
+    /// its id, because it keeps that id for good, and would wait forever for a cluster that does not know it.
+    pub(crate) fn is_admission_committed(&self, instance: u128) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let membership = &metrics.membership_config;
+        let is_applied = membership.log_id().index() <= metrics.last_applied.index();
+        // A voter has formed the cluster, or was promoted after its admission was committed.
+        let is_voter = |id| membership.voter_ids().any(|voter| voter == id);
+        membership
+            .nodes()
+            .any(|(id, node)| node.instance == instance && (is_applied || is_voter(*id)))
     }
 
     /// An id that no member has ever had. A removed member is no longer in the membership, but its

@@ -96,9 +96,17 @@ impl RpcHandler {
     }
 
     /// This member's name and instance, and its cluster if there is one.
-    fn hello_response(&self) -> HelloResponse {
+    fn hello_response(&self, caller: &Hello) -> HelloResponse {
         let cluster = self.node.get().and_then(|node| {
-            let members: Vec<_> = node.view.nodes().into_iter().collect();
+            let mut members: Vec<_> = node.view.nodes().into_iter().collect();
+            // A caller with an empty data path adopts the id under which it finds its instance.
+            for (_, member) in &mut members {
+                if member.instance == caller.instance
+                    && !node.membership.is_admission_committed(caller.instance)
+                {
+                    *member = PeerNode::announced(member.name.clone(), member.address.clone());
+                }
+            }
             (!members.is_empty()).then_some(ClusterInfo {
                 id: node.own_membership.cluster,
                 members,
@@ -340,7 +348,7 @@ impl RpcHandler {
 
     async fn handle_guest_request(&self, request: Request) -> RpcResult<Response> {
         match request {
-            Request::Hello(_) => Ok(Response::Hello(self.hello_response())),
+            Request::Hello(caller) => Ok(Response::Hello(self.hello_response(&caller))),
             Request::LogInfo(_) => Ok(Response::LogInfo(self.log_info())),
             Request::Join(join) => {
                 let admitted = self.node()?.membership.admit_learner(join.node).await?;

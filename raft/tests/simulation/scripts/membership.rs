@@ -65,6 +65,28 @@ fn a_change_that_is_in_the_log_but_undecided_has_an_unknown_outcome() {
 }
 
 #[test]
+fn a_new_member_does_not_rely_on_an_admission_that_is_rolled_back() {
+    play_idle(|world, leader, followers| {
+        world.change(leader, add(3, 3)).unwrap();
+        world.start(3);
+        world.run_until(|world| world.status_of(leader).members[3].has_joined);
+        followers.into_iter().for_each(|host| world.crash(host));
+        // The new member gets no response, and asks the only member that has the entry.
+        world.run_for(100);
+        world.stop(leader);
+        world.start(leader);
+        world.run_for(SECOND);
+
+        world.stop(leader);
+        followers.into_iter().for_each(|host| world.start(host));
+        world.run_until(|world| world.leader().is_some());
+        world.start(leader);
+        world.voters.insert(3);
+        world.require_recovery(HEALTH_DELAY);
+    });
+}
+
+#[test]
 fn any_member_can_be_removed_and_its_id_is_not_reused() {
     play_idle(|world, leader, [follower, last]| {
         let reason = world.rejection(last, remove(follower, false));
