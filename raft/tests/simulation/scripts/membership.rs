@@ -80,6 +80,7 @@ fn a_new_member_does_not_rely_on_an_admission_that_is_rolled_back() {
         world.stop(leader);
         followers.into_iter().for_each(|host| world.start(host));
         world.run_until(|world| world.leader().is_some());
+        assert!(!world.leader().unwrap().1.members[3].has_joined);
         world.start(leader);
         world.voters.insert(3);
         world.require_recovery(HEALTH_DELAY);
