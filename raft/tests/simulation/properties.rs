@@ -144,6 +144,9 @@ impl World {
 
     /// **Durability.** A majority has synced a write before a client learns of it. A power failure at the worst moment
     /// would show the same, but chance rarely finds that moment.
+    ///
+    /// This is a lower bound. It leaves out the writes of cycles, counts learners and any synced file that has ever held
+    /// the topic, and takes the majority of the smallest set of voters so far. Power failures test the rest.
     pub fn check_durability(&mut self) {
         let sizes = self.possible_voters().map(BTreeSet::len);
         self.min_voters = sizes.fold(self.min_voters, usize::min);
