@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::fitness::Replication;
 pub use crate::fitness::quorum::BrokenLink;
+use crate::fitness::quorum::TOO_DISTANT;
 pub use crate::fitness::{MAX_QUORUM_AGE, PEER_SILENCE_TIMEOUT, is_running};
 
 /// Formats a duration for humans, in its largest unit and without needless digits.
@@ -456,7 +457,7 @@ impl Health {
         problems
     }
 
-    /// One problem for each running member and error with which new connections to that member fail. A member that is
+    /// One problem for each running member and error with which links to that member are broken. A member that is
     /// down is reported as such.
     fn link_problems(&self) -> Vec<String> {
         let running = |id| {
@@ -472,7 +473,10 @@ impl Health {
         }
         let problems = dialling.into_iter().map(|((to, error), from)| {
             let from = from.join(", ");
-            format!("{from} cannot open a new connection to {to}: {error}")
+            match error.as_str() {
+                TOO_DISTANT => format!("{from} is too distant from {to}: {error}"),
+                _ => format!("{from} cannot open a new connection to {to}: {error}"),
+            }
         });
         problems.collect()
     }

@@ -27,7 +27,10 @@ pub(crate) fn is_quorum(
     spare(voter_sets, &voters.filter(|id| counts(*id)).collect()).is_some()
 }
 
-/// A member that cannot open new connections to another member.
+/// Takes the place of the error for a link that opens connections, but is too slow to replicate over.
+pub(crate) const TOO_DISTANT: &str = "round trips take longer than --election-timeout allows for";
+
+/// A member that cannot open new connections to another member, or is too distant from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokenLink {
     /// The member that dials.

@@ -2,6 +2,9 @@
 //!
 //! A probe resolves the name, dials, authenticates and performs the handshake, as a restarted member would. Its
 //! connection then replaces the idle ones. Health and the leader use the results: see [`links`](crate::peer::links).
+//!
+//! The exchange of reports also measures the distance between followers, which matters once their leader fails. The
+//! distance to the leader is left to the self-check, so that a busy leader is not deposed for its links.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +27,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Interval between probes that fail, and between reports while any link is broken.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A peer is too distant after this many slow round trips in a row. A busy member only delays some of them.
+const MIN_SLOW_ROUND_TRIPS: u32 = 4;
 
 /// Probes the links of one member.
 #[derive(Clone)]
@@ -68,18 +74,35 @@ impl LinkProbe {
     async fn probe_peer(self, id: MemberId) -> MemberId {
         let mut next_probe = Instant::now();
         let (mut last_report, mut is_logged) = (LinkReport::default(), false);
+        let (contacts, mut slow_round_trips) = (self.view.contacts(), 0_u32);
         while let Some(node) = self.view.node(id) {
             let is_due = Instant::now() >= next_probe;
             if is_due && self.peers.connect(id, &node).await {
                 next_probe = Instant::now() + PROBE_INTERVAL;
             }
+            let leader = self.view.confirmed_leader();
+            let are_followers = leader.is_some_and(|it| it != id && it != self.view.own_id());
+            contacts.set_too_distant(
+                id,
+                are_followers && slow_round_trips >= MIN_SLOW_ROUND_TRIPS,
+            );
             let report = self.view.link_report();
-            if is_due || report != last_report || !report.0.is_empty() {
-                let timeout = self.view.rpc_timeout().max(RETRY_INTERVAL);
-                if let Ok(theirs) = self.peers.call(id, &node, report.clone(), timeout).await {
-                    self.view.contacts().record_link_report(id, theirs);
+            if is_due || report != last_report || !report.0.is_empty() || slow_round_trips > 0 {
+                let (sent_at, limit) = (Instant::now(), self.view.rpc_timeout());
+                let call = self
+                    .peers
+                    .call(id, &node, report.clone(), limit.max(RETRY_INTERVAL));
+                let response = call.await;
+                let is_slow = are_followers && response.is_ok() && sent_at.elapsed() > limit;
+                slow_round_trips = if is_slow {
+                    slow_round_trips.saturating_add(1)
+                } else {
+                    0
+                };
+                if let Ok(theirs) = response {
+                    contacts.record_link_report(id, theirs);
                     // The call itself may have opened a connection.
-                    let error = self.view.link_report().0.remove(&id);
+                    let error = contacts.get(id).and_then(|contact| contact.dials.error);
                     is_logged = log_transition(&node, error.as_ref(), is_logged);
                     last_report = report;
                 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::fitness::PEER_SILENCE_TIMEOUT;
 use crate::fitness::contact::{ContactSnapshot, LastContact};
-use crate::fitness::quorum::{BrokenLink, spare};
+use crate::fitness::quorum::{BrokenLink, TOO_DISTANT, spare};
 use crate::peer::links::DialHistory;
 use crate::peer::message::LinkReport;
 
@@ -48,6 +48,8 @@ pub(crate) struct Contact {
     pub(crate) refusal: Option<String>,
     /// This member's attempts to open a connection to the peer.
     pub(crate) dials: DialHistory,
+    /// Whether this member and the peer are followers that are too distant for one to lead the other.
+    is_too_distant: bool,
     /// The peer's last report of its broken links, and when it arrived.
     pub(crate) link_report: Option<(LinkReport, Instant)>,
     /// Round trips of calls that do not wait for a disk, in microseconds.
@@ -67,6 +69,7 @@ impl Default for Contact {
             rejects_our_address: false,
             refusal: None,
             dials: DialHistory::default(),
+            is_too_distant: false,
             link_report: None,
             round_trips: Arc::new(Histogram::new(LATENCY_BUCKETS_MICROS)),
             recent_round_trips: VecDeque::new(),
@@ -142,6 +145,10 @@ impl Contacts {
         recent.map(|(elapsed, _)| *elapsed).collect()
     }
 
+    pub(crate) fn set_too_distant(&self, peer: MemberId, is_too_distant: bool) {
+        self.update(peer, |contact| contact.is_too_distant = is_too_distant);
+    }
+
     /// Records the broken links that a peer has just reported.
     pub(crate) fn record_link_report(&self, peer: MemberId, report: LinkReport) {
         self.update(peer, |contact| {
@@ -152,7 +159,11 @@ impl Contacts {
     /// This member's broken links to these members.
     pub(crate) fn link_report(&self, members: &BTreeSet<MemberId>) -> LinkReport {
         let table = self.table();
-        let error = |id: &MemberId| Some((*id, table.peers.get(id)?.dials.error.clone()?));
+        let error = |id: &MemberId| {
+            let contact = table.peers.get(id)?;
+            let distance = || contact.is_too_distant.then(|| TOO_DISTANT.into());
+            Some((*id, contact.dials.error.clone().or_else(distance)?))
+        };
         LinkReport(members.iter().filter_map(error).collect())
     }
 

@@ -298,7 +298,7 @@ pub(crate) struct ConfirmQuorumRequest {
     pub(crate) without: MemberId,
 }
 
-/// The members to which the sender cannot open a new connection, each with the last error.
+/// The members to which the sender has a broken link, each with the last error.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LinkReport(pub(crate) BTreeMap<MemberId, String>);
 

@@ -386,6 +386,21 @@ fn a_voter_that_is_too_distant_does_not_count_towards_the_failure_tolerance() {
     });
 }
 
+/// Both are near the leader, so they work. Without the leader, they would have to commit across the distance.
+#[test]
+fn of_two_followers_that_are_too_distant_only_one_counts_towards_the_failure_tolerance() {
+    play(|world, leader, [a, b]| {
+        world.break_link(a, b, LinkFault::Delay(150));
+        world.break_link(b, a, LinkFault::Delay(150));
+        world.run_for(HEALTH_DELAY);
+        let health = world.health(leader).unwrap();
+        assert_eq!(health.failure_tolerance, Some(0));
+        assert!(health.problems()[0].contains("is too distant from"));
+        assert_eq!(world.leader().unwrap().0, leader);
+        world.require_recovery(HEALTH_DELAY);
+    });
+}
+
 /// The distant voter is beyond the limit for round trips, but the cluster must still make use of it.
 #[test]
 fn a_quorum_that_needs_a_distant_voter_accepts_writes() {
