@@ -78,7 +78,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot open a new connection to {{ $labels.peer }}"
+          summary: "{{ $labels.instance }} cannot open a new connection to {{ $labels.peer }}, or is too distant from it"
           runbook: docs/monitoring.md#raftlookupdlinkbroken
 
       - alert: RaftlookupdHistoryForked

@@ -576,7 +576,7 @@ tests:
               instance: a:4161
               peer: b
             exp_annotations:
-              summary: "a:4161 cannot open a new connection to b"
+              summary: "a:4161 cannot open a new connection to b, or is too distant from it"
               runbook: docs/monitoring.md#raftlookupdlinkbroken
 
   - interval: 30s

@@ -97,7 +97,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// How many more voters may fail; `None` if the working voters are no quorum.
     pub(crate) fn failure_tolerance(&self) -> Option<usize> {
-        // Any voter may have to lead next, so of two voters that cannot connect to each other, only one counts.
+        // Any voter may have to lead next, so of two voters with a broken link, only one counts.
         spare(&self.voter_sets, &self.connected_voters())
     }
 

@@ -474,7 +474,7 @@ impl Health {
         let problems = dialling.into_iter().map(|((to, error), from)| {
             let from = from.join(", ");
             match error.as_str() {
-                TOO_DISTANT => format!("{from} is too distant from {to}: {error}"),
+                TOO_DISTANT => format!("from {from} to {to}, {error}"),
                 _ => format!("{from} cannot open a new connection to {to}: {error}"),
             }
         });
@@ -735,6 +735,15 @@ mod tests {
             [
                 "m1, m2 cannot open a new connection to m3 at host3:4162: the certificate has expired"
             ]
+        );
+        // A peer of this version sends exactly this text.
+        let too_distant = "round trips take longer than --election-timeout allows for";
+        for link in &mut health.broken_links {
+            link.error = too_distant.into();
+        }
+        assert_eq!(
+            health.problems(),
+            [format!("from m1, m2 to m3 at host3:4162, {too_distant}")]
         );
         health.members[2] = member(3, Role::Voter, Some(12), 0);
         let problems = health.problems();

@@ -2,7 +2,7 @@
 //!
 //! - `keep_alive`: sends keep-alives to the leader, which records silent members as away.
 //! - `failure_detector`: the rules for that; pure.
-//! - `link_probe`: opens new connections to the peers, and reports those that fail.
+//! - `link_probe`: opens new connections to the peers, and reports the links that are broken.
 //! - `self_check`: tries a read and the path of a write at this member.
 //! - `reports`: collects the alarms of all members, and compares their registries and settings.
 //! - `verification`: compares the registry with a quorum after a start, before any read is served as current.

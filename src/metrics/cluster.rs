@@ -153,7 +153,7 @@ pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &NodeMetrics) {
     );
     encoder.gauge_by_label(
         "nsqlookup_peer_link_broken",
-        "1 if this member's attempts to open a new connection to a peer fail",
+        "1 if this member cannot open a new connection to a peer, or if both are followers and too distant",
         "peer",
         peers().map(|peer| (&peer.name, u8::from(peer.is_link_broken))),
     );

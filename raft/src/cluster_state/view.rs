@@ -222,7 +222,7 @@ impl ClusterView {
         self.with_membership(|membership| spare(membership.get_joint_config(), members).is_some())
     }
 
-    /// The members to which this member cannot open a new connection.
+    /// The members to which this member has a broken link.
     pub(crate) fn link_report(&self) -> LinkReport {
         self.contacts.link_report(&self.member_ids())
     }

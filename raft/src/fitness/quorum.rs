@@ -27,7 +27,8 @@ pub(crate) fn is_quorum(
     spare(voter_sets, &voters.filter(|id| counts(*id)).collect()).is_some()
 }
 
-/// Takes the place of the error for a link that opens connections, but is too slow to replicate over.
+/// Takes the place of the error for a link that opens connections, but is too slow to replicate over. Members send
+/// this text to each other and compare it, so it must not change.
 pub(crate) const TOO_DISTANT: &str = "round trips take longer than --election-timeout allows for";
 
 /// A member that cannot open new connections to another member, or is too distant from it.
@@ -37,11 +38,11 @@ pub struct BrokenLink {
     pub from: MemberId,
     /// The member that it dials.
     pub to: MemberId,
-    /// The error of its last attempt.
+    /// The error of its last attempt, or the text for a peer that is too distant.
     pub error: String,
 }
 
-/// The largest subset of the members in which each can connect to all the others.
+/// The largest subset of the members that has no broken link.
 pub(crate) fn largest_connected_group(
     members: &BTreeSet<MemberId>,
     links: &[BrokenLink],

@@ -21,7 +21,7 @@ pub(crate) enum CannotLead {
     NoVoter,
     #[error("it does not store log entries in time, or does not call the leader")]
     NotWorking,
-    #[error("new connections fail between it and a quorum")]
+    #[error("new connections fail between it and a quorum, or round trips are too slow")]
     NotConnected,
     #[error("its disk or memory is almost full, or its disk hangs")]
     AcceptsNoWrites,

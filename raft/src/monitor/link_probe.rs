@@ -15,10 +15,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
+use crate::fitness::quorum::TOO_DISTANT;
 use crate::health::Alarm;
 use crate::monitor::reports::{AlarmSource, Reports};
 use crate::peer::client::PeerClient;
 use crate::peer::connection::Resolver;
+use crate::peer::links::Distance;
 use crate::peer::message::LinkReport;
 use crate::types::PeerNode;
 
@@ -27,9 +29,6 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Interval between probes that fail, and between reports while any link is broken.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A peer is too distant after this many slow round trips in a row. A busy member only delays some of them.
-const MIN_SLOW_ROUND_TRIPS: u32 = 4;
 
 /// Probes the links of one member.
 #[derive(Clone)]
@@ -73,7 +72,7 @@ impl LinkProbe {
     async fn probe_peer(self, id: MemberId) -> MemberId {
         let mut next_probe = Instant::now();
         let (mut last_report, mut is_logged) = (LinkReport::default(), false);
-        let (contacts, mut slow_round_trips) = (self.view.contacts(), 0_u32);
+        let (contacts, mut distance) = (self.view.contacts(), Distance::default());
         while let Some(node) = self.view.node(id) {
             let is_due = Instant::now() >= next_probe;
             if is_due && self.peers.connect(id, &node).await {
@@ -81,28 +80,22 @@ impl LinkProbe {
             }
             let leader = self.view.confirmed_leader();
             let are_followers = leader.is_some_and(|it| it != id && it != self.view.own_id());
-            contacts.set_too_distant(
-                id,
-                are_followers && slow_round_trips >= MIN_SLOW_ROUND_TRIPS,
-            );
+            contacts.set_too_distant(id, are_followers && distance.is_too_long());
             let report = self.view.link_report();
-            if is_due || report != last_report || !report.0.is_empty() || slow_round_trips > 0 {
+            // After one slow round trip, the next ones follow quickly, so that the verdict takes only a few seconds.
+            if is_due || report != last_report || !report.0.is_empty() || distance.is_suspect() {
                 let (sent_at, limit) = (Instant::now(), self.view.rpc_timeout());
                 let call = self
                     .peers
                     .call(id, &node, report.clone(), limit.max(RETRY_INTERVAL));
                 let response = call.await;
-                let is_slow = are_followers && response.is_ok() && sent_at.elapsed() > limit;
-                slow_round_trips = if is_slow {
-                    slow_round_trips.saturating_add(1)
-                } else {
-                    0
-                };
+                // A call that fails says nothing about the distance: the peer may be down.
+                distance.record(are_followers && response.is_ok() && sent_at.elapsed() > limit);
                 if let Ok(theirs) = response {
                     contacts.record_link_report(id, theirs);
                     // The call itself may have opened a connection.
-                    let error = contacts.get(id).and_then(|contact| contact.dials.error);
-                    is_logged = log_transition(&node, error.as_ref(), is_logged);
+                    let error = contacts.get(id).and_then(|contact| contact.link_error());
+                    is_logged = log_transition(&node, error.as_deref(), is_logged);
                     last_report = report;
                 }
             }
@@ -112,11 +105,14 @@ impl LinkProbe {
     }
 }
 
-/// Logs one line when new connections to a peer that still responds begin to fail, and one when they work again. Returns
-/// whether they fail.
-fn log_transition(node: &PeerNode, error: Option<&String>, was_failing: bool) -> bool {
+/// Logs one line when the link to a peer that still responds breaks, and one when it works again. Returns whether it is
+/// broken.
+fn log_transition(node: &PeerNode, error: Option<&str>, was_broken: bool) -> bool {
     let (peer, address) = (&node.name, &node.address);
-    match (error, was_failing) {
+    match (error, was_broken) {
+        (Some(TOO_DISTANT), false) => {
+            tracing::error!(peer, address, error, "the link to a peer is too slow");
+        }
         (Some(error), false) => {
             tracing::error!(
                 peer,
@@ -125,7 +121,7 @@ fn log_transition(node: &PeerNode, error: Option<&String>, was_failing: bool) ->
                 "cannot open a new connection to a peer"
             );
         }
-        (None, true) => tracing::info!(peer, address, "new connections to a peer work again"),
+        (None, true) => tracing::info!(peer, address, "the link to a peer works again"),
         _ => {}
     }
     error.is_some()

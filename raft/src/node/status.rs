@@ -119,7 +119,7 @@ pub struct PeerMetrics {
     pub name: String,
     /// How many entries the peer is behind; `None` if this member does not lead, or never reached it.
     pub lag: Option<u64>,
-    /// Whether new connections to the peer fail.
+    /// Whether new connections to the peer fail, or the peer is too distant.
     pub is_link_broken: bool,
     /// The number of calls that got no response.
     pub failed_calls: u64,
@@ -177,7 +177,7 @@ impl NodeMetrics {
                 lag: lag(id),
                 is_link_broken: contact
                     .as_ref()
-                    .is_some_and(|contact| contact.dials.error.is_some()),
+                    .is_some_and(|contact| contact.link_error().is_some()),
                 failed_calls: contact.as_ref().map_or(0, |contact| contact.total_failures),
                 round_trips: contact.map(|contact| contact.round_trips.snapshot()),
             }

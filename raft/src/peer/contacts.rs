@@ -58,6 +58,14 @@ pub(crate) struct Contact {
     recent_round_trips: VecDeque<(Duration, Instant)>,
 }
 
+impl Contact {
+    /// Why this member's link to the peer is broken, if it is.
+    pub(crate) fn link_error(&self) -> Option<String> {
+        let distance = || self.is_too_distant.then(|| TOO_DISTANT.into());
+        self.dials.error.clone().or_else(distance)
+    }
+}
+
 impl Default for Contact {
     fn default() -> Self {
         Contact {
@@ -159,11 +167,7 @@ impl Contacts {
     /// This member's broken links to these members.
     pub(crate) fn link_report(&self, members: &BTreeSet<MemberId>) -> LinkReport {
         let table = self.table();
-        let error = |id: &MemberId| {
-            let contact = table.peers.get(id)?;
-            let distance = || contact.is_too_distant.then(|| TOO_DISTANT.into());
-            Some((*id, contact.dials.error.clone().or_else(distance)?))
-        };
+        let error = |id: &MemberId| Some((*id, table.peers.get(id)?.link_error()?));
         LinkReport(members.iter().filter_map(error).collect())
     }
 

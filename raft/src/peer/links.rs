@@ -1,4 +1,4 @@
-//! Describes which members cannot open new connections to which other members. PURE.
+//! Decides whether the link to a peer is broken, because new connections fail or round trips are too slow. PURE.
 //!
 //! A connection that is already open proves little: it survives an expired certificate, a changed secret and a lost
 //! firewall rule, but the next restart or election does not.
@@ -10,6 +10,9 @@ use tokio::time::Instant;
 /// A link is broken once all attempts to connect have failed for this long. One failure may be a lost packet, or a
 /// restart.
 const MIN_FAILURE_PERIOD: Duration = Duration::from_secs(2);
+
+/// A peer is too distant after this many slow round trips in a row. A busy member only delays some of them.
+const MIN_SLOW_ROUND_TRIPS: u32 = 4;
 
 /// The outcomes of the attempts to open a connection to one peer.
 #[derive(Debug, Clone, Default)]
@@ -54,6 +57,28 @@ impl DialHistory {
     }
 }
 
+/// What the latest round trips say about the distance to one peer.
+#[derive(Debug, Default)]
+pub(crate) struct Distance {
+    consecutive_slow_round_trips: u32,
+}
+
+impl Distance {
+    /// Whether the last round trip was slow.
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.consecutive_slow_round_trips > 0
+    }
+
+    pub(crate) fn is_too_long(&self) -> bool {
+        self.consecutive_slow_round_trips >= MIN_SLOW_ROUND_TRIPS
+    }
+
+    pub(crate) fn record(&mut self, is_slow: bool) {
+        let count = &mut self.consecutive_slow_round_trips;
+        *count = if is_slow { count.saturating_add(1) } else { 0 };
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -73,5 +98,15 @@ mod tests {
             history.record(outcome.map_err(String::from), now);
             assert_eq!(history.error.as_deref(), expected, "at {millis} ms");
         }
+    }
+
+    #[test]
+    fn a_peer_is_too_distant_after_four_slow_round_trips_and_until_the_first_fast_one() {
+        let mut distance = Distance::default();
+        let verdicts = "sssfsssssf".chars().map(|round_trip| {
+            distance.record(round_trip == 's');
+            if distance.is_too_long() { 'x' } else { '.' }
+        });
+        assert_eq!(verdicts.collect::<String>(), ".......xx.");
     }
 }

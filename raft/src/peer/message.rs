@@ -155,7 +155,7 @@ rpcs! {
     HoldVote(HoldVoteRequest) -> bool, Small;
     /// A member whose data may be unusable asks the leader whether the cluster works without it.
     ConfirmQuorum(ConfirmQuorumRequest) -> (), Small since RELEASE_0_4;
-    /// Two members tell each other to which members they cannot open a new connection.
+    /// Two members tell each other to which members they have a broken link.
     Links(LinkReport) -> LinkReport, Small since RELEASE_0_4;
 }
 

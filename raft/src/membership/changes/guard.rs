@@ -65,7 +65,10 @@ impl MembershipCoordinator {
                 &refusal.not_working,
                 "not storing log entries in time, or not calling the leader",
             ),
-            (&refusal.not_connected, "not connected to all of the others"),
+            (
+                &refusal.not_connected,
+                "not connected to all of the others, or too distant from them",
+            ),
         ] {
             let names: Vec<String> = ids.iter().map(|id| self.view.name(*id)).collect();
             if !names.is_empty() {
