@@ -78,6 +78,11 @@ impl World {
         });
     }
 
+    pub fn break_link_both_ways(&mut self, a: HostId, b: HostId, fault: LinkFault) {
+        self.break_link(a, b, fault);
+        self.break_link(b, a, fault);
+    }
+
     /// Ends all faults of a host and of its links.
     pub fn repair(&mut self, id: HostId) {
         tracing::info!("repair {}", name(id));

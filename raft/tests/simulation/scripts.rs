@@ -317,8 +317,7 @@ fn followers_serve_reads_in_a_distant_cluster_of_five() {
 fn a_leader_that_is_too_distant_to_confirm_reads_steps_down() {
     fn script<const N: usize>(world: &mut World, leader: HostId, followers: [HostId; N]) {
         for follower in followers {
-            world.break_link(leader, follower, LinkFault::Delay(150));
-            world.break_link(follower, leader, LinkFault::Delay(150));
+            world.break_link_both_ways(leader, follower, LinkFault::Delay(150));
         }
         world.require_writes(&followers, RECOVERY_TIMEOUT);
         assert_ne!(world.leader().unwrap().0, leader);
@@ -379,8 +378,7 @@ fn a_leader_that_loses_packets_steps_down() {
 #[test]
 fn a_voter_that_is_too_distant_does_not_count_towards_the_failure_tolerance() {
     play(|world, leader, [distant, ..]: [HostId; 4]| {
-        world.break_link(distant, leader, LinkFault::Delay(150));
-        world.break_link(leader, distant, LinkFault::Delay(150));
+        world.break_link_both_ways(distant, leader, LinkFault::Delay(150));
         world.run_for(HEALTH_DELAY);
         assert_eq!(world.health(leader).unwrap().failure_tolerance, Some(1));
     });
@@ -390,8 +388,7 @@ fn a_voter_that_is_too_distant_does_not_count_towards_the_failure_tolerance() {
 #[test]
 fn of_two_followers_that_are_too_distant_only_one_counts_towards_the_failure_tolerance() {
     play(|world, leader, [a, b]| {
-        world.break_link(a, b, LinkFault::Delay(150));
-        world.break_link(b, a, LinkFault::Delay(150));
+        world.break_link_both_ways(a, b, LinkFault::Delay(150));
         world.run_for(HEALTH_DELAY);
         let health = world.health(leader).unwrap();
         assert_eq!(health.failure_tolerance, Some(0));
@@ -408,8 +405,7 @@ fn of_two_followers_that_are_too_distant_only_one_counts_towards_the_failure_tol
 fn a_quorum_that_needs_a_distant_voter_accepts_writes() {
     play(|world, leader, [distant, a, b, near]: [HostId; 4]| {
         for other in [leader, near] {
-            world.break_link(distant, other, LinkFault::Delay(150));
-            world.break_link(other, distant, LinkFault::Delay(150));
+            world.break_link_both_ways(distant, other, LinkFault::Delay(150));
         }
         world.crash(a);
         world.crash(b);
@@ -423,8 +419,7 @@ fn a_quorum_that_needs_a_distant_voter_accepts_writes() {
 #[test]
 fn followers_that_are_far_from_each_other_survive_their_leader() {
     play(|world, leader, [a, b]| {
-        world.break_link(a, b, LinkFault::Delay(150));
-        world.break_link(b, a, LinkFault::Delay(150));
+        world.break_link_both_ways(a, b, LinkFault::Delay(150));
         world.crash(leader);
         world.run_for(ELECTION_RECOVERY_TIMEOUT + SECOND);
         let write = world.write(a, 10 * CLIENT_TIMEOUT);
@@ -475,8 +470,7 @@ fn a_leader_without_new_connections_yields_to_a_quorum_with_a_restarted_voter() 
     play(|world, leader, followers: [HostId; 4]| {
         let [dead, majority @ ..] = followers;
         for other in followers {
-            world.break_link(leader, other, LinkFault::NoNewConnections);
-            world.break_link(other, leader, LinkFault::NoNewConnections);
+            world.break_link_both_ways(leader, other, LinkFault::NoNewConnections);
         }
         world.crash(dead);
         world.crash(majority[0]);

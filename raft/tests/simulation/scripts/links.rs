@@ -29,8 +29,7 @@ fn writes_go_on_over_the_old_connections_of_an_idle_cluster() {
 fn dead_connections_are_dropped() {
     play(|world, leader, [follower, other]| {
         for peer in [leader, other] {
-            world.break_link(peer, follower, LinkFault::Delay(FOREVER));
-            world.break_link(follower, peer, LinkFault::Delay(FOREVER));
+            world.break_link_both_ways(peer, follower, LinkFault::Delay(FOREVER));
         }
         world.run_for(SECOND);
         assert!(!world.confirms_read(follower));
