@@ -133,6 +133,8 @@ pub struct Owner {
     in_flight: VecDeque<InFlightBatch>,
     /// When work last began or advanced.
     progress_at: MonotonicTime,
+    /// When a batch last became known to be committed.
+    last_commit_at: MonotonicTime,
     /// Whether the last batch was limited to removals.
     was_removals_only: bool,
     waiting_commands: BTreeMap<Ticket, WaitingCommand>,
@@ -221,6 +223,7 @@ impl Owner {
             producer_queue: VecDeque::new(),
             in_flight: VecDeque::new(),
             progress_at: Duration::ZERO,
+            last_commit_at: Duration::ZERO,
             was_removals_only: false,
             waiting_commands: BTreeMap::new(),
             overdue: OverdueProducers::default(),

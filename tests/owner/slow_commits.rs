@@ -225,6 +225,15 @@ fn the_load_of_others_refuses_only_commands_that_would_miss_the_timeout_of_nsqd(
 }
 
 #[test]
+fn the_first_command_of_an_outage_is_not_behind_a_backlog() {
+    let mut cluster = Cluster::new();
+    cluster.register("before", 5);
+    cluster.commit_millis = 60_000;
+    let Outcome { confirmed, millis } = cluster.register("first", 1);
+    assert!(confirmed == 0 && millis < 510, "{millis} ms");
+}
+
+#[test]
 fn slow_barriers_do_not_delay_an_nsqd_whose_names_are_recorded() {
     let mut cluster = Cluster::new();
     cluster.register("c", 1_000);

@@ -300,6 +300,7 @@ impl Owner {
             return;
         }
         batch.committed_at = Some(now.monotonic);
+        self.last_commit_at = now.monotonic;
         let (first, last_register) = (batch.first_position, batch.last_register);
         let changes = std::mem::take(&mut batch.changes);
         let mut rejected = positions_from(first, rejected);

@@ -130,9 +130,9 @@ impl Owner {
             .then(|| BACKLOG_TIMEOUT.saturating_sub(waited))
     }
 
-    /// Whether this member's batches have gone on while the command waited, as fast as their size allows.
+    /// Whether this member's batches were committed while the command waited, as fast as their size allows.
     fn is_behind_backlog(&self, waiting: &WaitingCommand) -> bool {
-        self.is_busy() && self.progress_at > waiting.started_at && self.commit_latency.is_fast()
+        self.is_busy() && self.last_commit_at > waiting.started_at && self.commit_latency.is_fast()
     }
 
     /// Expires a command that was not decided in time. Returns its verdict.
