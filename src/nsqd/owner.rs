@@ -69,11 +69,12 @@
 //! - `commands` handles the commands of clients, `replies` completes them, and `budget` and `start` limit how long they
 //!   wait.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
-//! - `tick`: timeouts and periodic checks.
+//! - `tick`: timeouts and periodic checks. `audit` looks for differences that the owner has missed.
 //! - While the member cannot commit, `overdue` tracks the affected producers, `wanted` has the rules for what responses
 //!   say about them, and `pending` applies these rules to one response. `orphans` keeps the pending names that outlive
 //!   their sessions, and `recovery` covers the time after an outage.
 
+mod audit;
 mod batches;
 mod budget;
 mod commands;
@@ -101,6 +102,7 @@ use raftlookupd_raft::storage::registry::db::{
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
+use audit::Audit;
 use budget::{LatencyTracker, SampleStart};
 use orphans::Orphans;
 use overdue::OverdueProducers;
@@ -156,11 +158,7 @@ pub struct Owner {
     inherited_cursor: Option<InheritedCursor>,
     /// The last producer that was checked for silence.
     check_cursor: Option<Arc<ProducerId>>,
-    /// The last producer that was audited.
-    audit_cursor: Option<Arc<ProducerId>>,
-    /// How many more names may be audited before the next tick.
-    audit_budget: usize,
-    audit_repairs: u64,
+    audit: Audit,
     effects: Vec<Effect>,
     discarded: Vec<Channels>,
 }
@@ -239,9 +237,7 @@ impl Owner {
             grace_cutoff: 0,
             inherited_cursor: None,
             check_cursor: None,
-            audit_cursor: None,
-            audit_budget: 0,
-            audit_repairs: 0,
+            audit: Audit::default(),
             effects: Vec::new(),
             discarded: Vec::new(),
         }
@@ -518,7 +514,7 @@ impl Owner {
             sessions: self.sessions.len(),
             surplus_sessions: self.sessions.len() - with_sessions.count(),
             undecided_bytes: self.undecided_bytes + self.orphans.bytes,
-            repairs: self.audit_repairs,
+            repairs: self.audit.repairs(),
             inherited: inherited.map_or(0, |(local, db)| {
                 db.inherited_count(local.member, local.incarnation)
             }),

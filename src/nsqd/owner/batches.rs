@@ -147,8 +147,7 @@ impl Owner {
             already_recorded: &mut builder.already_recorded,
             need_barrier: &mut builder.need_barrier,
             unconfirmed: &mut builder.names_to_confirm,
-            audit_budget: &mut self.audit_budget,
-            repairs: &mut self.audit_repairs,
+            audit: &mut self.audit,
         };
         let mut has_more = true;
         for _ in 0..MAX_CHANGES_PER_TURN {

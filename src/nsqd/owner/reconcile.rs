@@ -13,6 +13,7 @@ use raftlookupd_raft::storage::registry::db::{
 };
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
+use super::audit::Audit;
 use super::producer::{FullScan, ProducerState, ProposedChange, WaitCondition, Withdrawal};
 use super::session::Session;
 use super::{MonotonicTime, SessionId, Ticket};
@@ -51,10 +52,7 @@ pub(super) struct Reconciler<'a> {
     pub(super) need_barrier: &'a mut Vec<Ticket>,
     /// Recorded names with unconfirmed REGISTERs for which no command waits.
     pub(super) unconfirmed: &'a mut Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
-    /// How many more names may be audited before the next tick.
-    pub(super) audit_budget: &'a mut usize,
-    /// Number of differences found by audits.
-    pub(super) repairs: &'a mut u64,
+    pub(super) audit: &'a mut Audit,
 }
 
 impl Reconciler<'_> {
@@ -122,9 +120,8 @@ impl Reconciler<'_> {
             } else if let Some(scan) = self
                 .producer
                 .full_scan
-                .take_if(|scan| !scan.is_audit || *self.audit_budget > 0)
+                .take_if(|scan| !scan.is_audit || self.audit.try_spend())
             {
-                *self.audit_budget -= usize::from(scan.is_audit);
                 self.advance_scan(scan);
                 None
             } else {
@@ -417,7 +414,9 @@ impl Reconciler<'_> {
         if !self.is_recorded(&name) {
             return;
         }
-        *self.repairs += u64::from(is_audit && self.producer.is_settled());
+        if is_audit && self.producer.is_settled() {
+            self.audit.record_repair();
+        }
         self.producer
             .withdrawn
             .push_back(Withdrawal::explicit(&name));
@@ -429,7 +428,9 @@ impl Reconciler<'_> {
         if is_undecided || self.is_recorded(&name) || self.is_implied_by_channel(&name) {
             return;
         }
-        *self.repairs += u64::from(is_audit && self.producer.is_settled());
+        if is_audit && self.producer.is_settled() {
+            self.audit.record_repair();
+        }
         self.producer.registered.insert(name);
     }
 

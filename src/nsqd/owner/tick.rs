@@ -9,7 +9,7 @@ use raftlookupd_raft::owner::DisconnectTimes;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use crate::nsqd::owner::producer::{AbsentScan, FullScan, ProducerState, Withdrawal};
+use crate::nsqd::owner::producer::{AbsentScan, ProducerState, Withdrawal};
 use crate::nsqd::owner::session::Session;
 use crate::nsqd::owner::{CloseReason, Effect, MonotonicTime, Now};
 use crate::nsqd::owner::{LocalMember, Owner};
@@ -23,10 +23,6 @@ const MAX_INHERITED_CHECKS_PER_TICK: usize = 512;
 
 /// Number of topics of absent attachments that one check of a producer compares.
 const MAX_ABSENT_TOPICS_PER_CHECK: usize = 512;
-
-/// Limit of names audited per tick, about half a millisecond of work. A million registrations of one nsqd
-/// take a quarter of an hour.
-const MAX_AUDITS_PER_TICK: usize = 256;
 
 impl Owner {
     /// Checks some of the producers. Eight calls cover all of them. `staleness` is how far the registry may be behind,
@@ -67,7 +63,9 @@ impl Owner {
             .retain(|id| self.producers.contains_key(id));
         if let Some((local, db)) = self.local.zip(db) {
             self.release_abandoned(local, db);
-            self.audit();
+            if let Some(id) = self.audit.tick(&mut self.producers) {
+                self.enqueue(&id);
+            }
         }
     }
 
@@ -275,35 +273,6 @@ impl Owner {
             known.is_none_or(|known| known.disconnected_at <= self.grace_cutoff)
         });
         found
-    }
-
-    /// Continues the audit of the current producer, or starts that of the next. An audit is a full scan that should
-    /// find no difference.
-    fn audit(&mut self) {
-        self.audit_budget = MAX_AUDITS_PER_TICK;
-        if let Some(id) = self.audit_cursor.clone()
-            && let Some(producer) = self.producers.get(&id)
-            && let Some(FullScan { is_audit: true, .. }) = producer.full_scan
-        {
-            return self.enqueue(&id);
-        }
-        let from = self.audit_cursor.clone().map_or(Unbounded, Excluded);
-        let next = self
-            .producers
-            .range::<Arc<ProducerId>, _>((from, Unbounded))
-            .next();
-        self.audit_cursor = next.map(|(id, _)| id.clone());
-        if let Some(id) = self.audit_cursor.clone()
-            && let Some(producer) = self.producers.get_mut(&id)
-            && producer.full_scan.is_none()
-            && !producer.sessions.is_empty()
-        {
-            producer.full_scan = Some(FullScan {
-                is_audit: true,
-                ..FullScan::default()
-            });
-            self.enqueue(&id);
-        }
     }
 
     pub(super) fn is_silent(&self, session: &Session) -> bool {
