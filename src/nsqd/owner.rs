@@ -70,15 +70,16 @@
 //!   wait.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
 //! - `tick`: timeouts and periodic checks. `audit` looks for differences that the owner has missed.
-//! - While the member cannot commit, `overdue` tracks the affected producers, `wanted` has the rules for what responses
-//!   say about them, and `pending` applies these rules to one response. `orphans` keeps the pending names that outlive
-//!   their sessions, and `recovery` covers the time after an outage.
+//! - `outage` holds what the owner remembers while the member cannot commit. `overdue` tracks the affected producers,
+//!   `wanted` has the rules for what responses say about them, and `pending` applies these rules to one response.
+//!   `orphans` keeps the pending names that outlive their sessions, and `recovery` covers the time after an outage.
 
 mod audit;
 mod batches;
 mod budget;
 mod commands;
 mod orphans;
+mod outage;
 mod overdue;
 mod pending;
 mod producer;
@@ -91,7 +92,6 @@ mod tick;
 mod wanted;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,8 +104,7 @@ use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use audit::Audit;
 use budget::{LatencyTracker, SampleStart};
-use orphans::Orphans;
-use overdue::OverdueProducers;
+use outage::OutageState;
 pub use pending::{Doubt, PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::{ProducerState, ProposedChange, WaitCondition};
 use session::{Channels, Session};
@@ -124,8 +123,6 @@ pub struct Owner {
     local: Option<LocalMember>,
     now: Now,
     sessions: BTreeMap<SessionId, Session>,
-    /// Sessions that a snapshot has closed. Their names are served until their nsqds are back, but are never recorded.
-    closed_sessions: BTreeMap<Arc<ProducerId>, Vec<Session>>,
     producers: SortedHashMap<Arc<ProducerId>, ProducerState>,
     /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
     /// grace period.
@@ -140,8 +137,7 @@ pub struct Owner {
     /// Whether the last batch was limited to removals.
     was_removals_only: bool,
     waiting_commands: BTreeMap<Ticket, WaitingCommand>,
-    overdue: OverdueProducers,
-    orphans: Orphans,
+    outage: OutageState,
     last_session: u64,
     last_ticket: u64,
     /// The number of the last REGISTER. REGISTERs are numbered in order of arrival.
@@ -149,8 +145,6 @@ pub struct Owner {
     commit_latency: LatencyTracker,
     barrier_latency: LatencyTracker,
     undecided_bytes: usize,
-    /// The first and the last tick without a quorum, if the last one was recent.
-    outage: Option<Range<MonotonicTime>>,
     grace: GracePeriod,
     /// The grace period has expired for nsqds whose last session ended at or before this time.
     grace_cutoff: UnixMillis,
@@ -215,7 +209,6 @@ impl Owner {
                 cluster: 0,
             },
             sessions: BTreeMap::new(),
-            closed_sessions: BTreeMap::new(),
             producers: SortedHashMap::default(),
             uncommitted_disconnects: DisconnectTimes::new(),
             producer_queue: VecDeque::new(),
@@ -224,15 +217,13 @@ impl Owner {
             last_commit_at: Duration::ZERO,
             was_removals_only: false,
             waiting_commands: BTreeMap::new(),
-            overdue: OverdueProducers::default(),
-            orphans: Orphans::default(),
+            outage: OutageState::default(),
             last_session: 0,
             last_ticket: 0,
             last_register: 0,
             commit_latency: LatencyTracker::default(),
             barrier_latency: LatencyTracker::default(),
             undecided_bytes: 0,
-            outage: None,
             grace: GracePeriod::default(),
             grace_cutoff: 0,
             inherited_cursor: None,
@@ -261,7 +252,7 @@ impl Owner {
 
     /// Whether there may be something to propose.
     pub fn has_work(&self) -> bool {
-        let can_create = self.orphans.is_due() && !self.was_removals_only;
+        let can_create = self.outage.orphans.is_due() && !self.was_removals_only;
         (!self.producer_queue.is_empty() || can_create)
             && self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
     }
@@ -348,7 +339,6 @@ impl Owner {
             self.producer_queue.clear();
             self.waiting_commands.clear();
             self.keep_closed_sessions(sessions.into_values());
-            self.orphans = Orphans::default();
             self.undecided_bytes = 0;
             return;
         }
@@ -513,7 +503,7 @@ impl Owner {
         OwnerCounts {
             sessions: self.sessions.len(),
             surplus_sessions: self.sessions.len() - with_sessions.count(),
-            undecided_bytes: self.undecided_bytes + self.orphans.bytes,
+            undecided_bytes: self.undecided_bytes + self.outage.orphans.bytes,
             repairs: self.audit.repairs(),
             inherited: inherited.map_or(0, |(local, db)| {
                 db.inherited_count(local.member, local.incarnation)

@@ -182,13 +182,15 @@ impl Owner {
         if builder.budget.removals_only || self.in_flight.len() >= MAX_IN_FLIGHT_BATCHES {
             return created;
         }
-        while builder.has_room() && builder.comparisons_left > 0 && self.orphans.is_due() {
+        while builder.has_room() && builder.comparisons_left > 0 && self.outage.orphans.is_due() {
             builder.comparisons_left -= 1;
-            let Some(name) = self.orphans.pop_due() else {
+            let Some(name) = self.outage.orphans.pop_due() else {
                 continue;
             };
             if is_listed(&name, builder.db) {
-                self.orphans.settle(self.now.monotonic, name, builder.db);
+                self.outage
+                    .orphans
+                    .settle(self.now.monotonic, name, builder.db);
                 continue;
             }
             let (topic, channel) = &name;
@@ -380,7 +382,7 @@ impl Owner {
             self.confirm_if_still_recorded(&id, name, batch.last_register, db);
         }
         for name in batch.orphans {
-            self.orphans.settle(self.now.monotonic, name, db);
+            self.outage.orphans.settle(self.now.monotonic, name, db);
         }
     }
 

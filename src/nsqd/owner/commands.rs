@@ -98,7 +98,7 @@ impl Owner {
             session.register(&name, number, is_recorded);
         });
         let (topic, _) = &name;
-        self.overdue.add_topic(&id, topic);
+        self.outage.overdue.add_topic(&id, topic);
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
@@ -241,7 +241,7 @@ impl Owner {
             self.forget_closed_sessions(&id);
         }
         if is_first || changed || reactivates {
-            self.overdue.mark_changed(&id);
+            self.outage.overdue.mark_changed(&id);
         }
         if changed || reactivates {
             self.enqueue(&id);
@@ -393,7 +393,7 @@ impl Owner {
             if producer.sessions.is_empty() {
                 producer.registered.clear();
                 producer.blocked.registered.clear();
-                self.closed_sessions.remove(&id);
+                self.outage.closed_sessions.remove(&id);
             }
         }
         self.reindex_overdue(&id);

@@ -126,8 +126,8 @@ impl Owner {
             let is_persistent =
                 !is_ephemeral(topic) && !channel.as_deref().is_some_and(is_ephemeral);
             if is_persistent && !db.is_some_and(|db| is_listed(&name, db)) {
-                self.orphans.insert(self.now.monotonic, name);
-                self.overdue.revision += 1;
+                self.outage.orphans.insert(self.now.monotonic, name);
+                self.outage.overdue.revision += 1;
             }
         }
         self.drop_excess_orphans();
@@ -135,11 +135,12 @@ impl Owner {
 
     /// Drops orphans until the undecided changes are within their limit, or none is left.
     pub(super) fn drop_excess_orphans(&mut self) {
-        while self.undecided_bytes + self.orphans.bytes > self.settings.max_undecided_bytes_total
-            && let Some(name) = self.orphans.pop()
+        while self.undecided_bytes + self.outage.orphans.bytes
+            > self.settings.max_undecided_bytes_total
+            && let Some(name) = self.outage.orphans.pop()
         {
-            self.orphans.names.remove(&name);
-            self.overdue.revision += 1;
+            self.outage.orphans.names.remove(&name);
+            self.outage.overdue.revision += 1;
         }
     }
 }

@@ -40,6 +40,13 @@ pub(super) struct OverdueProducers {
 }
 
 impl OverdueProducers {
+    pub(super) fn clear(&mut self) {
+        *self = OverdueProducers {
+            revision: self.revision + 1,
+            ..OverdueProducers::default()
+        };
+    }
+
     pub(super) fn remove(&mut self, id: &ProducerId) {
         if self.all.remove(id) {
             self.with_removals.remove(id);
@@ -87,35 +94,41 @@ impl OverdueProducers {
 impl Owner {
     /// Whether any producer is overdue, or has left orphans.
     pub fn has_overdue(&self) -> bool {
-        !self.overdue.all.is_empty() || self.orphans.len() > 0
+        !self.outage.overdue.all.is_empty() || self.outage.orphans.len() > 0
     }
 
     /// A number that increases whenever a command or a check may have changed the pending registrations. They also
     /// change with the registry, and when a session falls silent.
     pub fn pending_revision(&self) -> u64 {
-        self.overdue.revision
+        self.outage.overdue.revision
     }
 
     /// The number of attachments, topics and channels that could not be committed in time.
     pub(super) fn count_pending(&self, db: &RegistrationDb) -> usize {
-        let wanted = self.overdue.all.iter().filter_map(|id| self.wanted(id, db));
-        self.orphans.len() + wanted.map(|wanted| wanted.count_pending()).sum::<usize>()
+        let wanted = self
+            .outage
+            .overdue
+            .all
+            .iter()
+            .filter_map(|id| self.wanted(id, db));
+        self.outage.orphans.len() + wanted.map(|wanted| wanted.count_pending()).sum::<usize>()
     }
 
     pub(super) fn set_overdue(&mut self, id: &Arc<ProducerId>) {
-        if self.overdue.all.insert(id.clone()) {
+        if self.outage.overdue.all.insert(id.clone()) {
             self.reindex_overdue(id);
         }
     }
 
     fn set_removals_overdue(&mut self, id: &Arc<ProducerId>) {
         self.set_overdue(id);
-        self.overdue.revision += u64::from(self.overdue.with_removals.insert(id.clone()));
+        self.outage.overdue.revision +=
+            u64::from(self.outage.overdue.with_removals.insert(id.clone()));
     }
 
     /// Indexes a producer under the topics of its current sessions, if the producer is overdue.
     pub(super) fn reindex_overdue(&mut self, id: &Arc<ProducerId>) {
-        if !self.overdue.all.contains(id) {
+        if !self.outage.overdue.all.contains(id) {
             return;
         }
         let topics: Vec<Arc<str>> = self
@@ -123,11 +136,11 @@ impl Owner {
             .flat_map(|session| session.claims.topics_after(None))
             .cloned()
             .collect();
-        self.overdue.remove_from_index(id);
+        self.outage.overdue.remove_from_index(id);
         for topic in &topics {
-            self.overdue.add_topic(id, topic);
+            self.outage.overdue.add_topic(id, topic);
         }
-        self.overdue.revision += 1;
+        self.outage.overdue.revision += 1;
     }
 
     /// Records that a command gets its response although the registry may not show its change.
@@ -151,31 +164,37 @@ impl Owner {
             }
             _ => return,
         }
-        self.overdue.revision += 1;
+        self.outage.overdue.revision += 1;
     }
 
     /// Records that an open session has unregistered a name.
     pub(super) fn stop_serving(&mut self, id: &ProducerId, topic: &str, channel: Option<&str>) {
-        for session in self.closed_sessions.get_mut(id).into_iter().flatten() {
+        for session in self
+            .outage
+            .closed_sessions
+            .get_mut(id)
+            .into_iter()
+            .flatten()
+        {
             session.forget(topic, channel);
         }
         let wants_topic = |session: &Session| session.claims.contains(topic, None);
         if !self.served_sessions_of(id).any(wants_topic) {
-            self.overdue.remove_topic(id, topic);
+            self.outage.overdue.remove_topic(id, topic);
         }
-        self.overdue.mark_changed(id);
+        self.outage.overdue.mark_changed(id);
     }
 
     /// Stops serving a name that was deleted over HTTP. Otherwise, nsqds would create a deleted channel again.
     pub(super) fn remove_overdue_name(&mut self, topic: &str, channel: Option<&str>) {
-        let mut is_removed = self.orphans.delete(topic, channel);
+        let mut is_removed = self.outage.orphans.delete(topic, channel);
         for session in self.sessions.values_mut() {
             is_removed |= session.overdue.remove(topic, channel);
         }
-        for session in self.closed_sessions.values_mut().flatten() {
+        for session in self.outage.closed_sessions.values_mut().flatten() {
             is_removed |= session.forget(topic, channel);
         }
-        self.overdue.revision += u64::from(is_removed);
+        self.outage.overdue.revision += u64::from(is_removed);
     }
 
     /// Marks as overdue the changes that got `OK` a while ago, but that this member has not applied: the leader may
@@ -228,15 +247,15 @@ impl Owner {
         // After a first PING, the comparison of all names finds the topics that the nsqd no longer has.
         let has_removals = is_stalled && producer.is_reconciling()
             || producer.has_unapplied_removals()
-                && (is_stalled || self.overdue.with_removals.contains(id));
-        if has_removals || self.closed_sessions.contains_key(id) {
+                && (is_stalled || self.outage.overdue.with_removals.contains(id));
+        if has_removals || self.outage.closed_sessions.contains_key(id) {
             return self.set_removals_overdue(id);
         }
-        self.overdue.revision += u64::from(self.overdue.with_removals.remove(id));
+        self.outage.overdue.revision += u64::from(self.outage.overdue.with_removals.remove(id));
         if has_names || is_late {
             self.set_overdue(id);
         } else if !needs_repair {
-            self.overdue.remove(id);
+            self.outage.overdue.remove(id);
         }
     }
 
@@ -270,16 +289,8 @@ impl Owner {
 
     /// Keeps serving the names of sessions that a snapshot has closed, because their nsqds are alive.
     pub(super) fn keep_closed_sessions(&mut self, sessions: impl Iterator<Item = Session>) {
-        for mut session in sessions {
-            session.closed_at = Some(self.now.monotonic);
-            let closed = self.closed_sessions.entry(session.producer.clone());
-            closed.or_default().push(session);
-        }
-        self.overdue = OverdueProducers {
-            revision: self.overdue.revision + 1,
-            ..OverdueProducers::default()
-        };
-        for id in Vec::from_iter(self.closed_sessions.keys().cloned()) {
+        self.outage.on_snapshot(self.now.monotonic, sessions);
+        for id in Vec::from_iter(self.outage.closed_sessions.keys().cloned()) {
             self.set_removals_overdue(&id);
         }
     }
@@ -290,13 +301,14 @@ impl Owner {
             return;
         };
         let expired: Vec<Arc<ProducerId>> = self
+            .outage
             .closed_sessions
             .iter()
             .filter(|(_, sessions)| sessions.iter().any(|one| one.closed_at <= Some(cutoff)))
             .map(|(id, _)| id.clone())
             .collect();
         for id in expired {
-            let Some(sessions) = self.closed_sessions.get_mut(&id) else {
+            let Some(sessions) = self.outage.closed_sessions.get_mut(&id) else {
                 continue;
             };
             // A later snapshot may have closed another session of the nsqd, whose time is not up yet.
@@ -311,19 +323,19 @@ impl Owner {
 
     /// Stops serving the closed sessions of a producer.
     pub(super) fn forget_closed_sessions(&mut self, id: &Arc<ProducerId>) {
-        if self.closed_sessions.remove(id).is_none() {
+        if self.outage.closed_sessions.remove(id).is_none() {
             return;
         }
         if self.producers.contains_key(id) {
             self.reindex_overdue(id);
         } else {
-            self.overdue.remove(id);
+            self.outage.overdue.remove(id);
         }
     }
 
     /// The sessions of a producer that a snapshot has closed, followed by its open sessions.
     pub(super) fn served_sessions_of(&self, id: &ProducerId) -> impl Iterator<Item = &Session> {
-        let closed = self.closed_sessions.get(id).into_iter().flatten();
+        let closed = self.outage.closed_sessions.get(id).into_iter().flatten();
         closed.chain(self.sessions_of(id))
     }
 }

@@ -189,8 +189,8 @@ impl PendingScan {
     /// Continues to look for what the registry lacks. Returns whether all of it is found.
     fn find_additions(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
         let producers = match self.scope.topic() {
-            Some(topic) => owner.overdue.by_topic.get(topic),
-            None => Some(&owner.overdue.all),
+            Some(topic) => owner.outage.overdue.by_topic.get(topic),
+            None => Some(&owner.outage.overdue.all),
         };
         let no_producers = ProducerSet::new();
         let producers = producers.unwrap_or(&no_producers);
@@ -218,7 +218,7 @@ impl PendingScan {
             PendingScope::Topics => (true, false),
             PendingScope::Nodes | PendingScope::Connections => return ScanStage::Removals,
         };
-        for (number, name) in (1..).zip(owner.orphans.after(after, self.scope.topic())) {
+        for (number, name) in (1..).zip(owner.outage.orphans.after(after, self.scope.topic())) {
             let (topic, channel) = name;
             if has_topics && db.channels(topic).is_none() {
                 self.found.topics.insert(topic.clone());
@@ -235,10 +235,10 @@ impl PendingScan {
 
     /// Continues to look for what the registry has too much. Returns whether all of it is found.
     fn find_removals(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
-        let producers = &owner.overdue.with_removals;
+        let producers = &owner.outage.overdue.with_removals;
         let has_releases = |topic: &Arc<str>| db.has_releases_in(topic);
         // The registry cannot tell that an overdue nsqd is connected, and belongs before the absent ones.
-        let has_overdue = |topic: &Arc<str>| owner.overdue.by_topic.contains_key(topic);
+        let has_overdue = |topic: &Arc<str>| owner.outage.overdue.by_topic.contains_key(topic);
         let may_differ = !producers.is_empty()
             || db.has_absent_attachments() && self.scope.topic().is_some_and(has_overdue)
             || !self.has_quorum
@@ -330,7 +330,7 @@ impl PendingScan {
     ) -> Option<Doubt> {
         let producer = owner.producers.get(id);
         let doubt = if self.has_quorum {
-            let is_overdue = owner.overdue.with_removals.contains(id)
+            let is_overdue = owner.outage.overdue.with_removals.contains(id)
                 && producer.is_some_and(ProducerState::has_unapplied_removals);
             is_overdue
                 .then_some(Doubt::Disconnected)

@@ -7,17 +7,11 @@
 //! needs a PING, a commit, and a member that is already recorded as away or restarted. It also runs only where the nsqd
 //! has a session, whereas this rule hides the topic at every member.
 
-use std::time::Duration;
-
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::Owner;
 use crate::text::durations::to_millis;
-
-/// How long outdated claims can outlast an outage. If an nsqd reconnects before they have expired, they stay until its
-/// first PING, 15 seconds later.
-const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
 
 /// How long before this member has noticed an outage that outage may have begun. A member that was down cannot know. An
 /// older release is ignored, because the remaining claim may belong to a second nsqd with the same address.
@@ -30,19 +24,7 @@ const MAX_RELEASE_DELAY_MS: UnixMillis = 6_000;
 impl Owner {
     /// Whether this member has been without a quorum recently. Each start counts as such an outage.
     pub fn is_recovering(&self) -> bool {
-        self.outage.is_some()
-    }
-
-    /// Begins, prolongs or ends the recovery.
-    pub(super) fn track_outage(&mut self, has_quorum: bool) {
-        let (now, was_recovering) = (self.now.monotonic, self.is_recovering());
-        if has_quorum {
-            self.outage
-                .take_if(|outage| now >= outage.end + RECOVERY_PERIOD);
-        } else {
-            self.outage.get_or_insert(now..now).end = now;
-        }
-        self.overdue.revision += u64::from(self.is_recovering() != was_recovering);
+        self.outage.period.is_some()
     }
 
     /// Whether the registry still lists an nsqd for a topic that it unregistered, at any member, in the recent outage.
@@ -52,7 +34,7 @@ impl Owner {
         topic: &str,
         db: &RegistrationDb,
     ) -> bool {
-        let Some(outage) = &self.outage else {
+        let Some(outage) = &self.outage.period else {
             return false;
         };
         // Converted only now, because a member that is starting does not know the cluster's time.

@@ -235,8 +235,8 @@ impl Owner {
         self.reply_to_closing_sessions(id);
         if self.producers.get(id).is_some_and(ProducerState::is_idle) {
             self.producers.remove(id);
-            if !self.closed_sessions.contains_key(id) {
-                self.overdue.remove(id);
+            if !self.outage.closed_sessions.contains_key(id) {
+                self.outage.overdue.remove(id);
             }
         }
     }

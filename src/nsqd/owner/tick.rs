@@ -30,8 +30,7 @@ impl Owner {
     pub fn tick(&mut self, now: Now, db: Option<&RegistrationDb>, staleness: Option<Duration>) {
         self.now = now;
         let has_quorum = staleness.is_some();
-        self.orphans.set_staleness(now.monotonic, staleness);
-        self.track_outage(has_quorum);
+        self.outage.tick(now.monotonic, staleness);
         let grace = self.grace.check(now.monotonic, has_quorum);
         self.grace_cutoff = grace
             .and_then(|grace| now.cluster.checked_sub(to_millis(grace)))

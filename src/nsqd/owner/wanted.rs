@@ -156,7 +156,7 @@ impl Owner {
         has_quorum: bool,
     ) -> bool {
         let was_unregistered = self.was_unregistered_in_outage(id, topic, db);
-        if has_quorum && !was_unregistered && !self.overdue.with_removals.contains(id) {
+        if has_quorum && !was_unregistered && !self.outage.overdue.with_removals.contains(id) {
             return false;
         }
         let is_unregistered = was_unregistered
