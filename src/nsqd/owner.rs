@@ -66,8 +66,8 @@
 //!
 //! # Reading order
 //! - `session` and `producer`: the state, which [`Owner`] holds.
-//! - `commands` handles the commands of clients, `replies` completes them, and `budget` and `start` limit how long they
-//!   wait.
+//! - `commands` handles the commands of clients, and `replies` completes them. `waiting` decides how long they wait, with
+//!   the help of `budget` and `start`.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
 //! - `tick`: timeouts and periodic checks. `audit` looks for differences that the owner has missed.
 //! - `outage` holds what the owner remembers while the member cannot commit. `overdue` tracks the affected producers,
@@ -89,6 +89,7 @@ mod replies;
 mod session;
 mod start;
 mod tick;
+mod waiting;
 mod wanted;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -8,15 +8,11 @@ use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistration
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use super::Owner;
+use super::orphans::is_listed;
 use super::producer::{AbsentScan, ProducerState, WaitCondition, Withdrawal};
 use super::session::Session;
+use super::waiting::{CommandFacts, Wait};
 use super::{CloseReason, CommandReply, Effect, Now, Register, SessionId, Verdict};
-
-/// How long a closing session waits for the release of its claims before the connection is closed.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long the response to the first PING of an inactive producer waits for the producer to be listed again.
-const REACTIVATION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long the registrations of an old connection are kept while the new one has not sent its
 /// first PING. nsqd sends one every 15 seconds.
@@ -66,11 +62,8 @@ impl Owner {
         self.report_duplicate(&id);
         self.enforce_session_limit(&id);
         self.enqueue(&id);
-        let timeout = self.commit_timeout(session, can_commit);
-        (
-            session,
-            self.wait_for(session, &id, WaitCondition::Attached, timeout),
-        )
+        let reply = self.wait_for_commit(session, &id, WaitCondition::Attached, can_commit);
+        (session, reply)
     }
 
     /// Handles REGISTER.
@@ -109,28 +102,19 @@ impl Owner {
         if self.enforce_undecided_limits(session) {
             return CommandReply::Now(Verdict::Unavailable);
         }
-        // A new name waits, because nsqds at other members cannot learn it before it is committed.
-        let is_deferred = self.may_defer(session, &name, command.is_pipelined)
-            && can_commit
-            && db.is_some_and(|db| db.shared_key(command.topic, channel).is_some());
-        let mut timeout = self.commit_timeout(session, can_commit);
-        // nsqd registers every name twice when it starts, so even the barrier for a recorded name is skipped.
-        if let Some(db) = db
-            && can_commit
-            && !is_deferred
-            && self.is_claim_settled(&id, &name, db)
-        {
-            match self.wait_for_barrier(session, &id, WaitCondition::Claim(name.clone()), db) {
-                Some(reply) => return reply,
-                None => timeout = Duration::ZERO,
-            }
+        let facts = CommandFacts {
+            can_commit,
+            changes_nothing: db.is_some_and(|db| self.is_claim_settled(&id, &name, db)),
+            // A new name waits, because nsqds at other members cannot learn it before it is committed.
+            is_deferrable: self.may_defer(session, &name, command.is_pipelined)
+                && db.is_some_and(|db| is_listed(&name, db)),
+        };
+        let condition = WaitCondition::Claim(name.clone());
+        let wait = self.decide_wait(session, &condition, facts);
+        if matches!(wait, Wait::Refused | Wait::Deferred | Wait::Commit(_)) {
+            self.enqueue_registered(&id, name);
         }
-        self.enqueue_registered(&id, name.clone());
-        if is_deferred {
-            self.mark_overdue(session, &id, &WaitCondition::Claim(name));
-            return CommandReply::Now(Verdict::Deferred);
-        }
-        self.wait_for(session, &id, WaitCondition::Claim(name), timeout)
+        self.begin_wait(session, &id, condition, wait, db)
     }
 
     /// Counts a REGISTER towards the start of its session. Returns whether the start has waited long enough.
@@ -141,9 +125,7 @@ impl Owner {
         is_pipelined: bool,
     ) -> bool {
         self.sessions.get_mut(&session).is_some_and(|session| {
-            !session.has_pinged
-                && session.start.register(name, is_pipelined)
-                && self.settings.fast_nsqd_start
+            !session.has_pinged && session.start.register(name, is_pipelined)
         })
     }
 
@@ -249,10 +231,7 @@ impl Owner {
         if !reactivates {
             return CommandReply::Now(Verdict::Done);
         }
-        let timeout = self
-            .commit_timeout(session, can_commit)
-            .min(REACTIVATION_TIMEOUT);
-        self.wait_for(session, &id, WaitCondition::Active, timeout)
+        self.wait_for_commit(session, &id, WaitCondition::Active, can_commit)
     }
 
     /// Ends a session. The reply resolves when its registrations are removed.
@@ -269,12 +248,7 @@ impl Owner {
             return CommandReply::Now(Verdict::Done);
         };
         self.keep_orphans(overdue.unwrap_or_default(), db);
-        let timeout = if can_commit {
-            CLOSE_TIMEOUT
-        } else {
-            Duration::ZERO
-        };
-        self.wait_for(session, &id, WaitCondition::SessionEnded, timeout)
+        self.wait_for_commit(session, &id, WaitCondition::SessionEnded, can_commit)
     }
 
     /// Sets the time. Returns whether the command may be committed in time, given the caller's opinion.
@@ -343,16 +317,21 @@ impl Owner {
         {
             return CommandReply::Now(Verdict::Unavailable);
         }
-        // Another session may want the topic, but not all of its channels.
-        if let Some(db) = db
-            && can_commit
-            && withdrawn.channels.is_empty()
-            && !self.needs_release(id, &name, db)
-        {
-            let reply = self.wait_for_barrier(session, id, WaitCondition::Release(name), db);
-            return reply.unwrap_or(CommandReply::Now(Verdict::Unavailable));
+        let facts = CommandFacts {
+            can_commit,
+            // Another session may want the topic, but not all of its channels.
+            changes_nothing: withdrawn.channels.is_empty()
+                && db.is_some_and(|db| !self.needs_release(id, &name, db)),
+            is_deferrable: false,
+        };
+        let condition = WaitCondition::Release(name.clone());
+        match self.decide_wait(session, &condition, facts) {
+            wait @ Wait::Barrier(_) => self.begin_wait(session, id, condition, wait, db),
+            Wait::Refused if can_commit && facts.changes_nothing => {
+                CommandReply::Now(Verdict::Unavailable)
+            }
+            _ => self.queue_release(session, id, name, withdrawn, can_commit),
         }
-        self.queue_release(session, id, name, withdrawn, can_commit)
     }
 
     /// Closes a session on this member's initiative.

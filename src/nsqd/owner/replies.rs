@@ -2,55 +2,64 @@
 //! already, or when they time out.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::budget::{LatencyTracker, SampleStart};
+use super::budget::SampleStart;
 use super::producer::{MAX_QUEUED_NAMES, ProducerState, ProposedChange, WaitCondition, Withdrawal};
+use super::waiting::{CommandFacts, Wait};
 use super::{CloseReason, CommandReply, Effect, Now, SessionId, Ticket, Verdict};
 use super::{Owner, WaitingCommand};
 
-/// How long a command may wait behind the changes of other sessions. The rest of nsqd's second is for the time that the
-/// command and its response spend in the queues of a busy member.
-const BACKLOG_TIMEOUT: Duration = Duration::from_millis(800);
-
 impl Owner {
-    /// Makes a command wait for its change, for at most `timeout`. Replies at once if the timeout is zero.
-    pub(super) fn wait_for(
+    /// Makes a command wait as [`decide_wait`](Self::decide_wait) has decided.
+    pub(super) fn begin_wait(
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
         condition: WaitCondition,
-        timeout: Duration,
+        wait: Wait,
+        db: Option<&RegistrationDb>,
     ) -> CommandReply {
-        if timeout.is_zero() {
-            self.mark_overdue(session, id, &condition);
-            return CommandReply::Now(condition.verdict_if_uncommitted());
+        match wait {
+            Wait::Refused => {
+                self.mark_overdue(session, id, &condition);
+                CommandReply::Now(condition.verdict_if_uncommitted())
+            }
+            Wait::Deferred => {
+                self.mark_overdue(session, id, &condition);
+                CommandReply::Now(Verdict::Deferred)
+            }
+            Wait::Barrier(timeout) => {
+                let started = db.map(|db| self.start_sample(db));
+                let ticket = self.issue_ticket(session, id, condition, started);
+                CommandReply::WaitForBarrier(ticket, timeout)
+            }
+            Wait::Commit(timeout) => {
+                let ticket = self.issue_ticket(session, id, condition.clone(), None);
+                if let Some(producer) = self.producers.get_mut(id) {
+                    producer.waiters.entry(condition).or_default().push(ticket);
+                }
+                CommandReply::Wait(ticket, timeout)
+            }
         }
-        let ticket = self.issue_ticket(session, id, condition.clone(), None);
-        if let Some(producer) = self.producers.get_mut(id) {
-            producer.waiters.entry(condition).or_default().push(ticket);
-        }
-        CommandReply::Wait(ticket, timeout)
     }
 
-    /// Makes a command wait for a barrier, which proves that the command changes nothing. Returns `None` if the
-    /// session's wait budget is exhausted.
-    pub(super) fn wait_for_barrier(
+    /// Makes a command wait for a change that the reconciler will propose.
+    pub(super) fn wait_for_commit(
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
         condition: WaitCondition,
-        db: &RegistrationDb,
-    ) -> Option<CommandReply> {
-        let timeout = self.wait_timeout(session, &self.barrier_latency);
-        if timeout.is_zero() {
-            return None;
-        }
-        let ticket = self.issue_ticket(session, id, condition, Some(self.start_sample(db)));
-        Some(CommandReply::WaitForBarrier(ticket, timeout))
+        can_commit: bool,
+    ) -> CommandReply {
+        let wait = self.decide_wait(
+            session,
+            &condition,
+            CommandFacts::needing_commit(can_commit),
+        );
+        self.begin_wait(session, id, condition, wait, None)
     }
 
     fn issue_ticket(
@@ -81,24 +90,6 @@ impl Owner {
         }
     }
 
-    /// How long a command of the session may wait for a commit.
-    pub(super) fn commit_timeout(&self, session: SessionId, can_commit: bool) -> Duration {
-        if !can_commit {
-            return Duration::ZERO;
-        }
-        self.wait_timeout(session, &self.commit_latency)
-    }
-
-    fn wait_timeout(&self, session: SessionId, latency: &LatencyTracker) -> Duration {
-        self.sessions
-            .get(&session)
-            .map_or(Duration::ZERO, |session| {
-                session
-                    .budget
-                    .timeout(self.now.monotonic, self.settings.commit_timeout, latency)
-            })
-    }
-
     /// Charges the wait of a command to its session.
     fn charge_wait(&mut self, waiting: &WaitingCommand) {
         let latency = match waiting.barrier {
@@ -120,21 +111,6 @@ impl Owner {
         }
     }
 
-    /// Returns how much longer a command should wait after its timeout, because it is only behind the changes of other
-    /// sessions. Rejecting it would not relieve the cluster.
-    pub fn extension(&self, now: Now, ticket: Ticket) -> Option<Duration> {
-        let waiting = self.waiting_commands.get(&ticket)?;
-        let waited = now.monotonic.saturating_sub(waiting.started_at);
-        let may_wait = (self.settings.commit_timeout..BACKLOG_TIMEOUT).contains(&waited);
-        (may_wait && self.is_behind_backlog(waiting))
-            .then(|| BACKLOG_TIMEOUT.saturating_sub(waited))
-    }
-
-    /// Whether this member's batches were committed while the command waited, as fast as their size allows.
-    fn is_behind_backlog(&self, waiting: &WaitingCommand) -> bool {
-        self.is_busy() && self.last_commit_at > waiting.started_at && self.commit_latency.is_fast()
-    }
-
     /// Expires a command that was not decided in time. Returns its verdict.
     pub fn expire(&mut self, now: Now, ticket: Ticket) -> Verdict {
         self.now = now;
@@ -142,7 +118,7 @@ impl Owner {
             return Verdict::Unavailable;
         };
         let waited = now.monotonic.saturating_sub(waiting.started_at);
-        if waited >= self.settings.commit_timeout && !self.is_behind_backlog(&waiting) {
+        if waited >= self.settings.commit_timeout && !self.is_behind_backlog(waiting.started_at) {
             let latency = match waiting.barrier {
                 Some(_) => &mut self.barrier_latency,
                 None => &mut self.commit_latency,
@@ -266,8 +242,7 @@ impl Owner {
                     return CommandReply::Now(Verdict::Done);
                 }
                 self.enqueue_registered(&id, name.clone());
-                let timeout = self.commit_timeout(session, true);
-                self.wait_for(session, &id, WaitCondition::Claim(name), timeout)
+                self.wait_for_commit(session, &id, WaitCondition::Claim(name), true)
             }
             WaitCondition::Release(name) if self.needs_release(&id, &name, db) => {
                 let withdrawn = Withdrawal::explicit(&name);
@@ -341,12 +316,17 @@ impl Owner {
             }
         }
         self.enqueue(id);
-        let timeout = self.commit_timeout(session, can_commit);
-        if timeout.is_zero() {
+        let condition = WaitCondition::Release(name);
+        let wait = self.decide_wait(
+            session,
+            &condition,
+            CommandFacts::needing_commit(can_commit),
+        );
+        if wait == Wait::Refused {
             self.count_unregistered(id);
             self.enforce_undecided_limits(session);
         }
-        self.wait_for(session, id, WaitCondition::Release(name), timeout)
+        self.begin_wait(session, id, condition, wait, None)
     }
 
     /// Counts the queued UNREGISTERs of a producer as undecided changes of its newest session.

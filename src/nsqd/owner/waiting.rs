@@ -1,0 +1,121 @@
+//! Decides how long a command waits for its response. PURE.
+//!
+//! The first row that matches applies:
+//!
+//! | situation | the command |
+//! |---|---|
+//! | the member knows that it cannot commit | is refused at once, and becomes pending |
+//! | `--fast-nsqd-start=on`, and a [starting](super::start) nsqd registers a listed name | is deferred at once, and becomes pending |
+//! | the cluster is slow, and the session has spent its [budget](super::budget) | is refused at once, and becomes pending |
+//! | the local registry shows the change already | waits for a barrier |
+//! | otherwise | waits for its commit |
+
+use std::time::Duration;
+
+use super::producer::WaitCondition;
+use super::{MonotonicTime, Now, Owner, SessionId, Ticket};
+
+/// How long a closing session waits for the release of its claims before the connection is closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the response to the first PING of an inactive producer waits for the producer to be listed again.
+const REACTIVATION_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long a command may wait behind the changes of other sessions. The rest of nsqd's second is for the time that the
+/// command and its response spend in the queues of a busy member.
+const BACKLOG_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// What the wait of a command depends on, apart from the settings and its session.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct CommandFacts {
+    pub(super) can_commit: bool,
+    /// Whether the local registry shows the change already.
+    pub(super) changes_nothing: bool,
+    /// Whether a starting nsqd that has waited long enough registers a name that is listed.
+    pub(super) is_deferrable: bool,
+}
+
+impl CommandFacts {
+    /// The facts of a command that only its commit can complete.
+    pub(super) fn needing_commit(can_commit: bool) -> Self {
+        CommandFacts {
+            can_commit,
+            ..CommandFacts::default()
+        }
+    }
+}
+
+/// What a command waits for, and for how long at most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    Refused,
+    Deferred,
+    Barrier(Duration),
+    Commit(Duration),
+}
+
+impl Owner {
+    /// Applies the table at the top of this file.
+    pub(super) fn decide_wait(
+        &self,
+        session: SessionId,
+        condition: &WaitCondition,
+        facts: CommandFacts,
+    ) -> Wait {
+        if !facts.can_commit {
+            return Wait::Refused;
+        }
+        // A session that has ended holds up no nsqd, so it needs no budget.
+        if *condition == WaitCondition::SessionEnded {
+            return Wait::Commit(CLOSE_TIMEOUT);
+        }
+        let Some(session) = self.sessions.get(&session) else {
+            return Wait::Refused;
+        };
+        // nsqd registers every name twice when it starts, so even the barrier for a recorded name is skipped.
+        if self.settings.fast_nsqd_start && facts.is_deferrable {
+            return Wait::Deferred;
+        }
+        let latency = if facts.changes_nothing {
+            &self.barrier_latency
+        } else {
+            &self.commit_latency
+        };
+        match session
+            .budget
+            .timeout(self.now.monotonic, self.settings.commit_timeout, latency)
+        {
+            Duration::ZERO => Wait::Refused,
+            timeout if facts.changes_nothing => Wait::Barrier(timeout),
+            timeout if *condition == WaitCondition::Active => {
+                Wait::Commit(timeout.min(REACTIVATION_TIMEOUT))
+            }
+            timeout => Wait::Commit(timeout),
+        }
+    }
+
+    /// Returns how much longer a command should wait after its timeout, because it is only behind the changes of other
+    /// sessions. Rejecting it would not relieve the cluster.
+    pub fn extension(&self, now: Now, ticket: Ticket) -> Option<Duration> {
+        let started_at = self.waiting_commands.get(&ticket)?.started_at;
+        let waited = now.monotonic.saturating_sub(started_at);
+        let max_wait = self.max_wait(started_at);
+        (self.settings.commit_timeout..max_wait)
+            .contains(&waited)
+            .then(|| max_wait.saturating_sub(waited))
+    }
+
+    /// How long a change that was received at this time may stay undecided before it becomes pending.
+    pub(super) fn max_wait(&self, received_at: MonotonicTime) -> Duration {
+        if self.is_behind_backlog(received_at) {
+            BACKLOG_TIMEOUT
+        } else {
+            self.settings.commit_timeout
+        }
+    }
+
+    /// Whether this member's batches were committed since this time, as fast as their size allows.
+    pub(super) fn is_behind_backlog(&self, since: MonotonicTime) -> bool {
+        self.is_busy() && self.last_commit_at > since && self.commit_latency.is_fast()
+    }
+}
