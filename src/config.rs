@@ -14,6 +14,7 @@ mod file;
 mod flags;
 mod go_args;
 mod initial_cluster;
+mod nsqd_ack;
 pub(crate) mod security;
 mod settings;
 
@@ -29,6 +30,7 @@ use go_args::CommandLine;
 pub use go_args::usage;
 pub use initial_cluster::InitialCluster;
 pub(crate) use initial_cluster::{parse_initial_cluster, parse_member_name};
+pub use nsqd_ack::NsqdAck;
 pub use settings::{BackupSchedule, TlsFiles};
 
 /// What the command line requests.

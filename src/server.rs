@@ -89,6 +89,7 @@ async fn run_with(
     let owner_settings = OwnerSettings {
         commit_timeout: registration_timeout(election_timeout.start),
         fast_nsqd_start: config.fast_nsqd_start,
+        nsqd_ack: config.nsqd_ack,
         ..OwnerSettings::with_timeout(timeout)
     };
     let owner = OwnerHandle::new(owner_settings, node.clone(), metrics.clone());
@@ -201,6 +202,9 @@ async fn run_with(
     drop(supervisor.tasks);
     notifier.notify_stopping().await;
     supervisor.servers.stop().await;
+    if ended.is_ok() {
+        owner.flush_receipts().await;
+    }
     if let Some(node) = started {
         shut_down_node(node).await;
     }

@@ -11,6 +11,7 @@ use raftlookupd_raft::Networks;
 
 use crate::config::announce_allow::AnnounceAllowList;
 use crate::config::initial_cluster::{InitialCluster, parse_initial_cluster, parse_member_name};
+use crate::config::nsqd_ack::NsqdAck;
 use crate::error::{Error, Result};
 use crate::logging::{LogFormat, LogLevel};
 use crate::net::address::check_host_port;
@@ -191,8 +192,13 @@ pub struct Config {
     #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_count)]
     pub(crate) max_request_rate_per_client: Option<u64>,
 
-    /// let a starting nsqd with many topics and channels continue before they are committed, so that it learns the
-    /// channels of new topics sooner. Such REGISTERs get E_UNAVAILABLE, which nsqd ignores
+    /// when an nsqd gets OK for a registration: after its commit, or on receipt. With receipt, a busy nsqd is not
+    /// slowed down, and HTTP requests at this member wait for the commit instead
+    #[arg(long, value_name = "commit|receipt", help_heading = TIMING_HEADING)]
+    #[arg(default_value = "commit")]
+    pub(crate) nsqd_ack: NsqdAck,
+    /// with --nsqd-ack=commit, let a starting nsqd with many known topics and channels continue before they are
+    /// committed. Until its first PING, such REGISTERs get E_UNAVAILABLE, which nsqd ignores
     #[arg(long, value_name = "on|off", help_heading = TIMING_HEADING, value_parser = parse_on_off)]
     #[arg(default_value = "off", action = ArgAction::Set)]
     pub(crate) fast_nsqd_start: bool,

@@ -85,24 +85,43 @@ pub(super) struct RegistryRead<S = NodeHandle> {
     staleness: Option<Duration>,
 }
 
-/// Waits up to `barrier_timeout` for a read barrier (ReadIndex; Raft thesis, 6.4), unless the client requests a stale
-/// read. A read that must be linearizable waits up to [`BARRIER_TIMEOUT`] instead.
+/// Begins a read of one topic, or of the whole registry. Unless the client requests a stale read, it waits up to
+/// `timeout` for a read barrier, and for the commands that nsqds have sent to this member. A read that must be
+/// linearizable waits up to [`BARRIER_TIMEOUT`] instead.
 pub(super) async fn begin_read(
     state: &AppState,
+    topic: Option<&str>,
     consistency: Consistency,
-    barrier_timeout: Duration,
+    timeout: Duration,
 ) -> Result<RegistryRead, HttpError> {
     let started = Instant::now();
+    let deadline = match consistency {
+        Consistency::Linearizable => started + BARRIER_TIMEOUT,
+        Consistency::Default | Consistency::Stale => started + timeout,
+    };
+    // Their commits proceed during the barrier, so the two waits do not add up.
+    let earlier_commands = (consistency != Consistency::Stale)
+        .then(|| state.owner.wait_for_earlier_commands(topic, deadline));
+    let read = read_after_barrier(state, consistency, deadline).await?;
+    if let Some(earlier_commands) = earlier_commands {
+        earlier_commands.await;
+    }
+    Ok(read)
+}
+
+/// Waits for a read barrier (ReadIndex; Raft thesis, 6.4), unless the client requests a stale read.
+async fn read_after_barrier(
+    state: &AppState,
+    consistency: Consistency,
+    deadline: Instant,
+) -> Result<RegistryRead, HttpError> {
     let node = state.node().await?;
-    let waited = started.elapsed();
+    let timeout = deadline.saturating_duration_since(Instant::now());
     let is_stale = match consistency {
         Consistency::Stale => true,
-        Consistency::Default => {
-            let confirmed = node.barrier(barrier_timeout.saturating_sub(waited));
-            confirmed.await.is_err()
-        }
+        Consistency::Default => node.barrier(timeout).await.is_err(),
         Consistency::Linearizable => {
-            node.barrier(BARRIER_TIMEOUT.saturating_sub(waited)).await?;
+            node.barrier(timeout).await?;
             false
         }
     };
@@ -347,7 +366,7 @@ impl RegistryRead {
         &self,
         state: &AppState,
     ) -> Result<RegistryRead, HttpError> {
-        begin_read(state, self.consistency, BARRIER_TIMEOUT).await
+        read_after_barrier(state, self.consistency, Instant::now() + BARRIER_TIMEOUT).await
     }
 
     /// How long the topic's producers stay the same without an event; `None` if indefinitely.

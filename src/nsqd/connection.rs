@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -17,7 +16,7 @@ use crate::logging::upstream;
 use crate::metrics::{CommandKind, CommandResult, Metrics, SessionEvent};
 use crate::net::accept::{ConnectionPermit, accept_loop};
 use crate::nsqd::TcpState;
-use crate::nsqd::handle::OpenSession;
+use crate::nsqd::handle::{CommandOutcome, OpenSession};
 use crate::nsqd::owner::{CloseReason, Register, Verdict};
 use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
 use crate::security::socket::Socket;
@@ -35,12 +34,10 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a client may take to read a response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-type VerdictFuture = Pin<Box<dyn Future<Output = Verdict> + Send>>;
-
 /// A response that is not sent yet. Responses are sent in the order of the commands.
 enum QueuedResponse {
     Body(Vec<u8>),
-    Verdict(CommandTimer, VerdictFuture),
+    Verdict(CommandTimer, CommandOutcome),
 }
 
 /// The kind of a command and the time of its receipt, for the metrics.
@@ -238,6 +235,11 @@ impl Connection {
             }
             let action = self.check_announce_allow(action);
             if let Some(response) = self.execute(action, is_open).await {
+                if let QueuedResponse::Verdict(_, CommandOutcome::Waiting { is_throttled, .. }) =
+                    response
+                {
+                    self.must_drain_responses |= is_throttled;
+                }
                 self.responses.push_back(response);
             }
             if !*is_open {
@@ -273,8 +275,8 @@ impl Connection {
         match (action, session) {
             (Action::Ping, Some(session)) => {
                 let timer = timer(CommandKind::Ping);
-                let verdict = owner.ping(session);
-                Some(QueuedResponse::Verdict(timer, Box::pin(verdict)))
+                let outcome = owner.ping(session);
+                Some(QueuedResponse::Verdict(timer, outcome))
             }
             (Action::Ping, None) => Some(QueuedResponse::Body(OK.to_vec())),
             (Action::Attach(producer, info), _) => {
@@ -296,16 +298,16 @@ impl Connection {
                     channel,
                     is_pipelined: !self.responses.is_empty() || self.decoder.has_buffered_input(),
                 };
-                let verdict = owner.register(session, command);
-                Some(QueuedResponse::Verdict(timer, Box::pin(verdict)))
+                let outcome = owner.register(session, command);
+                Some(QueuedResponse::Verdict(timer, outcome))
             }
             (Action::Release(topic, channel), Some(session)) => {
                 let timer = timer(CommandKind::Unregister);
                 self.must_drain_responses = true;
                 let channel = channel.as_deref();
                 upstream::registration(self.remote, RegistrationVerb::Unregister, &topic, channel);
-                let verdict = owner.unregister(session, &topic, channel);
-                Some(QueuedResponse::Verdict(timer, Box::pin(verdict)))
+                let outcome = owner.unregister(session, &topic, channel);
+                Some(QueuedResponse::Verdict(timer, outcome))
             }
             (Action::Claim(..) | Action::Release(..), None) => {
                 debug_assert!(false, "the protocol refuses registrations before IDENTIFY");
@@ -389,8 +391,12 @@ fn poll_responses(
     while let Some(first) = responses.front_mut() {
         match first {
             QueuedResponse::Body(body) => write_frame(body, output),
-            QueuedResponse::Verdict(timer, verdict) => {
-                let Poll::Ready(verdict) = verdict.as_mut().poll(context) else {
+            QueuedResponse::Verdict(timer, outcome) => {
+                let polled = match outcome {
+                    CommandOutcome::Ready(verdict) => Poll::Ready(*verdict),
+                    CommandOutcome::Waiting { verdict, .. } => verdict.as_mut().poll(context),
+                };
+                let Poll::Ready(verdict) = polled else {
                     break;
                 };
                 let response = response_for_verdict(&state.metrics, *timer, verdict);

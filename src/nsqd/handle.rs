@@ -4,6 +4,7 @@
 //! Lock order: the owner, then the registry. The state machine uses the same order.
 
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use crate::metrics::{Metrics, SessionCounts, SessionEvent};
 use crate::nsqd::owner::{
     CloseReason, CommandReply, Effect, Now, Owner, OwnerSettings, PendingRegistrations,
-    PendingScan, PendingScope, Register, STALL_TIMEOUT, SessionId, Ticket, Verdict,
+    PendingScan, PendingScope, ReceiptId, Register, STALL_TIMEOUT, SessionId, Ticket, Verdict,
 };
 use crate::nsqd::protocol::is_valid_name;
 use crate::nsqd::shared_scans::{
@@ -36,6 +37,9 @@ const MIN_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A member whose registry is more stale than this has no quorum: it has missed three keep-alives.
 const MAX_STALENESS: Duration = Duration::from_secs(3);
+
+/// How often a stopping member checks whether its receipts are committed.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Stands in for the registry of a member that has none to serve.
 static EMPTY_REGISTRY: LazyLock<RegistrationDb> = LazyLock::new(RegistrationDb::new);
@@ -60,7 +64,7 @@ pub(crate) struct OwnerHandle {
     node: watch::Receiver<Option<NodeHandle>>,
 }
 
-/// What readers can learn about pending registrations without locking the owner.
+/// What readers can learn about pending registrations and receipts without locking the owner.
 #[derive(Default)]
 struct PendingSignals {
     /// Whether any registration may be pending.
@@ -72,11 +76,15 @@ struct PendingSignals {
     /// The revision as of the last tick. Watchers are notified only once a tick, because a change wakes all of them.
     changed: watch::Sender<u64>,
     scans: SharedScans,
+    /// Whether any receipt is not settled.
+    has_unsettled_receipts: AtomicBool,
+    /// See [`Owner::settled_receipt`].
+    settled_receipt: watch::Sender<ReceiptId>,
 }
 
 impl std::fmt::Debug for OwnerHandle {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("Keeper")
+        formatter.write_str("OwnerHandle")
     }
 }
 
@@ -85,6 +93,16 @@ pub(crate) struct OpenSession {
     pub(crate) session: SessionId,
     /// Resolves when this member ends the session.
     pub(crate) closed: oneshot::Receiver<CloseReason>,
+}
+
+/// The verdict of a command, or the wait for it.
+pub(crate) enum CommandOutcome {
+    Ready(Verdict),
+    Waiting {
+        verdict: Pin<Box<dyn Future<Output = Verdict> + Send>>,
+        /// Whether the connection must execute no further command meanwhile.
+        is_throttled: bool,
+    },
 }
 
 impl OwnerHandle {
@@ -166,27 +184,23 @@ impl OwnerHandle {
         OpenSession { session, closed }
     }
 
-    /// Handles REGISTER. The future resolves with its verdict.
-    pub(crate) fn register(
-        &self,
-        session: SessionId,
-        command: Register<'_>,
-    ) -> impl Future<Output = Verdict> + Send + use<> {
-        self.verdict_future(
+    /// Handles REGISTER.
+    pub(crate) fn register(&self, session: SessionId, command: Register<'_>) -> CommandOutcome {
+        self.outcome(
             self.run_command(ChangeKind::Addition, |owner, now, db, can_commit| {
                 owner.register(now, session, command, db, can_commit)
             }),
         )
     }
 
-    /// Handles UNREGISTER. The future resolves with its verdict. All earlier commands must have their responses.
+    /// Handles UNREGISTER. All earlier commands must have their responses.
     pub(crate) fn unregister(
         &self,
         session: SessionId,
         topic: &str,
         channel: Option<&str>,
-    ) -> impl Future<Output = Verdict> + Send + use<> {
-        self.verdict_future(
+    ) -> CommandOutcome {
+        self.outcome(
             self.run_command(ChangeKind::Removal, |owner, now, db, can_commit| {
                 owner.unregister(now, session, topic, channel, db, can_commit)
             }),
@@ -194,8 +208,8 @@ impl OwnerHandle {
     }
 
     /// Handles PING.
-    pub(crate) fn ping(&self, session: SessionId) -> impl Future<Output = Verdict> + Send + use<> {
-        self.verdict_future(
+    pub(crate) fn ping(&self, session: SessionId) -> CommandOutcome {
+        self.outcome(
             self.run_command(ChangeKind::Addition, |owner, now, _, can_commit| {
                 owner.ping(now, session, can_commit)
             }),
@@ -209,6 +223,52 @@ impl OwnerHandle {
             owner.close(now, session, db, can_commit)
         });
         self.wait(closed).await;
+    }
+
+    /// Returns a future that waits until responses show the commands that got `OK` before this call, for one topic or
+    /// for all. Later commands do not prolong the wait, or a busy nsqd would starve the request.
+    pub(crate) fn wait_for_earlier_commands(
+        &self,
+        topic: Option<&str>,
+        deadline: Instant,
+    ) -> impl Future<Output = ()> + use<'_> {
+        let may_wait = self.pending.has_unsettled_receipts.load(Ordering::Acquire);
+        let receipt = may_wait
+            .then(|| self.lock().owner.last_unsettled_receipt(topic))
+            .flatten();
+        async move {
+            if let Some(receipt) = receipt {
+                // Boxed, so that the futures of requests that do not wait stay small.
+                Box::pin(self.wait_for_receipt(receipt, deadline)).await;
+            }
+        }
+    }
+
+    /// Waits until a receipt is settled. At the deadline, settles it by making it pending.
+    async fn wait_for_receipt(&self, receipt: ReceiptId, deadline: Instant) {
+        let mut settled = self.pending.settled_receipt.subscribe();
+        let reached = settled.wait_for(|settled| *settled >= receipt);
+        if tokio::time::timeout_at(deadline.into(), reached)
+            .await
+            .is_ok()
+        {
+            return;
+        }
+        let node = self.node();
+        let mut state = self.lock();
+        let now = state.now();
+        read_or_empty(node.as_ref(), |db| {
+            state.owner.expire_receipts(now, receipt, Some(db))
+        });
+        self.apply_effects(state);
+    }
+
+    /// Gives the commands that got `OK` time to be committed before this member stops.
+    pub(crate) async fn flush_receipts(&self) {
+        let deadline = Instant::now() + STALL_TIMEOUT;
+        while self.lock().owner.is_committing_receipts() && Instant::now() < deadline {
+            tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
+        }
     }
 
     /// The time since a producer's last PING, or IDENTIFY, at this member; `None` without a session.
@@ -321,12 +381,15 @@ impl OwnerHandle {
         self.prepare_wait(state, reply, None)
     }
 
-    fn verdict_future(
-        &self,
-        awaited: AwaitedReply,
-    ) -> impl Future<Output = Verdict> + Send + use<> {
+    fn outcome(&self, awaited: AwaitedReply) -> CommandOutcome {
+        if let AwaitedReply::Ready(verdict) = awaited {
+            return CommandOutcome::Ready(verdict);
+        }
         let handle = self.clone();
-        async move { handle.wait(awaited).await }
+        CommandOutcome::Waiting {
+            is_throttled: matches!(awaited, AwaitedReply::Receipt { .. }),
+            verdict: Box::pin(async move { handle.wait(awaited).await }),
+        }
     }
 
     /// Registers the waiter for a reply before it unlocks the owner, so the reply cannot be missed. Without a given
@@ -342,6 +405,10 @@ impl OwnerHandle {
             CommandReply::Now(verdict) => AwaitedReply::Ready(verdict),
             CommandReply::WaitForBarrier(ticket, timeout) => AwaitedReply::Barrier {
                 ticket: self.guard(ticket),
+                deadline: deadline(timeout),
+            },
+            CommandReply::Throttle(receipt, timeout) => AwaitedReply::Receipt {
+                receipt,
                 deadline: deadline(timeout),
             },
             CommandReply::Wait(ticket, timeout) => {
@@ -362,6 +429,10 @@ impl OwnerHandle {
         loop {
             let (ticket, deadline) = match awaited {
                 AwaitedReply::Ready(verdict) => return verdict,
+                AwaitedReply::Receipt { receipt, deadline } => {
+                    self.wait_for_receipt(receipt, deadline).await;
+                    return Verdict::Done;
+                }
                 AwaitedReply::Barrier { ticket, deadline } => (ticket, deadline),
                 AwaitedReply::Verdict {
                     mut ticket,
@@ -457,6 +528,10 @@ impl OwnerHandle {
 /// What a command waits for.
 enum AwaitedReply {
     Ready(Verdict),
+    Receipt {
+        receipt: ReceiptId,
+        deadline: Instant,
+    },
     Barrier {
         ticket: TicketGuard,
         deadline: Instant,
@@ -586,6 +661,15 @@ impl OwnerState {
         self.pending
             .revision
             .store(self.owner.pending_revision(), Ordering::Release);
+        // Set last, so that a request that stops waiting for an expired receipt finds it pending.
+        let has_unsettled = self.owner.last_unsettled_receipt(None).is_some();
+        self.pending
+            .has_unsettled_receipts
+            .store(has_unsettled, Ordering::Release);
+        let settled = self.owner.settled_receipt();
+        self.pending
+            .settled_receipt
+            .send_if_modified(|known| std::mem::replace(known, settled) != settled);
         for effect in self.owner.take_effects() {
             match effect {
                 Effect::Reply(ticket, verdict) => {
@@ -717,7 +801,7 @@ impl SessionOwner for OwnerState {
     }
 
     fn is_obsolete(&self, event: &Event) -> bool {
-        self.owner.is_obsolete(event)
+        self.owner.is_obsolete(self.now(), event)
     }
 
     fn on_committed(&mut self, incarnation: u64, sequence: u64, rejected: &[(u32, Refusal)]) {

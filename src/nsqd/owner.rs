@@ -2,9 +2,9 @@
 //!
 //! For each producer, the names that its open sessions have registered are *wanted*, and the names that the registry
 //! holds for (producer, this member) are *recorded*. The reconciler compares the two and proposes the difference
-//! whenever a batch has room. There is no queue of events, so a name that is no longer wanted when the batch is built
-//! is not proposed, and its claim is withdrawn from a batch that has to be sent again. A change is
-//! *undecided* until this member has applied it.
+//! whenever a batch has room. A name that is no longer wanted when the batch is built is not proposed, and its claim is
+//! withdrawn from a batch that has to be sent again. Only commands that were answered on receipt have a queue of
+//! events. A change is *undecided* until this member has applied it.
 //!
 //! # The reconciler's cases
 //!
@@ -16,6 +16,7 @@
 //! | open | recorded by this incarnation | `SetActive`, if the nsqd has stopped or resumed its PINGs; then the names |
 //! | open | removed by an event of another member | none before the next command or PING |
 //! | open | none, vacant, or recorded by an earlier incarnation | `Attach` |
+//! | none | any, while receipts are queued | none |
 //! | none | recorded, and its claims are not kept | `Detach` |
 //! | none | recorded, its claims are kept, but the end of the session is not recorded | `Vacate` |
 //! | none | recorded with the end of the session, and its claims are kept | only names that were unregistered |
@@ -41,7 +42,8 @@
 //! - nsqd registers all its topics before its first PING. So a PING counts as an UNREGISTER of each topic that no session
 //!   here wants, and that only members which have been absent since then claim.
 //! - A command gets `OK` once its change is committed, or once a barrier has proven that the change is recorded
-//!   already. Otherwise the command gets `E_UNAVAILABLE`, and the name stays wanted.
+//!   already. Otherwise the command gets `E_UNAVAILABLE`, and the name stays wanted. With `--nsqd-ack=receipt`, it gets
+//!   `OK` at once, and HTTP requests wait instead.
 //! - If a session ends before a newer session of its producer has sent its first PING, its names are kept until that
 //!   PING, for at most 20 seconds: the nsqd has reconnected, and may not have registered everything again.
 //! - Deleting a name over HTTP removes it from the sessions whose own REGISTER was confirmed. An unconfirmed REGISTER
@@ -58,7 +60,7 @@
 //! while the older connection still gets `OK`.
 //!
 //! # Invariants
-//! - Each attachment, activity flag and claim has at most one undecided change.
+//! - The reconciler proposes nothing for an attachment, activity flag or claim that has an undecided change.
 //! - Undecided changes are bounded, per session and in total (24 and 64 MiB), and so are the sessions of one producer
 //!   (64). At a limit, the session with the most changes, or the one that has been silent longest, is closed.
 //! - The caller passes the time and the current registry. [`Owner::applied`] has been called for
@@ -67,7 +69,7 @@
 //! # Reading order
 //! - `session` and `producer`: the state, which [`Owner`] holds.
 //! - `commands` handles the commands of clients, and `replies` completes them. `waiting` decides how long they wait, with
-//!   the help of `budget` and `start`.
+//!   the help of `budget` and `start`. `receipts` queues the commands that do not wait.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
 //! - `tick`: timeouts and periodic checks. `audit` looks for differences that the owner has missed.
 //! - `outage` holds what the owner remembers while the member cannot commit. `overdue` tracks the affected producers,
@@ -83,6 +85,7 @@ mod outage;
 mod overdue;
 mod pending;
 mod producer;
+mod receipts;
 mod reconcile;
 mod recovery;
 mod replies;
@@ -103,11 +106,14 @@ use raftlookupd_raft::storage::registry::db::{
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
+use crate::config::NsqdAck;
 use audit::Audit;
 use budget::{LatencyTracker, SampleStart};
 use outage::OutageState;
 pub use pending::{Doubt, PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::{ProducerState, ProposedChange, WaitCondition};
+pub use receipts::ReceiptId;
+use receipts::{Receipt, ReceiptQueue};
 use session::{Channels, Session};
 
 /// Limit of batches that are proposed but not applied here yet. A member at the limit is lagging.
@@ -138,6 +144,7 @@ pub struct Owner {
     /// Whether the last batch was limited to removals.
     was_removals_only: bool,
     waiting_commands: BTreeMap<Ticket, WaitingCommand>,
+    receipts: ReceiptQueue,
     outage: OutageState,
     last_session: u64,
     last_ticket: u64,
@@ -170,6 +177,8 @@ struct LocalMember {
 #[derive(Debug)]
 struct InFlightBatch {
     sequence: u64,
+    /// The receipts, whose events come right before those of the changes.
+    receipts: Vec<Receipt>,
     /// The position of the first change in the batch.
     first_position: usize,
     changes: Vec<ProposedChange>,
@@ -218,6 +227,7 @@ impl Owner {
             last_commit_at: Duration::ZERO,
             was_removals_only: false,
             waiting_commands: BTreeMap::new(),
+            receipts: ReceiptQueue::default(),
             outage: OutageState::default(),
             last_session: 0,
             last_ticket: 0,
@@ -254,13 +264,13 @@ impl Owner {
     /// Whether there may be something to propose.
     pub fn has_work(&self) -> bool {
         let can_create = self.outage.orphans.is_due() && !self.was_removals_only;
-        (!self.producer_queue.is_empty() || can_create)
+        (!self.producer_queue.is_empty() || !self.receipts.is_empty() || can_create)
             && self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
     }
 
     /// Whether any change waits to be proposed or applied.
     fn is_busy(&self) -> bool {
-        !self.producer_queue.is_empty() || !self.in_flight.is_empty()
+        !self.producer_queue.is_empty() || !self.receipts.is_empty() || !self.in_flight.is_empty()
     }
 
     /// Whether this member's changes have not advanced for [`STALL_TIMEOUT`]. This also covers causes that the caller
@@ -269,11 +279,16 @@ impl Owner {
         self.is_busy() && self.now.monotonic >= self.progress_at + STALL_TIMEOUT
     }
 
-    /// Queues a producer for the next batch.
-    fn enqueue(&mut self, id: &Arc<ProducerId>) {
+    /// Starts the clock of [`is_stalled`](Self::is_stalled), unless there is work already.
+    fn begin_work(&mut self) {
         if !self.is_busy() {
             self.progress_at = self.now.monotonic;
         }
+    }
+
+    /// Queues a producer for the next batch.
+    fn enqueue(&mut self, id: &Arc<ProducerId>) {
+        self.begin_work();
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
@@ -326,6 +341,7 @@ impl Owner {
             incarnation,
             started_at: now.monotonic,
         });
+        self.abandon_receipts();
         self.in_flight.clear();
         self.progress_at = now.monotonic;
         if replaced {
@@ -367,6 +383,8 @@ pub struct OwnerSettings {
     pub max_undecided_bytes_total: usize,
     /// Whether a starting nsqd stops waiting for the commits of names that the registry already lists.
     pub fast_nsqd_start: bool,
+    /// When REGISTER and UNREGISTER get `OK`.
+    pub nsqd_ack: NsqdAck,
 }
 
 impl OwnerSettings {
@@ -378,6 +396,7 @@ impl OwnerSettings {
             max_undecided_bytes_per_session: 24 << 20,
             max_undecided_bytes_total: 64 << 20,
             fast_nsqd_start: false,
+            nsqd_ack: NsqdAck::Commit,
         }
     }
 }
@@ -417,7 +436,7 @@ pub struct Register<'a> {
 /// The outcome of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Committed, or already the case.
+    /// Committed, already the case, or queued as a receipt.
     Done,
     /// Not committed in time; the name stays wanted.
     Unavailable,
@@ -436,6 +455,9 @@ pub enum CommandReply {
     Wait(Ticket, Duration),
     /// Wait for a barrier for at most this long, then confirm the ticket, or expire it.
     WaitForBarrier(Ticket, Duration),
+    /// Read no further command until the receipt is [settled](Owner::settled_receipt), for at most this long. Then
+    /// respond with [`Verdict::Done`].
+    Throttle(ReceiptId, Duration),
 }
 
 /// A side effect that the caller must apply.
@@ -504,7 +526,9 @@ impl Owner {
         OwnerCounts {
             sessions: self.sessions.len(),
             surplus_sessions: self.sessions.len() - with_sessions.count(),
-            undecided_bytes: self.undecided_bytes + self.outage.orphans.bytes,
+            undecided_bytes: self.undecided_bytes
+                + self.outage.orphans.bytes
+                + self.receipts.bytes(),
             repairs: self.audit.repairs(),
             inherited: inherited.map_or(0, |(local, db)| {
                 db.inherited_count(local.member, local.incarnation)

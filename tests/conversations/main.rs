@@ -3,7 +3,8 @@
 //! Every conversation runs against a single member, against a cluster of three, and against the real nsqlookupd if it
 //! is on `PATH` or in `NSQ_BIN_DIR`. Conversations marked `(differs)`, in which raftlookupd deliberately behaves
 //! differently, skip nsqlookupd. With three members, the nsqds of a conversation connect to one member and each HTTP
-//! request goes to the next, so the cluster must respond like one nsqlookupd without delay. `CONVERSATIONS=v1-` selects
+//! request goes to the next, so the cluster must respond like one nsqlookupd without delay. With `--nsqd-ack=receipt`,
+//! that holds only at the same member, so one follower gets all requests. `CONVERSATIONS=v1-` selects
 //! the files whose names contain this text.
 //!
 //! # The notation
@@ -88,6 +89,11 @@ fn conversations_pass_with_three_members() {
 }
 
 #[test]
+fn conversations_pass_with_a_follower_that_answers_on_receipt() {
+    run_all_scripts(&ServerKind::FollowerOnReceipt);
+}
+
+#[test]
 fn conversations_pass_with_nsqlookupd() {
     if let Some(program) = support::nsq_programs::find_program("nsqlookupd") {
         run_all_scripts(&ServerKind::Nsqlookupd(program));
@@ -153,7 +159,9 @@ fn run_script(
     for (number, conversation) in script.conversations.iter().enumerate() {
         let skipped = match server_kind {
             ServerKind::OneMember => false,
-            ServerKind::ThreeMembers => conversation.starts_programs(),
+            ServerKind::ThreeMembers | ServerKind::FollowerOnReceipt => {
+                conversation.starts_programs()
+            }
             ServerKind::Nsqlookupd(_) => conversation.differs,
         };
         if skipped {

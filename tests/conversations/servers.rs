@@ -20,6 +20,8 @@ pub struct Ports {
 pub enum ServerKind {
     OneMember,
     ThreeMembers,
+    /// One follower of three members that have `--nsqd-ack=receipt`.
+    FollowerOnReceipt,
     /// The real nsqlookupd at this path.
     Nsqlookupd(PathBuf),
 }
@@ -27,14 +29,22 @@ pub enum ServerKind {
 /// A server with an empty registry, or a cluster of three.
 pub enum Servers {
     One(Box<Process>),
-    Three(Cluster),
+    /// A cluster, of which clients use this many members, the last ones.
+    Three(Cluster, usize),
 }
 
 impl Servers {
     pub fn start(server_kind: &ServerKind, flags: &[String]) -> Servers {
-        if matches!(server_kind, ServerKind::ThreeMembers) {
-            let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-            return Servers::Three(Cluster::start(3, &flags));
+        let mut cluster_flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+        match server_kind {
+            ServerKind::ThreeMembers => {
+                return Servers::Three(Cluster::start(3, &cluster_flags), 3);
+            }
+            ServerKind::FollowerOnReceipt => {
+                cluster_flags.push("--nsqd-ack=receipt");
+                return Servers::Three(Cluster::start_with_leader_first(3, &cluster_flags), 1);
+            }
+            ServerKind::OneMember | ServerKind::Nsqlookupd(_) => {}
         }
         let addresses = ["--tcp-address=<tcp>", "--http-address=<http>"].map(String::from);
         let process = Process::start(server_kind, &[&addresses[..], flags].concat(), "");
@@ -45,8 +55,8 @@ impl Servers {
     pub fn ports(&self) -> Vec<Ports> {
         match self {
             Servers::One(process) => vec![process.ports],
-            Servers::Three(cluster) => {
-                let members = cluster.members.iter();
+            Servers::Three(cluster, used) => {
+                let members = cluster.members[3 - used..].iter();
                 let ports = members.map(|member| Ports {
                     tcp: member.tcp_port,
                     http: member.http_port,

@@ -17,6 +17,7 @@ mod logging;
 mod malformed_input;
 mod metrics;
 mod page_cache;
+mod receipts;
 mod recover;
 mod registration;
 mod scrub;

@@ -180,12 +180,12 @@ impl Member {
     }
 
     /// Withdraws the obsolete events of the batch in flight, as the batcher does before a retry.
-    pub fn prepare_retry(&mut self) {
+    pub fn prepare_retry(&mut self, now: Now) {
         let events = self
             .in_flight
             .iter_mut()
             .flat_map(|it| &mut it.batch.events[it.request_count..]);
-        for event in events.filter(|event| self.owner.is_obsolete(event)) {
+        for event in events.filter(|event| self.owner.is_obsolete(now, event)) {
             *event = Event::Sweep;
         }
     }

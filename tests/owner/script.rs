@@ -24,6 +24,8 @@
 //! | `2 is cut off`, `2 is reached again` | isolates member 2 from the others, and reconnects it |
 //! | `2 is away`, `2 is not away` | expects this in the registry |
 //! | `limits 1000 2000` | at the start: limits of undecided bytes, per session and in total |
+//! | `answering on receipt` | at the start: `--nsqd-ack=receipt` |
+//! | `1 delays requests for t` | expects HTTP requests about a topic to wait for a receipt; also `serves` |
 //! | `after 10s` | advances time, and settles each second; the leader records absences |
 //! | `t: h1 h2` | expects lookups to list these nsqds for a topic; also `nobody`, `not listed` |
 //! | `t has c d` | expects these channels; also `nothing` |
@@ -42,6 +44,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use raftlookupd::config::NsqdAck;
 use raftlookupd::nsqd::owner::{
     CloseReason, CommandReply, Doubt, Effect, Now, OwnerSettings, PendingScope, SessionId, Ticket,
     Verdict,
@@ -201,6 +204,12 @@ impl Scenario {
                 let closed = self.clients[*client].close_reason;
                 return closed.map_or(Ok(()), |reason| Err(format!("closed: {reason:?}")));
             }
+            ["answering", "on", "receipt"] => {
+                *self = Scenario::new(OwnerSettings {
+                    nsqd_ack: NsqdAck::Receipt,
+                    ..settings()
+                });
+            }
             ["limits", session, total] => {
                 *self = Scenario::new(OwnerSettings {
                     max_undecided_bytes_per_session: session.parse().unwrap(),
@@ -272,10 +281,17 @@ impl Scenario {
                 let counts = self.member(id).owner.counts(None);
                 return expect_equal(&counts.undecided_bytes.to_string(), bytes);
             }
+            ["delays", "requests", "for", topic] | ["serves", "requests", "for", topic] => {
+                let receipt = self.member(id).owner.last_unsettled_receipt(Some(topic));
+                return expect_equal(receipt.map_or("serves", |_| "delays"), words[0]);
+            }
             ["gets", "a", "snapshot"] => self.install_snapshot(id),
             ["applies"] => self.apply(id),
             ["commits"] => self.commit(id),
-            ["retries"] => self.member(id).prepare_retry(),
+            ["retries"] => {
+                let now = self.now();
+                self.member(id).prepare_retry(now);
+            }
             ["confirms"] => self.confirm(id),
             ["proposes:", expected @ ..] => {
                 return expect_equal(&self.propose(id), &expected.join(" "));
@@ -624,6 +640,7 @@ fn settings() -> OwnerSettings {
 fn to_reply_state(reply: CommandReply) -> ReplyState {
     match reply {
         CommandReply::Now(verdict) => ReplyState::Answered(verdict),
+        CommandReply::Throttle(..) => panic!("no scenario sends that many commands"),
         CommandReply::Wait(ticket, _) => ReplyState::Waiting(ticket),
         CommandReply::WaitForBarrier(ticket, _) => ReplyState::AwaitingBarrier(ticket),
     }

@@ -14,6 +14,7 @@
 //! - An nsqd that has stopped is unlisted within a minute, unless a member that is away holds it.
 //! - A member that has its data lists every nsqd with a live session there, whether or not it can commit ([`pending`]).
 //! - A name that a member has refused outlives its session, and does not return after its deletion.
+//! - In half of the seeds, commands get `OK` on receipt. The next lookup at the same member shows them ([`receipts`]).
 //! - Ephemeral names are removed with their last claim.
 //! - All registries are equal at the same log index.
 //! - At the end, each nsqd is listed for exactly the names of its open sessions, nothing is
@@ -32,6 +33,7 @@ mod nsqd;
 mod oracle;
 mod pending;
 mod random;
+mod receipts;
 mod replication;
 mod rogue_client;
 mod shrink;

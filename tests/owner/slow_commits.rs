@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftlookupd::config::NsqdAck;
 use raftlookupd::nsqd::owner::{
     CommandReply, Effect, Now, OwnerSettings, Register, SessionId, Ticket, Verdict,
 };
@@ -52,8 +53,13 @@ impl Cluster {
     }
 
     fn with_fast_start(fast_nsqd_start: bool) -> Cluster {
+        Cluster::with_settings(NsqdAck::Commit, fast_nsqd_start)
+    }
+
+    fn with_settings(nsqd_ack: NsqdAck, fast_nsqd_start: bool) -> Cluster {
         let settings = OwnerSettings {
             fast_nsqd_start,
+            nsqd_ack,
             ..OwnerSettings::with_timeout(Duration::from_secs(300))
         };
         let mut cluster = Cluster {
@@ -139,6 +145,14 @@ impl Cluster {
     fn wait(&mut self, reply: CommandReply) -> Verdict {
         match reply {
             CommandReply::Now(verdict) => verdict,
+            CommandReply::Throttle(receipt, timeout) => {
+                let deadline = self.now().monotonic + timeout;
+                while self.member.owner.settled_receipt() < receipt {
+                    assert!(self.now().monotonic < deadline, "the receipt would expire");
+                    self.step();
+                }
+                Verdict::Done
+            }
             CommandReply::Wait(ticket, timeout) => {
                 let deadline = self.now().monotonic + timeout;
                 while self.now().monotonic < deadline {
@@ -316,4 +330,61 @@ fn a_fast_start_still_confirms_new_names_retries_pipelines_and_commands_after_a_
     cluster.is_pipelined = false;
     cluster.ping();
     assert_eq!(cluster.register("c", 100).confirmed, 100);
+}
+
+/// Each command itself takes a millisecond.
+#[test]
+fn on_receipt_an_nsqd_does_not_wait_for_commits() {
+    let mut cluster = Cluster::with_settings(NsqdAck::Receipt, true);
+    cluster.commit_millis = 200;
+    let Outcome { confirmed, millis } = cluster.register("c", 3_000);
+    assert_eq!((confirmed, millis), (3_000, 3_000));
+    assert!(!cluster.member.owner.has_overdue());
+    cluster.run_for(400);
+    assert_eq!(cluster.recorded_channels(), 3_000);
+}
+
+#[test]
+fn on_receipt_a_flood_is_throttled_alone_and_loses_nothing() {
+    let mut cluster = Cluster::with_settings(NsqdAck::Receipt, false);
+    let flooding = cluster.member.identify(cluster.now(), "flood");
+    cluster.run_for(10);
+    cluster.commit_millis = 100;
+    for number in 0..10_000 {
+        let (now, channel) = (cluster.now(), format!("c{number}"));
+        let (owner, db) = (&mut cluster.member.owner, cluster.member.db.as_ref());
+        let reply = owner.register(now, flooding, register("chat", Some(&channel)), db, true);
+        assert!(owner.counts(None).undecided_bytes < 1 << 20 && !owner.has_overdue());
+        if matches!(reply, CommandReply::Throttle(..)) {
+            assert_eq!(cluster.register("other", 1).millis, 1);
+        }
+        assert_eq!(cluster.wait(reply), Verdict::Done);
+    }
+    cluster.run_for(300);
+    assert_eq!(cluster.recorded_channels(), 10_000 + 1);
+}
+
+#[test]
+fn on_receipt_a_backlog_that_has_expired_does_not_grow() {
+    let mut cluster = Cluster::with_settings(NsqdAck::Receipt, false);
+    let (now, owner, db) = (
+        cluster.now(),
+        &mut cluster.member.owner,
+        cluster.member.db.as_ref(),
+    );
+    let throttled = (0..10_000).find_map(|number| {
+        match owner.register(
+            now,
+            cluster.session,
+            register(&format!("t{number}"), None),
+            db,
+            true,
+        ) {
+            CommandReply::Throttle(receipt, _) => Some(receipt),
+            _ => None,
+        }
+    });
+    owner.expire_receipts(now, throttled.unwrap(), db);
+    let reply = owner.register(now, cluster.session, register("next", None), db, true);
+    assert!(matches!(reply, CommandReply::Wait(..)), "{reply:?}");
 }

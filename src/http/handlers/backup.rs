@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::pin::{Pin, pin};
 use std::task::{self, Poll, ready};
+use std::time::Instant;
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -47,7 +48,11 @@ async fn take_backup(
     let kind = if stale {
         ReadKind::Stale
     } else {
+        let earlier_commands = state
+            .owner
+            .wait_for_earlier_commands(None, Instant::now() + BARRIER_TIMEOUT);
         node.barrier(BARRIER_TIMEOUT).await?;
+        earlier_commands.await;
         ReadKind::Linearizable
     };
     state.metrics.http.record_read(kind);

@@ -2,7 +2,7 @@
 //!
 //! For each route, a function turns the query into an event, which [`submit_event`] submits.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
@@ -127,9 +127,16 @@ pub(in crate::http) async fn submit_event(
     let change = to_cli_command(&event);
     let changed: Result<(), HttpError> = async {
         let node = state.node().await?;
-        prepare(&node, &mut event, state.write_timeout).await?;
+        let deadline = Instant::now() + state.write_timeout;
+        // A REGISTER that is still undecided counts as later than a deletion, and brings the name back.
+        state
+            .owner
+            .wait_for_earlier_commands(topic_of(&event), deadline)
+            .await;
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        prepare(&node, &mut event, timeout).await?;
         let deletes_pending = deletes_pending_channel(state, &node, &event).await;
-        let written = node.write(event, Some(requester.to_stored()), state.write_timeout);
+        let written = node.write(event, Some(requester.to_stored()), timeout);
         match written.await {
             Err(Error::EventRejected(Refusal::ChannelNotFound)) if deletes_pending => Ok(()),
             written => Ok(written?),
@@ -138,6 +145,20 @@ pub(in crate::http) async fn submit_event(
     .await;
     requester.log(change, &changed);
     changed.map(|()| ApiResponse::empty())
+}
+
+/// The topic that a requested event changes.
+fn topic_of(event: &Event) -> Option<&str> {
+    match event {
+        Event::CreateTopic { topic }
+        | Event::DeleteTopic { topic }
+        | Event::CreateChannel { topic, .. }
+        | Event::DeleteChannel { topic, .. }
+        | Event::Tombstone { topic, .. }
+        | Event::Pin { topic, .. }
+        | Event::Declare { topic, .. } => Some(topic),
+        _ => None,
+    }
 }
 
 /// Whether the event deletes a channel that this member lists although the registry does not have it.

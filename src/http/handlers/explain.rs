@@ -34,7 +34,13 @@ pub(in crate::http) async fn explain(
 ) -> Result<ApiResponse, HttpError> {
     let topic = query.require("topic")?;
     let producer = query.optional("producer", parse_producer)?;
-    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    let read = begin_read(
+        &state,
+        Some(&topic),
+        Consistency::from_params(&query)?,
+        BARRIER_TIMEOUT,
+    )
+    .await?;
     let owner = state.owner.clone();
     let scope = Some(PendingScope::Lookup(topic.as_str().into()));
     let pool = PoolKind::Topic;
@@ -155,8 +161,14 @@ pub(in crate::http) async fn events(
     let producer = query.optional("producer", parse_producer)?;
     let since = query.optional("since", parse_since)?;
     let limit = query.optional("limit", parse_limit)?;
-    let topic = query.get("topic").map(Into::into);
-    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    let topic = query.get("topic").map(String::from);
+    let read = begin_read(
+        &state,
+        topic.as_deref(),
+        Consistency::from_params(&query)?,
+        BARRIER_TIMEOUT,
+    )
+    .await?;
     let is_stale = read.is_stale();
     Ok(read.respond_small(|node, query_context| {
         let explain_context = explain_context(node, query_context);
@@ -227,7 +239,13 @@ pub(in crate::http) async fn idle(
     query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
     let dry_run = query.optional("dry_run", parse_millis)?;
-    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    let read = begin_read(
+        &state,
+        None,
+        Consistency::from_params(&query)?,
+        BARRIER_TIMEOUT,
+    )
+    .await?;
     Ok(read.respond_small(|node, _| ApiResponse::json(&node.read(|db| idle_names(db, dry_run)))))
 }
 

@@ -47,7 +47,7 @@ async fn serve(
         Listing::Channels(_) => CHANNELS_BARRIER_TIMEOUT,
         _ => BARRIER_TIMEOUT,
     };
-    let read = begin_read(state, consistency, barrier_timeout).await?;
+    let read = begin_read(state, listing.topic(), consistency, barrier_timeout).await?;
     poll.respond(state, client, listing, read).await
 }
 
@@ -123,7 +123,7 @@ pub(in crate::http) async fn nsqds(
         };
         return Ok(serve_nsqds(&state, &client, read, is_requested, context).await);
     }
-    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(&state, None, consistency, BARRIER_TIMEOUT).await?;
     Ok(serve_nsqds(&state, &client, read, is_requested, explain_context).await)
 }
 
@@ -154,7 +154,13 @@ pub(in crate::http) async fn scrape_targets(
     query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
     let port = query.optional("port", |text| text.parse().ok().filter(|port| *port > 0))?;
-    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    let read = begin_read(
+        &state,
+        None,
+        Consistency::from_params(&query)?,
+        BARRIER_TIMEOUT,
+    )
+    .await?;
     let pool = PoolKind::Registry;
     let response = read.respond_large(&state, &client, pool, None, move |registry, writer| {
         registry.write_scrape_targets(port, writer)?;
@@ -170,7 +176,13 @@ pub(in crate::http) async fn pinned(
     query: QueryParams,
 ) -> Result<ApiResponse, HttpError> {
     let set = query.optional_name("set")?;
-    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    let read = begin_read(
+        &state,
+        None,
+        Consistency::from_params(&query)?,
+        BARRIER_TIMEOUT,
+    )
+    .await?;
     let pool = PoolKind::Registry;
     let response = read.respond_large(&state, &client, pool, None, move |registry, writer| {
         registry.write_pinned(set.as_deref(), writer)?;
@@ -185,7 +197,7 @@ pub(in crate::http) async fn debug(
     client: ClientSocket,
     consistency: Consistency,
 ) -> Result<ApiResponse, HttpError> {
-    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(&state, None, consistency, BARRIER_TIMEOUT).await?;
     Ok(read.serve_listing(&state, &client, &Listing::Debug).await)
 }
 
@@ -205,7 +217,7 @@ pub(in crate::http) async fn watch(
         Consistency::Default => Consistency::Linearizable,
         other => other,
     };
-    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(&state, Some(&topic), consistency, BARRIER_TIMEOUT).await?;
     // A browser that reconnects repeats the query, so the header is newer.
     let last_event_id = headers
         .get(LAST_EVENT_ID)

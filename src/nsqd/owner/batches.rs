@@ -14,7 +14,8 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::budget::LatencyTracker;
 use super::orphans::is_listed;
-use super::producer::{ProposedChange, Withdrawal};
+use super::producer::{EVENT_OVERHEAD_BYTES, ProposedChange, Withdrawal, claim_event};
+use super::receipts::Receipt;
 use super::reconcile::{ReconcileStep, Reconciler};
 use super::{Effect, Now, Ticket, Verdict};
 use super::{InFlightBatch, LocalMember, MAX_IN_FLIGHT_BATCHES, Owner};
@@ -23,9 +24,6 @@ use super::{InFlightBatch, LocalMember, MAX_IN_FLIGHT_BATCHES, Owner};
 const MAX_CHANGES_PER_TURN: usize = 64;
 
 const MAX_COMPARISONS_PER_BATCH: usize = 1024;
-
-/// The size of an event without its names.
-const EVENT_OVERHEAD_BYTES: usize = 64;
 
 /// Delay before a rejected change is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -75,13 +73,14 @@ impl Owner {
             // Any producer may have changes that were held back.
             self.enqueue_all();
         }
+        let receipts = self.take_receipts(budget, db);
         let mut builder = BatchBuilder {
             db,
             budget,
             local,
-            events: Vec::new(),
+            events: receipts.iter().map(Receipt::event).collect(),
             changes: Vec::new(),
-            bytes: 0,
+            bytes: receipts.iter().map(Receipt::bytes).sum(),
             comparisons_left: MAX_COMPARISONS_PER_BATCH,
             already_recorded: Vec::new(),
             need_barrier: Vec::new(),
@@ -110,7 +109,8 @@ impl Owner {
         if !builder.events.is_empty() {
             self.in_flight.push_back(InFlightBatch {
                 sequence,
-                first_position: budget.first_position,
+                first_position: budget.first_position + receipts.len(),
+                receipts,
                 changes: builder.changes,
                 last_register: self.last_register,
                 unconfirmed: builder.names_to_confirm,
@@ -207,15 +207,18 @@ impl Owner {
     }
 
     /// Whether one of the owner's events in the batch in flight must be left out of a retry.
-    pub fn is_obsolete(&self, event: &Event) -> bool {
+    pub fn is_obsolete(&self, now: Now, event: &Event) -> bool {
         match event {
             // After an outage, it would list an nsqd that has stopped, and could bring back a name that was deleted
-            // meanwhile.
+            // meanwhile. But a recent receipt has yet to create its name.
             Event::Claim {
                 producer,
                 topic,
                 channel,
-            } => !self.is_wanted(producer, topic, channel.as_deref()),
+            } => {
+                !self.is_wanted(producer, topic, channel.as_deref())
+                    && !self.has_recent_receipts_in_flight(now.monotonic)
+            }
             // The orphan may have been deleted since. It is queued again, until this member has caught up.
             Event::CreateTopic { .. } | Event::CreateChannel { .. } => true,
             _ => false,
@@ -236,16 +239,10 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
-        producer.undecided.names.insert(name.clone());
-        let (topic, channel) = name;
-        builder.events.push(Event::Claim {
-            producer: (**id).clone(),
-            topic: topic.to_string(),
-            channel: channel.as_deref().map(String::from),
-        });
-        builder
-            .changes
-            .push(ProposedChange::Claimed(id.clone(), name.clone()));
+        let change = ProposedChange::Claimed(id.clone(), name.clone());
+        producer.undecided.insert(&change);
+        builder.events.push(claim_event(id, name));
+        builder.changes.push(change);
     }
 }
 
@@ -354,8 +351,11 @@ impl Owner {
     ) {
         // The leader's result may arrive later than the entry, or never.
         self.committed(self.now, sequence, rejected);
-        let index = self.in_flight_index(sequence);
-        let Some(batch) = index.and_then(|index| self.in_flight.remove(index)) else {
+        let Some(index) = self.in_flight_index(sequence) else {
+            return;
+        };
+        self.on_receipts_applied(index, rejected, db);
+        let Some(batch) = self.in_flight.remove(index) else {
             return;
         };
         self.progress_at = self.now.monotonic;
@@ -409,7 +409,7 @@ impl Owner {
     }
 
     /// Continues with a producer once all its changes in the batch are applied.
-    fn on_producer_changes_applied(&mut self, id: Option<Arc<ProducerId>>) {
+    pub(super) fn on_producer_changes_applied(&mut self, id: Option<Arc<ProducerId>>) {
         let Some(id) = id else {
             return;
         };
@@ -423,7 +423,7 @@ impl Owner {
         self.reply_to_closing_sessions(&id);
     }
 
-    fn on_change_applied(
+    pub(super) fn on_change_applied(
         &mut self,
         change: ProposedChange,
         is_rejected: bool,
@@ -436,26 +436,22 @@ impl Owner {
         };
         let recorded = || db.recorded_attachment(local.member, &id);
         let mut disagrees = false;
+        producer.undecided.remove(&change);
         match change {
             ProposedChange::Attached(_) => {
-                producer.undecided.attachment = false;
                 disagrees = recorded().is_none_or(|known| known.incarnation != local.incarnation);
             }
             ProposedChange::Detached(_) => {
-                producer.undecided.attachment = false;
                 disagrees = recorded().is_some();
             }
             ProposedChange::Vacated(_) => {
-                producer.undecided.attachment = false;
                 disagrees = recorded().is_some_and(|known| !known.vacant);
             }
             ProposedChange::Active(_, active) => {
-                producer.undecided.activity = false;
                 producer.is_active = active;
                 disagrees = recorded().is_some_and(|known| known.active != active);
             }
             ProposedChange::Claimed(_, name) => {
-                producer.undecided.names.remove(&name);
                 if is_rejected {
                     producer.registered.insert(name.clone());
                     producer.start_full_scan();
@@ -466,12 +462,7 @@ impl Owner {
                     self.on_claim_applied(&id, name, last_register, db);
                 }
             }
-            ProposedChange::Released(_, (topic, None)) => {
-                producer.undecided.topics.remove(&topic);
-            }
-            ProposedChange::Released(_, name) => {
-                producer.undecided.names.remove(&name);
-            }
+            ProposedChange::Released(..) => {}
         }
         if disagrees && let Some(producer) = self.producers.get_mut(&id) {
             // Retry, but not at once: whatever undid the change may do so every time.
@@ -503,6 +494,10 @@ impl Owner {
         let (Some(producer), Some(local)) = (self.producers.get_mut(id), self.local) else {
             return;
         };
+        if producer.undecided.contains(&name) {
+            // A later receipt decides about the name.
+            return;
+        }
         if !is_wanted {
             // The session that registered the name has ended.
             producer.withdrawn.push_back(Withdrawal {

@@ -105,6 +105,7 @@ impl Owner {
         let facts = CommandFacts {
             can_commit,
             changes_nothing: db.is_some_and(|db| self.is_claim_settled(&id, &name, db)),
+            can_queue_receipt: self.can_queue_receipt(&id, db),
             // A new name waits, because nsqds at other members cannot learn it before it is committed.
             is_deferrable: self.may_defer(session, &name, command.is_pipelined)
                 && db.is_some_and(|db| is_listed(&name, db)),
@@ -322,11 +323,18 @@ impl Owner {
             // Another session may want the topic, but not all of its channels.
             changes_nothing: withdrawn.channels.is_empty()
                 && db.is_some_and(|db| !self.needs_release(id, &name, db)),
+            // In that case, only the reconciler can find the channels to release.
+            can_queue_receipt: self.can_queue_receipt(id, db)
+                && (channel.is_some()
+                    || withdrawn.channels.is_empty()
+                    || !self.is_wanted(id, topic, None)),
             is_deferrable: false,
         };
         let condition = WaitCondition::Release(name.clone());
         match self.decide_wait(session, &condition, facts) {
-            wait @ Wait::Barrier(_) => self.begin_wait(session, id, condition, wait, db),
+            wait @ (Wait::Receipt { .. } | Wait::Barrier(_)) => {
+                self.begin_wait(session, id, condition, wait, db)
+            }
             Wait::Refused if can_commit && facts.changes_nothing => {
                 CommandReply::Now(Verdict::Unavailable)
             }

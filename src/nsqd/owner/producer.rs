@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
@@ -12,6 +13,9 @@ use super::{MonotonicTime, SessionId, Ticket, Verdict};
 
 /// Limit of names queued for comparison. Beyond it, a full scan replaces the queue.
 pub(super) const MAX_QUEUED_NAMES: usize = 50_000;
+
+/// The size of an event without its names.
+pub(super) const EVENT_OVERHEAD_BYTES: usize = 64;
 
 /// Members adopt the leader's time, so their clocks differ by the network delay. In milliseconds.
 const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
@@ -54,6 +58,10 @@ pub(super) struct ProducerState {
     /// The comparison of all names, if one is in progress.
     pub(super) full_scan: Option<FullScan>,
     pub(super) undecided: UndecidedChanges,
+    /// Whether the attachment's last proposed change is an `Attach`.
+    pub(super) was_attach_proposed: bool,
+    /// The size of the receipts that are not in a batch yet.
+    pub(super) queued_receipt_bytes: usize,
     pub(super) waiters: BTreeMap<WaitCondition, Vec<Ticket>>,
     /// Whether the producer is queued for the next batch.
     pub(super) is_queued: bool,
@@ -131,18 +139,51 @@ pub(super) struct AbsentScan {
     pub(super) cursor: Option<Arc<str>>,
 }
 
-/// Changes that were proposed but not applied here yet.
+/// Changes that were proposed, or queued as receipts, but not applied here yet.
 #[derive(Debug, Default)]
 pub(super) struct UndecidedChanges {
     pub(super) attachment: bool,
     pub(super) activity: bool,
-    /// Claims, and releases of channels.
-    pub(super) names: BTreeSet<SharedRegistrationKey>,
-    /// Releases of topics with all their channels.
-    pub(super) topics: BTreeSet<Arc<str>>,
+    /// The number of claims of each name, and of releases of each channel.
+    names: BTreeMap<SharedRegistrationKey, usize>,
+    /// The number of releases of each topic with all its channels.
+    topics: BTreeMap<Arc<str>, usize>,
 }
 
 impl UndecidedChanges {
+    pub(super) fn insert(&mut self, change: &ProposedChange) {
+        match change {
+            ProposedChange::Attached(_)
+            | ProposedChange::Detached(_)
+            | ProposedChange::Vacated(_) => self.attachment = true,
+            ProposedChange::Active(..) => self.activity = true,
+            ProposedChange::Released(_, (topic, None)) => {
+                *self.topics.entry(topic.clone()).or_default() += 1
+            }
+            ProposedChange::Claimed(_, name) | ProposedChange::Released(_, name) => {
+                *self.names.entry(name.clone()).or_default() += 1
+            }
+        }
+    }
+
+    pub(super) fn remove(&mut self, change: &ProposedChange) {
+        match change {
+            ProposedChange::Attached(_)
+            | ProposedChange::Detached(_)
+            | ProposedChange::Vacated(_) => self.attachment = false,
+            ProposedChange::Active(..) => self.activity = false,
+            ProposedChange::Released(_, (topic, None)) => decrement(&mut self.topics, topic),
+            ProposedChange::Claimed(_, name) | ProposedChange::Released(_, name) => {
+                decrement(&mut self.names, name)
+            }
+        }
+    }
+
+    /// Whether a release of the whole topic is undecided.
+    pub(super) fn releases_topic(&self, topic: &str) -> bool {
+        self.topics.contains_key(topic)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         !self.attachment && !self.activity && self.names.is_empty() && self.topics.is_empty()
     }
@@ -150,7 +191,7 @@ impl UndecidedChanges {
     /// Whether a change of the name is undecided.
     pub(super) fn contains(&self, name: &SharedRegistrationKey) -> bool {
         let (topic, _) = name;
-        self.topics.contains(topic) || self.names.contains(name)
+        self.releases_topic(topic) || self.names.contains_key(name)
     }
 
     /// Whether an undecided change may record or release the name. A claim of a channel includes its topic.
@@ -164,7 +205,14 @@ impl UndecidedChanges {
     /// Whether a change of the topic or of any of its channels is undecided.
     pub(super) fn contains_topic_or_channels(&self, topic: &Arc<str>) -> bool {
         let mut names = self.names.range((topic.clone(), None)..);
-        self.topics.contains(topic) || names.next().is_some_and(|(name, _)| name == topic)
+        self.releases_topic(topic) || names.next().is_some_and(|((name, _), _)| name == topic)
+    }
+}
+
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
+    match counts.get_mut(key) {
+        Some(count) if *count > 1 => *count -= 1,
+        _ => drop(counts.remove(key)),
     }
 }
 
@@ -225,7 +273,8 @@ impl ProducerState {
 
     /// Whether the registry does not show yet that the last session has ended, or that a name was unregistered.
     pub(super) fn has_unapplied_removals(&self) -> bool {
-        let has_ended = self.sessions.is_empty() && (self.is_queued || self.undecided.attachment);
+        let has_ended = self.sessions.is_empty()
+            && (self.is_queued || self.undecided.attachment || self.queued_receipt_bytes > 0);
         has_ended || !self.unregistered.is_empty() || !self.undecided.topics.is_empty()
     }
 
@@ -311,5 +360,23 @@ impl ProposedChange {
             | ProposedChange::Claimed(producer, _)
             | ProposedChange::Released(producer, _) => producer,
         }
+    }
+}
+
+/// The event that records a name for a producer.
+pub(super) fn claim_event(id: &ProducerId, (topic, channel): &SharedRegistrationKey) -> Event {
+    Event::Claim {
+        producer: id.clone(),
+        topic: topic.to_string(),
+        channel: channel.as_deref().map(String::from),
+    }
+}
+
+/// The event that removes a producer's claim of a name.
+pub(super) fn release_event(id: &ProducerId, (topic, channel): &SharedRegistrationKey) -> Event {
+    Event::Release {
+        producer: id.clone(),
+        topic: topic.to_string(),
+        channel: channel.as_deref().map(String::from),
     }
 }

@@ -1,8 +1,8 @@
 //! Compares the names that one producer's open sessions want with those recorded for it at this
 //! member, and returns the next missing change. PURE.
 //!
-//! Each attachment, activity flag and claim has at most one undecided change; further changes wait until that one is
-//! applied here. Claims wait for their attachment.
+//! An attachment, activity flag or claim that has an undecided change is not compared until that change is applied
+//! here. Claims wait for their attachment.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,9 @@ use raftlookupd_raft::storage::registry::db::{
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
 use super::audit::Audit;
-use super::producer::{FullScan, ProducerState, ProposedChange, WaitCondition, Withdrawal};
+use super::producer::{
+    FullScan, ProducerState, ProposedChange, WaitCondition, Withdrawal, claim_event, release_event,
+};
 use super::session::Session;
 use super::{MonotonicTime, SessionId, Ticket};
 
@@ -56,8 +58,16 @@ pub(super) struct Reconciler<'a> {
 }
 
 impl Reconciler<'_> {
-    /// The next change that is missing.
+    /// Returns the next change that is missing, which is undecided from now on.
     pub(super) fn next_step(&mut self) -> ReconcileStep {
+        let step = self.find_change();
+        if let ReconcileStep::Change(_, change) = &step {
+            self.producer.undecided.insert(change);
+        }
+        step
+    }
+
+    fn find_change(&mut self) -> ReconcileStep {
         if self.producer.undecided.attachment {
             return ReconcileStep::Idle;
         }
@@ -79,6 +89,8 @@ impl Reconciler<'_> {
                 .and_then(|known| self.reconcile_activity(known.active))
                 .unwrap_or_else(|| self.next_name_change()),
             (Some(newest), known) => self.attach(newest, known.is_none()),
+            // The claims of its receipts need the attachment.
+            (None, _) if self.producer.queued_receipt_bytes > 0 => ReconcileStep::Idle,
             (None, Some(_)) if !is_kept => self.detach(),
             (None, Some(known)) if self.has_unrecorded_disconnect(known) => self.vacate(),
             (None, Some(_)) => self.next_name_change(),
@@ -160,13 +172,7 @@ impl Reconciler<'_> {
             }
             return None;
         }
-        self.producer.undecided.names.insert(name.clone());
-        let (topic, channel) = &name;
-        let event = Event::Claim {
-            producer: (**self.id).clone(),
-            topic: topic.to_string(),
-            channel: channel.as_deref().map(String::from),
-        };
+        let event = claim_event(self.id, &name);
         Some((event, ProposedChange::Claimed(self.id.clone(), name)))
     }
 
@@ -176,11 +182,19 @@ impl Reconciler<'_> {
     ) -> Option<(Event, ProposedChange)> {
         let topic = withdrawn.topic.clone();
         if withdrawn.is_whole_topic {
-            if self.producer.undecided.contains_topic_or_channels(&topic) {
+            let name = (topic.clone(), None);
+            // A busy session may always have some undecided channel. So the channels of a topic that stays are
+            // compared one by one, unless a command waits for all of them.
+            let is_awaited = self
+                .producer
+                .waiters
+                .contains_key(&WaitCondition::Release(name.clone()));
+            if self.producer.undecided.contains_topic_or_channels(&topic)
+                && (is_awaited || !self.is_wanted(&name))
+            {
                 self.producer.blocked.withdrawn.push(withdrawn);
                 return None;
             }
-            let name = (topic.clone(), None);
             self.producer.unregistered.remove(&name);
             if !self.is_wanted(&name) {
                 return self.release(name, withdrawn.is_explicit);
@@ -232,15 +246,7 @@ impl Reconciler<'_> {
             self.complete_waiters(&WaitCondition::Release(name));
             return None;
         }
-        match channel {
-            None => self.producer.undecided.topics.insert(topic.clone()),
-            Some(_) => self.producer.undecided.names.insert(name.clone()),
-        };
-        let event = Event::Release {
-            producer: (**self.id).clone(),
-            topic: topic.to_string(),
-            channel: channel.as_deref().map(String::from),
-        };
+        let event = release_event(self.id, &name);
         Some((event, ProposedChange::Released(self.id.clone(), name)))
     }
 
@@ -250,7 +256,7 @@ impl Reconciler<'_> {
             self.producer.keep_claims_until = None;
             self.producer.is_reconnecting = false;
         }
-        self.producer.undecided.attachment = true;
+        self.producer.was_attach_proposed = true;
         self.producer.is_active = true;
         let event = Event::Attach {
             producer: (**self.id).clone(),
@@ -263,7 +269,7 @@ impl Reconciler<'_> {
 
     fn detach(&mut self) -> ReconcileStep {
         self.clear_queued_names();
-        self.producer.undecided.attachment = true;
+        self.producer.was_attach_proposed = false;
         let event = Event::Detach {
             producer: (**self.id).clone(),
             at: match self.producer.disconnected_at {
@@ -277,7 +283,7 @@ impl Reconciler<'_> {
     /// Records the end of the last session although its claims are kept: this member may stop before
     /// it removes them.
     fn vacate(&mut self) -> ReconcileStep {
-        self.producer.undecided.attachment = true;
+        self.producer.was_attach_proposed = false;
         let event = Event::Vacate {
             producer: (**self.id).clone(),
             at: self.producer.disconnected_at,
@@ -286,7 +292,6 @@ impl Reconciler<'_> {
     }
 
     fn set_active(&mut self, active: bool) -> ReconcileStep {
-        self.producer.undecided.activity = true;
         self.producer.is_active = active;
         let producer = (**self.id).clone();
         let event = Event::SetActive { producer, active };

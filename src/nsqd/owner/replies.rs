@@ -8,7 +8,7 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::budget::SampleStart;
 use super::producer::{MAX_QUEUED_NAMES, ProducerState, ProposedChange, WaitCondition, Withdrawal};
-use super::waiting::{CommandFacts, Wait};
+use super::waiting::{BACKLOG_TIMEOUT, CommandFacts, Wait};
 use super::{CloseReason, CommandReply, Effect, Now, SessionId, Ticket, Verdict};
 use super::{Owner, WaitingCommand};
 
@@ -26,6 +26,13 @@ impl Owner {
             Wait::Refused => {
                 self.mark_overdue(session, id, &condition);
                 CommandReply::Now(condition.verdict_if_uncommitted())
+            }
+            Wait::Receipt { is_throttled } => {
+                let receipt = self.queue_receipt(session, id, condition);
+                match receipt.filter(|_| is_throttled) {
+                    Some(receipt) => CommandReply::Throttle(receipt, BACKLOG_TIMEOUT),
+                    None => CommandReply::Now(Verdict::Done),
+                }
             }
             Wait::Deferred => {
                 self.mark_overdue(session, id, &condition);
@@ -265,15 +272,19 @@ impl Owner {
         let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
             return false;
         };
-        let is_current = || {
-            let attached = db.recorded_attachment(local.member, id);
-            attached.is_some_and(|known| known.incarnation == local.incarnation && !known.vacant)
-        };
         let (topic, channel) = name;
         !producer.undecided.attachment
             && db.is_claim_recorded(local.member, id, topic, channel.as_deref())
             && !producer.undecided.contains(name)
-            && is_current()
+            && self.is_attachment_current(id, db)
+    }
+
+    /// Whether the registry has an attachment of the producer that this incarnation has recorded for an open session.
+    pub(super) fn is_attachment_current(&self, id: &ProducerId, db: &RegistrationDb) -> bool {
+        self.local.is_some_and(|local| {
+            db.recorded_attachment(local.member, id)
+                .is_some_and(|known| known.incarnation == local.incarnation && !known.vacant)
+        })
     }
 
     /// Whether an UNREGISTER may change something.

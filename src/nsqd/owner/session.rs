@@ -272,7 +272,15 @@ impl Session {
         let name = (topic.clone(), Some(channel.clone()));
         if let Some(Unconfirmed { number, bytes }) = self.unconfirmed.get(&name).copied() {
             self.remove_unconfirmed(&name);
-            self.register(&(topic.clone(), None), number, bytes == 0);
+            let topic = (topic.clone(), None);
+            // The topic's own REGISTER may be the later one.
+            if self
+                .unconfirmed
+                .get(&topic)
+                .is_none_or(|own| own.number < number)
+            {
+                self.register(&topic, number, bytes == 0);
+            }
         }
         self.overdue.remove_channel(topic, channel);
         self.claims.remove_channel(topic, channel);

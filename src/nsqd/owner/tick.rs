@@ -31,6 +31,7 @@ impl Owner {
         self.now = now;
         let has_quorum = staleness.is_some();
         self.outage.tick(now.monotonic, staleness);
+        self.expire_late_receipts(db);
         let grace = self.grace.check(now.monotonic, has_quorum);
         self.grace_cutoff = grace
             .and_then(|grace| now.cluster.checked_sub(to_millis(grace)))

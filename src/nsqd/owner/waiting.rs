@@ -5,6 +5,7 @@
 //! | situation | the command |
 //! |---|---|
 //! | the member knows that it cannot commit | is refused at once, and becomes pending |
+//! | `--nsqd-ack=receipt`, and the change can be queued as a [receipt](super::receipts) | gets `OK` at once, unless it is far ahead of the cluster |
 //! | `--fast-nsqd-start=on`, and a [starting](super::start) nsqd registers a listed name | is deferred at once, and becomes pending |
 //! | the cluster is slow, and the session has spent its [budget](super::budget) | is refused at once, and becomes pending |
 //! | the local registry shows the change already | waits for a barrier |
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 use super::producer::WaitCondition;
 use super::{MonotonicTime, Now, Owner, SessionId, Ticket};
+use crate::config::NsqdAck;
 
 /// How long a closing session waits for the release of its claims before the connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,7 +25,7 @@ const REACTIVATION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a command may wait behind the changes of other sessions. The rest of nsqd's second is for the time that the
 /// command and its response spend in the queues of a busy member.
-const BACKLOG_TIMEOUT: Duration = Duration::from_millis(800);
+pub(super) const BACKLOG_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// What the wait of a command depends on, apart from the settings and its session.
 #[derive(Debug, Clone, Copy, Default)]
@@ -33,6 +35,8 @@ pub(super) struct CommandFacts {
     pub(super) changes_nothing: bool,
     /// Whether a starting nsqd that has waited long enough registers a name that is listed.
     pub(super) is_deferrable: bool,
+    /// See [`Owner::can_queue_receipt`].
+    pub(super) can_queue_receipt: bool,
 }
 
 impl CommandFacts {
@@ -49,6 +53,7 @@ impl CommandFacts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     Refused,
+    Receipt { is_throttled: bool },
     Deferred,
     Barrier(Duration),
     Commit(Duration),
@@ -72,6 +77,10 @@ impl Owner {
         let Some(session) = self.sessions.get(&session) else {
             return Wait::Refused;
         };
+        if self.settings.nsqd_ack == NsqdAck::Receipt && facts.can_queue_receipt {
+            let is_throttled = self.has_receipt_backlog(&session.producer);
+            return Wait::Receipt { is_throttled };
+        }
         // nsqd registers every name twice when it starts, so even the barrier for a recorded name is skipped.
         if self.settings.fast_nsqd_start && facts.is_deferrable {
             return Wait::Deferred;

@@ -162,7 +162,7 @@ impl Owner {
         let is_unregistered = was_unregistered
             || self.producers.get(id).is_some_and(|producer| {
                 producer.unregistered.contains(&(topic.clone(), None))
-                    || producer.undecided.topics.contains(topic)
+                    || producer.undecided.releases_topic(topic)
             });
         let Some(wanted) = self.wanted(id, db) else {
             return is_unregistered;

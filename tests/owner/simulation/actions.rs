@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftlookupd::config::NsqdAck;
 use raftlookupd::nsqd::owner::OwnerSettings;
 
 use super::names::{CHANNELS, Name, TOPICS};
@@ -98,6 +99,7 @@ pub struct Conditions {
     /// `--inactive-producer-timeout`. Seeds use a value below or above the grace period, because a short timeout can
     /// mask errors of the grace period.
     pub inactive_timeout: u64,
+    pub nsqd_ack: NsqdAck,
 }
 
 impl Conditions {
@@ -107,6 +109,11 @@ impl Conditions {
             has_duplicate_addresses: seed % 4 == 3,
             has_message_loss: true,
             has_slow_links: true,
+            nsqd_ack: if seed % 8 < 4 {
+                NsqdAck::Commit
+            } else {
+                NsqdAck::Receipt
+            },
             inactive_timeout: if seed.is_multiple_of(2) {
                 150_000
             } else {
@@ -116,7 +123,10 @@ impl Conditions {
     }
 
     pub fn settings(self) -> OwnerSettings {
-        OwnerSettings::with_timeout(Duration::from_millis(self.inactive_timeout))
+        OwnerSettings {
+            nsqd_ack: self.nsqd_ack,
+            ..OwnerSettings::with_timeout(Duration::from_millis(self.inactive_timeout))
+        }
     }
 
     /// When all faults are healed.
@@ -135,6 +145,8 @@ pub fn generate_actions(seed: u64) -> Vec<TimedAction> {
     while at < Conditions::from_seed(seed).heal_time() {
         if rng.percent_chance(15) {
             generate_restarts(&mut rng, at, &mut actions);
+        } else if rng.percent_chance(5) {
+            generate_churn(&mut rng, at, &mut actions);
         } else {
             actions.push((at, generate_action(&mut rng)));
         }
@@ -185,6 +197,31 @@ fn generate_restarts(rng: &mut Random, at: u64, actions: &mut Vec<TimedAction>) 
             actions.push((at + later, restart(member, rng)));
         }
     }
+}
+
+/// Generates commands about one topic that follow each other faster than commits, and something that overtakes them.
+fn generate_churn(rng: &mut Random, mut at: u64, actions: &mut Vec<TimedAction>) {
+    let member = rng.index(MEMBER_COUNT);
+    let rogue = rng.index(ROGUE_COUNT);
+    let topic = random_name(rng).topic();
+    let names = Vec::from_iter(topic.with_channels().map(Name));
+    actions.push((at, Action::RogueConnect(rogue, member)));
+    at += 50;
+    for _ in 0..rng.between(2, 8) {
+        let name = rng.pick(&names);
+        let command = rng.pick(&[RogueCommand::Register(name), RogueCommand::Unregister(name)]);
+        actions.push((at, Action::RogueSend(rogue, command)));
+        at += rng.between(2, 8);
+    }
+    let last = [
+        Action::Http(member, HttpRequest::Delete, rng.pick(&names)),
+        Action::Http(rng.index(MEMBER_COUNT), HttpRequest::Delete, topic),
+        Action::RogueDisconnect(rogue, 0),
+        Action::Isolate(member, 5_000),
+        Action::MakeReadOnly(member, 3_000),
+        Action::ChangeLeader,
+    ];
+    actions.push((at - rng.pick(&[0, 15]), rng.pick(&last)));
 }
 
 fn generate_action(rng: &mut Random) -> Action {

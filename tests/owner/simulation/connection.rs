@@ -215,6 +215,7 @@ impl World {
         };
         let member = &mut self.nodes[node_index].member;
         let (owner, db) = (&mut member.owner, member.db.as_ref());
+        let last_receipt = owner.last_unsettled_receipt(None);
         let reply = match message.command {
             Command::Identify => return,
             Command::Close => {
@@ -264,6 +265,19 @@ impl World {
                 owner.unregister(now, session, topic, channel, db, can_commit)
             }
         };
+        let is_receipt = owner.last_unsettled_receipt(None) > last_receipt;
+        self.supersede_lookups(connection, message.command);
+        if is_receipt {
+            assert_eq!(reply, CommandReply::Now(Verdict::Done));
+            trace!(
+                self,
+                "connection {connection}: {:?} is received", message.command
+            );
+            self.connections[connection].waiting.pop_back();
+            self.schedule(1, SimEvent::Response(connection, message.number, true));
+            self.look_up_after_receipt(connection, message.command);
+            return self.apply_effects(node_index);
+        }
         if reply != CommandReply::Now(Verdict::Done) {
             let command = message.command;
             trace!(self, "connection {connection}: {command:?} -> {reply:?}");

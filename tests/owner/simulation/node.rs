@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd::nsqd::owner::{CloseReason, CommandReply, Effect, SessionId, Ticket, Verdict};
+use raftlookupd::nsqd::owner::{
+    CloseReason, CommandReply, Effect, ReceiptId, SessionId, Ticket, Verdict,
+};
 use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, GracePeriod};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
@@ -11,6 +13,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use super::actions::Conditions;
 use super::pending::Exemptions;
 use super::random::Random;
+use super::receipts::DelayedRequest;
 use super::world::{ConnectionId, ProcessEvent, SimEvent, Time, World, trace};
 use crate::display::format_batch;
 use crate::log::{entry_of, reloaded};
@@ -61,6 +64,8 @@ pub struct Node {
     pub died_at: Time,
     pub rng: Random,
     pub excuses: Exemptions,
+    /// The HTTP requests that wait for receipts.
+    pub delayed_requests: Vec<(ReceiptId, DelayedRequest)>,
     checkpoint: (RegistrationDb, usize),
     /// The disconnects that are stored on disk, because they are not committed yet.
     uncommitted_disconnects: DisconnectTimes,
@@ -103,6 +108,7 @@ impl Node {
             died_at: 0,
             rng,
             excuses: Exemptions::default(),
+            delayed_requests: Vec::new(),
             checkpoint: (RegistrationDb::new(), 0),
             uncommitted_disconnects: DisconnectTimes::new(),
             is_proposal_scheduled: false,
@@ -181,6 +187,7 @@ impl World {
         node.died_at = self.now;
         node.deferred_events.clear();
         node.tickets.clear();
+        node.delayed_requests.clear();
         node.barriers.clear();
         node.is_proposal_scheduled = false;
         for connection in std::mem::take(&mut node.sessions).into_values() {
@@ -388,6 +395,7 @@ impl World {
         let (node, db) = (&mut self.nodes[node_index], reloaded(&self.log.registry));
         node.member.install_snapshot(now, db, self.log.len());
         node.barriers.clear();
+        node.delayed_requests.clear();
         node.excuses.forget_registers();
         // The grace period, and the time until the next tick.
         node.excuses.closed_until = self.now + 47_000;
@@ -426,6 +434,7 @@ impl World {
                 | Effect::SlowStart(_) => {}
             }
         }
+        self.serve_delayed_requests(node_index);
         let node = &mut self.nodes[node_index];
         node.member.is_woken |= node.member.owner.has_work();
         let repairs = node.member.owner.counts(None).repairs;
@@ -481,6 +490,9 @@ impl World {
     ) {
         match reply {
             CommandReply::Now(verdict) => self.respond(waiting, verdict),
+            CommandReply::Throttle(..) => {
+                self.report_violation("throttled", "with so little".into())
+            }
             CommandReply::Wait(ticket, timeout) | CommandReply::WaitForBarrier(ticket, timeout) => {
                 let timeout = timeout.as_millis() as Time;
                 waiting.deadline = self.now + timeout;

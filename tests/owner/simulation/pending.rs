@@ -25,9 +25,9 @@ const DELETION_DELAY: Time = 4_000;
 /// When a member last applied the events that justify a missing name.
 #[derive(Default)]
 pub struct Exemptions {
-    deleted_at: [Time; NAME_COUNT],
+    pub deleted_at: [Time; NAME_COUNT],
     /// Another member's event may have removed claims. They are recorded again at their session's next PING.
-    remote_removal_at: Time,
+    pub remote_removal_at: Time,
     /// The member learned that it was away, possibly for so long that its nsqds are hidden at once.
     away_at: Time,
     /// The sessions that the last snapshots closed are served until this time.
@@ -55,7 +55,7 @@ impl Exemptions {
 }
 
 /// Whether a name stays listed without an nsqd.
-fn is_persistent(name: Name) -> bool {
+pub fn is_persistent(name: Name) -> bool {
     !name.is_ephemeral() && !name.topic().is_ephemeral()
 }
 
@@ -114,25 +114,30 @@ impl World {
     /// Finds a name whose REGISTER the member has refused, and that its responses lack although it was not deleted.
     fn find_forgotten(&self, node_index: usize) -> Option<Name> {
         let node = &self.nodes[node_index];
-        let db = node.member.db.as_ref()?;
         Name::all().find(|name| {
             let refused_at = node.excuses.refused_at[name.0];
-            let is_served = || {
-                let pending = self.pending_lookup(node_index, *name, false);
-                name.channel_text()
-                    .map_or(!pending.topics.is_empty(), |channel| {
-                        pending.channels.contains(channel)
-                    })
-            };
             is_persistent(*name)
                 && refused_at > node.excuses.deleted_at[name.0]
                 && self.now > refused_at.max(node.resumed_at) + DETECTION_TIMEOUT
-                && db
-                    .shared_key(name.topic_text(), name.channel_text())
-                    .is_none()
+                && !self.shows(node_index, *name)
                 && !self.is_falling_silent(node_index)
-                && !is_served()
         })
+    }
+
+    /// Whether the member's responses contain the topic or channel.
+    pub fn shows(&self, node_index: usize, name: Name) -> bool {
+        let db = self.nodes[node_index].member.db.as_ref();
+        if db.is_some_and(|db| {
+            db.shared_key(name.topic_text(), name.channel_text())
+                .is_some()
+        }) {
+            return true;
+        }
+        let pending = self.pending_lookup(node_index, name, false);
+        name.channel_text()
+            .map_or(!pending.topics.is_empty(), |channel| {
+                pending.channels.contains(channel)
+            })
     }
 
     /// Whether a session has fallen silent so recently that the member may not have checked it since.

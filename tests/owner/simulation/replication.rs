@@ -8,6 +8,7 @@ use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 
 use super::actions::HttpRequest;
 use super::names::Name;
+use super::receipts::DelayedRequest;
 use super::world::{Leader, ProcessEvent, START_CLOCK_MS, SimEvent, Time, World, trace};
 use crate::leader::{AWAY_TIMEOUT_MS, FailureDetector, expiry_events};
 use crate::log::{entry_of, leader_entry};
@@ -275,7 +276,8 @@ impl World {
         };
         if !self.reaches_leader(node_index) || self.nodes[node_index].drops_batches_until > self.now
         {
-            self.nodes[node_index].member.prepare_retry();
+            let now = self.time_at(node_index);
+            self.nodes[node_index].member.prepare_retry(now);
             self.schedule_in(node_index, 30, ProcessEvent::DeliverBatch);
             return;
         }
@@ -337,7 +339,7 @@ impl World {
                 at: self.time_at(node_index).cluster,
             },
         };
-        self.nodes[node_index].member.enqueue_request(event);
+        self.delay_request(node_index, name, DelayedRequest::Change(event));
         self.apply_effects(node_index);
         if http == HttpRequest::DeleteEverywhere {
             for nsqd in 0..self.nsqds.len() {

@@ -1,0 +1,349 @@
+//! Queues the commands that got `OK` before their commit, with `--nsqd-ack=receipt`. PURE.
+//!
+//! A *receipt* is such a REGISTER or UNREGISTER. It is *settled* once it is applied here or pending, and an HTTP
+//! request waits until the earlier receipts that can affect it are settled. Receipts are settled in order.
+//!
+//! | what happens | the receipt |
+//! |---|---|
+//! | this member applies its event | is settled |
+//! | a waiting command would have timed out, or a request cannot wait any longer | *expires*: it becomes pending, which settles it |
+//! | the registry refuses its claim, or the member has become read-only | expires, and the reconciler retries the claim |
+//! | its name is unregistered, or its session ends | is proposed all the same, because it creates the name |
+//! | the same, and it has expired | is not proposed, and leaves an [orphan](super::orphans) |
+//!
+//! # Why each receipt has an event of its own
+//! The reconciler sees only the result of a series of commands, but their order matters. A REGISTER that is undone
+//! still creates its name, and an UNREGISTER that is undone still ends a tombstone. So receipts are proposed in order,
+//! many in one batch, and count as undecided changes, which keeps the reconciler away from their names. Even a recorded
+//! name is claimed again, because this member may not have applied its deletion yet.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use raftlookupd_raft::owner::BatchBudget;
+use raftlookupd_raft::storage::event::{Event, Refusal};
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
+use raftlookupd_raft::storage::registry::values::ProducerId;
+
+use super::producer::{
+    EVENT_OVERHEAD_BYTES, ProposedChange, WaitCondition, claim_event, release_event,
+};
+use super::{MAX_IN_FLIGHT_BATCHES, MonotonicTime, Now, Owner, SessionId};
+
+/// A producer that has queued this much is throttled. It is less than a batch holds, so that one busy nsqd does not
+/// delay the receipts of another.
+const PRODUCER_THROTTLE_BYTES: usize = 80 << 10;
+
+/// All producers are throttled once the queue holds two batches. A longer queue would expire in a healthy cluster.
+const TOTAL_THROTTLE_BYTES: usize = 192 << 10;
+
+/// Receipts leave one part in this many of each batch to the reconciler, or a flood would keep new nsqds out.
+const RECONCILER_SHARE_DIVISOR: usize = 4;
+
+/// Identifies a receipt. Receipts are numbered in order of arrival, from one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReceiptId(pub u64);
+
+/// A command that got `OK`, but is not applied here yet.
+#[derive(Debug, Clone)]
+pub(super) struct Receipt {
+    id: ReceiptId,
+    session: SessionId,
+    producer: Arc<ProducerId>,
+    name: SharedRegistrationKey,
+    is_claim: bool,
+    /// The last REGISTER up to this command.
+    last_register: u64,
+    received_at: MonotonicTime,
+}
+
+impl Receipt {
+    pub(super) fn event(&self) -> Event {
+        if self.is_claim {
+            claim_event(&self.producer, &self.name)
+        } else {
+            release_event(&self.producer, &self.name)
+        }
+    }
+
+    /// The approximate size of its event.
+    pub(super) fn bytes(&self) -> usize {
+        let (topic, channel) = &self.name;
+        let names = topic.len() + channel.as_deref().map_or(0, str::len);
+        self.producer.broadcast_address.len() + names + EVENT_OVERHEAD_BYTES
+    }
+
+    fn change(&self) -> ProposedChange {
+        if self.is_claim {
+            ProposedChange::Claimed(self.producer.clone(), self.name.clone())
+        } else {
+            ProposedChange::Released(self.producer.clone(), self.name.clone())
+        }
+    }
+
+    /// The topic, which a claim of a channel implies.
+    fn topic_name(&self) -> SharedRegistrationKey {
+        let (topic, _) = &self.name;
+        (topic.clone(), None)
+    }
+}
+
+/// The receipts that are not in a batch yet, and how far all receipts are settled.
+#[derive(Debug, Default)]
+pub(super) struct ReceiptQueue {
+    queue: VecDeque<Receipt>,
+    bytes: usize,
+    last: ReceiptId,
+    settled: ReceiptId,
+    /// The last receipt of each topic that has unsettled ones.
+    last_by_topic: BTreeMap<Arc<str>, ReceiptId>,
+}
+
+impl ReceiptQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn settle(&mut self, through: ReceiptId) {
+        if through > self.settled {
+            self.settled = through;
+            self.last_by_topic.retain(|_, last| *last > through);
+        }
+    }
+}
+
+impl Owner {
+    /// The receipt that a request about this topic, or about the whole registry, has to wait for if it arrives now.
+    pub fn last_unsettled_receipt(&self, topic: Option<&str>) -> Option<ReceiptId> {
+        match topic {
+            Some(topic) => self.receipts.last_by_topic.get(topic).copied(),
+            None => Some(self.receipts.last).filter(|last| *last > self.receipts.settled),
+        }
+    }
+
+    /// All receipts up to this one are applied here, or pending.
+    pub fn settled_receipt(&self) -> ReceiptId {
+        self.receipts.settled
+    }
+
+    /// Whether a receipt is not applied here yet, although this member's batches advance.
+    pub fn is_committing_receipts(&self) -> bool {
+        self.unapplied_receipts().next().is_some() && !self.is_stalled()
+    }
+
+    /// Makes the receipts up to this one pending, unless they are settled.
+    pub fn expire_receipts(&mut self, now: Now, through: ReceiptId, db: Option<&RegistrationDb>) {
+        self.now = now;
+        let expired: Vec<Receipt> = self
+            .unsettled_receipts()
+            .take_while(|receipt| receipt.id <= through)
+            .cloned()
+            .collect();
+        for receipt in &expired {
+            self.make_pending(receipt, db);
+        }
+        self.receipts.settle(through);
+    }
+
+    /// Expires the receipts whose commands would have timed out by now.
+    pub(super) fn expire_late_receipts(&mut self, db: Option<&RegistrationDb>) {
+        let is_late = |receipt: &&Receipt| self.is_late(receipt, self.now.monotonic);
+        if let Some(last) = self.unsettled_receipts().take_while(is_late).last() {
+            self.expire_receipts(self.now, last.id, db);
+        }
+    }
+
+    /// Expires and forgets all receipts, because their incarnation has ended.
+    pub(super) fn abandon_receipts(&mut self) {
+        self.expire_receipts(self.now, self.receipts.last, None);
+        self.receipts.queue.clear();
+        self.receipts.bytes = 0;
+    }
+
+    /// Whether the queue has room, and the producer will be attached when the next batch is applied. That is so after
+    /// every IDENTIFY that was committed in time.
+    pub(super) fn can_queue_receipt(&self, id: &ProducerId, db: Option<&RegistrationDb>) -> bool {
+        let will_be_attached = self.producers.get(id).is_some_and(|producer| {
+            if producer.undecided.attachment {
+                producer.was_attach_proposed
+            } else {
+                db.is_some_and(|db| self.is_attachment_current(id, db))
+            }
+        });
+        // Behind a backlog that expires, every command would wait for the whole timeout, and the queue would keep
+        // growing. The budget of the ordinary wait prevents both.
+        let has_expired = self
+            .receipts
+            .queue
+            .front()
+            .is_some_and(|first| first.id <= self.receipts.settled);
+        will_be_attached && !(has_expired && self.has_receipt_backlog(id))
+    }
+
+    /// Whether the producer, or all producers together, send faster than the cluster commits.
+    pub(super) fn has_receipt_backlog(&self, id: &ProducerId) -> bool {
+        let producer = self.producers.get(id);
+        producer.is_some_and(|producer| producer.queued_receipt_bytes >= PRODUCER_THROTTLE_BYTES)
+            || self.receipts.bytes >= TOTAL_THROTTLE_BYTES
+    }
+
+    /// Queues the change of a REGISTER or UNREGISTER, if it has one.
+    pub(super) fn queue_receipt(
+        &mut self,
+        session: SessionId,
+        id: &Arc<ProducerId>,
+        condition: WaitCondition,
+    ) -> Option<ReceiptId> {
+        let is_claim = matches!(condition, WaitCondition::Claim(_));
+        let (WaitCondition::Claim(name) | WaitCondition::Release(name)) = condition else {
+            return None;
+        };
+        let (topic, channel) = &name;
+        // A session withdraws only its own claim, and another session of the producer still has one.
+        if !is_claim && self.is_wanted(id, topic, channel.as_deref()) {
+            return None;
+        }
+        self.begin_work();
+        let producer = self.producers.get_mut(id)?;
+        self.receipts.last.0 += 1;
+        self.receipts
+            .last_by_topic
+            .insert(topic.clone(), self.receipts.last);
+        let receipt = Receipt {
+            id: self.receipts.last,
+            session,
+            producer: id.clone(),
+            name,
+            is_claim,
+            last_register: self.last_register,
+            received_at: self.now.monotonic,
+        };
+        producer.undecided.insert(&receipt.change());
+        producer.queued_receipt_bytes += receipt.bytes();
+        self.receipts.bytes += receipt.bytes();
+        self.receipts.queue.push_back(receipt);
+        Some(self.receipts.last)
+    }
+
+    /// Takes the receipts for the next batch off the queue.
+    pub(super) fn take_receipts(
+        &mut self,
+        budget: BatchBudget,
+        db: &RegistrationDb,
+    ) -> Vec<Receipt> {
+        // The process may have been suspended since the last tick.
+        self.expire_late_receipts(Some(db));
+        if budget.removals_only
+            && let Some(last_claim) = self.receipts.queue.iter().rfind(|receipt| receipt.is_claim)
+        {
+            self.expire_receipts(self.now, last_claim.id, Some(db));
+        }
+        let share = |limit: usize| limit - limit / RECONCILER_SHARE_DIVISOR;
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        while self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
+            && taken.len() < share(budget.max_events)
+            && bytes < share(budget.max_bytes)
+            && let Some(receipt) = self.receipts.queue.pop_front()
+        {
+            bytes += receipt.bytes();
+            self.receipts.bytes -= receipt.bytes();
+            if let Some(producer) = self.producers.get_mut(&receipt.producer) {
+                producer.queued_receipt_bytes -= receipt.bytes();
+            }
+            let (topic, channel) = &receipt.name;
+            // After an outage, the claim would list an nsqd that has stopped, or bring back a deleted name.
+            let is_obsolete = receipt.id <= self.receipts.settled
+                && !self.is_wanted(&receipt.producer, topic, channel.as_deref());
+            if receipt.is_claim && (is_obsolete || budget.removals_only) {
+                self.on_change_applied(receipt.change(), true, receipt.last_register, db);
+                self.on_producer_changes_applied(Some(receipt.producer));
+            } else {
+                taken.push(receipt);
+            }
+        }
+        taken
+    }
+
+    /// Whether the last batch has a receipt that has not expired, even if the process was suspended since the last tick.
+    pub(super) fn has_recent_receipts_in_flight(&self, now: MonotonicTime) -> bool {
+        let last = self
+            .in_flight
+            .back()
+            .and_then(|batch| batch.receipts.last());
+        last.is_some_and(|receipt| {
+            receipt.id > self.receipts.settled && !self.is_late(receipt, now)
+        })
+    }
+
+    /// Settles the receipts of the batch in flight at this index, which has been applied.
+    pub(super) fn on_receipts_applied(
+        &mut self,
+        index: usize,
+        rejected: &[(u32, Refusal)],
+        db: &RegistrationDb,
+    ) {
+        let batch = &mut self.in_flight[index];
+        let receipts = std::mem::take(&mut batch.receipts);
+        let first_position = batch.first_position - receipts.len();
+        for (position, receipt) in (first_position..).zip(&receipts) {
+            let is_rejected = rejected
+                .binary_search_by_key(&position, |(at, _)| *at as usize)
+                .is_ok();
+            if is_rejected && receipt.id > self.receipts.settled {
+                self.make_pending(receipt, Some(db));
+            }
+            if receipt.is_claim && !is_rejected {
+                // If the channel was unregistered since, its topic is what is left of the REGISTER.
+                self.update_session(receipt.session, |session| {
+                    session.confirm(&receipt.topic_name(), receipt.last_register)
+                });
+            }
+            self.on_change_applied(receipt.change(), is_rejected, receipt.last_register, db);
+            self.on_producer_changes_applied(Some(receipt.producer.clone()));
+        }
+        if let Some(last) = receipts.last() {
+            self.receipts.settle(last.id);
+        }
+    }
+
+    /// Treats a receipt like a command that has timed out, as far as later commands have not undone it.
+    fn make_pending(&mut self, receipt: &Receipt, db: Option<&RegistrationDb>) {
+        if !receipt.is_claim {
+            let condition = WaitCondition::Release(receipt.name.clone());
+            return self.mark_overdue(receipt.session, &receipt.producer, &condition);
+        }
+        for name in [receipt.topic_name(), receipt.name.clone()] {
+            let (topic, channel) = &name;
+            let session = self.sessions.get(&receipt.session);
+            if session.is_some_and(|session| session.claims.contains(topic, channel.as_deref())) {
+                self.mark_overdue(
+                    receipt.session,
+                    &receipt.producer,
+                    &WaitCondition::Claim(name),
+                );
+            } else {
+                self.keep_orphans(vec![name], db);
+            }
+        }
+    }
+
+    fn is_late(&self, receipt: &Receipt, now: MonotonicTime) -> bool {
+        now >= receipt.received_at + self.max_wait(receipt.received_at)
+    }
+
+    /// The receipts in batches and in the queue, the oldest first.
+    fn unapplied_receipts(&self) -> impl Iterator<Item = &Receipt> {
+        let proposed = self.in_flight.iter().flat_map(|batch| &batch.receipts);
+        proposed.chain(&self.receipts.queue)
+    }
+
+    fn unsettled_receipts(&self) -> impl Iterator<Item = &Receipt> {
+        self.unapplied_receipts()
+            .skip_while(|receipt| receipt.id <= self.receipts.settled)
+    }
+}

@@ -1,0 +1,48 @@
+//! Tests that HTTP requests and a graceful stop wait for the commands that got `OK` on receipt.
+
+use crate::support::cluster::Cluster;
+use crate::support::{assert_contains, wait_for, wait_until};
+
+const FLAGS: [&str; 1] = ["--nsqd-ack=receipt"];
+
+#[test]
+fn a_request_that_cannot_wait_for_the_commit_shows_the_command_as_pending() {
+    let cluster = Cluster::start(3, &FLAGS);
+    let (member, others) = cluster.members.split_first().unwrap();
+    let mut nsqd = member.register_nsqd("h1", "orders", "");
+    let mut attempt = 0;
+    // On a busy machine, the member may notice the outage before it gets the command.
+    let channel = wait_for("a REGISTER gets OK without a quorum", || {
+        attempt += 1;
+        others.iter().for_each(|other| other.resume());
+        member.create_topic("orders");
+        others.iter().for_each(|other| other.pause());
+        let channel = format!("billing{attempt}");
+        (nsqd.register("orders", &channel).unwrap() == "OK").then_some(channel)
+    });
+    // The deadline of this route comes before the timeout of the commit.
+    let response = member.get_with_retry("/channels?topic=orders");
+    assert_contains(&response.body, &channel);
+    assert!(response.is_stale());
+}
+
+#[test]
+fn a_graceful_stop_commits_what_got_ok() {
+    const CHANNELS: usize = 300;
+    let mut cluster = Cluster::start_with_leader_first(3, &FLAGS);
+    let mut nsqd = cluster.members[2].register_nsqd("h1", "orders", "");
+    cluster.members[0].wait_until_lists("orders", &["h1"]);
+    // The paused leader keeps the commands in the follower's queue until that follower is stopping.
+    cluster.members[0].pause();
+    let lines = (0..CHANNELS).map(|number| format!("REGISTER orders c{number}"));
+    let responses = nsqd.pipeline(lines).unwrap();
+    assert!(responses.iter().all(|response| response == "OK"));
+    cluster.members[2].signal("TERM");
+    cluster.members[2].wait_for_log("TCP: closing");
+    cluster.members[0].resume();
+    assert_eq!(cluster.members[2].wait_for_exit(), Some(0));
+    wait_until("all channels are listed", || {
+        let response = cluster.members[0].get_with_retry("/channels?topic=orders");
+        response.json()["channels"].as_array().unwrap().len() == CHANNELS
+    });
+}
