@@ -612,7 +612,7 @@ struct OwnerState {
     /// The cluster's time as last known here, and when that was.
     clock: (UnixMillis, Instant),
     duplicate_warnings: usize,
-    slow_start_warnings: LogRateLimiter,
+    held_up_warnings: LogRateLimiter,
 }
 
 impl OwnerState {
@@ -626,7 +626,7 @@ impl OwnerState {
             started_at: Instant::now(),
             clock: (unix_millis(), Instant::now()),
             duplicate_warnings: 0,
-            slow_start_warnings: LogRateLimiter::default(),
+            held_up_warnings: LogRateLimiter::default(),
         }
     }
 
@@ -685,7 +685,7 @@ impl OwnerState {
                 } => self.log_duplicate(&producer, remote_addresses),
                 Effect::ActivityChanged(producer, active) => self.report_active(&producer, active),
                 Effect::Abandoned(nsqds) => self.report_abandoned(nsqds),
-                Effect::SlowStart(producer) => self.log_slow_start(&producer),
+                Effect::NsqdHeldUp(producer) => self.log_held_up(&producer),
             }
         }
     }
@@ -714,13 +714,14 @@ impl OwnerState {
         }
     }
 
-    fn log_slow_start(&self, producer: &ProducerId) {
-        // One key for all nsqds, because a whole fleet may restart.
-        if self.slow_start_warnings.allows("") {
+    fn log_held_up(&self, producer: &ProducerId) {
+        let producer = producer_address(producer);
+        // The limit on the number of keys keeps a whole fleet from flooding the log.
+        if self.held_up_warnings.allows(&producer) {
             tracing::warn!(
-                producer = %producer_address(producer),
-                "a starting nsqd has waited over a second for its registrations, and channels can miss the first \
-                 messages of its new topics meanwhile; set --fast-nsqd-start=on to shorten the wait"
+                %producer,
+                "an nsqd spends most of its time waiting for commits, so its new topics are listed late, and \
+                 channels can miss their first messages; set --nsqd-ack=receipt"
             );
         }
     }

@@ -69,7 +69,8 @@
 //! # Reading order
 //! - `session` and `producer`: the state, which [`Owner`] holds.
 //! - `commands` handles the commands of clients, and `replies` completes them. `waiting` decides how long they wait, with
-//!   the help of `budget` and `start`. `receipts` queues the commands that do not wait.
+//!   the help of `budget` and `start`. `receipts` queues the commands that do not wait, and `wait_share` reports
+//!   the nsqds that wait too much.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
 //! - `tick`: timeouts and periodic checks. `audit` looks for differences that the owner has missed.
 //! - `outage` holds what the owner remembers while the member cannot commit. `overdue` tracks the affected producers,
@@ -92,6 +93,7 @@ mod replies;
 mod session;
 mod start;
 mod tick;
+mod wait_share;
 mod waiting;
 mod wanted;
 
@@ -479,8 +481,8 @@ pub enum Effect {
     ActivityChanged(ProducerId, bool),
     /// This many producers of earlier incarnations did not reconnect.
     Abandoned(usize),
-    /// A starting nsqd has waited long for its REGISTERs, and [`OwnerSettings::fast_nsqd_start`] is off.
-    SlowStart(ProducerId),
+    /// An nsqd spends most of its time waiting for commits. Reported once for each session.
+    NsqdHeldUp(ProducerId),
 }
 
 /// Why this member closes a session.

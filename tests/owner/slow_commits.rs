@@ -29,7 +29,7 @@ struct Cluster {
     proposed_at: u64,
     /// Whether the connection reports the commands as pipelined.
     is_pipelined: bool,
-    /// The number of warnings about a slow start.
+    /// The number of warnings that the nsqd is held up.
     warnings: usize,
 }
 
@@ -49,6 +49,7 @@ impl Cluster {
         (cluster.commit_millis, cluster.barrier_millis) = (10, 3);
         cluster.session = cluster.member.identify(cluster.now(), "h1");
         cluster.run_for(20);
+        cluster.warnings = 0;
         cluster
     }
 
@@ -158,7 +159,7 @@ impl Cluster {
                 while self.now().monotonic < deadline {
                     self.step();
                     let effects = self.member.owner.take_effects();
-                    let is_warning = |effect: &&Effect| matches!(effect, Effect::SlowStart(_));
+                    let is_warning = |effect: &&Effect| matches!(effect, Effect::NsqdHeldUp(_));
                     self.warnings += effects.iter().filter(is_warning).count();
                     if effects.contains(&Effect::Reply(ticket, Verdict::Done)) {
                         return Verdict::Done;
@@ -305,6 +306,19 @@ fn without_a_fast_start_every_name_is_confirmed_and_the_member_warns_once() {
     assert_eq!(cluster.register("c", 80).confirmed, 80);
     assert_eq!(cluster.warnings, 0);
     assert_eq!(cluster.register("c", 300).confirmed, 300);
+    assert_eq!(cluster.warnings, 1);
+}
+
+#[test]
+fn the_member_also_warns_of_an_nsqd_that_becomes_busy_after_its_start() {
+    let mut cluster = Cluster::after_restart(true, 1);
+    cluster.ping();
+    for _ in 0..200 {
+        cluster.register("occasional", 2);
+        cluster.run_for(100);
+    }
+    assert_eq!(cluster.warnings, 0);
+    cluster.register("visitor", 500);
     assert_eq!(cluster.warnings, 1);
 }
 

@@ -13,6 +13,7 @@ use super::producer::{AbsentScan, ProducerState, WaitCondition, Withdrawal};
 use super::session::Session;
 use super::waiting::{CommandFacts, Wait};
 use super::{CloseReason, CommandReply, Effect, Now, Register, SessionId, Verdict};
+use crate::config::NsqdAck;
 
 /// How long the registrations of an old connection are kept while the new one has not sent its
 /// first PING. nsqd sends one every 15 seconds.
@@ -77,6 +78,7 @@ impl Owner {
     ) -> CommandReply {
         let can_commit = self.begin_command(now, can_commit);
         let Register { topic, channel, .. } = command;
+        self.report_if_held_up(session, db);
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
@@ -141,6 +143,7 @@ impl Owner {
         can_commit: bool,
     ) -> CommandReply {
         let can_commit = self.begin_command(now, can_commit);
+        self.report_if_held_up(session, db);
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
@@ -432,6 +435,18 @@ impl Owner {
         let before = session.undecided_bytes();
         change(session);
         self.undecided_bytes = self.undecided_bytes - before + session.undecided_bytes();
+    }
+
+    fn report_if_held_up(&mut self, session: SessionId, db: Option<&RegistrationDb>) {
+        if self.settings.nsqd_ack == NsqdAck::Commit
+            && let Some((session, db)) = self.sessions.get_mut(&session).zip(db)
+            && session
+                .wait_share
+                .should_report(|| db.members_of(&session.producer).len())
+        {
+            self.effects
+                .push(Effect::NsqdHeldUp((*session.producer).clone()));
+        }
     }
 
     fn report_duplicate(&mut self, id: &Arc<ProducerId>) {

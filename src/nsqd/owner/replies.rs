@@ -110,11 +110,12 @@ impl Owner {
         session.budget.charge(since, now, latency);
         if let WaitCondition::Claim(name) = &waiting.condition
             && !session.has_pinged
-            && session.start.record_wait(name, now.saturating_sub(since))
-            && !self.settings.fast_nsqd_start
         {
-            let producer = (*waiting.producer).clone();
-            self.effects.push(Effect::SlowStart(producer));
+            session.start.record_wait(name, now.saturating_sub(since));
+        }
+        // A command that times out shows an outage, which has warnings of its own.
+        if now.saturating_sub(since) < self.settings.commit_timeout {
+            session.wait_share.record(since, now);
         }
     }
 

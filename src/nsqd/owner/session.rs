@@ -12,6 +12,7 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, UnixMill
 use super::MonotonicTime;
 use super::budget::WaitBudget;
 use super::start::StartProgress;
+use super::wait_share::WaitShare;
 
 /// Memory used by an unconfirmed name in addition to its text: set entries and allocations.
 const NAME_OVERHEAD_BYTES: usize = 200;
@@ -193,6 +194,7 @@ pub(super) struct Session {
     pub(super) has_left_orphans: bool,
     pub(super) budget: WaitBudget,
     pub(super) start: StartProgress,
+    pub(super) wait_share: WaitShare,
 }
 
 impl Session {
@@ -221,6 +223,7 @@ impl Session {
             has_left_orphans: false,
             budget: WaitBudget::new(last_ping),
             start: StartProgress::default(),
+            wait_share: WaitShare::default(),
         }
     }
 

@@ -18,9 +18,6 @@ const MIN_WAITING_REGISTERS: u32 = 24;
 /// The REGISTERs of a session wait at least this long in total.
 const MIN_WAIT_TIME: Duration = Duration::from_millis(250);
 
-/// A start that has waited for longer is worth a warning.
-const SLOW_START_THRESHOLD: Duration = Duration::from_secs(1);
-
 /// The REGISTERs that a session has sent one at a time before its first PING.
 #[derive(Debug, Default)]
 pub(super) struct StartProgress {
@@ -44,12 +41,10 @@ impl StartProgress {
         !is_retry && self.registers > MIN_WAITING_REGISTERS && self.waited >= MIN_WAIT_TIME
     }
 
-    /// Records the wait of a REGISTER. Returns `true` once, when the start becomes slow.
-    pub(super) fn record_wait(&mut self, name: &SharedRegistrationKey, waited: Duration) -> bool {
-        let was_slow = self.waited > SLOW_START_THRESHOLD;
+    /// Records the wait of a REGISTER.
+    pub(super) fn record_wait(&mut self, name: &SharedRegistrationKey, waited: Duration) {
         if self.last_name.as_ref() == Some(name) {
             self.waited += waited;
         }
-        !was_slow && self.waited > SLOW_START_THRESHOLD
     }
 }

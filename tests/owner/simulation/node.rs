@@ -431,7 +431,7 @@ impl World {
                 Effect::DuplicateSessions { .. }
                 | Effect::ActivityChanged(..)
                 | Effect::Abandoned(_)
-                | Effect::SlowStart(_) => {}
+                | Effect::NsqdHeldUp(_) => {}
             }
         }
         self.serve_delayed_requests(node_index);
