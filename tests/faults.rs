@@ -5,7 +5,7 @@
 //!
 //! The two tests share the faults, so that each fault is injected once. With `FAULT_SECONDS`, each test continues with
 //! random faults for that time. `FAULT_SEED` chooses another schedule, and `FAULT_ONLY` selects the faults whose names
-//! contain it.
+//! contain it. The seed also decides which of the two tests runs with `--nsqd-ack=receipt`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
 mod support;
@@ -140,8 +140,14 @@ impl Schedule {
 fn check_faults(read_lease: bool) {
     let mut schedule = Schedule::from_environment(read_lease.into());
     let seed = schedule.seed;
+    let acks_on_receipt = seed.is_multiple_of(2) == read_lease;
     let mut faulty = FaultyCluster::start(&[
         "--snapshot-count=500",
+        if acks_on_receipt {
+            "--nsqd-ack=receipt"
+        } else {
+            "--nsqd-ack=commit"
+        },
         &format!("--read-lease={read_lease}"),
         if is_timed_run() {
             DEFAULT_ELECTION_TIMEOUT_FLAG
@@ -151,7 +157,8 @@ fn check_faults(read_lease: bool) {
         TOMBSTONE_LIFETIME_FLAG,
     ]);
     let ports = faulty.ports();
-    let run = FaultRun::new(3, NSQD_COUNT);
+    let mut run = FaultRun::new(3, NSQD_COUNT);
+    run.acks_on_receipt = acks_on_receipt;
 
     let (injected, final_registrations) = std::thread::scope(|threads| {
         let (run, ports) = (&run, &ports);

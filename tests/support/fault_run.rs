@@ -44,6 +44,8 @@ pub struct FaultRun {
     started_at: Instant,
     is_stopped: AtomicBool,
     pub nsqd_count: usize,
+    /// Whether the members have `--nsqd-ack=receipt`.
+    pub acks_on_receipt: bool,
     history: Mutex<History>,
     unlist_delays: Mutex<UnlistDelays>,
     /// The writes whose deadline is that for unlisting a stopped nsqd: the item, the position of the write, and the
@@ -102,6 +104,7 @@ impl FaultRun {
             started_at: Instant::now(),
             is_stopped: AtomicBool::new(false),
             nsqd_count,
+            acks_on_receipt: false,
             history: Mutex::default(),
             unlist_delays: Mutex::default(),
             unlist_writes: Mutex::default(),

@@ -12,7 +12,9 @@ use super::fault_run::{FaultRun, MemberPorts, SessionGuard};
 use super::history::Write;
 use super::listing::Listing;
 use super::nsqd::{FakeNsqd, identify_bytes};
-use super::workload::{FinalRegistrations, NSQD_COMMAND_TIMEOUT, OPERATION_INTERVAL, item_name};
+use super::workload::{
+    FinalRegistrations, NSQD_COMMAND_TIMEOUT, OPERATION_INTERVAL, is_committed, item_name,
+};
 
 /// One connection to a member, and the topics registered there.
 struct SessionSlot<'a> {
@@ -164,7 +166,7 @@ impl<'a> MultiSessionNsqd<'a> {
         let Some(response) = self.send_registration(slot, topic, listed) else {
             return false;
         };
-        let is_acknowledged = matches!(&response, Ok(response) if response == "OK");
+        let is_acknowledged = matches!(response, Ok(true));
         let acknowledged_at = is_acknowledged.then(|| self.run.now());
         let listing = &mut self.listings[topic];
         let writes = if listed {
@@ -183,7 +185,7 @@ impl<'a> MultiSessionNsqd<'a> {
     /// the effect on the listing.
     pub fn unregister(&mut self, slot: usize, topic: usize) -> bool {
         match self.send_registration(slot, topic, false) {
-            Some(Ok(response)) => response == "OK",
+            Some(Ok(is_acknowledged)) => is_acknowledged,
             Some(Err(error)) => {
                 self.handle_connection_error(slot, &error);
                 false
@@ -192,15 +194,21 @@ impl<'a> MultiSessionNsqd<'a> {
         }
     }
 
+    /// Returns whether the command was acknowledged; `None` without a session.
     fn send_registration(
         &mut self,
         slot: usize,
         topic: usize,
         listed: bool,
-    ) -> Option<io::Result<String>> {
+    ) -> Option<io::Result<bool>> {
         let verb = if listed { "REGISTER" } else { "UNREGISTER" };
-        let line = format!("{verb} {}", self.topics[topic]);
-        Some(self.slots[slot].session.as_mut()?.command(&line))
+        let topic = &self.topics[topic];
+        let slot = &mut self.slots[slot];
+        let sent_at = self.run.now();
+        let response = slot.session.as_mut()?.command(&format!("{verb} {topic}"));
+        Some(response.map(|response| {
+            response == "OK" && is_committed(self.run, slot.ports, topic, sent_at, slot.exit_count)
+        }))
     }
 
     /// Closes the session, and waits until its member has closed it as well.

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::fault_run::{FaultRun, GapTimer, MemberPorts, SessionGuard};
-use super::history::{Read, Write};
+use super::history::{Read, RunTime, Write};
 use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
 
@@ -209,7 +209,8 @@ impl<'a> NsqdWriter<'a> {
             return false;
         };
         let response = nsqd.command(&command);
-        let is_acknowledged = matches!(&response, Ok(response) if response == "OK");
+        let is_acknowledged = matches!(&response, Ok(response) if response == "OK")
+            && is_committed(self.run, self.ports, &name, started_at, self.exit_count);
         let write = Write {
             listed,
             started_at,
@@ -296,6 +297,26 @@ pub struct FinalRegistrations {
     /// For each topic, whether the nsqd has registered it.
     pub registered: BTreeMap<String, bool>,
     pub _sessions: Vec<FakeNsqd>,
+}
+
+/// Whether a command that has just got `OK` must be visible at every member from now on. On receipt, that holds only
+/// after a lookup at the same process, which has to wait for the commit. The consumers check that it did.
+pub fn is_committed(
+    run: &FaultRun,
+    ports: MemberPorts,
+    topic: &str,
+    sent_at: RunTime,
+    exit_count: u64,
+) -> bool {
+    /// After this time, the command may be pending instead.
+    const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
+    if !run.acks_on_receipt {
+        return true;
+    }
+    let response = http::request(ports.http, "GET", &format!("/lookup?topic={topic}"));
+    response.is_some_and(|response| [200, 404].contains(&response.status) && !response.is_stale())
+        && run.now() < sent_at + COMMIT_TIMEOUT
+        && run.exit_count(ports.member) == exit_count
 }
 
 /// Requests a change over HTTP that lists or unlists items. Returns `None` if the member says that nothing was changed.
