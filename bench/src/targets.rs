@@ -256,7 +256,7 @@ impl Target {
 }
 
 /// Polls until there is a value.
-async fn wait_for<T, F>(what: &str, mut poll: impl FnMut() -> F) -> Result<T>
+pub(crate) async fn wait_for<T, F>(what: &str, mut poll: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Option<T>>,
 {

@@ -1,5 +1,6 @@
 //! Groups the workloads into scenarios, and runs them on a target.
 
+mod busy_nsqd;
 mod failover;
 mod fleet;
 mod nsqd_start;
@@ -36,6 +37,8 @@ pub(crate) enum Scenario<'a> {
     PendingFleet(usize),
     /// The start of the nsqd at this path.
     NsqdStart(&'a Path),
+    /// The nsqd at this path, with many short-lived consumers.
+    BusyNsqd(&'a Path),
     /// The leader fails or leaves.
     Failover(LeaderFault),
 }
@@ -48,6 +51,7 @@ impl fmt::Display for Scenario<'_> {
             Scenario::Fleet(nsqds) => write!(formatter, "a fleet of {nsqds} nsqds"),
             Scenario::PendingFleet(nsqds) => write!(formatter, "{nsqds} pending nsqds"),
             Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
+            Scenario::BusyNsqd(_) => formatter.write_str("a busy nsqd"),
             Scenario::Failover(fault) => write!(formatter, "a failover ({fault:?})"),
         }
     }
@@ -65,6 +69,7 @@ impl<'a> Scenario<'a> {
         all.extend(fleets.iter().copied().map(Scenario::Fleet));
         all.extend(fleets.iter().copied().map(Scenario::PendingFleet));
         all.extend(nsqd.map(Scenario::NsqdStart));
+        all.extend(nsqd.map(Scenario::BusyNsqd));
         all.extend(LeaderFault::ALL.map(Scenario::Failover));
         all
     }
@@ -86,7 +91,8 @@ impl<'a> Scenario<'a> {
                 vec![fleet::ALL_PENDING_WORKLOAD]
             }
             (Scenario::NsqdStart(_), _) if kind.is_lookupd() => nsqd_start::WORKLOADS.to_vec(),
-            (Scenario::PendingFleet(_) | Scenario::NsqdStart(_), _)
+            (Scenario::BusyNsqd(_), _) if kind.is_lookupd() => busy_nsqd::WORKLOADS.to_vec(),
+            (Scenario::PendingFleet(_) | Scenario::NsqdStart(_) | Scenario::BusyNsqd(_), _)
             | (Scenario::Failover(_), TargetKind::Nsqlookupd | TargetKind::Floor)
             | (Scenario::Failover(LeaderFault::Transferred), TargetKind::Etcd) => Vec::new(),
             (Scenario::Failover(fault), _) => fault.workloads().to_vec(),
@@ -101,6 +107,7 @@ impl<'a> Scenario<'a> {
             Scenario::Fleet(nsqds) => fleet::run(context, nsqds).await,
             Scenario::PendingFleet(nsqds) => fleet::run_all_pending(context, nsqds).await,
             Scenario::NsqdStart(program) => nsqd_start::run(context, program).await,
+            Scenario::BusyNsqd(program) => busy_nsqd::run(context, program).await,
             Scenario::Failover(fault) => failover::run(context, fault).await,
         }
     }
