@@ -9,6 +9,7 @@ x-member: &member
   restart: unless-stopped
   environment:
     RAFTLOOKUPD_INITIAL_CLUSTER: a=lookupd-a:4162,b=lookupd-b:4162,c=lookupd-c:4162
+    RAFTLOOKUPD_NSQD_ACK: receipt
 
 services:
   lookupd-a:

@@ -51,6 +51,9 @@ spec:
             # Not a flag, so that a rollback of only the image works: earlier releases ignore unknown variables.
             - name: RAFTLOOKUPD_FAST_NSQD_START
               value: "on"
+            # Recommended: see "When nsqd gets OK" in docs/behaviour.md.
+            #- name: RAFTLOOKUPD_NSQD_ACK
+            #  value: receipt
             - name: POD_NAME
               valueFrom:
                 fieldRef:

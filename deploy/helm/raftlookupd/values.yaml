@@ -16,6 +16,10 @@ nsqlookupd:
   # Changing this later takes a second step: see docs/kubernetes.md.
   replicaCount: 3
 
+  # When an nsqd gets OK: commit, or receipt, which does not slow down a busy nsqd. Empty means commit, so that an
+  # upgrade does not change the mode. See "When nsqd gets OK" in docs/behaviour.md.
+  nsqdAck: ""
+
   # Flags, such as --log-level=debug or --inactive-producer-timeout=1m.
   extraArgs: []
 

@@ -108,6 +108,10 @@ spec:
             # Not a flag, so that a rollback of only the image works: earlier releases ignore unknown variables.
             - name: RAFTLOOKUPD_FAST_NSQD_START
               value: "on"
+            {{- with $lookupd.nsqdAck }}
+            - name: RAFTLOOKUPD_NSQD_ACK
+              value: {{ . | quote }}
+            {{- end }}
             - name: POD_NAME
               valueFrom:
                 fieldRef:
