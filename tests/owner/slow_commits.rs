@@ -249,6 +249,23 @@ fn the_first_command_of_an_outage_is_not_behind_a_backlog() {
 }
 
 #[test]
+fn a_new_nsqd_waits_only_once_for_a_disk_that_has_begun_to_hang() {
+    let mut cluster = Cluster::new();
+    cluster.commit_millis = 60_000;
+    let (now, owner) = (cluster.now(), &mut cluster.member.owner);
+    let (session, reply) = owner.identify(
+        now,
+        producer("new"),
+        PeerInfo::default(),
+        "1:2".into(),
+        true,
+    );
+    cluster.session = session;
+    cluster.wait(reply);
+    assert_eq!(cluster.register("c", 1).millis, 1);
+}
+
+#[test]
 fn slow_barriers_do_not_delay_an_nsqd_whose_names_are_recorded() {
     let mut cluster = Cluster::new();
     cluster.register("c", 1_000);

@@ -7,13 +7,16 @@
 //! | the member knows that it cannot commit | is refused at once, and becomes pending |
 //! | `--nsqd-ack=receipt`, and the change can be queued as a [receipt](super::receipts) | gets `OK` at once, unless it is far ahead of the cluster |
 //! | `--fast-nsqd-start=on`, and a [starting](super::start) nsqd registers a listed name | is deferred at once, and becomes pending |
+//! | a REGISTER follows an IDENTIFY that has timed out, and is still not committed | is refused at once, and becomes pending |
 //! | the cluster is slow, and the session has spent its [budget](super::budget) | is refused at once, and becomes pending |
 //! | the local registry shows the change already | waits for a barrier |
 //! | otherwise | waits for its commit |
 
 use std::time::Duration;
 
-use super::producer::WaitCondition;
+use raftlookupd_raft::storage::registry::values::ProducerId;
+
+use super::producer::{ProducerState, WaitCondition};
 use super::{MonotonicTime, Now, Owner, SessionId, Ticket};
 use crate::config::NsqdAck;
 
@@ -85,6 +88,13 @@ impl Owner {
         if self.settings.fast_nsqd_start && facts.is_deferrable {
             return Wait::Deferred;
         }
+        // The claim needs the stuck commit and another one. A new nsqd would wait twice at each member in turn, and be
+        // missing at the last one for three seconds.
+        if matches!(condition, WaitCondition::Claim(_))
+            && self.is_attachment_stuck(&session.producer)
+        {
+            return Wait::Refused;
+        }
         let latency = if facts.changes_nothing {
             &self.barrier_latency
         } else {
@@ -101,6 +111,19 @@ impl Owner {
             }
             timeout => Wait::Commit(timeout),
         }
+    }
+
+    /// Whether commits are slow, and the producer's attachment still waits for one.
+    fn is_attachment_stuck(&self, id: &ProducerId) -> bool {
+        let is_attaching = |producer: &ProducerState| {
+            producer.undecided.attachment && producer.was_attach_proposed
+        };
+        !self.commit_latency.is_fast()
+            && self.producers.get(id).is_some_and(is_attaching)
+            && self
+                .in_flight
+                .front()
+                .is_some_and(|batch| batch.committed_at.is_none())
     }
 
     /// Returns how much longer a command should wait after its timeout, because it is only behind the changes of other
