@@ -207,8 +207,10 @@ impl MembershipCoordinator {
             return Err(RemoteError::Rejected("it has not caught up yet".into()));
         }
         // A learner keeps asking, so sooner or later one slow commit would give its slow disk enough time.
-        if !self.reports.passes_self_check(&self.view.name(id))
-            && self.reports.passes_self_check(&self.hello.name)
+        if !self.reports.passes_self_check(&self.view, id)
+            && self
+                .reports
+                .passes_self_check(&self.view, self.view.own_id())
         {
             return Err(RemoteError::Rejected("it fails its self-check".into()));
         }

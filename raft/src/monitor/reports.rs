@@ -178,10 +178,19 @@ impl Reports {
         all
     }
 
-    /// Whether the member of this name has not reported that its reads or writes fail.
-    pub(crate) fn passes_self_check(&self, name: &str) -> bool {
-        let mut alarms = self.all_alarms().into_iter();
-        !alarms.any(|alarm| alarm.member == name && alarm.is_from_self_check())
+    /// Whether a member has not reported that its reads or writes fail. The name in an alarm does not tell that,
+    /// because a member shares it with its replacement.
+    pub(crate) fn passes_self_check(&self, view: &ClusterView, id: MemberId) -> bool {
+        let alarms = if id == view.own_id() {
+            self.alarms_for_peers()
+        } else {
+            self.peer_alarms
+                .lock()
+                .get(&id)
+                .cloned()
+                .unwrap_or_default()
+        };
+        !alarms.iter().any(RaisedAlarm::is_from_self_check)
     }
 
     /// Logs one line when this member's writes become slow, and one when they recover. Returns whether
@@ -306,8 +315,14 @@ impl ReportCollector {
             Err(error) => {
                 // A member that is behind a saturated link fails its self-check, and is also slow to report that.
                 let is_slow = matches!(error, CallError::NoResponse(_));
+                // Alarms are shown by name, so the operator would blame the new machine.
+                let is_replaced = self
+                    .view
+                    .nodes()
+                    .iter()
+                    .any(|(other, it)| *other > id && it.name == node.name);
                 if let Some(alarms) = self.reports.peer_alarms.lock().get_mut(&id) {
-                    alarms.retain(|alarm| is_slow && alarm.is_from_self_check());
+                    alarms.retain(|alarm| is_slow && !is_replaced && alarm.is_from_self_check());
                 }
                 self.reports.comparisons.lock().record_no_response(id);
                 return;

@@ -43,8 +43,8 @@ const WAITING_LOG_DELAY: Duration = Duration::from_secs(10);
 /// Interval between further log lines.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why the registry of each peer, by name, is not known to match.
-type Obstacles = Arc<Mutex<BTreeMap<String, String>>>;
+/// Why the registry of each peer is not known to match.
+type Obstacles = Arc<Mutex<BTreeMap<MemberId, String>>>;
 
 /// Verifies the registry of one member.
 pub(crate) struct StateVerification<R> {
@@ -117,7 +117,7 @@ impl<R: FetchReadIndex> StateVerification<R> {
                     // Histories are equal up to their fork. Entries that a leader has replaced no longer count.
                     let needed = initial_last_index.min((self.last_index)());
                     if is_match && theirs.index >= needed {
-                        obstacles.lock().remove(&node.name);
+                        obstacles.lock().remove(&id);
                         return Some(id);
                     }
                     if collector.reports.comparisons.has_different_registry(id) {
@@ -135,7 +135,9 @@ impl<R: FetchReadIndex> StateVerification<R> {
                     error.to_string()
                 }
             };
-            obstacles.lock().insert(node.name, obstacle);
+            obstacles
+                .lock()
+                .insert(id, format!("{}: {obstacle}", node.name));
             if view.leader() == leader {
                 view.wait_for_leader_change(backoff).await;
             }
@@ -168,11 +170,7 @@ impl<R: FetchReadIndex> StateVerification<R> {
 }
 
 fn log_waiting(obstacles: &Obstacles) {
-    let peers: Vec<String> = obstacles
-        .lock()
-        .iter()
-        .map(|(name, obstacle)| format!("{name}: {obstacle}"))
-        .collect();
+    let peers: Vec<String> = obstacles.lock().values().cloned().collect();
     tracing::warn!(
         peers = peers.join("; "),
         "responses are stale until a quorum is known to have this member's registry"

@@ -145,8 +145,10 @@ impl Node {
     /// How many voters may fail, given the leader's report of their progress.
     pub(super) fn failure_tolerance(&self, progress: &[ReplicationProgress]) -> usize {
         let working = progress.iter().filter(|member| {
-            let name = self.view.name(member.id);
-            is_working(member.replication(), self.reports.passes_self_check(&name))
+            is_working(
+                member.replication(),
+                self.reports.passes_self_check(&self.view, member.id),
+            )
         });
         let cluster = Cluster {
             voter_sets: self.view.voter_sets(),
