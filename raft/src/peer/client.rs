@@ -1,7 +1,7 @@
 //! Calls peers over pooled connections, with a timeout, and records which peers respond.
 //!
 //! Each call has exclusive use of a connection, so that a response wakes only the task that waits for it. A call takes
-//! an idle connection, or waits for a new one. Dialling continues after its caller has timed out. openraft gives a
+//! an idle connection, or waits for the next one. Dialling continues after its caller has timed out. openraft gives a
 //! follower only one heartbeat interval, and if connecting, the handshake and the entries all had to fit into that
 //! interval, a distant peer could never be reached again.
 //!

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::peer::connection::{Connection, Connector, DialError, TcpMss, dial};
@@ -51,6 +51,8 @@ pub(super) struct Pool {
     pub(super) verifier: Arc<PeerVerifier>,
     pub(super) contacts: Arc<Contacts>,
     state: Arc<Mutex<PoolState>>,
+    /// Wakes the calls that wait for a connection.
+    checked_in: Arc<Notify>,
 }
 
 /// A connection that is checked out of the pool. It returns to the pool when dropped, if it is still usable.
@@ -150,6 +152,7 @@ impl Pool {
             verifier,
             contacts: Arc::default(),
             state: Arc::default(),
+            checked_in: Arc::default(),
         }
     }
 
@@ -157,6 +160,7 @@ impl Pool {
     pub(super) fn without_connections(&self) -> Self {
         Pool {
             state: Arc::default(),
+            checked_in: Arc::default(),
             ..self.clone()
         }
     }
@@ -187,21 +191,40 @@ impl Pool {
                 }
             }
         }
+        let started_at = Instant::now();
+        let mut pooled =
+            tokio::time::timeout_at(deadline, self.wait_for_connection(id, node, class)).await??;
+        pooled.check_supported(min_release)?;
+        // The wait was not the peer's fault, so allow at least as much time for its response.
+        let deadline = deadline.max(Instant::now() + started_at.elapsed());
+        let response = tokio::time::timeout_at(deadline, pooled.send(frame)).await;
+        if response.is_err() {
+            // Waiting took part of the time. Without this connection, the next call would have to dial as well, and
+            // a distant peer could not be reached again.
+            pooled.return_to_pool();
+        }
+        Ok(response??)
+    }
+
+    /// Dials a peer, and takes the first connection that becomes available. Another call ends after one round trip,
+    /// whereas dialling takes up to five.
+    async fn wait_for_connection(
+        &self,
+        id: MemberId,
+        node: &PeerNode,
+        class: ConnectionClass,
+    ) -> Result<PooledConnection<'_>, DialError> {
+        let mut checked_in = self.checked_in.notified();
         loop {
-            let started_at = Instant::now();
-            tokio::time::timeout_at(deadline, self.wait_for_dial(id, node, class)).await??;
-            // A response takes less time than dialling, so allow as much time as dialling took.
-            let deadline = deadline.max(Instant::now() + started_at.elapsed());
-            // Another caller may have taken the connection.
-            if let Some(mut pooled) = self.check_out(id, class, node) {
-                pooled.check_supported(min_release)?;
-                let response = tokio::time::timeout_at(deadline, pooled.send(frame)).await;
-                if response.is_err() {
-                    // Dialling took most of the time. Without this connection, the next call would have
-                    // to dial as well, and a distant peer could not be reached again.
-                    pooled.return_to_pool();
-                }
-                return Ok(response??);
+            tokio::select! {
+                biased;
+                dialled = self.wait_for_dial(id, node, class) => dialled?,
+                () = checked_in => {}
+            }
+            checked_in = self.checked_in.notified();
+            // The connection may lead to another peer, or another call may have taken it.
+            if let Some(pooled) = self.check_out(id, class, node) {
+                return Ok(pooled);
             }
         }
     }
@@ -369,5 +392,7 @@ impl Pool {
             idle.remove(0);
         }
         idle.push(connection);
+        drop(state);
+        self.checked_in.notify_waiters();
     }
 }
