@@ -227,6 +227,11 @@ impl ClusterView {
         self.contacts.link_report(&self.member_ids())
     }
 
+    /// Whether round trips to a peer take longer than the timeouts allow for.
+    pub(crate) fn is_too_distant(&self, peer: MemberId) -> bool {
+        self.contacts.distance(peer).is_too_long(self.rpc_timeout)
+    }
+
     /// The broken links between all members, as far as they have reported them.
     pub(crate) fn broken_links(&self) -> Vec<BrokenLink> {
         self.contacts.broken_links(self.own_id, &self.member_ids())

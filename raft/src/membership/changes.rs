@@ -19,6 +19,7 @@ use tokio::time::error::Elapsed;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::election::transfer::LeadershipTransfer;
+use crate::fitness::quorum::TOO_DISTANT;
 use crate::fitness::{MAX_QUORUM_AGE, Replication};
 use crate::health::human_duration;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
@@ -213,6 +214,15 @@ impl MembershipCoordinator {
                 .passes_self_check(&self.view, self.view.own_id())
         {
             return Err(RemoteError::Rejected("it fails its self-check".into()));
+        }
+        // With five voters, the guard below would accept a voter that does not count.
+        let has_reported_distance = self.view.broken_links().iter().any(|link| {
+            link.from == id && link.to == self.view.own_id() && link.error == TOO_DISTANT
+        });
+        if has_reported_distance || self.view.is_too_distant(id) {
+            return Err(RemoteError::Rejected(format!(
+                "between it and the leader, {TOO_DISTANT}"
+            )));
         }
         // The replacement cannot be undone, and the learner may have taken long to catch up. So the evidence with which
         // it was admitted is collected again.

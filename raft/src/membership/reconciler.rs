@@ -10,7 +10,9 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 
 use crate::cluster_state::view::ClusterView;
+use crate::fitness::is_running;
 use crate::membership::changes::MembershipCoordinator;
+use crate::monitor::link_probe::report_distances;
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
 use crate::peer::identity::handshake::ConnectionRefusal;
 use crate::peer::message::{Hello, PromoteRequest, RemoteError};
@@ -91,6 +93,20 @@ impl VoterReconciler {
             self.broadcast_address().await;
             return Err(CallError::NoResponse("no leader is known".into()));
         };
+        if !self.view.voters().contains(&self.view.own_id()) {
+            // Until it has received the entry that admits it, this member does not know the current voters. But
+            // if no entries arrive, the leader may need this request to learn a new address.
+            let is_receiving = is_running(
+                self.view
+                    .contacts()
+                    .last_leader_contact()
+                    .map(|at| at.elapsed()),
+            );
+            if self.view.node(self.view.own_id()).is_none() && is_receiving {
+                return Err(CallError::NoResponse("it has not caught up yet".into()));
+            }
+            report_distances(&self.view, &self.peers).await;
+        }
         let result = self
             .peers
             .call(leader, &node, request.clone(), PROMOTE_TIMEOUT)

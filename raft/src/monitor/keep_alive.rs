@@ -119,9 +119,9 @@ impl KeepAliveTask {
             // The reply may have sat in the socket buffer while this process was suspended.
             Ok(_) if sent_at.elapsed() > RPC_TIMEOUT => {}
             Ok(status) => {
-                self.view
-                    .contacts()
-                    .record_round_trip(leader, sent_at.elapsed());
+                let contacts = self.view.contacts();
+                contacts.record_round_trip(leader, sent_at.elapsed());
+                contacts.record_distance(leader, Some(sent_at.elapsed()));
                 self.clock.adopt(status.time);
                 let is_isolated = status.quorum_age > PEER_SILENCE_TIMEOUT;
                 self.leader_contact.record_isolation(leader, is_isolated);

@@ -3,8 +3,8 @@
 //! A probe resolves the name, dials, authenticates and performs the handshake, as a restarted member would. Its
 //! connection then replaces the idle ones. Health and the leader use the results: see [`links`](crate::peer::links).
 //!
-//! The exchange of reports also measures the distance between followers, which matters once their leader fails. The
-//! distance to the leader is left to the self-check, so that a busy leader is not deposed for its links.
+//! The exchange of reports also measures the distance. A peer that is too distant counts as a broken link, except
+//! between the leader and a voter. That is left to the self-check, so that a busy leader is not deposed for its links.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,9 +18,8 @@ use crate::cluster_state::view::ClusterView;
 use crate::fitness::quorum::TOO_DISTANT;
 use crate::health::Alarm;
 use crate::monitor::reports::{AlarmSource, Reports};
-use crate::peer::client::PeerClient;
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::connection::Resolver;
-use crate::peer::links::Distance;
 use crate::peer::message::LinkReport;
 use crate::types::PeerNode;
 
@@ -72,37 +71,81 @@ impl LinkProbe {
     async fn probe_peer(self, id: MemberId) -> MemberId {
         let mut next_probe = Instant::now();
         let (mut last_report, mut is_logged) = (LinkReport::default(), false);
-        let (contacts, mut distance) = (self.view.contacts(), Distance::default());
+        let contacts = self.view.contacts();
         while let Some(node) = self.view.node(id) {
             let is_due = Instant::now() >= next_probe;
             if is_due && self.peers.connect(id, &node).await {
                 next_probe = Instant::now() + PROBE_INTERVAL;
             }
-            let leader = self.view.confirmed_leader();
-            let are_followers = leader.is_some_and(|it| it != id && it != self.view.own_id());
-            contacts.set_too_distant(id, are_followers && distance.is_too_long());
             let report = self.view.link_report();
             // After one slow round trip, the next ones follow quickly, so that the verdict takes only a few seconds.
-            if is_due || report != last_report || !report.0.is_empty() || distance.is_suspect() {
-                let (sent_at, limit) = (Instant::now(), self.view.rpc_timeout());
-                let call = self
-                    .peers
-                    .call(id, &node, report.clone(), limit.max(RETRY_INTERVAL));
-                let response = call.await;
-                // A call that fails says nothing about the distance: the peer may be down.
-                distance.record(are_followers && response.is_ok() && sent_at.elapsed() > limit);
-                if let Ok(theirs) = response {
-                    contacts.record_link_report(id, theirs);
-                    // The call itself may have opened a connection.
-                    let error = contacts.get(id).and_then(|contact| contact.link_error());
-                    is_logged = log_transition(&node, error.as_deref(), is_logged);
-                    last_report = report;
-                }
+            let is_suspect = contacts.distance(id).is_suspect(self.view.rpc_timeout());
+            if (is_due || report != last_report || !report.0.is_empty() || is_suspect)
+                && exchange_reports(&self.view, &self.peers, id, &node, RETRY_INTERVAL).await
+            {
+                // The call itself may have opened a connection.
+                let error = contacts.get(id).and_then(|contact| contact.link_error());
+                is_logged = log_transition(&node, error.as_deref(), is_logged);
+                last_report = report;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         id
     }
+}
+
+/// Measures the distance to the voters now, and tells the leader. A learner would otherwise be promoted before the
+/// regular probes have a verdict.
+pub(crate) async fn report_distances(view: &ClusterView, peers: &PeerClient) {
+    let own_name = view.name(view.own_id());
+    let mut measurements = JoinSet::new();
+    // A voter with the same name is the dead one that this member replaces.
+    for (id, node) in view
+        .other_voters()
+        .into_iter()
+        .filter(|(_, node)| node.name != own_name)
+    {
+        let (view, peers) = (view.clone(), peers.clone());
+        measurements.spawn(async move {
+            while exchange_reports(&view, &peers, id, &node, CONNECT_AND_RPC_TIMEOUT).await
+                && view.contacts().distance(id).is_suspect(view.rpc_timeout())
+                && !view.is_too_distant(id)
+            {}
+        });
+    }
+    measurements.join_all().await;
+    if let Some((id, leader)) = view.remote_leader() {
+        exchange_reports(view, peers, id, &leader, CONNECT_AND_RPC_TIMEOUT).await;
+    }
+}
+
+/// Exchanges the reports of broken links with a peer, and measures the round trip. Returns whether the peer responded.
+async fn exchange_reports(
+    view: &ClusterView,
+    peers: &PeerClient,
+    id: MemberId,
+    node: &PeerNode,
+    min_timeout: Duration,
+) -> bool {
+    let contacts = view.contacts();
+    let sent_at = Instant::now();
+    let response = peers
+        .call(
+            id,
+            node,
+            view.link_report(),
+            view.rpc_timeout().max(min_timeout),
+        )
+        .await;
+    contacts.record_distance(id, response.is_ok().then(|| sent_at.elapsed()));
+    let are_followers = view
+        .confirmed_leader()
+        .is_some_and(|it| it != id && it != view.own_id());
+    let is_learner = !view.voters().contains(&view.own_id());
+    contacts.set_too_distant(id, (are_followers || is_learner) && view.is_too_distant(id));
+    response
+        .map(|theirs| contacts.record_link_report(id, theirs))
+        .is_ok()
 }
 
 /// Logs one line when the link to a peer that still responds breaks, and one when it works again. Returns whether it is

@@ -43,9 +43,6 @@ const MAX_LEADER_SILENCE: Duration = Duration::from_secs(6);
 /// The lower bound of the timeout of a check. It is about as long as clients wait.
 const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The distance to the leader is the fastest round trip within this time. A busy member only delays some of them.
-const DISTANCE_PERIOD: Duration = Duration::from_secs(4);
-
 /// A series of failed checks.
 struct Failures {
     count: u32,
@@ -176,10 +173,9 @@ impl SelfCheck {
         let Some((id, leader)) = self.view.remote_leader() else {
             return Ok(());
         };
-        let round_trips = self.view.contacts().recent_round_trips(id, DISTANCE_PERIOD);
         let limit = self.view.rpc_timeout();
-        match round_trips.into_iter().min() {
-            Some(fastest) if fastest > limit => Err(Alarm::WritesFail(format!(
+        match self.view.contacts().distance(id).round_trip() {
+            Some(fastest) if self.view.is_too_distant(id) => Err(Alarm::WritesFail(format!(
                 "its round trips to {} take at least {}, but --election-timeout allows for {}",
                 leader.name,
                 human_duration(fastest),

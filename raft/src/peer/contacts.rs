@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::fitness::PEER_SILENCE_TIMEOUT;
 use crate::fitness::contact::{ContactSnapshot, LastContact};
 use crate::fitness::quorum::{BrokenLink, TOO_DISTANT, spare};
-use crate::peer::links::DialHistory;
+use crate::peer::links::{DialHistory, Distance};
 use crate::peer::message::LinkReport;
 
 /// A peer's report of its broken links is used for this long. Peers repeat their reports more often.
@@ -48,7 +48,8 @@ pub(crate) struct Contact {
     pub(crate) refusal: Option<String>,
     /// This member's attempts to open a connection to the peer.
     pub(crate) dials: DialHistory,
-    /// Whether this member and the peer are followers that are too distant for one to lead the other.
+    distance: Distance,
+    /// Whether that distance counts as a broken link.
     is_too_distant: bool,
     /// The peer's last report of its broken links, and when it arrived.
     pub(crate) link_report: Option<(LinkReport, Instant)>,
@@ -77,6 +78,7 @@ impl Default for Contact {
             rejects_our_address: false,
             refusal: None,
             dials: DialHistory::default(),
+            distance: Distance::default(),
             is_too_distant: false,
             link_report: None,
             round_trips: Arc::new(Histogram::new(LATENCY_BUCKETS_MICROS)),
@@ -151,6 +153,20 @@ impl Contacts {
         let all = contact.flat_map(|contact| &contact.recent_round_trips);
         let recent = all.take_while(|(_, ended_at)| ended_at.elapsed() < within);
         recent.map(|(elapsed, _)| *elapsed).collect()
+    }
+
+    /// Records the round trip of a keep-alive or a link report; `None` if it has failed. Heartbeats follow each other
+    /// so closely that one busy moment would delay several.
+    pub(crate) fn record_distance(&self, peer: MemberId, round_trip: Option<Duration>) {
+        self.update(peer, |contact| contact.distance.record(round_trip));
+    }
+
+    pub(crate) fn distance(&self, peer: MemberId) -> Distance {
+        self.table()
+            .peers
+            .get(&peer)
+            .map(|contact| contact.distance)
+            .unwrap_or_default()
     }
 
     pub(crate) fn set_too_distant(&self, peer: MemberId, is_too_distant: bool) {

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 const MIN_FAILURE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A peer is too distant after this many slow round trips in a row. A busy member only delays some of them.
-const MIN_SLOW_ROUND_TRIPS: u32 = 4;
+const MIN_SLOW_ROUND_TRIPS: usize = 4;
 
 /// The outcomes of the attempts to open a connection to one peer.
 #[derive(Debug, Clone, Default)]
@@ -57,25 +57,29 @@ impl DialHistory {
     }
 }
 
-/// What the latest round trips say about the distance to one peer.
-#[derive(Debug, Default)]
-pub(crate) struct Distance {
-    consecutive_slow_round_trips: u32,
-}
+/// The latest round trips to one peer, the newest first. Health and the guards all judge its distance here.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Distance([Option<Duration>; MIN_SLOW_ROUND_TRIPS]);
 
 impl Distance {
-    /// Whether the last round trip was slow.
-    pub(crate) fn is_suspect(&self) -> bool {
-        self.consecutive_slow_round_trips > 0
+    /// The fastest of them, because a busy member only delays some.
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        self.0.into_iter().flatten().min()
     }
 
-    pub(crate) fn is_too_long(&self) -> bool {
-        self.consecutive_slow_round_trips >= MIN_SLOW_ROUND_TRIPS
+    /// Whether the last round trip took longer than the limit.
+    pub(crate) fn is_suspect(&self, limit: Duration) -> bool {
+        self.0[0] > Some(limit)
     }
 
-    pub(crate) fn record(&mut self, is_slow: bool) {
-        let count = &mut self.consecutive_slow_round_trips;
-        *count = if is_slow { count.saturating_add(1) } else { 0 };
+    pub(crate) fn is_too_long(&self, limit: Duration) -> bool {
+        self.0.iter().all(|round_trip| *round_trip > Some(limit))
+    }
+
+    /// Records a call. One that has failed does not count as slow, because the peer may be down.
+    pub(crate) fn record(&mut self, round_trip: Option<Duration>) {
+        self.0.rotate_right(1);
+        self.0[0] = round_trip;
     }
 }
 
@@ -104,8 +108,13 @@ mod tests {
     fn a_peer_is_too_distant_after_four_slow_round_trips_and_until_the_first_fast_one() {
         let mut distance = Distance::default();
         let verdicts = "sssfsssssf".chars().map(|round_trip| {
-            distance.record(round_trip == 's');
-            if distance.is_too_long() { 'x' } else { '.' }
+            let limit = Duration::from_millis(250);
+            distance.record(Some(if round_trip == 's' { 2 * limit } else { limit }));
+            if distance.is_too_long(limit) {
+                'x'
+            } else {
+                '.'
+            }
         });
         assert_eq!(verdicts.collect::<String>(), ".......xx.");
     }

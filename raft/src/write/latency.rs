@@ -39,6 +39,8 @@ const BACK_TO_BACK_THRESHOLD: Duration = Duration::from_millis(5);
 pub(crate) struct WriteLatency {
     /// A batch that takes longer is slow.
     slow_threshold: Duration,
+    /// The round trip to the leader, which a batch may take in addition, because it can wait behind another entry.
+    pub(crate) round_trip: Duration,
     /// The leader that commits the batches, if there is one with a quorum.
     leader: Option<MemberId>,
     /// When the batch in flight was first sent.
@@ -55,6 +57,7 @@ impl WriteLatency {
     pub(crate) fn new(timeout: Duration) -> WriteLatency {
         WriteLatency {
             slow_threshold: timeout,
+            round_trip: Duration::ZERO,
             leader: None,
             in_flight_since: None,
             last_batch: None,
@@ -112,7 +115,7 @@ impl WriteLatency {
 
     /// Extends or begins the slow period if the batch that started at `started_at` is slow.
     fn record_if_slow(&mut self, started_at: Instant, now: Instant) {
-        if now.duration_since(started_at) <= self.slow_threshold {
+        if now.duration_since(started_at) <= self.slow_threshold + self.round_trip {
             return;
         }
         let since = match self.slow_period {

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::MembershipCoordinator;
 use crate::fitness::Cluster;
+use crate::fitness::quorum::{BrokenLink, TOO_DISTANT};
 use crate::peer::message::RpcResult;
 
 /// Interval between checks of the members' progress.
@@ -56,6 +57,18 @@ impl MembershipCoordinator {
         cluster: &Cluster,
         voters: &BTreeSet<MemberId>,
     ) -> Result<(), String> {
+        // A distant voter stores one entry in time, but its batches time out once the quorum needs it.
+        let mut cluster = cluster.clone();
+        let distant = self
+            .view
+            .other_nodes()
+            .into_keys()
+            .filter(|id| self.view.is_too_distant(*id));
+        cluster.broken_links.extend(distant.map(|from| BrokenLink {
+            from,
+            to: self.view.own_id(),
+            error: TOO_DISTANT.into(),
+        }));
         let Err(refusal) = cluster.check_change(voters) else {
             return Ok(());
         };
