@@ -15,12 +15,13 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
+use crate::fitness::is_running;
 use crate::fitness::quorum::TOO_DISTANT;
 use crate::health::Alarm;
 use crate::monitor::reports::{AlarmSource, Reports};
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::connection::Resolver;
-use crate::peer::message::LinkReport;
+use crate::peer::message::{LinkReport, ProbeEntryRequest};
 use crate::types::PeerNode;
 
 /// Interval between probes of a link that works.
@@ -67,6 +68,22 @@ impl LinkProbe {
         })
     }
 
+    /// Keeps a connection open for the heartbeats that this member sends if it is elected. Across regions, dialling
+    /// takes longer than the voters wait for a new leader. Connections to and from the leader are in use anyway.
+    async fn keep_bulk_connection(&self, id: MemberId, node: &PeerNode) {
+        let involves_leader = self
+            .view
+            .leader()
+            .is_some_and(|leader| leader == id || leader == self.view.own_id());
+        if !involves_leader && is_running(self.view.contacts().since_last_response(id)) {
+            // The next probe reports a link that fails.
+            let _ = self
+                .peers
+                .call(id, node, ProbeEntryRequest(Vec::new()), RETRY_INTERVAL)
+                .await;
+        }
+    }
+
     /// Returns the id when the peer is no longer a member.
     async fn probe_peer(self, id: MemberId) -> MemberId {
         let mut next_probe = Instant::now();
@@ -88,7 +105,10 @@ impl LinkProbe {
                 is_logged = log_transition(&node, error.as_deref(), is_logged);
                 last_report = report;
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::join!(
+                self.keep_bulk_connection(id, &node),
+                tokio::time::sleep(RETRY_INTERVAL)
+            );
         }
         id
     }
