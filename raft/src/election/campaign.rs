@@ -27,6 +27,9 @@ use crate::write::resource_limits::ResourceLimits;
 /// heartbeats every 1.5 intervals.
 const MISSED_HEARTBEATS_BEFORE_PROBE: u32 = 3;
 
+/// The other voters leave a transferee this many of the longest round trips to collect its pre-votes and votes.
+const TRANSFEREE_HEAD_START_ROUND_TRIPS: u32 = 4;
+
 /// The operations of Raft that elections use.
 pub(crate) trait ElectionCore: Send + Sync + 'static {
     /// This member's state after all messages that have arrived; `None` if Raft has stopped.
@@ -107,17 +110,16 @@ pub(crate) type EarlyVoteRound = Mutex<Option<LeaderId>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DepartedLeader {
     leader: LeaderId,
-    /// Whether this member is its transferee.
-    is_transferee: bool,
+    transferee: Option<MemberId>,
     since: Instant,
 }
 
 impl DepartedLeader {
-    fn new(leader: LeaderId, is_transferee: bool) -> DepartedLeader {
+    fn new(leader: LeaderId, transferee: Option<MemberId>) -> DepartedLeader {
         let since = Instant::now();
         DepartedLeader {
             leader,
-            is_transferee,
+            transferee,
             since,
         }
     }
@@ -147,11 +149,18 @@ impl<C: ElectionCore> ElectionDriver<C> {
             let is_silent = |departed: &DepartedLeader| departed.since.elapsed() < silence;
             departed = departed.filter(|departed| departed.leader == leader && is_silent(departed));
             let priority = self.priority(&state, departed, &resource_limits, started);
+            let head_start = match departed.and_then(|departed| departed.transferee) {
+                Some(transferee) if transferee != state.own_id => {
+                    TRANSFEREE_HEAD_START_ROUND_TRIPS * self.view.rpc_timeout()
+                }
+                _ => Duration::ZERO,
+            };
             // Voters campaign one after the other, so that they do not split the vote. If the leader is known to be
             // gone, there is no need to allow for a late heartbeat.
             let election_timeout = self
                 .policy
                 .election_timeout(&state, departed.is_some(), priority)
+                .map(|timeout| timeout + head_start)
                 // A new leader appends an entry. Without room for it, the member would stop instead of serving reads.
                 .filter(|_| resource_limits.has_room_to_append());
             let remaining =
@@ -177,7 +186,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
                 // Silence may be a delay, but a refused connection shows that the leader's process has ended.
                 () = tokio::time::sleep(probe_after.max(self.heartbeat_interval / 4)), if should_probe => {
                     if probe_after.is_zero() && self.is_process_down(leader.node_id).await {
-                        departed = Some(DepartedLeader::new(leader, false));
+                        departed = Some(DepartedLeader::new(leader, None));
                     }
                 }
                 // The timeout may shrink meanwhile, for example when the disk recovers.
@@ -205,7 +214,9 @@ impl<C: ElectionCore> ElectionDriver<C> {
     ) -> Priority {
         let contacts = self.view.contacts().snapshot();
         // The transferee's first election fails if the old leader's disk is too slow to store the vote in time.
-        if departed.is_some_and(|departed| departed.is_transferee) || self.is_recent_transferee() {
+        if departed.is_some_and(|departed| departed.transferee == Some(state.own_id))
+            || self.is_recent_transferee()
+        {
             Priority::First
         } else if self.step_down.is_stepping_down() {
             Priority::Never
@@ -246,8 +257,7 @@ impl<C: ElectionCore> ElectionDriver<C> {
             self.core.start_election().await;
             return None;
         }
-        (is_transferee || step_down.transferee.is_none())
-            .then(|| DepartedLeader::new(leader, is_transferee))
+        Some(DepartedLeader::new(leader, step_down.transferee))
     }
 
     /// Whether the process of a leader has ended: its port refuses connections.
@@ -617,7 +627,8 @@ mod tests {
     #[test]
     fn a_follower_starts_an_election_after_the_lease_and_the_early_votes() {
         run(async {
-            for (voters, transferee, at) in [(3, None, 480), (5, Some(1), 480), (3, Some(3), 700)] {
+            for (voters, transferee, at) in [(3, None, 480), (5, Some(1), 480), (3, Some(3), 1_680)]
+            {
                 let follower = Follower::start(voters, HEALTHY).await;
                 follower.receive_step_down(transferee).await;
                 follower.assert_one_election_at(at).await;

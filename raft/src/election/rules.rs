@@ -17,7 +17,7 @@
 //! | a voter that grants the pre-vote has a higher term | the member starts the election immediately. The election fails, and raises the member's term |
 //! | there has never been a leader, or there is only one voter | S is zero |
 //! | a leader steps down | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it resumes and checks again, since it may have the longest log |
-//! | a leader transfers its leadership | the transferee campaigns first, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
+//! | a leader transfers its leadership | the transferee campaigns four round trips before the others, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
 //!
 //! The goal is liveness: if a majority of the voters run, have healthy disks and reach each other, one of them accepts
 //! writes within ten seconds, whatever happened before and whatever the other members do. That also requires a [sync

@@ -18,7 +18,7 @@ use tokio::time::error::Elapsed;
 
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::election::transfer::LeadershipTransfer;
+use crate::election::transfer::{LeadershipTransfer, TransferError};
 use crate::fitness::quorum::TOO_DISTANT;
 use crate::fitness::{MAX_QUORUM_AGE, Replication};
 use crate::health::human_duration;
@@ -488,7 +488,11 @@ impl MembershipCoordinator {
         };
         let named = to.map(|(id, _)| id);
         let result = self.leadership_transfer.transfer(cluster, named).await;
-        let id = result.map_err(|error| RemoteError::Rejected(error.to_string()))?;
+        let id = result.map_err(|error| match error {
+            // A refusal would say that nothing has changed. This makes the caller ask the new leader.
+            TransferError::OtherElected(..) => RemoteError::NotLeader,
+            error => RemoteError::Rejected(error.to_string()),
+        })?;
         let name = self.view.name(id);
         Ok(AffectedMember { id, name })
     }

@@ -48,10 +48,14 @@ impl ChangeForwarder {
         tokio::time::timeout(quorum_timeout, self.wait_for_quorum())
             .await
             .map_err(|_| Error::NoQuorum)?;
+        let is_transfer = matches!(change, MembershipChange::TransferLeader { .. });
+        let leader_changes = self.view.leader_changes();
         let mut is_retry = false;
         loop {
             let remaining = timeout.saturating_sub(started_at.elapsed());
-            if remaining.is_zero() {
+            // Each election pauses writes, so a transferee that keeps losing gets only a second chance.
+            let has_lost_twice = is_transfer && self.view.leader_changes() >= leader_changes + 2;
+            if remaining.is_zero() || has_lost_twice {
                 return Err(Error::OutcomeUnknown);
             }
             match self.send_to_leader(change.clone(), remaining).await {
