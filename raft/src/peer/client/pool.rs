@@ -101,14 +101,14 @@ impl PooledConnection<'_> {
         }
     }
 
-    /// Closes the connection of a peer that did not respond in time. If new connections fail, it is kept instead, and
-    /// used again once the late response has arrived.
+    /// Closes the connection of a peer that did not respond in time. If only new connections fail, it is kept instead,
+    /// and used again once the late response has arrived.
     fn discard(&mut self) {
         let Some(connection) = self.connection.take() else {
             return;
         };
         self.pool.record_timeout(self.to, connection.class);
-        if connection.is_intact() && self.pool.dial_history(self.to).is_failing() {
+        if connection.is_intact() && self.pool.has_only_old_connections(self.to) {
             self.pool.check_in(self.to, connection);
         }
     }
@@ -336,6 +336,11 @@ impl Pool {
     fn has_successor(&self, to: MemberId, connection: &Connection) -> bool {
         let expired_at = connection.idle_since + IDLE_TIMEOUT;
         Instant::now() >= expired_at && self.dial_history(to).works_since(expired_at)
+    }
+
+    /// Whether the peer has responded since new connections began to fail.
+    fn has_only_old_connections(&self, to: MemberId) -> bool {
+        self.dial_history(to).is_failing() && self.contacts.since_last_response(to).is_some()
     }
 
     fn dial_history(&self, to: MemberId) -> DialHistory {

@@ -44,6 +44,9 @@ pub(super) async fn connect(address: SocketAddr, mss: TcpMss) -> io::Result<TcpS
     }
     #[cfg(target_os = "linux")]
     let _ = SockRef::from(&socket).set_tcp_user_timeout(Some(STALL_TIMEOUT));
+    // Closing resets the connection. Otherwise the kernel would keep retransmitting a request that was given up, and an
+    // old copy of a batch could overtake the retry that has withdrawn some of its events.
+    let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
     let stream = socket.connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -168,5 +171,19 @@ mod tests {
         let hosts = [Host::Fails(500), Host::Fails(10)];
         assert_eq!(race(&hosts).await, (Err("0".into()), 500));
         assert_eq!(race(&[]).await, (Err("the name has no address".into()), 0));
+    }
+
+    #[tokio::test]
+    async fn closing_resets_the_connection() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = connect(listener.local_addr().unwrap(), TcpMss::Default)
+            .await
+            .unwrap();
+        let (mut server, _) = listener.accept().await.unwrap();
+        drop(client);
+        let error = tokio::io::AsyncReadExt::read_u8(&mut server)
+            .await
+            .unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     }
 }
