@@ -13,6 +13,7 @@
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
@@ -62,24 +63,32 @@ impl SharedLog {
     }
 
     fn check_segments(&self) -> Result<()> {
-        let mut writer = self.writer.lock();
-        let active = &mut writer.active;
-        self.check_length(active.number, &active.file, active.file_len);
-        self.check_header(active);
+        // Every append needs the writer, so it is locked across I/O only for a repair. Segments never shrink, and their
+        // headers never change.
+        let (number, file, file_len) = {
+            let active = &self.writer.lock().active;
+            (active.number, active.file.clone(), active.file_len)
+        };
+        self.check_length(number, &file, file_len);
+        self.check_header(number, &file);
         for (number, older) in self.segments.older().into_iter().rev() {
             self.check_length(number, &older.file, older.file_len);
         }
-        self.restore_segments(active)?;
+        let is_in_place = |(number, file): (u64, Arc<File>)| {
+            matches!(is_file_at(&file, &self.segments.path(number)), Ok(true))
+        };
+        if !self.segments.all().into_iter().all(is_in_place) {
+            self.restore_segments(&mut self.writer.lock().active)?;
+        }
         let is_active_damaged = self
             .damage
             .lock()
             .newest
             .as_ref()
-            .is_some_and(|(number, _)| *number == active.number);
+            .is_some_and(|(damaged, _)| *damaged == number);
         // A failed rotation would stop the member, and with it the only intact copy of its data.
         if is_active_damaged && disk_space(self.segments.dir())?.has_room_for_segment() {
-            writer.rotate_segment(self)?;
-            drop(writer);
+            self.writer.lock().rotate_segment(self)?;
             // The earlier segments may be unneeded already.
             self.wake_thread();
         }
@@ -153,12 +162,11 @@ impl SharedLog {
     }
 
     /// Reports a segment that was overwritten.
-    fn check_header(&self, active: &ActiveSegment) {
-        let number = active.number;
+    fn check_header(&self, number: u64, file: &File) {
         let mut expected = Vec::new();
         Record::Header { number }.encode(Position::new(number, 0), &mut expected);
         let mut found = vec![0; expected.len()];
-        if active.file.read_exact_at(&mut found, 0).is_ok() && found != expected {
+        if file.read_exact_at(&mut found, 0).is_ok() && found != expected {
             self.report_damage(number, "its beginning was overwritten");
         }
     }
