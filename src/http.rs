@@ -24,7 +24,7 @@ mod handlers;
 pub(crate) mod limits;
 pub mod listing;
 mod query;
-mod read;
+pub(crate) mod read;
 mod response;
 pub(crate) mod response_pool;
 mod router;

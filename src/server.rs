@@ -30,6 +30,7 @@ use crate::error::{Error, Result};
 use crate::http::HttpSockets;
 use crate::http::cache::ResponseCache;
 use crate::http::limits::RequestLimiter;
+use crate::http::read::NO_REGISTRY_DELAY;
 use crate::http::response_pool::ResponsePools;
 use crate::http::{AppState, MAX_CONCURRENT_BACKUPS, watch_limiter, write_timeout};
 use crate::logging::Log;
@@ -54,6 +55,10 @@ use scheduled_backups::ScheduledBackups;
 
 /// How long the Raft node may take to shut down. All acknowledged data is on disk already.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A member that is still catching up this long after its start serves its older registry. Soon afterwards, it would
+/// respond from its sessions alone, and nsqds would trust those shorter lists.
+const OLD_REGISTRY_DELAY: Duration = NO_REGISTRY_DELAY.saturating_sub(Duration::from_millis(100));
 
 /// Runs a member until `stop` is cancelled. HTTP requests may change the level of `log`.
 ///
@@ -162,8 +167,10 @@ async fn run_with(
         service_lock = lock;
         security_settings.publish(&node);
         started = Some(node.clone());
+        let serve_in = OLD_REGISTRY_DELAY.saturating_sub(peers.startup.elapsed());
         tokio::select! {
             () = node.wait_until_caught_up() => {}
+            () = tokio::time::sleep(serve_in), if node.has_registry() => node.fail_barriers_fast(),
             error = node.wait_for_fatal_error() => return Err(Error::Fatal(error)),
         }
         loaded.send_replace(Some(node.clone()));
@@ -243,7 +250,14 @@ fn spawn_systemd_notifier(
     tasks.spawn_finite(async move {
         let loaded = async {
             // The sender lives until this task is aborted.
-            let _ = node.wait_for(Option::is_some).await;
+            let node = node
+                .wait_for(Option::is_some)
+                .await
+                .ok()
+                .and_then(|node| node.clone());
+            if let Some(node) = node {
+                node.wait_until_caught_up().await;
+            }
         };
         let check = || {
             owner.counts();

@@ -27,7 +27,7 @@ pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// A member that has no registry this long after its start responds from its sessions, even while it is catching up. An
 /// error would not send a starting consumer to another member: go-nsq's first poll asks only its first address.
-const NO_REGISTRY_DELAY: Duration = Duration::from_secs(2);
+pub(crate) const NO_REGISTRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The consistency that a client requests with the query parameter `consistency`.
 ///

@@ -574,7 +574,7 @@ enum ChangeKind {
 
 /// Whether a command may be committed in time.
 fn can_commit(node: Option<&NodeHandle>, change: ChangeKind, now: Now) -> bool {
-    let Some(node) = node else {
+    let Some(node) = node.filter(|node| node.is_caught_up()) else {
         // A member that has just started may be about to finish loading.
         return now.monotonic < STALL_TIMEOUT;
     };

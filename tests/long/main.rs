@@ -6,6 +6,7 @@ mod access_control;
 mod apply;
 mod away_members;
 mod backup;
+mod catch_up;
 mod certificates;
 mod client_libraries;
 mod cluster_command;

@@ -6,11 +6,9 @@ use std::time::{Duration, Instant};
 
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
-use crate::support::faults::FaultyCluster;
 use crate::support::http::Response;
 use crate::support::member::Member;
-use crate::support::proxy::LinkState;
-use crate::support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, time_limit};
+use crate::support::timing::time_limit;
 use crate::support::watcher::Watcher;
 use crate::support::{assert_contains, wait_for, wait_until};
 
@@ -200,31 +198,6 @@ fn a_member_without_a_registry_lists_its_nsqds_but_never_an_empty_list() {
     assert!(shows_new_names(
         &member.get("/channels?topic=orders").unwrap()
     ));
-}
-
-#[test]
-fn a_member_that_is_catching_up_lists_its_nsqds() {
-    let mut members = FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG]);
-    members.kill(2);
-    members.cluster.members[2].wipe();
-    let mut large = members.cluster.members[0].register_nsqd("large", "large", "");
-    // More than three megabytes of log, which take the narrow link half a minute.
-    let topic = "t".repeat(64);
-    for page in 0..100 {
-        let line = |number| format!("REGISTER {topic} {page:032}{number:032}");
-        large.pipeline((0..200).map(line)).unwrap();
-    }
-    members.cluster.members[0].wait_until_nothing_is_pending();
-    members
-        .links
-        .set_links_of(2, LinkState::Narrow(100_000), LinkState::Pass);
-    members.start_member(2);
-    let member = &members.cluster.members[2];
-    wait_until("the member listens", || member.get("/ping").is_some());
-    let mut new = member.connect_nsqd("new");
-    new.register("orders", "").unwrap();
-    wait_until("the nsqd is listed", || member.lookup("orders").is_some());
-    assert_eq!(member.get("/readyz").unwrap().status, 503);
 }
 
 #[test]

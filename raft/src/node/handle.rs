@@ -24,6 +24,7 @@ use crate::node::Node;
 use crate::node::status::{MemberStatus, NodeMetrics, Status};
 use crate::offline::backup::{self, BackupSource, ReadyBackup};
 use crate::owner::SharedOwner;
+use crate::read::catch_up::has_registry;
 use crate::runtime::RaftRuntime;
 use crate::write::requests::SubmittedEvent;
 use crate::write::resource_limits::SpaceLevel;
@@ -103,6 +104,21 @@ impl NodeHandle {
         let mut is_caught_up = self.node.is_caught_up.subscribe();
         // Cannot fail: the node has the sender.
         let _ = is_caught_up.wait_for(|is_caught_up| *is_caught_up).await;
+    }
+
+    /// Whether [`wait_until_caught_up`](Self::wait_until_caught_up) has ended.
+    pub fn is_caught_up(&self) -> bool {
+        *self.node.is_caught_up.borrow()
+    }
+
+    /// Makes [barriers](Self::barrier) fail at once until this member has caught up, so that stale reads do not wait.
+    pub fn fail_barriers_fast(&self) {
+        self.node.barrier.fail_fast();
+    }
+
+    /// Whether this member has a registry that was once complete, however old it is.
+    pub fn has_registry(&self) -> bool {
+        has_registry(&self.node.view, &self.node.state)
     }
 
     /// This member's Raft node id.

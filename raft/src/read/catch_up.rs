@@ -7,7 +7,7 @@
 //! | member | leader | serves reads |
 //! |---|---|---|
 //! | new, or with an empty data path | any | once it has caught up |
-//! | voter with older data | reached | once it has caught up |
+//! | voter with older data | reached | once it has caught up; if that takes seconds, the program serves the older data meanwhile, but is not ready |
 //! | voter with older data that makes no progress, as on a full or hung disk | reached | from the older data, marked stale |
 //! | voter with older data | none, or none with a quorum | from the older data, marked stale |
 //! | voter whose registry has diverged | any | from its own data, marked stale |
@@ -35,6 +35,12 @@ const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval between log lines.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Whether a member has a registry that was once complete.
+pub(crate) fn has_registry(view: &ClusterView, state: &RegistryState) -> bool {
+    // A founding member is a voter before it has applied anything.
+    view.voters().contains(&view.own_id()) && state.applied_log_id().is_some()
+}
 
 /// Waits for the data of one member.
 pub(crate) struct CatchUp<R> {
@@ -73,8 +79,7 @@ impl<R: FetchReadIndex> CatchUp<R> {
             let last_contact = self.view.contacts().last_leader_contact();
             let has_leader_contact =
                 last_contact.max(Some(confirmed)) > Instant::now().checked_sub(self.leader_timeout);
-            // A founding member is a voter before it has applied anything.
-            let has_data = is_voter && self.state.applied_log_id().is_some();
+            let has_data = has_registry(&self.view, &self.state);
             if has_data && !has_leader_contact {
                 tracing::warn!("no leader yet: serving reads from local state, which may be stale");
                 return false;

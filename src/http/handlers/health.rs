@@ -61,7 +61,8 @@ pub(in crate::http) async fn readyz(
     State(state): State<SharedState>,
     query: QueryParams,
 ) -> ApiResponse {
-    let node = state.node.borrow().clone();
+    // Load balancers and rolling restarts must wait for a member that only serves its older registry.
+    let node = state.node.borrow().clone().filter(NodeHandle::is_caught_up);
     let mut checks = vec![ProbeCheck::new("loaded", node.is_some(), || {
         let reason = state.loading_error().reason().map(Cow::into_owned);
         reason.unwrap_or_else(|| "the member is reading its data".into())
