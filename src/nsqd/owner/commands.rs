@@ -104,10 +104,12 @@ impl Owner {
         if self.enforce_undecided_limits(session) {
             return CommandReply::Now(Verdict::Unavailable);
         }
+        let can_queue_receipt = self.can_queue_receipt(&id, db);
         let facts = CommandFacts {
             can_commit,
-            changes_nothing: db.is_some_and(|db| self.is_claim_settled(&id, &name, db)),
-            can_queue_receipt: self.can_queue_receipt(&id, db),
+            changes_nothing: !can_queue_receipt
+                && db.is_some_and(|db| self.is_claim_settled(&id, &name, db)),
+            can_queue_receipt,
             // A new name waits, because nsqds at other members cannot learn it before it is committed.
             is_deferrable: self.may_defer(session, &name, command.is_pipelined)
                 && db.is_some_and(|db| is_listed(&name, db)),

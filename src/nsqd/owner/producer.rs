@@ -323,6 +323,16 @@ impl ProducerState {
         self.withdrawn.extend(self.blocked.withdrawn.drain(..));
     }
 
+    /// Whether a comparison, a command or the end of the last session may be waiting for an undecided change.
+    pub(super) fn waits_for_undecided(&self) -> bool {
+        self.sessions.is_empty()
+            || !self.waiters.is_empty()
+            || !self.registered.is_empty()
+            || !self.withdrawn.is_empty()
+            || !self.blocked.registered.is_empty()
+            || !self.blocked.withdrawn.is_empty()
+    }
+
     /// Whether nothing is undecided or queued for comparison.
     pub(super) fn is_settled(&self) -> bool {
         self.has_withdrawn_all() && self.registered.is_empty() && self.blocked.registered.is_empty()

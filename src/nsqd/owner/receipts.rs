@@ -26,9 +26,10 @@ use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistration
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::producer::{
-    EVENT_OVERHEAD_BYTES, ProposedChange, WaitCondition, claim_event, release_event,
+    EVENT_OVERHEAD_BYTES, ProducerState, ProposedChange, WaitCondition, claim_event, release_event,
 };
 use super::{MAX_IN_FLIGHT_BATCHES, MonotonicTime, Now, Owner, SessionId};
+use crate::config::NsqdAck;
 
 /// A producer that has queued this much is throttled. It is less than a batch holds, so that one busy nsqd does not
 /// delay the receipts of another.
@@ -164,9 +165,12 @@ impl Owner {
         self.receipts.bytes = 0;
     }
 
-    /// Whether the queue has room, and the producer will be attached when the next batch is applied. That is so after
-    /// every IDENTIFY that was committed in time.
+    /// Whether receipts are enabled, the queue has room, and the producer will be attached when the next batch is
+    /// applied. The last holds after every IDENTIFY that was committed in time.
     pub(super) fn can_queue_receipt(&self, id: &ProducerId, db: Option<&RegistrationDb>) -> bool {
+        if self.settings.nsqd_ack != NsqdAck::Receipt {
+            return false;
+        }
         let will_be_attached = self.producers.get(id).is_some_and(|producer| {
             if producer.undecided.attachment {
                 producer.was_attach_proposed
@@ -304,7 +308,14 @@ impl Owner {
                 });
             }
             self.on_change_applied(receipt.change(), is_rejected, receipt.last_register, db);
-            self.on_producer_changes_applied(Some(receipt.producer.clone()));
+            // Usually nothing has waited for the receipt, and the reconciler's turn would be wasted.
+            if self
+                .producers
+                .get(&receipt.producer)
+                .is_some_and(ProducerState::waits_for_undecided)
+            {
+                self.on_producer_changes_applied(Some(receipt.producer.clone()));
+            }
         }
         if let Some(last) = receipts.last() {
             self.receipts.settle(last.id);

@@ -18,7 +18,6 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::producer::{ProducerState, WaitCondition};
 use super::{MonotonicTime, Now, Owner, SessionId, Ticket};
-use crate::config::NsqdAck;
 
 /// How long a closing session waits for the release of its claims before the connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +79,7 @@ impl Owner {
         let Some(session) = self.sessions.get(&session) else {
             return Wait::Refused;
         };
-        if self.settings.nsqd_ack == NsqdAck::Receipt && facts.can_queue_receipt {
+        if facts.can_queue_receipt {
             let is_throttled = self.has_receipt_backlog(&session.producer);
             return Wait::Receipt { is_throttled };
         }
