@@ -54,10 +54,7 @@ impl CommitProbe {
     /// Returns how many entries each member of a majority has acknowledged.
     pub(crate) async fn run(&self, duration: Duration) -> u32 {
         let mut acks = BTreeMap::new();
-        let mut calls = JoinSet::new();
-        let committed = self.send_entries(duration, &mut calls, &mut acks).await;
-        // A call that is dropped closes its connection, which the next write would have to open again.
-        calls.detach_all();
+        let committed = self.send_entries(duration, &mut acks).await;
         // If packets are lost, the followers take turns in acknowledging entries, and each of them is slow.
         let has_quorum = |count: &u32| {
             let followers = acks
@@ -71,17 +68,12 @@ impl CommitProbe {
     }
 
     /// Returns the number of entries that some majority has acknowledged, and counts the responses of each follower.
-    async fn send_entries(
-        &self,
-        duration: Duration,
-        calls: &mut JoinSet<(MemberId, Option<u32>)>,
-        acks: &mut BTreeMap<MemberId, u32>,
-    ) -> u32 {
+    async fn send_entries(&self, duration: Duration, acks: &mut BTreeMap<MemberId, u32>) -> u32 {
         let duration = duration.min(MAX_PROBE_DURATION);
         // The first entry does not count, because it may wait for new connections. Over long links, a member that has to
         // dial would otherwise seem much slower than an equal one that does not.
         let (mut end, mut is_warm) = (Instant::now() + 2 * duration, false);
-        let mut in_flight = BTreeSet::new();
+        let (mut calls, mut in_flight) = (JoinSet::new(), BTreeSet::new());
         let mut count = 0;
         loop {
             let next =

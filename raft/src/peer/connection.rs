@@ -258,6 +258,12 @@ impl Connection {
             self.outstanding_since = Instant::now();
         }
         self.outstanding += 1;
+        self.receive().await
+    }
+
+    /// Receives the response to the last request. Cancel safe.
+    pub(super) async fn receive(&mut self) -> io::Result<Response> {
+        let request_id = self.next_request_id.wrapping_sub(1);
         let response = self
             .frames
             .receive_response(request_id, &mut self.outstanding)
@@ -272,7 +278,7 @@ impl Connection {
             && self.outstanding_since.elapsed() < SLOW_RESPONSE_THRESHOLD
     }
 
-    /// Whether another request may use this connection. A bulk request is abandoned only because the peer hangs, so
+    /// Whether another request may use this connection. The response to a bulk request may take long, so
     /// another connection is tried. The response to a small request may simply not have been needed.
     pub(super) fn is_reusable(&self) -> bool {
         self.is_intact() && (self.outstanding == 0 || self.class == ConnectionClass::Small)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -60,6 +61,8 @@ struct PooledConnection<'a> {
     pool: &'a Pool,
     to: MemberId,
     connection: Option<Connection>,
+    /// The deadline of the call.
+    deadline: Instant,
 }
 
 impl PooledConnection<'_> {
@@ -71,7 +74,8 @@ impl PooledConnection<'_> {
         }
     }
 
-    async fn send(&mut self, frame: &mut [u8]) -> io::Result<Response> {
+    async fn send(&mut self, frame: &mut [u8], deadline: Instant) -> io::Result<Response> {
+        self.deadline = deadline;
         let connection = self
             .connection
             .as_mut()
@@ -101,16 +105,27 @@ impl PooledConnection<'_> {
         }
     }
 
-    /// Closes the connection of a peer that did not respond in time. If only new connections fail, it is kept instead,
-    /// and used again once the late response has arrived.
     fn discard(&mut self) {
-        let Some(connection) = self.connection.take() else {
+        if let Some(connection) = self.connection.take() {
+            self.pool.discard(self.to, connection);
+        }
+    }
+
+    /// Waits in the background for the response to a cancelled call. Replication and commit probes cancel calls to
+    /// healthy peers, and a new connection would cost up to five round trips.
+    fn finish_in_background(&mut self) {
+        let (Some(mut connection), Ok(runtime)) = (self.connection.take(), Handle::try_current())
+        else {
             return;
         };
-        self.pool.record_timeout(self.to, connection.class);
-        if connection.is_intact() && self.pool.has_only_old_connections(self.to) {
-            self.pool.check_in(self.to, connection);
-        }
+        let (pool, to, deadline) = (self.pool.clone(), self.to, self.deadline);
+        runtime.spawn(async move {
+            match tokio::time::timeout_at(deadline, connection.receive()).await {
+                Ok(Ok(_)) => pool.check_in(to, connection),
+                Ok(Err(_)) => {}
+                Err(_) => pool.discard(to, connection),
+            }
+        });
     }
 }
 
@@ -121,7 +136,9 @@ impl Drop for PooledConnection<'_> {
             .take_if(|connection| connection.is_reusable())
         {
             Some(connection) => self.pool.check_in(self.to, connection),
-            None if self.connection.as_ref().is_some_and(Connection::is_intact) => self.discard(),
+            None if self.connection.as_ref().is_some_and(Connection::is_intact) => {
+                self.finish_in_background();
+            }
             None => {}
         }
     }
@@ -181,7 +198,7 @@ impl Pool {
     ) -> Result<Response, DialError> {
         if let Some(mut pooled) = self.check_out(id, class, node) {
             pooled.check_supported(min_release)?;
-            match tokio::time::timeout_at(deadline, pooled.send(frame)).await {
+            match tokio::time::timeout_at(deadline, pooled.send(frame, deadline)).await {
                 Ok(Ok(response)) => return Ok(response),
                 // The connection was closed or broke just now: retry on a new one.
                 Ok(Err(_)) => {}
@@ -197,7 +214,7 @@ impl Pool {
         pooled.check_supported(min_release)?;
         // The wait was not the peer's fault, so allow at least as much time for its response.
         let deadline = deadline.max(Instant::now() + started_at.elapsed());
-        let response = tokio::time::timeout_at(deadline, pooled.send(frame)).await;
+        let response = tokio::time::timeout_at(deadline, pooled.send(frame, deadline)).await;
         if response.is_err() {
             // Waiting took part of the time. Without this connection, the next call would have to dial as well, and
             // a distant peer could not be reached again.
@@ -338,6 +355,15 @@ impl Pool {
         Instant::now() >= expired_at && self.dial_history(to).works_since(expired_at)
     }
 
+    /// Closes the connection of a peer that did not respond in time. If only new connections fail, it is kept instead,
+    /// and used again once the late response has arrived.
+    fn discard(&self, to: MemberId, connection: Connection) {
+        self.record_timeout(to, connection.class);
+        if connection.is_intact() && self.has_only_old_connections(to) {
+            self.check_in(to, connection);
+        }
+    }
+
     /// Whether the peer has responded since new connections began to fail.
     fn has_only_old_connections(&self, to: MemberId) -> bool {
         self.dial_history(to).is_failing() && self.contacts.since_last_response(to).is_some()
@@ -381,6 +407,7 @@ impl Pool {
             pool: self,
             to,
             connection,
+            deadline: Instant::now(),
         })
     }
 
