@@ -20,10 +20,12 @@ use tokio::sync::Notify;
 use crate::peer::message::ConnectionClass;
 use crate::peer::rate_limit::LogRateLimiter;
 
-/// Bulk connections carry replication, snapshots and the member's batches.
-const MAX_BULK_CONNECTIONS_PER_MEMBER: usize = 4;
+/// Bulk connections carry replication, snapshots and the member's batches. A distant leader has up to four
+/// heartbeats, its entries and a commit probe in flight.
+const MAX_BULK_CONNECTIONS_PER_MEMBER: usize = 8;
 
-const MAX_SMALL_CONNECTIONS_PER_MEMBER: usize = 8;
+/// A member has two pools, one of them for the overlapping rounds of its reads.
+const MAX_SMALL_CONNECTIONS_PER_MEMBER: usize = 16;
 
 /// The group of slots that a connection competes for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

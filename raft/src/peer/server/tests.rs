@@ -347,12 +347,12 @@ async fn a_connection_that_breaks_is_replaced_within_the_call() {
     let (fixture, client) = setup();
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
     // Newer connections of the same member evict the first.
-    let others = [(); 8].map(|()| fixture.client(local_identity(1), Duration::ZERO));
+    let others = [(); 16].map(|()| fixture.client(local_identity(1), Duration::ZERO));
     for other in &others {
         assert!(call(other, CONFIRM_LEADER).await.unwrap());
     }
     assert!(call(&client, CONFIRM_LEADER).await.unwrap());
-    assert_eq!(fixture.dial_count(), 10);
+    assert_eq!(fixture.dial_count(), 18);
 }
 
 #[tokio::test(start_paused = true)]
