@@ -392,4 +392,23 @@ mod tests {
         };
         assert!(!grants(&leader) && POLICY.grants_pre_vote(&leader, true, None));
     }
+
+    #[test]
+    fn a_pre_vote_compares_the_terms_of_the_logs_before_their_lengths() {
+        let log_id = |term, index| Some(LogId::new(LeaderId::new(term, 2), index));
+        let voter = ElectionState {
+            last_log_id: log_id(2, 20),
+            ..follower(3)
+        };
+        for (term, index, expected) in [
+            (3, 5, true),
+            (2, 21, true),
+            (2, 20, true),
+            (2, 19, false),
+            (1, 50, false),
+        ] {
+            let is_granted = POLICY.grants_pre_vote(&voter, false, log_id(term, index));
+            assert_eq!(is_granted, expected, "term {term}, index {index}");
+        }
+    }
 }
