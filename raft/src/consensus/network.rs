@@ -445,7 +445,10 @@ mod tests {
     use super::*;
     use crate::consensus::fixtures::{blank_entry, heartbeat, log_id};
     use crate::peer::message::{RemoteError, Request, Response, StateHashResponse};
-    use crate::tests::fixtures::{empty_verifier, fake_peers, node, run};
+    use crate::tests::fixtures::{
+        covers_watermark, empty_verifier, fake_peers, fake_peers_of, node, relearned_identity, run,
+        verify_new_process,
+    };
 
     /// The commit indexes that have reached member 2.
     type SentCommitIndexes = Arc<Mutex<Vec<Option<u64>>>>;
@@ -720,6 +723,78 @@ mod tests {
                 replicate(&mut connection).await;
                 assert_eq!(started_at.elapsed(), sync);
             }
+        });
+    }
+
+    async fn grant_vote(_: MemberId, request: Request) -> Response {
+        let Request::Vote(request) = request else {
+            panic!("not a vote request");
+        };
+        Response::Vote(Ok(VoteResponse::new(request.vote, None, true)))
+    }
+
+    /// A transferee starts its election without a campaign, so the check in the campaign is not enough.
+    #[test]
+    fn a_restored_member_requests_votes_only_with_the_log_that_it_has_learned_of() {
+        run(async {
+            let peers = fake_peers_of(relearned_identity(log_id(9)), grant_vote);
+            let mut connection = connect(peers, 10).await;
+            for (index, expected) in [(8, false), (9, true)] {
+                let request = VoteRequest::new(Vote::new(3, 1), Some(log_id(index)));
+                let response = connection.vote(request, option()).await;
+                assert_eq!(response.is_ok(), expected, "{index}");
+            }
+        });
+    }
+
+    #[test]
+    fn a_candidate_raises_both_watermarks() {
+        run(async {
+            let mut connection = connect(fake_peers(grant_vote), 9).await;
+            let Network {
+                peers, verifier, ..
+            } = connection.network.clone();
+            verify_new_process(&verifier, 2).await;
+            let request = VoteRequest::new(Vote::new(3, 1), None);
+            connection.vote(request, option()).await.unwrap();
+            let watermark = AckWatermark::new(LeaderId::new(3, 1), 0);
+            assert!(covers_watermark(peers.local_identity(), watermark));
+            assert_eq!(verifier.peer_record(2).unwrap().watermark, watermark);
+        });
+    }
+
+    #[test]
+    fn a_leader_raises_both_watermarks() {
+        run(async {
+            let (mut connection, _) = follower(9, Duration::ZERO).await;
+            let Network {
+                peers, verifier, ..
+            } = connection.network.clone();
+            verify_new_process(&verifier, 2).await;
+            replicate(&mut connection).await;
+            let watermark = |next_index| AckWatermark::new(LeaderId::new(1, 1), next_index);
+            assert!(covers_watermark(peers.local_identity(), watermark(8)));
+            assert_eq!(verifier.peer_record(2).unwrap().watermark, watermark(9));
+        });
+    }
+
+    #[test]
+    fn the_response_to_a_snapshot_does_not_resume_a_forgotten_term() {
+        run(async {
+            let peers = fake_peers(|_, _| async {
+                let vote = Vote::new_committed(5, 1);
+                Response::InstallSnapshot(Ok(InstallSnapshotResponse { vote }))
+            });
+            let chunk = InstallSnapshotRequest {
+                vote: Vote::new_committed(1, 1),
+                meta: Default::default(),
+                offset: 0,
+                data: vec![0],
+                done: false,
+            };
+            let mut connection = connect(peers, 9).await;
+            let response = connection.install_snapshot(chunk, option()).await;
+            assert_eq!(response.unwrap().vote, Vote::new(5, 2));
         });
     }
 }

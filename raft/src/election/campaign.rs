@@ -438,9 +438,11 @@ mod tests {
     use openraft::raft::VoteResponse;
 
     use super::*;
+    use crate::peer::identity::handshake::LocalIdentity;
     use crate::peer::message::{HelloResponse, Request, Response};
     use crate::tests::fixtures::{
-        FakeMetrics, empty_verifier, fake_peers, resource_limits, run, settle,
+        FakeMetrics, empty_verifier, fake_peers_of, local_identity, relearned_identity,
+        resource_limits, run, settle, verify_new_process,
     };
 
     const POLICY: ElectionPolicy = ElectionPolicy {
@@ -451,6 +453,7 @@ mod tests {
     struct FakeCore {
         last_leader_contact: Mutex<Instant>,
         is_leader: Mutex<bool>,
+        last_log_id: Mutex<Option<LogId>>,
         voters: Mutex<BTreeSet<MemberId>>,
         started_at: Instant,
         elections: Mutex<Vec<u128>>,
@@ -463,7 +466,7 @@ mod tests {
                 is_leader: *self.is_leader.lock(),
                 vote: Vote::new_committed(1, 2),
                 since_leader_contact: self.last_leader_contact.lock().elapsed(),
-                last_log_id: None,
+                last_log_id: *self.last_log_id.lock(),
                 voters: vec![self.voters.lock().clone()],
                 sync_time: Duration::ZERO,
                 is_installing_snapshot: false,
@@ -505,9 +508,18 @@ mod tests {
         }
 
         async fn with_voters(voters: Vec<MemberId>, others: PeerBehaviour) -> Follower {
+            Follower::with_identity(local_identity(1), voters, others).await
+        }
+
+        async fn with_identity(
+            local: LocalIdentity,
+            voters: Vec<MemberId>,
+            others: PeerBehaviour,
+        ) -> Follower {
             let core = Arc::new(FakeCore {
                 last_leader_contact: Mutex::new(Instant::now()),
                 is_leader: Mutex::default(),
+                last_log_id: Mutex::default(),
                 voters: Mutex::new(voters.iter().copied().collect()),
                 started_at: Instant::now(),
                 elections: Mutex::default(),
@@ -519,7 +531,7 @@ mod tests {
             };
             let (theirs, dial_count) = (hello.clone(), Arc::<AtomicUsize>::default());
             let count = dial_count.clone();
-            let peers = fake_peers(move |_, request| {
+            let peers = fake_peers_of(local, move |_, request| {
                 let (identity, count) = (theirs.clone(), count.clone());
                 async move {
                     match request {
@@ -728,6 +740,64 @@ mod tests {
                 let dial_count = follower.dial_count.load(Ordering::Relaxed);
                 assert_eq!(dial_count > 0, should_probe);
             }
+        });
+    }
+
+    fn log_id(index: u64) -> LogId {
+        LogId::new(LeaderId::new(1, 2), index)
+    }
+
+    #[test]
+    fn a_candidate_with_a_shorter_log_gets_no_pre_vote() {
+        run(async {
+            let voter = Follower::start(3, HEALTHY).await;
+            *voter.core.last_log_id.lock() = Some(log_id(9));
+            tokio::time::sleep(POLICY.leader_lease).await;
+            for (index, expected) in [(8, false), (9, true)] {
+                let request = PreVoteRequest {
+                    last_log_id: Some(log_id(index)),
+                };
+                let response = voter.elections.handle_pre_vote(3, request).await;
+                assert_eq!(response.unwrap().granted, expected, "{index}");
+            }
+        });
+    }
+
+    #[test]
+    fn a_restored_member_campaigns_only_with_the_log_that_it_has_learned_of() {
+        run(async {
+            let restored = relearned_identity(log_id(9));
+            let member = Follower::with_identity(restored, vec![1, 2, 3], HEALTHY).await;
+            for (index, elections) in [(8, 0), (9, 1)] {
+                *member.core.last_log_id.lock() = Some(log_id(index));
+                assert_eq!(member.election_times().await.len(), elections, "{index}");
+            }
+        });
+    }
+
+    #[test]
+    fn a_candidate_outranks_lower_candidates_while_it_collects_early_votes() {
+        run(async {
+            let sync = Duration::from_millis(500);
+            let candidate = Follower::start(3, PeerBehaviour { sync, ..HEALTHY }).await;
+            let outranks = |term| candidate.elections.outranks(LeaderId::new(term, 3));
+            // The campaign for term 2 begins after 650 ms.
+            tokio::time::sleep(Duration::from_millis(900)).await;
+            assert!(outranks(1) && !outranks(2));
+            assert_eq!(candidate.election_times().await.len(), 1);
+            assert!(!outranks(1));
+        });
+    }
+
+    #[test]
+    fn an_early_vote_raises_the_record_of_the_voter() {
+        run(async {
+            let candidate = Follower::start(2, HEALTHY).await;
+            let verifier = &candidate.elections.verifier;
+            verify_new_process(verifier, 2).await;
+            assert_eq!(candidate.election_times().await.len(), 1);
+            let expected = AckWatermark::new(LeaderId::new(2, 1), 0);
+            assert_eq!(verifier.peer_record(2).unwrap().watermark, expected);
         });
     }
 }

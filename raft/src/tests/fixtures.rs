@@ -24,7 +24,7 @@ use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
 use crate::peer::client::PeerClient;
 use crate::peer::connection::{ConnectFuture, Stream, TcpMss};
-use crate::peer::identity::boot_history::PeerRecord;
+use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord};
 use crate::peer::identity::handshake::{
     ClusterNodeId, ConnectionRefusal, HandshakeRequest, LocalIdentity, PeerIdentity, RemoteCaller,
 };
@@ -175,6 +175,35 @@ pub(crate) fn local_identity(id: MemberId) -> LocalIdentity {
     me
 }
 
+/// The identity of member 1 after a rollback, when it has learned that another voter's log ends with this entry.
+pub(crate) fn relearned_identity(log_end: LogId) -> LocalIdentity {
+    let mut history = BootHistory::default();
+    history.relearn([1], AckWatermark::default(), Some(log_end));
+    let me = LocalIdentity::with_boot_history(&node(1).name, instance(1), history).unwrap();
+    me.set_cluster_node_id(ClusterNodeId { cluster: 7, id: 1 });
+    me
+}
+
+/// Whether member 1 accepts a peer's record with this watermark, instead of concluding that it was rolled back.
+pub(crate) fn covers_watermark(me: &LocalIdentity, watermark: AckWatermark) -> bool {
+    me.covers_peer_record(&PeerRecord {
+        id: 1,
+        boot_id: me.identity().boot_id,
+        watermark,
+        incarnation: 0,
+    })
+}
+
+/// Records a new process of a member as verified, and returns its boot id.
+pub(crate) async fn verify_new_process(verifier: &Arc<PeerVerifier>, id: MemberId) -> u64 {
+    let (identity, address) = (local_identity(id).identity(), node(id).address);
+    verifier
+        .record_verified(id, &identity, &address)
+        .await
+        .unwrap();
+    identity.boot_id
+}
+
 /// A handshake request that names no recipient.
 pub(crate) fn guest_request(from: &LocalIdentity) -> HandshakeRequest {
     HandshakeRequest {
@@ -187,6 +216,17 @@ pub(crate) fn guest_request(from: &LocalIdentity) -> HandshakeRequest {
 
 /// A client of member 1, whose calls to the other members are handled by this function.
 pub(crate) fn fake_peers<A>(
+    handler: impl Fn(MemberId, Request) -> A + Send + Sync + 'static,
+) -> PeerClient
+where
+    A: Future<Output = Response> + Send + 'static,
+{
+    fake_peers_of(local_identity(1), handler)
+}
+
+/// Like [`fake_peers`], for a member 1 with this identity.
+pub(crate) fn fake_peers_of<A>(
+    local: LocalIdentity,
     handler: impl Fn(MemberId, Request) -> A + Send + Sync + 'static,
 ) -> PeerClient
 where
@@ -208,7 +248,7 @@ where
         });
         Box::pin(std::future::ready(Ok(Box::new(ours) as Box<dyn Stream>))) as ConnectFuture
     };
-    PeerClient::without_storage(Arc::new(local_identity(1)), Arc::new(connector))
+    PeerClient::without_storage(Arc::new(local), Arc::new(connector))
 }
 
 /// Another member.
