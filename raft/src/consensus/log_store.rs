@@ -473,7 +473,7 @@ mod tests {
     use std::time::Duration;
 
     use crate::consensus::fixtures::{blank_entry, log_id, temp_store};
-    use crate::tests::fixtures::{applied_point, empty_registry};
+    use crate::tests::fixtures::{applied_point, empty_registry, is_pending};
     use raftlookupd_storage::registry::db::RegistrationDb;
 
     fn append_blank(log: &LogStore, index: u64) {
@@ -551,6 +551,34 @@ mod tests {
         };
         let ended = tokio::time::timeout(Duration::from_secs(60), test);
         ended.await.expect("the test hangs");
+    }
+
+    #[tokio::test]
+    async fn an_entry_that_replaces_a_durable_entry_needs_its_own_sync() {
+        let (_dir, store) = temp_store();
+        let mut log = LogStore::new(store.log());
+        let durable = log.durable_index();
+        (0..3).for_each(|index| append_blank(&log, index));
+        durable.wait_until_durable(2).await.unwrap();
+        log.truncate(log_id(1)).await.unwrap();
+        assert!(log.log_ids(1..3).is_empty());
+
+        let hold = store.log().hold_writes();
+        append_blank(&log, 1);
+        let waits = is_pending(durable.wait_until_durable(1));
+        hold.release();
+        assert!(waits, "the entry counts as durable before its sync");
+        durable.wait_until_durable(1).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn no_lease_is_granted_before_the_last_entry() {
+        let (_dir, store) = temp_store();
+        let log = LogStore::new(store.log());
+        (0..3).for_each(|index| append_blank(&log, index));
+        let now = tokio::time::Instant::now();
+        assert!(!log.read_state.leases().grant(2, 1, now));
+        assert!(log.read_state.leases().grant(2, 2, now));
     }
 
     /// Entries 10 to 14, of 100 bytes each.

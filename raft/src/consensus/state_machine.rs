@@ -613,6 +613,7 @@ mod tests {
     use raftlookupd_storage::event::{Event, Refusal};
     use raftlookupd_storage::registry::db::Notification;
     use raftlookupd_storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
+    use tokio::io::AsyncSeekExt;
 
     use super::*;
     use crate::cluster_state::identity::IdentityFile;
@@ -620,17 +621,21 @@ mod tests {
     use crate::consensus::fixtures::{blank_entry, log_id, temp_store};
     use crate::owner::{BatchBudget, SessionOwner};
     use crate::peer::identity::handshake::LocalIdentity;
-    use crate::tests::fixtures::{create_topic, first_batch, proposal_of, run};
+    use crate::tests::fixtures::{create_topic, first_batch, is_pending, proposal_of, run};
 
     /// Records up to which index the log is known to be committed when its batches are reported.
     struct RecordingOwner {
         read_state: Arc<ReadState>,
         committed: Vec<u64>,
+        /// The incarnations that have ended its sessions.
+        replaced: Vec<u64>,
     }
 
     impl SessionOwner for RecordingOwner {
         fn on_loaded(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
-        fn on_replaced(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
+        fn on_replaced(&mut self, _: MemberId, incarnation: u64, _: &RegistrationDb) {
+            self.replaced.push(incarnation);
+        }
         fn has_more(&self) -> bool {
             false
         }
@@ -662,6 +667,7 @@ mod tests {
         let recorder = Arc::new(Mutex::new(RecordingOwner {
             read_state: state_machine.read_state.clone(),
             committed: Vec::new(),
+            replaced: Vec::new(),
         }));
         let owner = SharedOwner::new(recorder.clone(), Arc::default());
         let me = Arc::new(LocalIdentity::new("a", 1).unwrap());
@@ -724,7 +730,7 @@ mod tests {
         ] {
             let (_dir, store) = temp_store();
             let mut state_machine = load(&store);
-            attach_owner(&mut state_machine, &store);
+            let recorder = attach_owner(&mut state_machine, &store);
             if let Some(topic) = sent {
                 let batch = first_batch(1, vec![create_topic(topic)]);
                 state_machine.state().batches().record_sent(batch);
@@ -733,6 +739,8 @@ mod tests {
             state_machine.apply([batch_entry(7, batch)]).await.unwrap();
             let published = state_machine.sessions.unwrap().incarnation.subscribe();
             assert_eq!(*published.borrow(), expected, "{logged} {sent:?}");
+            let replaced = recorder.lock().unwrap().replaced.pop();
+            assert_eq!(replaced, (expected > 1).then_some(expected));
         }
     }
 
@@ -796,5 +804,50 @@ mod tests {
             });
             assert_eq!(outcome.await.is_ok(), succeeds);
         }
+    }
+
+    /// Receives a snapshot of entry 7, which has a topic from the fourth incarnation of member 1.
+    async fn receive_snapshot(receiver: &mut StateMachine) -> (SnapshotMeta, Box<File>) {
+        let (_dir, store) = temp_store();
+        let mut sender = load(&store);
+        let batch = first_batch(4, vec![create_topic("orders")]);
+        sender.apply([batch_entry(7, batch)]).await.unwrap();
+        let mut builder = sender.get_snapshot_builder().await;
+        builder.build_snapshot().await.unwrap();
+        let mut sent = sender.get_current_snapshot().await.unwrap().unwrap();
+        let mut file = receiver.begin_receiving_snapshot().await.unwrap();
+        sent.snapshot.rewind().await.unwrap();
+        tokio::io::copy(&mut sent.snapshot, &mut file)
+            .await
+            .unwrap();
+        (sent.meta, file)
+    }
+
+    #[tokio::test]
+    async fn an_installed_snapshot_is_stored_and_reported() {
+        let (_dir, store) = temp_store();
+        let mut state_machine = load(&store);
+        let recorder = attach_owner(&mut state_machine, &store);
+        let state = state_machine.state();
+        let mut watcher = state.watch(Some("orders"));
+        let (meta, file) = receive_snapshot(&mut state_machine).await;
+        state_machine.install_snapshot(&meta, file).await.unwrap();
+
+        assert_eq!(store.snapshots().newest(), Some(7));
+        assert_eq!(state.applied_index(), 7);
+        assert!(!is_pending(watcher.changed()));
+        assert_eq!(recorder.lock().unwrap().replaced, [5]);
+        let published = state_machine.sessions.unwrap().incarnation.subscribe();
+        assert_eq!(*published.borrow(), 5);
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_of_another_entry_than_announced_is_not_installed() {
+        let (_dir, store) = temp_store();
+        let mut state_machine = load(&store);
+        let (mut meta, file) = receive_snapshot(&mut state_machine).await;
+        meta.last_log_id = Some(log_id(8));
+        assert!(state_machine.install_snapshot(&meta, file).await.is_err());
+        assert_eq!(store.snapshots().newest(), None);
     }
 }
