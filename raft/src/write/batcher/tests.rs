@@ -387,3 +387,24 @@ fn a_member_stops_when_it_is_superseded_or_removed() {
         assert!(matches!(error, Error::Removed(_)), "{error}");
     });
 }
+
+#[test]
+fn a_barrier_precedes_and_follows_the_fence() {
+    run(async {
+        let mut fixture = Fixture::new(SpaceLevel::Enough);
+        let _request = fixture.submit("a");
+        // Barriers fail while the registry has diverged.
+        fixture.state.set_diverged(true);
+        tokio::time::sleep(BARRIER_TIMEOUT).await;
+        assert!(fixture.submitted.try_recv().is_err(), "before the fence");
+        fixture.state.set_diverged(false);
+        let (_, outcome) = fixture.next().await;
+
+        fixture.state.set_diverged(true);
+        outcome.send(Some(applied(&[]))).unwrap();
+        tokio::time::sleep(BARRIER_TIMEOUT).await;
+        assert!(fixture.submitted.try_recv().is_err(), "after the fence");
+        fixture.state.set_diverged(false);
+        fixture.commit_next_batch(2, &["a"]).await;
+    });
+}
