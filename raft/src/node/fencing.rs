@@ -167,7 +167,7 @@ async fn recover_from_rollback(opened: OpenedMember, witness: &str) -> Result<()
 }
 
 /// Repairs the boot history with the evidence of all other voters.
-async fn relearn_from(
+pub(super) async fn relearn_from(
     opened: OpenedMember,
     mut evidence: BTreeMap<MemberId, PeerEvidence>,
     witness: &str,
