@@ -8,6 +8,7 @@ mod fitness;
 mod forks;
 mod links;
 mod membership;
+mod safety;
 mod startup;
 mod steps;
 mod time;

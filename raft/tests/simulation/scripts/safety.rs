@@ -1,0 +1,25 @@
+//! Plays histories in which a single check stands between a member and the loss of acknowledged writes.
+
+use super::play;
+use crate::context::SECOND;
+use crate::properties::HEALTH_DELAY;
+
+/// Only the leader's stored watermark shows the rollback, and the missing voter may know a vote that the copy lacks.
+#[test]
+fn a_restored_member_does_not_start_while_a_voter_is_missing() {
+    play(|world, leader, [restored, _]| {
+        world.take_copy(restored);
+        // Watermarks are stored every two seconds.
+        world.run_for(4 * SECOND);
+        (0..3).for_each(|host| world.crash(host));
+        world.repair(leader);
+        world.run_until(|world| world.inspect(leader, |_| ()).is_some());
+        world.restore(restored);
+        for _ in 0..4 * SECOND {
+            world.tick();
+            assert!(world.inspect(restored, |_| ()).is_none(), "it has started");
+        }
+        world.require_recovery(HEALTH_DELAY);
+        world.require_same_state();
+    });
+}
