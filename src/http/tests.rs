@@ -1,6 +1,7 @@
 //! Tests the routes, limits and metrics of the interface, without sockets or a registry.
 
 mod openapi;
+mod receipts;
 
 use std::io::Read;
 use std::pin::Pin;
@@ -32,6 +33,10 @@ impl TestMember {
     }
 
     async fn with_auth(auth: Option<Arc<AuthFile>>) -> TestMember {
+        TestMember::with_state(|state| state.auth = auth).await
+    }
+
+    async fn with_state(configure: impl FnOnce(&mut AppState)) -> TestMember {
         let quiet = LogSettings {
             level: LogLevel::Fatal,
             ..LogSettings::default()
@@ -40,7 +45,7 @@ impl TestMember {
         let (loaded, node) = watch::channel(None);
         let metrics = Arc::new(Metrics::new());
         let timeout = Duration::from_secs(300);
-        let context = AppState {
+        let mut context = AppState {
             member_name: "a".into(),
             announced_address: "here:4161".into(),
             inactive_producer_timeout: timeout,
@@ -49,7 +54,7 @@ impl TestMember {
             http_limiter: ConnectionLimiter::new("HTTP", 1),
             watch_limiter: ConnectionLimiter::new("watchers", 1),
             request_limiter: None,
-            auth,
+            auth: None,
             log,
             metrics: metrics.clone(),
             response_pools: ResponsePools::default(),
@@ -60,6 +65,7 @@ impl TestMember {
             node,
             startup: StartupStatus::default(),
         };
+        configure(&mut context);
         let (client, server, peer) = ClientSocket::connected_pair().await;
         TestMember {
             interface: HttpInterface::new(Arc::new(context)),

@@ -819,3 +819,118 @@ impl SessionOwner for OwnerState {
         self.owner.has_work()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    //! Tests that the calls of the Raft node reach the owner with the right arguments.
+
+    use super::*;
+    use crate::config::NsqdAck;
+
+    const BUDGET: BatchBudget = BatchBudget {
+        first_position: 0,
+        max_events: 100,
+        max_bytes: 100_000,
+        removals_only: false,
+    };
+
+    impl OwnerHandle {
+        /// Creates an owner with a receipt for this topic. No batcher commits the receipt, and no tick expires it.
+        pub(crate) fn with_unsettled_receipt(
+            topic: &str,
+            node: watch::Receiver<Option<NodeHandle>>,
+        ) -> Self {
+            let (mut state, ..) = identified();
+            state.on_loaded(1, 1, &EMPTY_REGISTRY);
+            let session = *state.connections.keys().next().unwrap();
+            let (now, db) = (state.now(), &*EMPTY_REGISTRY);
+            assert_eq!(state.owner.propose(now, 2, BUDGET, db).len(), 1);
+            let command = Register {
+                topic,
+                channel: None,
+                is_pipelined: false,
+            };
+            let reply = state.owner.register(now, session, command, Some(db), true);
+            assert!(matches!(reply, CommandReply::Now(Verdict::Done)));
+            state.apply_effects();
+            OwnerHandle {
+                pending: state.pending.clone(),
+                state: Arc::new(Mutex::new(state)),
+                batcher_waker: Arc::default(),
+                node,
+            }
+        }
+
+        pub(crate) fn has_unsettled_receipt(&self) -> bool {
+            self.lock().owner.last_unsettled_receipt(None).is_some()
+        }
+    }
+
+    /// Creates an owner with one session. Also returns the receivers of the session's end, and of IDENTIFY's verdict.
+    fn identified() -> (
+        OwnerState,
+        oneshot::Receiver<CloseReason>,
+        oneshot::Receiver<Verdict>,
+    ) {
+        let settings = OwnerSettings {
+            nsqd_ack: NsqdAck::Receipt,
+            ..OwnerSettings::with_timeout(Duration::from_secs(300))
+        };
+        let mut state = OwnerState::new(settings, Arc::new(Metrics::new()));
+        let producer = ProducerId {
+            broadcast_address: "h1".into(),
+            tcp_port: 4150,
+        };
+        let (now, info) = (state.now(), PeerInfo::default());
+        let (session, reply) = state
+            .owner
+            .identify(now, producer, info, "h1:50000".into(), true);
+        let CommandReply::Wait(ticket, _) = reply else {
+            panic!("IDENTIFY does not wait for its commit");
+        };
+        let (close, closed) = oneshot::channel();
+        state.connections.insert(session, close);
+        let (sender, verdict) = oneshot::channel();
+        state.tickets.insert(ticket, sender);
+        (state, closed, verdict)
+    }
+
+    #[test]
+    fn sessions_outlive_the_loading_of_the_registry_but_not_its_replacement() {
+        let (mut state, mut closed, _verdict) = identified();
+        state.on_loaded(1, 1, &EMPTY_REGISTRY);
+        assert_eq!(closed.try_recv().ok(), None);
+        state.on_replaced(1, 2, &EMPTY_REGISTRY);
+        assert_eq!(closed.try_recv().ok(), Some(CloseReason::Replaced));
+    }
+
+    #[test]
+    fn only_an_accepted_event_of_the_current_incarnation_completes_a_command() {
+        for (incarnation, refused, expected) in [
+            (2, vec![], Some(Verdict::Done)),
+            (1, vec![], None),
+            (2, vec![(0, Refusal::NotAttached)], None),
+        ] {
+            let (mut state, _closed, mut verdict) = identified();
+            state.on_loaded(1, 2, &EMPTY_REGISTRY);
+            let now = unix_millis();
+            assert!(state.propose(1, 2, now, BUDGET, &EMPTY_REGISTRY).is_empty());
+            let events = state.propose(2, 2, now, BUDGET, &EMPTY_REGISTRY);
+            assert!(matches!(events[..], [Event::Attach { .. }]), "{events:?}");
+            state.on_committed(incarnation, 2, &refused);
+            assert_eq!(
+                verdict.try_recv().ok(),
+                expected,
+                "{incarnation} {refused:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_batcher_learns_which_events_are_obsolete() {
+        let (state, ..) = identified();
+        let topic = "orders".into();
+        assert!(state.is_obsolete(&Event::CreateTopic { topic }));
+        assert!(!state.is_obsolete(&Event::Sweep));
+    }
+}
