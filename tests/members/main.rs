@@ -20,6 +20,7 @@ mod page_cache;
 mod receipts;
 mod recover;
 mod registration;
+mod safety;
 mod scrub;
 mod sessions;
 mod single_member;
