@@ -176,6 +176,16 @@ fn check_faults(read_lease: bool) {
             threads.spawn(move || run_operator(run, at, seed));
         }
         let injected = schedule.inject(&mut faulty, run);
+        // Unoptimized members need longer than a lease for a lookup.
+        if read_lease && is_timed_run() {
+            wait_until("a consumer has read under a lease", || {
+                faulty
+                    .cluster
+                    .members
+                    .iter()
+                    .any(|member| member.metric("nsqlookup_raft_leased_reads_total") > 0)
+            });
+        }
         drop(stop_guard);
         let ended = writers.into_iter().map(|writer| writer.join().unwrap());
         (injected, ended.collect::<Vec<FinalRegistrations>>())

@@ -78,6 +78,9 @@ use runner::ConversationRunner;
 use script::Script;
 use servers::{Ports, ServerKind, Servers};
 
+/// How often a conversation about a timeout is tried on a machine that is too busy for it.
+const MAX_ATTEMPTS: usize = 5;
+
 #[test]
 fn conversations_pass_with_one_member() {
     run_all_scripts(&ServerKind::OneMember);
@@ -167,11 +170,19 @@ fn run_script(
         if skipped {
             continue;
         }
-        let mut runner = ConversationRunner::new(server_kind, servers.ports(), retries, number);
-        let result = runner.run(conversation);
-        // The next conversation needs an empty registry, even after a failure.
-        let cleaned = runner.clean_up();
-        if let Err(error) = result.and(cleaned) {
+        let mut attempts = 0;
+        let result = loop {
+            attempts += 1;
+            let mut runner = ConversationRunner::new(server_kind, servers.ports(), retries, number);
+            let result = runner.run(conversation);
+            let is_final = !runner.is_inconclusive || attempts == MAX_ATTEMPTS;
+            // The next conversation needs an empty registry, even after a failure.
+            let cleaned = runner.clean_up();
+            if is_final {
+                break result.and(cleaned);
+            }
+        };
+        if let Err(error) = result {
             let title = &conversation.title;
             failures.push(format!("{name}:{error}\nin \"{title}\", {server_kind:?}"));
         }

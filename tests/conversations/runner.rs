@@ -29,6 +29,9 @@ pub struct ConversationRunner<'a> {
     program: Option<Process>,
     /// The start of the previous step.
     previous_step_start: Instant,
+    started_at: Instant,
+    /// Whether a response came too early after steps that were so slow that a timeout may have expired during them.
+    pub is_inconclusive: bool,
 }
 
 impl<'a> ConversationRunner<'a> {
@@ -50,6 +53,8 @@ impl<'a> ConversationRunner<'a> {
             remotes: RemoteAddresses::new(),
             program: None,
             previous_step_start: Instant::now(),
+            started_at: Instant::now(),
+            is_inconclusive: false,
         }
     }
 
@@ -275,7 +280,10 @@ impl<'a> ConversationRunner<'a> {
             }
             let response = self.request(request)?;
             match self.check_response(expected, &response) {
-                Ok(()) if Instant::now() < earliest => return Err("too early".into()),
+                Ok(()) if Instant::now() < earliest => {
+                    self.is_inconclusive = started > self.started_at + not_before;
+                    return Err("too early".into());
+                }
                 Err(error) if started.elapsed() > WAIT_TIMEOUT => return Err(error),
                 Ok(()) => return Ok(()),
                 Err(_) => std::thread::sleep(POLL_INTERVAL),

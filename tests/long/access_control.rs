@@ -96,7 +96,11 @@ fn a_watch_stream_ends_when_its_token_is_revoked() {
     let mut other = wait_for("the member has loaded", || watch(&stays));
     let mut ended = watch(&stolen).unwrap();
     fs::write(&file, text).unwrap();
-    ended.read_to_string(&mut String::new()).unwrap();
+    // Keep-alives would renew a read timeout forever.
+    ended.get_mut().set_nonblocking(true).unwrap();
+    wait_until("the stream ends", || {
+        ended.read_to_string(&mut String::new()).is_ok()
+    });
     assert!(watch(&stolen).is_none());
     other.get_mut().set_nonblocking(true).unwrap();
     let open = other.read_to_string(&mut String::new()).unwrap_err();

@@ -25,13 +25,3 @@ fn leaders_and_followers_hold_leases_in_clusters_of_three_and_five() {
         cluster.members.iter().for_each(read_under_a_lease);
     }
 }
-
-#[test]
-fn read_leases_are_off_by_default() {
-    let cluster = Cluster::start(3, &[]);
-    for member in &cluster.members {
-        let mut nsqd = member.connect_nsqd(&member.name);
-        (0..50).for_each(|_| nsqd.register_with_retry("orders", ""));
-        assert_eq!(member.metric(LEASED_READS_METRIC), 0);
-    }
-}

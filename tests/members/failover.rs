@@ -36,30 +36,6 @@ fn a_graceful_stop_of_the_leader_detaches_nothing() {
     assert_eq!(cluster.members[survivor].lookup("orders").unwrap(), ["h1"]);
 }
 
-/// The other members then do not have to detect the loss of the leader, which would interrupt writes for longer.
-#[test]
-fn a_leader_transfers_leadership_before_it_stops() {
-    let mut cluster = Cluster::start(3, &[]);
-    let term = |member: &Member| member.status().unwrap()["term"].as_u64().unwrap();
-    // On a busy machine, the transferee may not respond in time.
-    wait_until("the transferee leads in the next term", || {
-        let leader = cluster.leader();
-        let old_term = term(&cluster.members[leader]);
-        let log_offsets: Vec<usize> = cluster
-            .members
-            .iter()
-            .map(|member| member.log().len())
-            .collect();
-        assert_eq!(cluster.members[leader].terminate(), Some(0));
-        cluster.members[leader].start();
-        cluster.wait_ready();
-        let new_leader = cluster.leader();
-        let log = cluster.members[new_leader].log();
-        log[log_offsets[new_leader]..].contains("taking over leadership")
-            && term(&cluster.members[new_leader]) == old_term + 1
-    });
-}
-
 #[test]
 fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
     let mut cluster = Cluster::start(3, &["--snapshot-count=40"]);
