@@ -3,22 +3,13 @@
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 
-use crate::support::cli::{CommandOutput, run_cli, run_program};
+use crate::support::cli::{CommandOutput, new_token, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
-
-/// Runs `raftlookupd token`, appends its lines to the file, and returns the token.
-pub(crate) fn new_token(file: &Path, name: &str, scope: &str) -> String {
-    let output = run_program(&["token", name, "--scope", scope]).expect_code(0);
-    let text = fs::read_to_string(file).unwrap_or_default();
-    fs::write(file, text + &output.stdout).unwrap();
-    output.stderr.trim().to_string()
-}
 
 /// Runs a command with a token from a file.
 fn run_with_token(member: &Member, token: &str, args: &[&str]) -> CommandOutput {

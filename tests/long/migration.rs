@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tempfile::TempDir;
 
-use crate::access_control::new_token;
-use crate::support::cli::{CommandOutput, program_command, run_command, run_program};
+use crate::support::cli::{CommandOutput, new_token, program_command, run_command, run_program};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};

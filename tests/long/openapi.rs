@@ -4,7 +4,7 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::access_control::new_token;
+use crate::support::cli::new_token;
 use crate::support::cluster::Cluster;
 use crate::support::http::{self, Response};
 use crate::support::member::Member;

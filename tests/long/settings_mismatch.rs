@@ -1,7 +1,6 @@
 //! Tests settings that must be the same at all members.
 
-use crate::access_control::new_token;
-use crate::support::cli::run_cli;
+use crate::support::cli::{new_token, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::health_claims::wait_for_complaint;
 use crate::support::{assert_contains, wait_until};

@@ -1,7 +1,7 @@
 //! Tests the web UI in a browser, including while the leader is killed.
 
-use crate::access_control::new_token;
 use crate::support::browser::Browser;
+use crate::support::cli::new_token;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::wait_until;

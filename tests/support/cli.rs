@@ -1,6 +1,8 @@
 //! Runs the subcommands of `raftlookupd`, and captures their output.
 
+use std::fs;
 use std::io::{BufRead, BufReader, Read};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
@@ -95,4 +97,12 @@ pub fn wait_for_output(child: Child) -> CommandOutput {
         stdout: String::from_utf8(output.stdout).unwrap(),
         stderr: String::from_utf8(output.stderr).unwrap(),
     }
+}
+
+/// Runs `raftlookupd token`, appends its lines to the file, and returns the token.
+pub fn new_token(file: &Path, name: &str, scope: &str) -> String {
+    let output = run_program(&["token", name, "--scope", scope]).expect_code(0);
+    let text = fs::read_to_string(file).unwrap_or_default();
+    fs::write(file, text + &output.stdout).unwrap();
+    output.stderr.trim().to_string()
 }
