@@ -43,6 +43,14 @@ jobs:
       - name: Members
         if: ${{ !cancelled() }}
         run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd-raft --test simulation random_histories
+      - name: Requests, repairs and regions
+        if: ${{ !cancelled() }}
+        run: >-
+          SIM_SEEDS=300 cargo test --release --locked --package raftlookupd-raft --test simulation --
+          does_no_harm repair_completes across_regions
+      - name: Scripts
+        if: ${{ !cancelled() }}
+        run: "SIM_SEEDS=30 cargo test --release --locked --package raftlookupd-raft --test simulation scripts::"
       - name: Replay of members
         if: ${{ !cancelled() }}
         run: SIM_SEEDS=100 cargo test --release --locked --package raftlookupd-raft --test simulation a_seed_replays_exactly
