@@ -95,16 +95,6 @@ impl PooledConnection<'_> {
         }
     }
 
-    /// Returns the connection to the pool although its response is still outstanding.
-    fn return_to_pool(&mut self) {
-        if let Some(connection) = self.connection.take().filter(Connection::is_intact) {
-            if connection.class != ConnectionClass::Small {
-                self.pool.record_timeout(self.to, connection.class);
-            }
-            self.pool.check_in(self.to, connection);
-        }
-    }
-
     fn discard(&mut self) {
         if let Some(connection) = self.connection.take() {
             self.pool.discard(self.to, connection);
@@ -182,8 +172,8 @@ impl Pool {
         }
     }
 
-    /// Sends a request to a member, and waits until the deadline, or a little longer if the member has to be dialled
-    /// first. `min_release` is the first release that knows the request.
+    /// Sends a request to a member, and waits until the deadline, plus the time that it has waited for a
+    /// connection. `min_release` is the first release that knows the request.
     ///
     /// All requests are safe to retry, so a connection that turns out to be broken is replaced once. After an error,
     /// the request may have had an effect, unless the peer refused the connection.
@@ -212,13 +202,11 @@ impl Pool {
         let mut pooled =
             tokio::time::timeout_at(deadline, self.wait_for_connection(id, node, class)).await??;
         pooled.check_supported(min_release)?;
-        // The wait was not the peer's fault, so allow at least as much time for its response.
-        let deadline = deadline.max(Instant::now() + started_at.elapsed());
+        // The wait does not count against the peer. Otherwise a distant one would time out on every new connection.
+        let deadline = deadline + started_at.elapsed();
         let response = tokio::time::timeout_at(deadline, pooled.send(frame, deadline)).await;
         if response.is_err() {
-            // Waiting took part of the time. Without this connection, the next call would have to dial as well, and
-            // a distant peer could not be reached again.
-            pooled.return_to_pool();
+            pooled.discard();
         }
         Ok(response??)
     }

@@ -378,27 +378,40 @@ async fn the_connection_after_a_timeout_uses_a_reduced_mss() {
     assert_eq!(*fixture.dials.lock(), [TcpMss::Default, TcpMss::Reduced]);
 }
 
+/// Connecting and the response each fit into the timeout, but not both together.
 #[tokio::test(start_paused = true)]
 async fn a_distant_peer_is_reached() {
-    let distant = CALL_TIMEOUT * 3 / 5;
-    assert_reached(distant, CALL_TIMEOUT / 2, true).await;
-    // If the response takes longer than dialling, the peer is reached by the next call.
-    assert_reached(distant, CALL_TIMEOUT * 9 / 10, false).await;
+    let fixture = Fixture::new();
+    fixture
+        .server
+        .service()
+        .latency
+        .set(CALL_TIMEOUT * 9 / 10)
+        .unwrap();
+    let client = fixture.client(local_identity(1), CALL_TIMEOUT * 3 / 5);
+    for _ in 0..3 {
+        call(&client, batch(1)).await.unwrap();
+    }
+    assert_eq!(fixture.dial_count(), 1);
 }
 
-/// Connecting and the response each fit into the timeout, but not both together.
-async fn assert_reached(distant: Duration, latency: Duration, at_once: bool) {
+#[tokio::test(start_paused = true)]
+async fn a_waiting_call_takes_over_the_connection_of_a_cancelled_one() {
     let fixture = Fixture::new();
-    fixture.server.service().latency.set(latency).unwrap();
-    let client = fixture.client(local_identity(1), distant);
-    for reached in [at_once, true, true] {
-        assert_eq!(call(&client, CONFIRM_LEADER).await.is_ok(), reached);
-        sleep(latency).await;
-    }
-    for reached in [at_once, true, true] {
-        assert_eq!(call(&client, batch(1)).await.is_ok(), reached);
-        sleep(latency).await;
-    }
+    fixture
+        .server
+        .service()
+        .latency
+        .set(CALL_TIMEOUT / 2)
+        .unwrap();
+    let client = fixture.client(local_identity(1), CALL_TIMEOUT * 5);
+    call(&client, batch(1)).await.unwrap_err();
+    tokio::time::sleep(CALL_TIMEOUT * 5).await;
+    tokio::time::timeout(CALL_TIMEOUT / 4, call(&client, batch(1)))
+        .await
+        .unwrap_err();
+    // A new connection would come too late.
+    call(&client, batch(1)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
