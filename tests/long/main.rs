@@ -2,9 +2,6 @@
 //! with `tests/run long`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
-mod access_control;
-mod apply;
-mod away_members;
 mod backup;
 mod catch_up;
 mod certificates;
@@ -12,7 +9,6 @@ mod client_libraries;
 mod cluster_command;
 mod comparison;
 mod data_paths;
-mod events;
 mod explain;
 mod full_disk;
 mod health;
@@ -24,21 +20,17 @@ mod nsqds;
 mod openapi;
 mod outages;
 mod partitions;
-mod pending;
 mod producer_liveness;
 #[cfg(feature = "profiles")]
 mod profiles;
 mod promised_times;
 mod read_lease;
 mod real_consumers;
-mod real_nsqadmin;
 mod real_nsqd;
 mod reconnect_storm;
 mod registry_commands;
-mod retention;
 mod security;
 mod settings_mismatch;
 #[path = "../support/mod.rs"]
 mod support;
 mod ui;
-mod watch;

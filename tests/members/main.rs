@@ -2,6 +2,9 @@
 //! in `tests/long/`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
+mod access_control;
+mod apply;
+mod away_members;
 mod backup_limits;
 mod bootstrap;
 mod command_failures;
@@ -10,6 +13,7 @@ mod crash_recovery;
 mod damaged_data;
 mod dev;
 mod doctor;
+mod events;
 mod failover;
 mod harmed_data_path;
 mod history_checker;
@@ -17,9 +21,12 @@ mod logging;
 mod malformed_input;
 mod metrics;
 mod page_cache;
+mod pending;
+mod real_nsqadmin;
 mod receipts;
 mod recover;
 mod registration;
+mod retention;
 mod safety;
 mod scrub;
 mod sessions;
@@ -30,3 +37,4 @@ mod startup_errors;
 mod support;
 mod sync_order;
 mod upgrade;
+mod watch;

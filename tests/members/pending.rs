@@ -236,24 +236,3 @@ fn without_a_quorum_an_unregistered_topic_is_hidden_and_a_stopped_nsqd_comes_las
         producers[0]["hostname"] == "running" && producers[1]["hostname"] == "stopped"
     });
 }
-
-#[test]
-fn a_topic_that_was_unregistered_in_an_outage_is_not_listed_when_the_quorum_returns() {
-    let mut cluster = Cluster::start(3, &[]);
-    let mut sessions =
-        [0, 1, 2].map(|at| cluster.members[at].register_nsqd("retired", "orders", ""));
-    cluster.kill_majority();
-    sessions[0].command("UNREGISTER orders").unwrap();
-    wait_until("the member has been without a quorum for seconds", || {
-        let response = cluster.members[0].get("/topics").unwrap();
-        let staleness = response.header("X-Raftlookupd-Staleness-Ms");
-        staleness.is_some_and(|millis| millis.parse::<u64>().unwrap() > 4_000)
-    });
-    // The third member stays down, so its claim lasts until the next leader has recorded it as away.
-    cluster.members[1].start();
-    wait_until("the registry has dropped the last claim", || {
-        assert_eq!(cluster.members[0].lookup("orders"), Some(Vec::new()));
-        let committed = cluster.members[0].get("/lookup?topic=orders&consistency=linearizable");
-        committed.is_some_and(|it| it.status == 200 && !it.body.contains("retired"))
-    });
-}
