@@ -169,6 +169,15 @@ impl Contacts {
             .unwrap_or_default()
     }
 
+    /// The round trip to the most distant peer.
+    pub(crate) fn longest_round_trip(&self) -> Option<Duration> {
+        self.table()
+            .peers
+            .values()
+            .filter_map(|contact| contact.distance.round_trip())
+            .max()
+    }
+
     pub(crate) fn set_too_distant(&self, peer: MemberId, is_too_distant: bool) {
         self.update(peer, |contact| contact.is_too_distant = is_too_distant);
     }

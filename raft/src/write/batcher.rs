@@ -436,8 +436,7 @@ impl LeaderClient {
     fn with_latency<T>(&self, action: impl FnOnce(&mut WriteLatency, Instant) -> T) -> T {
         let leader = self.view.confirmed_leader();
         let now = Instant::now();
-        let round_trip =
-            leader.and_then(|leader| self.view.contacts().distance(leader).round_trip());
+        let round_trip = self.view.contacts().longest_round_trip();
         let mut latency = self.latency.lock();
         latency.set_leader(leader, now);
         latency.round_trip = round_trip.unwrap_or_default().min(self.view.rpc_timeout());

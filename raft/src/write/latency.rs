@@ -39,7 +39,7 @@ const BACK_TO_BACK_THRESHOLD: Duration = Duration::from_millis(5);
 pub(crate) struct WriteLatency {
     /// A batch that takes longer is slow.
     slow_threshold: Duration,
-    /// The round trip to the leader, which a batch may take in addition, because it can wait behind another entry.
+    /// A batch may take this long in addition, because it can wait behind another entry, or for a connection.
     pub(crate) round_trip: Duration,
     /// The leader that commits the batches, if there is one with a quorum.
     leader: Option<MemberId>,

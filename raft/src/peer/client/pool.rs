@@ -381,9 +381,11 @@ impl Pool {
                 && !self.has_successor(to, connection)
                 && connection.frames.is_open(&mut connection.outstanding)
         });
+        // Taking turns keeps all of them from expiring. Otherwise an idle leader would keep only the connections that
+        // its heartbeats occupy, and the next entries for a distant follower would wait for a new one.
         let free = idle
             .iter()
-            .rposition(|connection| connection.outstanding == 0);
+            .position(|connection| connection.outstanding == 0);
         let position = match free {
             None if idle.len() >= MIN_CONNECTIONS_BEFORE_PIPELINING => {
                 idle.iter().position(Connection::is_responsive)?
