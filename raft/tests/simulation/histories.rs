@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftlookupd_raft::NodeHandle;
+
 use super::context::{FOREVER, HostId, SECOND, Time, between, choose, now, one_in, shuffled};
 use super::disk::Space;
 use super::faults::LinkFault;
@@ -28,6 +30,8 @@ enum Step {
     Remove,
     Wipe,
     Restore,
+    /// A member catches up, and a second fault strikes as it has done so.
+    InterruptRecovery,
     /// The clients stop, or start again.
     Idle,
 }
@@ -64,7 +68,7 @@ const FAULTS: [Fault; 16] = [
     Fault::Links(LinkFault::LossPercent(20)),
 ];
 
-const OPERATIONS: [Step; 12] = [
+const OPERATIONS: [Step; 13] = [
     Step::Blackout,
     Step::Blackout,
     Step::Blackout,
@@ -76,6 +80,7 @@ const OPERATIONS: [Step; 12] = [
     Step::Wipe,
     Step::Restore,
     Step::Restore,
+    Step::InterruptRecovery,
     Step::Idle,
 ];
 
@@ -87,6 +92,9 @@ pub fn play_random_history() -> World {
     let mut world = random_cluster(choose(&[3, 3, 5]));
     if world.settings.read_lease {
         (0..10).for_each(|_| world.interrupt_lease_holder());
+    }
+    if one_in(12) {
+        world.require_election_with_diverged_logs();
     }
     let changes_voters = one_in(4);
     if changes_voters {
@@ -113,6 +121,13 @@ pub fn play_operator_request() -> World {
     world
 }
 
+/// Plays the illness, death and replacement of a random voter.
+pub fn play_repair() -> World {
+    let mut world = random_cluster(choose(&[3, 3, 5]));
+    world.require_random_replacement();
+    world
+}
+
 /// Starts a cluster with random settings, and waits until it is healthy.
 fn random_cluster(voters: usize) -> World {
     let read_lease = one_in(3);
@@ -123,6 +138,7 @@ fn random_cluster(voters: usize) -> World {
         // A lease must outlast a round trip to be of use.
         max_delay: if read_lease { 1 } else { choose(&[1, 3, 10]) },
         max_sync_time: choose(&[0, 3, 15]),
+        is_secure: false,
     });
     world.require_recovery(HEALTH_DELAY);
     world
@@ -195,6 +211,7 @@ impl World {
             (Step::Add | Step::Remove, _) => {}
             (Step::Wipe, _) => self.lose_data(false, faults),
             (Step::Restore, _) => self.lose_data(true, faults),
+            (Step::InterruptRecovery, _) => self.interrupt_recovery(faults),
             (Step::Idle, _) => self.is_idle = !self.is_idle,
         }
         // The next step may interrupt this one.
@@ -281,6 +298,74 @@ impl World {
         }
     }
 
+    /// Gives the leader a long tail of uncommitted entries, and the others a shorter log of a later term. Then the
+    /// quorum needs the former leader, which must give up its tail.
+    pub fn require_election_with_diverged_logs(&mut self) {
+        let (former, _) = self.leader_and_term();
+        let mut others = shuffled(self.voters.iter().copied().filter(|host| *host != former));
+        // A leader that is cut off appends only one entry. These followers respond, so it keeps trying.
+        others
+            .iter()
+            .for_each(|host| self.fill_disk(*host, Space::Full));
+        self.run_for(between(20 * SECOND..=30 * SECOND));
+        self.crash(former);
+        let was_idle = std::mem::replace(&mut self.is_idle, true);
+        others.iter().for_each(|host| self.repair(*host));
+        let (successor, _) = self.leader_and_term();
+        self.wait_for(self.write(successor, 4 * CLIENT_TIMEOUT));
+        others.sort_by_key(|host| *host != successor);
+        let mut majority = others.split_off(others.len() / 2);
+        others.iter().for_each(|host| self.crash(*host));
+        self.repair(former);
+        majority.push(former);
+        self.is_idle = was_idle;
+        self.require_writes(&majority, RECOVERY_TIMEOUT);
+        others.iter().for_each(|host| self.repair(*host));
+    }
+
+    /// Lets a member miss enough entries to need a snapshot, if the cluster takes them often.
+    fn interrupt_recovery(&mut self, faults: &[Fault]) {
+        let host = self.choose_victim();
+        self.crash(host);
+        for _ in 0..60 {
+            self.write(self.any_voter(), CLIENT_TIMEOUT);
+            self.run_for(50);
+        }
+        self.repair(host);
+        self.strike_when_recovered(host, faults);
+    }
+
+    /// Injects a fault at the moment at which a member has the leader's snapshot or entries, and votes. Another
+    /// member may lag.
+    fn strike_when_recovered(&mut self, host: HostId, faults: &[Fault]) {
+        let Some((leader, status)) = self.leader() else {
+            return;
+        };
+        let lagging = self.any_voter();
+        if ![host, leader].contains(&lagging) {
+            self.break_for_a_while(lagging, Fault::SlowDisk);
+        }
+        let target = choose(&[status.snapshot_index, status.applied_index]);
+        let has_recovered = |node: &NodeHandle| {
+            let own = node.status();
+            own.applied_index >= target
+                && own
+                    .members
+                    .iter()
+                    .any(|member| member.id == own.id && member.is_voter)
+        };
+        // Other faults may prevent the recovery.
+        let deadline = now() + 3 * SECOND;
+        while now() < deadline && self.inspect(host, has_recovered) != Some(true) {
+            self.tick();
+        }
+        self.run_for(choose(&[0, between(0..=20)]));
+        self.break_for_a_while(
+            choose(&[host, leader]),
+            choose(&[Fault::PowerFailure, choose(faults)]),
+        );
+    }
+
     fn break_for_a_while(&mut self, host: HostId, fault: Fault) {
         self.inject(host, fault);
         let duration = choose(&[between(1..=SECOND), between(SECOND..=8 * SECOND), FOREVER]);
@@ -356,6 +441,9 @@ impl World {
             self.restore(host);
         } else {
             self.wipe(host);
+        }
+        if one_in(3) {
+            self.strike_when_recovered(host, faults);
         }
         self.run_for(choose(&[between(1..=100), between(100..=4 * SECOND)]));
         for _ in 0..between(0..=1) {

@@ -7,9 +7,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`histories`], [`scripts`] | random histories, and those that chance rarely finds |
-//! | [`properties`], [`clients`], [`requests`] | what must hold in every history |
+//! | [`properties`], [`clients`], [`requests`], [`regions`], [`repairs`] | what must hold in every history |
 //! | [`world`], [`faults`], [`operator`] | the cluster, and what can be done to it |
-//! | [`process`], [`network`], [`disk`], [`file_system`], [`context`] | the virtual machinery |
+//! | [`process`], [`network`], [`tls`], [`disk`], [`file_system`], [`context`] | the virtual machinery |
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 #![allow(unreachable_pub)] // the modules are private to this test program
 
@@ -28,8 +28,11 @@ mod network;
 mod operator;
 mod process;
 mod properties;
+mod regions;
+mod repairs;
 mod requests;
 mod scripts;
+mod tls;
 mod world;
 
 use std::ops::Range;
@@ -77,6 +80,16 @@ fn all_properties_hold_in_random_histories() {
 #[test]
 fn an_unforced_request_does_no_harm() {
     check(seeds(6), play_operator_request);
+}
+
+#[test]
+fn a_cluster_works_across_regions() {
+    check(seeds(1), regions::play_in_regions);
+}
+
+#[test]
+fn a_documented_repair_completes() {
+    check(seeds(1), histories::play_repair);
 }
 
 #[test]

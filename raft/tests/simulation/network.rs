@@ -63,6 +63,8 @@ type Incoming = (Box<dyn Stream>, SocketAddr);
 struct State {
     /// The longest delay of a healthy link.
     max_delay: Time,
+    /// The delay between each two hosts that is due to their distance. No repair changes it.
+    distances: [[Time; HOSTS]; HOSTS],
     links: [[Link; HOSTS]; HOSTS],
     /// The file system of each host that has started, which knows whether the host has power.
     file_systems: BTreeMap<HostId, FileSystem>,
@@ -97,6 +99,13 @@ impl Network {
 
     pub fn change_link(&self, from: HostId, to: HostId, change: impl FnOnce(&mut Link)) {
         change(&mut self.0.lock().links[from][to]);
+    }
+
+    /// Makes a round trip between two hosts this much longer.
+    pub fn set_distance(&self, a: HostId, b: HostId, round_trip: Time) {
+        let distances = &mut self.0.lock().distances;
+        distances[a][b] = round_trip / 2;
+        distances[b][a] = round_trip / 2;
     }
 
     /// A hash of all traffic so far.
@@ -196,7 +205,7 @@ impl State {
 
     fn delay(&self, from: HostId, to: HostId) -> Time {
         let link = self.links[from][to];
-        let mut delay = between(1..=self.max_delay) + link.extra_delay;
+        let mut delay = between(1..=self.max_delay) + self.distances[from][to] + link.extra_delay;
         let mut retransmission_delay = RETRANSMISSION_DELAY;
         while between(1..=100) <= link.loss_percent {
             delay += retransmission_delay;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftlookupd_raft::health::Health;
+use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::context::{HostId, SECOND, Time, name, now, shuffled};
@@ -63,6 +64,11 @@ impl World {
     /// **Health returns.** Repairs all faults, after which every voter reports a healthy cluster within the limit.
     pub fn require_recovery(&mut self, limit: Time) {
         (0..HOSTS).for_each(|host| self.repair(host));
+        self.require_health(limit);
+    }
+
+    /// Every voter reports a healthy cluster with the full failure tolerance, within the limit.
+    pub fn require_health(&mut self, limit: Time) {
         let deadline = now() + limit;
         while let Some(problem) = self.find_problem() {
             assert!(
@@ -137,9 +143,13 @@ impl World {
     /// `None` if the member is down, paused or starting.
     pub fn health(&mut self, host: HostId) -> Option<Health> {
         self.inspect(host, |_| ())?;
-        self.wait_for(self.request(host, |node| async move {
+        self.wait_for(self.request_health(host))
+    }
+
+    pub fn request_health(&self, host: HostId) -> Option<Receiver<Health>> {
+        self.request(host, |node| async move {
             node.health(Duration::from_secs(1)).await
-        }))
+        })
     }
 
     /// **Durability.** A majority has synced a write before a client learns of it. A power failure at the worst moment

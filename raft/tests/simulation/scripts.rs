@@ -8,6 +8,7 @@ mod fitness;
 mod forks;
 mod links;
 mod membership;
+mod regions;
 mod safety;
 mod startup;
 mod steps;
@@ -21,6 +22,7 @@ use raftlookupd_raft::NodeHandle;
 use super::context::{FOREVER, HostId, SECOND, Time, between, now};
 use super::faults::LinkFault;
 use super::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
+use super::regions::MAX_ROUND_TRIP;
 use super::world::{CLIENT_TIMEOUT, Settings, World};
 use super::{check, seeds};
 
@@ -419,13 +421,16 @@ fn a_quorum_that_needs_a_distant_voter_accepts_writes() {
 
 #[test]
 fn followers_that_are_far_from_each_other_survive_their_leader() {
-    play(|world, leader, [a, b]| {
-        world.break_link_both_ways(a, b, LinkFault::Delay(150));
-        world.crash(leader);
-        world.run_for(ELECTION_RECOVERY_TIMEOUT + SECOND);
-        let write = world.write(a, 10 * CLIENT_TIMEOUT);
-        assert_eq!(world.wait_for(write), Some(true));
+    play(|world, _, [a, b]| {
+        world.network.set_distance(a, b, MAX_ROUND_TRIP);
+        world.require_failover();
     });
+}
+
+/// "The longer log wins the pre-vote."
+#[test]
+fn a_former_leader_with_a_long_uncommitted_tail_completes_the_quorum() {
+    play(|world, _, _: [HostId; 2]| world.require_election_with_diverged_logs());
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::{BootstrapMode, Error, MemberConfig, NodeHandle, Security, Status};
@@ -16,6 +17,7 @@ use super::network::{DIRECTORY_PREFIX, HOSTS, Network, address};
 use super::operator::PendingChange;
 use super::process::Process;
 use super::properties::RECOVERY_TIMEOUT;
+use super::tls::SimulatedTls;
 
 /// The time that a member allows for a REGISTER.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -33,6 +35,8 @@ pub struct Settings {
     pub max_delay: Time,
     /// The longest sync of a healthy disk.
     pub max_sync_time: Time,
+    /// Whether opening a connection costs the round trips of a cluster secret and TLS.
+    pub is_secure: bool,
 }
 
 impl Settings {
@@ -43,6 +47,7 @@ impl Settings {
             snapshot_count: 5_000,
             max_delay: 1,
             max_sync_time: 0,
+            is_secure: false,
         }
     }
 }
@@ -162,7 +167,10 @@ impl World {
             peer_listener: None,
             peer_broadcast_address: address(host).to_string(),
             tcp_address: String::new(),
-            security: Security::default(),
+            security: Security {
+                transport: self.settings.is_secure.then(|| Arc::new(SimulatedTls) as _),
+                secret: None,
+            },
             bootstrap_mode: BootstrapMode::InitialCluster(listed.collect()),
             max_peer_connections: 256,
             peer_allow: None,

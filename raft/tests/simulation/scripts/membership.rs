@@ -8,6 +8,7 @@ use crate::context::{HostId, SECOND, name};
 use crate::network::address;
 use crate::operator::REMOVED_ERROR;
 use crate::properties::HEALTH_DELAY;
+use crate::repairs::Replacement;
 
 /// Announces the member of one host at the address of the same or another host.
 fn add(member: HostId, at: HostId) -> MembershipChange {
@@ -126,5 +127,15 @@ fn a_dead_member_that_was_replaced_exits_when_it_returns() {
         world.voters.insert(3);
         world.require_recovery(HEALTH_DELAY);
         world.require_true_health();
+    });
+}
+
+#[test]
+fn a_new_machine_is_not_blamed_for_the_disk_of_its_namesake() {
+    play(|world, _, [old, _]| {
+        world.slow_disk(old, 900);
+        world.run_for(10 * SECOND);
+        world.cut_power(old);
+        world.require_replacement(old, Replacement::Machine);
     });
 }
