@@ -286,7 +286,7 @@ fn a_leader_that_cannot_commit_in_time_steps_down() {
     let faults: [fn(&mut World, HostId, HostId); 3] = [
         |world, leader, _| world.slow_disk(leader, 300),
         |world, leader, _| world.slow_disk(leader, FOREVER),
-        |world, leader, follower| world.break_link(leader, follower, LinkFault::Delay(150)),
+        |world, leader, follower| world.break_link(leader, follower, LinkFault::Delay(220)),
     ];
     for fault in faults {
         play(|world, leader, [a, b]| {
