@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::config::Config;
+use crate::config::{Config, NsqdAck};
 use crate::error::{Error, Result};
 use crate::http::HttpSockets;
 use crate::http::cache::ResponseCache;
@@ -97,6 +97,9 @@ async fn run_with(
         nsqd_ack: config.nsqd_ack,
         ..OwnerSettings::with_timeout(timeout)
     };
+    if config.nsqd_ack == NsqdAck::Receipt {
+        tracing::info!("TCP: acknowledging registrations on receipt, before their commit");
+    }
     let owner = OwnerHandle::new(owner_settings, node.clone(), metrics.clone());
     tasks.spawn(owner.clone().run(timeout));
     let startup = StartupStatus::default();

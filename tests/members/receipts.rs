@@ -10,6 +10,7 @@ fn a_request_that_cannot_wait_for_the_commit_shows_the_command_as_pending() {
     let cluster = Cluster::start(3, &FLAGS);
     let (member, others) = cluster.members.split_first().unwrap();
     let mut nsqd = member.register_nsqd("h1", "orders", "");
+    member.wait_for_log("acknowledging registrations on receipt");
     let mut attempt = 0;
     // On a busy machine, the member may notice the outage before it gets the command.
     let channel = wait_for("a REGISTER gets OK without a quorum", || {
