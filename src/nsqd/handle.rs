@@ -258,7 +258,7 @@ impl OwnerHandle {
         let mut state = self.lock();
         let now = state.now();
         read_or_empty(node.as_ref(), |db| {
-            state.owner.expire_receipts(now, receipt, Some(db))
+            state.owner.expire_receipts(now, receipt, Some(db));
         });
         self.apply_effects(state);
     }

@@ -158,10 +158,10 @@ impl UndecidedChanges {
             | ProposedChange::Vacated(_) => self.attachment = true,
             ProposedChange::Active(..) => self.activity = true,
             ProposedChange::Released(_, (topic, None)) => {
-                *self.topics.entry(topic.clone()).or_default() += 1
+                *self.topics.entry(topic.clone()).or_default() += 1;
             }
             ProposedChange::Claimed(_, name) | ProposedChange::Released(_, name) => {
-                *self.names.entry(name.clone()).or_default() += 1
+                *self.names.entry(name.clone()).or_default() += 1;
             }
         }
     }
@@ -174,7 +174,7 @@ impl UndecidedChanges {
             ProposedChange::Active(..) => self.activity = false,
             ProposedChange::Released(_, (topic, None)) => decrement(&mut self.topics, topic),
             ProposedChange::Claimed(_, name) | ProposedChange::Released(_, name) => {
-                decrement(&mut self.names, name)
+                decrement(&mut self.names, name);
             }
         }
     }

@@ -304,7 +304,7 @@ impl Owner {
             if receipt.is_claim && !is_rejected {
                 // If the channel was unregistered since, its topic is what is left of the REGISTER.
                 self.update_session(receipt.session, |session| {
-                    session.confirm(&receipt.topic_name(), receipt.last_register)
+                    session.confirm(&receipt.topic_name(), receipt.last_register);
                 });
             }
             self.on_change_applied(receipt.change(), is_rejected, receipt.last_register, db);

@@ -491,7 +491,7 @@ impl World {
         match reply {
             CommandReply::Now(verdict) => self.respond(waiting, verdict),
             CommandReply::Throttle(..) => {
-                self.report_violation("throttled", "with so little".into())
+                self.report_violation("throttled", "with so little".into());
             }
             CommandReply::Wait(ticket, timeout) | CommandReply::WaitForBarrier(ticket, timeout) => {
                 let timeout = timeout.as_millis() as Time;

@@ -81,7 +81,7 @@ impl World {
         for (_, request) in Vec::from_iter(due) {
             match request {
                 DelayedRequest::Change(event) => {
-                    self.nodes[node_index].member.enqueue_request(event)
+                    self.nodes[node_index].member.enqueue_request(event);
                 }
                 DelayedRequest::Lookup(lookup) => self.check_lookup(node_index, &lookup),
             }

@@ -15,14 +15,14 @@ const EXCESSIVE_ROUND_TRIP: u64 = 280;
 #[test]
 fn three_regions_accept_every_write() {
     check(seeds(1), || {
-        World::in_regions(3, 3, MAX_ROUND_TRIP).require_steady_service()
+        World::in_regions(3, 3, MAX_ROUND_TRIP).require_steady_service();
     });
 }
 
 #[test]
 fn five_regions_replace_their_leader_in_one_election() {
     check(seeds(1), || {
-        World::in_regions(5, 5, MAX_ROUND_TRIP).require_failover()
+        World::in_regions(5, 5, MAX_ROUND_TRIP).require_failover();
     });
 }
 
