@@ -37,6 +37,13 @@ spec:
                 labelSelector:
                   matchLabels:
                     app.kubernetes.io/name: raftlookupd
+            # Nodes without this label remain eligible.
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: topology.kubernetes.io/zone
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: raftlookupd
       containers:
         - name: raftlookupd
           image: raftlookupd

@@ -97,8 +97,11 @@ nsqlookupd:
 
   tolerations: []
 
-  # Default: one member on each node, if possible.
+  # By default, the members prefer separate nodes and separate zones. Your own affinity replaces both preferences.
   affinity: {}
+
+  # Stricter rules for spreading the members. A constraint without a labelSelector selects the members.
+  topologySpreadConstraints: []
 
 metrics:
   # For the Prometheus operator. Every member serves /metrics on its HTTP port in any case.

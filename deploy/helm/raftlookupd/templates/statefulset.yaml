@@ -72,7 +72,25 @@ spec:
                 labelSelector:
                   matchLabels:
                     {{- include "raftlookupd.selectorLabels" . | nindent 20 }}
+            # Nodes without this label remain eligible.
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: topology.kubernetes.io/zone
+                labelSelector:
+                  matchLabels:
+                    {{- include "raftlookupd.selectorLabels" . | nindent 20 }}
         {{- end }}
+      {{- with $lookupd.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- range . }}
+        {{- list . | toYaml | nindent 8 }}
+          {{- if not (hasKey . "labelSelector") }}
+          labelSelector:
+            matchLabels:
+              {{- include "raftlookupd.selectorLabels" $ | nindent 14 }}
+          {{- end }}
+        {{- end }}
+      {{- end }}
       containers:
         - name: nsqlookupd
           image: {{ include "raftlookupd.image" . | quote }}
