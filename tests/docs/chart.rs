@@ -64,6 +64,22 @@ fn quorum_checks_are_on_unless_turned_off() {
     assert!(off.contains("minReadySeconds:"), "{off}");
 }
 
+/// An annotation that asks for a sidecar would keep the Job from completing.
+#[test]
+fn the_topics_job_has_its_own_pod_metadata() {
+    if !has_helm() {
+        return;
+    }
+    let flags = "--show-only=templates/topics.yaml --set=nsqlookupd.topics.orders={billing} \
+        --set=nsqlookupd.podAnnotations.sidecar=wanted \
+        --set=nsqlookupd.topicsPodAnnotations.mesh=outside,nsqlookupd.topicsPodLabels.team=shop";
+    let job = render(flags).join("\n");
+    let (_, pod) = job.split_once("template:").unwrap();
+    assert!(pod.contains("mesh: outside"), "{pod}");
+    assert!(pod.contains("team: shop"), "{pod}");
+    assert!(!pod.contains("sidecar"), "{pod}");
+}
+
 #[test]
 fn a_numeric_tag_is_printed_in_full() {
     if !has_helm() {

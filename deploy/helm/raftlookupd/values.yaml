@@ -9,6 +9,11 @@ image:
 
 imagePullSecrets: []
 
+# Added to every object and pod, but not to the volume claims, whose template cannot change. The chart's own labels, such as
+# app.kubernetes.io/name, cannot be overridden here or in the labels of pods.
+commonLabels: {}
+commonAnnotations: {}
+
 nsqlookupd:
   # Default: RELEASE-nsqlookupd, as in NSQ's chart. Pods and services are named after it.
   fullnameOverride:
@@ -47,6 +52,9 @@ nsqlookupd:
   topics:
   # If you use tokens: a Secret whose key `token` holds a token with the scopes read and write.
   topicsTokenSecret:
+  # For the pod of the Job that applies the topics, for example to keep the sidecar of a service mesh out of it.
+  topicsPodLabels: {}
+  topicsPodAnnotations: {}
 
   # With another policy, a new cluster never becomes ready: its members wait for each other.
   podManagementPolicy: Parallel
@@ -73,7 +81,13 @@ nsqlookupd:
   networkPolicy:
     enabled: true
 
+  # For the members' pods.
+  podLabels: {}
   podAnnotations: {}
+
+  # For the service that consumers use, and for the headless service that gives each member a name.
+  serviceAnnotations: {}
+  headlessServiceAnnotations: {}
 
   podSecurityContext:
     runAsNonRoot: true

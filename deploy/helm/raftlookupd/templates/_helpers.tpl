@@ -17,6 +17,24 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- end }}
 
+{{/*
+The user's labels and annotations, to follow the chart's own labels. Takes `root`, `indent`, and optionally the `labels` and
+`annotations` of this object, which override the common ones. Labels that the chart sets are left out: selectors rely on them.
+`reserved` lists further labels that the chart sets on this object.
+*/}}
+{{- define "raftlookupd.extraMetadata" -}}
+{{- $labels := mergeOverwrite (dict) (.root.Values.commonLabels | default dict) (.labels | default dict) -}}
+{{- range include "raftlookupd.labels" .root | fromYaml | keys | concat (.reserved | default list) -}}
+{{- $labels = omit $labels . -}}
+{{- end -}}
+{{- with $labels -}}
+{{- toYaml . | indent 2 | nindent $.indent -}}
+{{- end -}}
+{{- with mergeOverwrite (dict) (.root.Values.commonAnnotations | default dict) (.annotations | default dict) -}}
+{{- dict "annotations" . | toYaml | nindent $.indent -}}
+{{- end -}}
+{{- end }}
+
 {{/* name=host:port of every member. */}}
 {{- define "raftlookupd.initialCluster" -}}
 {{- $name := include "raftlookupd.fullname" . -}}

@@ -5,6 +5,7 @@ metadata:
   name: {{ include "raftlookupd.fullname" . }}
   labels:
     {{- include "raftlookupd.labels" . | nindent 4 }}
+  {{- include "raftlookupd.extraMetadata" (dict "root" . "indent" 2) }}
 spec:
   maxUnavailable: 1
   selector:

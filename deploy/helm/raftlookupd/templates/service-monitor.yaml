@@ -11,6 +11,7 @@ metadata:
     {{- with .labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+  {{- include "raftlookupd.extraMetadata" (dict "root" $ "indent" 2 "reserved" (keys (.labels | default dict))) }}
 spec:
   namespaceSelector:
     matchNames: [{{ $.Release.Namespace }}]

@@ -1,5 +1,7 @@
 {{- $name := include "raftlookupd.fullname" . -}}
 {{- $https := include "raftlookupd.httpsPort" . -}}
+{{- $lookupd := .Values.nsqlookupd -}}
+{{- $reserved := list "app.kubernetes.io/component" -}}
 # Gives each member a name, for nsqds, nsqadmin and the members themselves.
 apiVersion: v1
 kind: Service
@@ -8,6 +10,7 @@ metadata:
   labels:
     {{- include "raftlookupd.labels" . | nindent 4 }}
     app.kubernetes.io/component: members
+  {{- include "raftlookupd.extraMetadata" (dict "root" . "indent" 2 "reserved" $reserved "annotations" $lookupd.headlessServiceAnnotations) }}
 spec:
   clusterIP: None
   # Members must find each other before they are ready.
@@ -38,6 +41,7 @@ metadata:
   labels:
     {{- include "raftlookupd.labels" . | nindent 4 }}
     app.kubernetes.io/component: lookups
+  {{- include "raftlookupd.extraMetadata" (dict "root" . "indent" 2 "reserved" $reserved "annotations" $lookupd.serviceAnnotations) }}
 spec:
   selector:
     {{- include "raftlookupd.selectorLabels" . | nindent 4 }}

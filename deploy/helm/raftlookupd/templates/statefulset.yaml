@@ -17,6 +17,7 @@ metadata:
   name: {{ $name }}
   labels:
     {{- include "raftlookupd.labels" . | nindent 4 }}
+  {{- include "raftlookupd.extraMetadata" (dict "root" . "indent" 2) }}
 spec:
   replicas: {{ $lookupd.replicaCount }}
   serviceName: {{ $name }}
@@ -34,10 +35,7 @@ spec:
         {{- include "raftlookupd.selectorLabels" . | nindent 8 }}
         # The kustomize manifests exclude these pods by this label.
         app.kubernetes.io/managed-by: Helm
-      {{- with $lookupd.podAnnotations }}
-      annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "raftlookupd.extraMetadata" (dict "root" . "indent" 6 "labels" $lookupd.podLabels "annotations" $lookupd.podAnnotations) }}
     spec:
       terminationGracePeriodSeconds: {{ $lookupd.terminationGracePeriodSeconds | default 600 | int }}
       {{- with .Values.imagePullSecrets }}

@@ -7,6 +7,7 @@ metadata:
   name: {{ $name }}-topics
   labels:
     {{- include "raftlookupd.labels" . | nindent 4 }}
+  {{- include "raftlookupd.extraMetadata" (dict "root" . "indent" 2) }}
 data:
   topics.json: {{ dict "set" .Release.Name "topics" $lookupd.topics | toJson | quote }}
 ---
@@ -16,9 +17,9 @@ metadata:
   name: {{ $name }}-topics
   labels:
     {{- include "raftlookupd.labels" . | nindent 4 }}
-  annotations:
-    helm.sh/hook: post-install,post-upgrade,post-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade,post-rollback" }}
+  {{- $_ := set $hook "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+  {{- include "raftlookupd.extraMetadata" (dict "root" . "indent" 2 "annotations" $hook) }}
 spec:
   backoffLimit: 3
   template:
@@ -26,6 +27,7 @@ spec:
       labels:
         # Not those of the members, whose services would select it.
         app.kubernetes.io/name: raftlookupd-topics
+      {{- include "raftlookupd.extraMetadata" (dict "root" . "indent" 6 "labels" $lookupd.topicsPodLabels "annotations" $lookupd.topicsPodAnnotations) }}
     spec:
       restartPolicy: Never
       {{- with .Values.imagePullSecrets }}
