@@ -81,6 +81,18 @@ fn the_topics_job_has_its_own_pod_metadata() {
 }
 
 #[test]
+fn the_topics_job_shares_only_the_node_affinity() {
+    if !has_helm() {
+        return;
+    }
+    let flags = "--show-only=templates/topics.yaml --set=nsqlookupd.topics.orders={billing} \
+        --set=nsqlookupd.affinity.nodeAffinity.a=b,nsqlookupd.affinity.podAntiAffinity.c=d";
+    let job = render(flags).join("\n");
+    assert!(job.contains("nodeAffinity:"), "{job}");
+    assert!(!job.contains("podAntiAffinity:"), "{job}");
+}
+
+#[test]
 fn a_numeric_tag_is_printed_in_full() {
     if !has_helm() {
         return;

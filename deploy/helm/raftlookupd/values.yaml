@@ -107,6 +107,7 @@ nsqlookupd:
 
   serviceAccountName:
 
+  # The Job that applies the topics also uses nodeSelector, tolerations and affinity.nodeAffinity.
   nodeSelector: {}
 
   tolerations: []

@@ -50,6 +50,12 @@ spec:
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- with ($lookupd.affinity | default dict).nodeAffinity }}
+      # Not the members' anti-affinity, which could leave no node for this pod.
+      affinity:
+        nodeAffinity:
+          {{- toYaml . | nindent 10 }}
+      {{- end }}
       containers:
         - name: apply
           image: {{ include "raftlookupd.image" . | quote }}
