@@ -28,6 +28,15 @@ nsqlookupd:
   # Flags, such as --log-level=debug or --inactive-producer-timeout=1m.
   extraArgs: []
 
+  # Environment variables for the members, in the format of a container's env and envFrom. To override a variable that the
+  # chart sets, add its flag to extraArgs.
+  extraEnv: []
+  extraEnvFrom: []
+
+  # Containers that run before and beside each member, for example to upload backups.
+  initContainers: []
+  extraContainers: []
+
   # More volumes for the members, for example for scheduled backups. They have the format of a pod's spec.
   extraVolumes: []
   extraVolumeMounts: []

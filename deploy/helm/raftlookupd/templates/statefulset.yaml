@@ -89,6 +89,10 @@ spec:
           {{- end }}
         {{- end }}
       {{- end }}
+      {{- with $lookupd.initContainers }}
+      initContainers:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: nsqlookupd
           image: {{ include "raftlookupd.image" . | quote }}
@@ -132,6 +136,13 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            {{- with $lookupd.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          {{- with $lookupd.extraEnvFrom }}
+          envFrom:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - name: tcp
               containerPort: 4160
@@ -229,6 +240,9 @@ spec:
             {{- with $lookupd.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+        {{- with $lookupd.extraContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
