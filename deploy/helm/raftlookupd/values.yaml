@@ -135,6 +135,8 @@ metrics:
     namespace: ""
     interval: 15s
     scrapeTimeout: ""
+    # If anonymous clients may not read: a Secret in the ServiceMonitor's namespace, whose key `token` has the scope read.
+    tokenSecret: ""
     relabelings: []
     metricRelabelings: []
     # The labels by which your Prometheus selects ServiceMonitors.

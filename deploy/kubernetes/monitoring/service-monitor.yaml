@@ -14,6 +14,9 @@ spec:
   endpoints:
     - port: http
       interval: 15s
+      # If anonymous clients may not read, name a Secret that holds a token with the scope read:
+      #authorization:
+      #  credentials: { name: raftlookupd-metrics, key: token }
       # The alerts expect one job for each cluster, whose name begins with raftlookupd.
       relabelings:
         - targetLabel: job

@@ -25,6 +25,12 @@ spec:
       {{- with .scrapeTimeout }}
       scrapeTimeout: {{ . }}
       {{- end }}
+      {{- with .tokenSecret }}
+      authorization:
+        credentials:
+          name: {{ . | quote }}
+          key: token
+      {{- end }}
       honorLabels: {{ .honorLabels }}
       relabelings:
         # The alerts expect one job for each cluster, whose name begins with raftlookupd.
