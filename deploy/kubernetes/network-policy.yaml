@@ -17,6 +17,8 @@ spec:
     - ports:
         - port: tcp
         - port: http
+        # For Istio's ambient mode. Read "Service meshes" in docs/kubernetes.md first.
+        #- port: 15008
     - from:
         - podSelector:
             matchLabels:

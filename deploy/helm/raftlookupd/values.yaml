@@ -89,6 +89,8 @@ nsqlookupd:
   # Only members may connect to the peer port, which has no authentication by default.
   networkPolicy:
     enabled: true
+    # More ingress rules, in the format of a NetworkPolicy. See "Service meshes" in docs/kubernetes.md.
+    extraIngress: []
 
   # For the members' pods.
   podLabels: {}

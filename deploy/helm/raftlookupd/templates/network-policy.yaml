@@ -24,4 +24,7 @@ spec:
               {{- include "raftlookupd.selectorLabels" . | nindent 14 }}
       ports:
         - port: peer
+    {{- with .Values.nsqlookupd.networkPolicy.extraIngress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 {{- end }}
