@@ -14,3 +14,6 @@ shows 'alias rl=' 'healthy'
 run 'rl cluster add'
 run 'rl cluster remove'
 run 'rl backup'
+for text in 'maintenance-pod.yaml' 'raftlookupd restore -' 'kubectl delete pod'; do
+  skip "$text" 'needs Kubernetes'
+done
