@@ -52,6 +52,7 @@ services:
       --lookupd-http-address=lookupd-c:4161
     ports: ["127.0.0.1:4171:4171"]
 
+  # Pass `--profile monitoring` to both `up` and `down`. Without it, `down` leaves these two services running.
   prometheus:
     image: prom/prometheus:v3.5.0
     profiles: [monitoring]
