@@ -95,6 +95,9 @@ jobs:
       fail-fast: false
       matrix:
         runner: [macos-15, ubuntu-24.04-arm]
+        # A release has nothing for macOS, so it does not wait for those tests.
+        exclude:
+          - runner: ${{ github.ref_type == 'tag' && 'macos-15' || '' }}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
