@@ -43,7 +43,7 @@ use crate::nsqd::owner::OwnerSettings;
 use crate::nsqd::{IdentifyResponse, TcpState, connection};
 use crate::security::InterfaceSecurity;
 use crate::security::settings_exchange::LocalSecuritySettings;
-use crate::server::system_limits::raise_open_file_limit;
+use crate::server::system_limits::{ConnectionLimits, raise_open_file_limit};
 use crate::server::systemd::SystemdNotifier;
 use crate::text::durations::{format_duration, unix_millis};
 use crate::{http, version};
@@ -81,122 +81,41 @@ async fn run_with(
     tracing::info!("{}", version::raftlookupd_line());
     let metrics = Arc::new(Metrics::new());
     let mut security = InterfaceSecurity::load(&config, &metrics)?;
-    let Listeners {
-        tcp,
-        http,
-        peers,
-        data_path,
-    } = Listeners::bind(&config)?;
-    let (loaded, node) = watch::channel(None);
+    let listeners = Listeners::bind(&config)?;
     let limits = raise_open_file_limit();
-    let timeout = config.inactive_producer_timeout;
-    let (_, election_timeout) = config.raft_timing();
-    let owner_settings = OwnerSettings {
-        commit_timeout: registration_timeout(election_timeout.start),
-        fast_nsqd_start: config.fast_nsqd_start,
-        nsqd_ack: config.nsqd_ack,
-        ..OwnerSettings::with_timeout(timeout)
-    };
-    if config.nsqd_ack == NsqdAck::Receipt {
-        tracing::info!("TCP: acknowledging registrations on receipt, before their commit");
+    let mut member = Member::new(config, metrics, &security, &mut tasks);
+    let (tcp_state, app_state) = member.server_states(&listeners, limits, &security, log)?;
+    let peer_address = listeners.peers.as_ref().map(local_address).transpose()?;
+    if let Some(address) = peer_address {
+        tracing::info!("PEERS: listening on {address}");
+        tasks.spawn_finite(peer_address::check(&member.config, address));
     }
-    let owner = OwnerHandle::new(owner_settings, node.clone(), metrics.clone());
-    tasks.spawn(owner.clone().run(timeout));
-    let startup = StartupStatus::default();
-    let tcp_limiter = connection_limiter("TCP", limits.tcp, &config, &config.tcp_allow);
-    let http_limiter = connection_limiter("HTTP", limits.http, &config, &config.http_allow);
-    let (tcp_port, http_port) = (local_address(&tcp)?.port(), http.port()?);
-    let tcp_state = TcpState {
-        limiter: tcp_limiter.clone(),
-        announce_allow: config.announce_allow.clone(),
-        metrics: metrics.clone(),
-        owner: owner.clone(),
-        identify_response: IdentifyResponse {
-            broadcast_address: config.broadcast_address().into(),
-            hostname: config.hostname.clone(),
-            tcp_port,
-            http_port,
-        },
-        tls: security.client_tls.clone(),
-    };
-    let app_state = AppState {
-        member_name: config.name().into(),
-        announced_address: join_host_port(config.broadcast_address(), http_port),
-        inactive_producer_timeout: timeout,
-        tombstone_lifetime: config.tombstone_lifetime,
-        write_timeout: write_timeout(election_timeout.start),
-        request_limiter: config
-            .max_request_rate_per_client
-            .map(|limit| RequestLimiter::new(limit.try_into().unwrap_or(u32::MAX))),
-        auth: security.auth.clone(),
-        log,
-        metrics: metrics.clone(),
-        response_pools: ResponsePools::default(),
-        cache: ResponseCache::default(),
-        backup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
-        owner: owner.clone(),
-        watch_limiter: watch_limiter(limits.http),
-        tcp_limiter,
-        http_limiter,
-        node,
-        startup: startup.clone(),
-    };
-    let schedule = config.backup_schedule();
+    let tcp_port = tcp_state.identify_response.tcp_port;
     let peers = PeerInterface {
-        listener: peers,
+        listener: listeners.peers,
+        port: peer_address.map_or(0, |address| address.port()),
         max_connections: limits.peers,
         security: security.peers.clone(),
         unusable_files: security.unusable_files.clone(),
-        startup,
-        tcp_address: join_host_port(config.broadcast_address(), tcp_port),
+        startup: app_state.startup.clone(),
+        tcp_address: join_host_port(member.config.broadcast_address(), tcp_port),
     };
-    let peer_address = peers.listener.as_ref().map(local_address).transpose()?;
-    if let Some(address) = peer_address {
-        tracing::info!("PEERS: listening on {address}");
-        tasks.spawn_finite(peer_address::check(&config, address));
-    }
-    let peer_port = peer_address.map_or(0, |address| address.port());
-    let servers = Servers::start(tcp, tcp_state, http, app_state)?;
+    let servers = Servers::start(listeners.tcp, tcp_state, listeners.http, app_state)?;
     if let Some(reload_task) = security.take_reload_task() {
         tasks.spawn(reload_task);
     }
-    let notifier = spawn_systemd_notifier(&mut tasks, owner.clone(), loaded.subscribe());
-    let security_settings =
-        LocalSecuritySettings::new(&config, security.auth.clone(), metrics.clone());
-    let (mut started, mut service_lock) = (None, None);
-    let start = async {
-        let config = |data_path| node_config(&config, &peers, peer_port, data_path);
-        let (node, lock) = start_node(data_path, config, &owner, &peers.startup).await?;
-        service_lock = lock;
-        security_settings.publish(&node);
-        started = Some(node.clone());
-        let serve_in = OLD_REGISTRY_DELAY.saturating_sub(peers.startup.elapsed());
-        tokio::select! {
-            () = node.wait_until_caught_up() => {}
-            () = tokio::time::sleep(serve_in), if node.has_registry() => node.fail_barriers_fast(),
-            error = node.wait_for_fatal_error() => return Err(Error::Fatal(error)),
-        }
-        loaded.send_replace(Some(node.clone()));
-        Ok(node)
-    };
+    let notifier =
+        spawn_systemd_notifier(&mut tasks, member.owner.clone(), member.loaded.subscribe());
     let mut supervisor = Supervisor {
         servers,
         tasks,
         panics,
     };
     let live = async {
-        let node = supervisor.supervise(start).await?;
-        supervisor
-            .tasks
-            .spawn(security_settings.clone().run(node.clone()));
-        if let Some(schedule) = schedule {
-            let backups = ScheduledBackups {
-                schedule,
-                node: node.clone(),
-                metrics,
-            };
-            supervisor.tasks.spawn(backups.run());
-        }
+        let node = supervisor
+            .supervise(member.start(listeners.data_path, &peers))
+            .await?;
+        member.spawn_node_tasks(&node, &mut supervisor.tasks);
         supervisor
             .supervise(async { Err(Error::Fatal(node.wait_for_fatal_error().await)) })
             .await
@@ -205,23 +124,169 @@ async fn run_with(
         failed = live => failed,
         () = stop.cancelled() => Ok(()),
     };
-    drop(service_lock);
-    if let Some(node) = &started {
-        node.announce_shutdown();
-    }
-    drop(supervisor.tasks);
-    notifier.notify_stopping().await;
-    supervisor.servers.stop().await;
-    if ended.is_ok() {
-        owner.flush_receipts().await;
-    }
-    if let Some(node) = started {
-        shut_down_node(node).await;
-    }
-    if ended.is_ok() {
-        tracing::info!("stopped");
-    }
+    member.shut_down(supervisor, &notifier, ended.is_ok()).await;
     ended
+}
+
+/// The state that a member's startup and shutdown share. A startup can be cancelled, so it records here what the
+/// shutdown has to release.
+struct Member {
+    config: Config,
+    metrics: Arc<Metrics>,
+    owner: OwnerHandle,
+    security_settings: LocalSecuritySettings,
+    /// The Raft node, as soon as it runs.
+    started: Option<NodeHandle>,
+    /// The Raft node, as soon as its registry may be served.
+    loaded: watch::Sender<Option<NodeHandle>>,
+    service_lock: Option<ServiceLock>,
+}
+
+impl Member {
+    fn new(
+        config: Config,
+        metrics: Arc<Metrics>,
+        security: &InterfaceSecurity,
+        tasks: &mut Tasks,
+    ) -> Member {
+        let (loaded, node) = watch::channel(None);
+        let timeout = config.inactive_producer_timeout;
+        let (_, election_timeout) = config.raft_timing();
+        let owner_settings = OwnerSettings {
+            commit_timeout: registration_timeout(election_timeout.start),
+            fast_nsqd_start: config.fast_nsqd_start,
+            nsqd_ack: config.nsqd_ack,
+            ..OwnerSettings::with_timeout(timeout)
+        };
+        if config.nsqd_ack == NsqdAck::Receipt {
+            tracing::info!("TCP: acknowledging registrations on receipt, before their commit");
+        }
+        let owner = OwnerHandle::new(owner_settings, node, metrics.clone());
+        tasks.spawn(owner.clone().run(timeout));
+        let security_settings =
+            LocalSecuritySettings::new(&config, security.auth.clone(), metrics.clone());
+        Member {
+            config,
+            metrics,
+            owner,
+            security_settings,
+            started: None,
+            loaded,
+            service_lock: None,
+        }
+    }
+
+    /// Builds the states of the V1 server and of the HTTP server.
+    fn server_states(
+        &self,
+        listeners: &Listeners,
+        limits: ConnectionLimits,
+        security: &InterfaceSecurity,
+        log: Log,
+    ) -> Result<(TcpState, AppState)> {
+        let (config, metrics, owner) = (&self.config, &self.metrics, &self.owner);
+        let tcp_limiter = connection_limiter("TCP", limits.tcp, config, &config.tcp_allow);
+        let http_limiter = connection_limiter("HTTP", limits.http, config, &config.http_allow);
+        let (tcp_port, http_port) = (
+            local_address(&listeners.tcp)?.port(),
+            listeners.http.port()?,
+        );
+        let (_, election_timeout) = config.raft_timing();
+        let tcp_state = TcpState {
+            limiter: tcp_limiter.clone(),
+            announce_allow: config.announce_allow.clone(),
+            metrics: metrics.clone(),
+            owner: owner.clone(),
+            identify_response: IdentifyResponse {
+                broadcast_address: config.broadcast_address().into(),
+                hostname: config.hostname.clone(),
+                tcp_port,
+                http_port,
+            },
+            tls: security.client_tls.clone(),
+        };
+        let app_state = AppState {
+            member_name: config.name().into(),
+            announced_address: join_host_port(config.broadcast_address(), http_port),
+            inactive_producer_timeout: config.inactive_producer_timeout,
+            tombstone_lifetime: config.tombstone_lifetime,
+            write_timeout: write_timeout(election_timeout.start),
+            request_limiter: config
+                .max_request_rate_per_client
+                .map(|limit| RequestLimiter::new(limit.try_into().unwrap_or(u32::MAX))),
+            auth: security.auth.clone(),
+            log,
+            metrics: metrics.clone(),
+            response_pools: ResponsePools::default(),
+            cache: ResponseCache::default(),
+            backup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
+            owner: owner.clone(),
+            watch_limiter: watch_limiter(limits.http),
+            tcp_limiter,
+            http_limiter,
+            node: self.loaded.subscribe(),
+            startup: StartupStatus::default(),
+        };
+        Ok((tcp_state, app_state))
+    }
+
+    /// Starts the Raft node, and passes it to the servers when its registry may be served.
+    async fn start(
+        &mut self,
+        data_path: DataPathCandidates,
+        peers: &PeerInterface,
+    ) -> Result<NodeHandle> {
+        let config = |data_path| node_config(&self.config, peers, data_path);
+        let (node, lock) = start_node(data_path, config, &self.owner, &peers.startup).await?;
+        self.service_lock = lock;
+        self.security_settings.publish(&node);
+        self.started = Some(node.clone());
+        let serve_in = OLD_REGISTRY_DELAY.saturating_sub(peers.startup.elapsed());
+        tokio::select! {
+            () = node.wait_until_caught_up() => {}
+            () = tokio::time::sleep(serve_in), if node.has_registry() => node.fail_barriers_fast(),
+            error = node.wait_for_fatal_error() => return Err(Error::Fatal(error)),
+        }
+        self.loaded.send_replace(Some(node.clone()));
+        Ok(node)
+    }
+
+    fn spawn_node_tasks(&self, node: &NodeHandle, tasks: &mut Tasks) {
+        tasks.spawn(self.security_settings.clone().run(node.clone()));
+        if let Some(schedule) = self.config.backup_schedule() {
+            let backups = ScheduledBackups {
+                schedule,
+                node: node.clone(),
+                metrics: self.metrics.clone(),
+            };
+            tasks.spawn(backups.run());
+        }
+    }
+
+    /// Stops whatever has started. `is_requested` is false if the member stops because of a failure.
+    async fn shut_down(
+        self,
+        supervisor: Supervisor,
+        notifier: &SystemdNotifier,
+        is_requested: bool,
+    ) {
+        drop(self.service_lock);
+        if let Some(node) = &self.started {
+            node.announce_shutdown();
+        }
+        drop(supervisor.tasks);
+        notifier.notify_stopping().await;
+        supervisor.servers.stop().await;
+        if is_requested {
+            self.owner.flush_receipts().await;
+        }
+        if let Some(node) = self.started {
+            shut_down_node(node).await;
+        }
+        if is_requested {
+            tracing::info!("stopped");
+        }
+    }
 }
 
 fn connection_limiter(
@@ -303,6 +368,8 @@ async fn shut_down_node(node: NodeHandle) {
 struct PeerInterface {
     /// `None` for a cluster of one.
     listener: Option<TcpListener>,
+    /// 0 without a listener.
+    port: u16,
     max_connections: usize,
     security: raftlookupd_raft::Security,
     unusable_files: UnusableFiles,
@@ -420,12 +487,7 @@ fn common_settings(config: &Config) -> Vec<CommonSetting> {
         .into()
 }
 
-fn node_config(
-    config: &Config,
-    peers: &PeerInterface,
-    peer_port: u16,
-    data_path: PathBuf,
-) -> Result<MemberConfig> {
+fn node_config(config: &Config, peers: &PeerInterface, data_path: PathBuf) -> Result<MemberConfig> {
     let listener = peers
         .listener
         .as_ref()
@@ -439,7 +501,7 @@ fn node_config(
     Ok(MemberConfig {
         max_peer_connections: peers.max_connections,
         security: peers.security.clone(),
-        peer_broadcast_address: config.peer_broadcast_address(peer_port),
+        peer_broadcast_address: config.peer_broadcast_address(peers.port),
         peer_listener: listener,
         peer_allow: config.peer_allow.clone(),
         name: config.name().into(),
