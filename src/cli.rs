@@ -8,6 +8,7 @@
 mod address;
 mod apply;
 mod backup;
+mod check_config;
 mod client;
 mod cluster;
 mod credentials;
@@ -55,6 +56,7 @@ enum Command {
     Cluster(cluster::ClusterCommand),
     Health(health::HealthCommand),
     Doctor(doctor::DoctorCommand),
+    CheckConfig(check_config::CheckConfigCommand),
     Dev(dev::DevCommand),
     #[command(flatten)]
     Migrate(migrate::MigrateCommand),
@@ -83,6 +85,7 @@ impl ParsedCommand {
             Command::Cluster(command) => cluster::run(command).await?,
             Command::Health(command) => health::run(command).await?,
             Command::Doctor(command) => doctor::run(command).await?,
+            Command::CheckConfig(command) => check_config::run(command).await?,
             Command::Dev(command) => dev::run(command).await?,
             Command::Migrate(command) => return migrate::run(command).await,
             Command::Backup(command) => backup::run(command).await?,
@@ -132,6 +135,12 @@ pub fn select_action(args: impl IntoIterator<Item = OsString>) -> Result<CliActi
     match &*first {
         "help" => help_action(args.get(1)),
         "version" => Ok(CliAction::Print(crate::version::full_text())),
+        "check-config" if config::requests_help(&args[1..]) => help_action(args.first()),
+        "check-config" => {
+            let member_args = args[1..].to_vec();
+            let command = Command::CheckConfig(check_config::CheckConfigCommand { member_args });
+            Ok(CliAction::RunCommand(ParsedCommand(Box::new(command))))
+        }
         "topics" => parse_command(registry::rewrite_output_declared(args)),
         "import" | "diff" => {
             parse_command(args.into_iter().map(migrate::normalize_dashes).collect())
@@ -220,7 +229,9 @@ fn subcommand_names(command: &clap::Command) -> impl Iterator<Item = &str> {
 
 /// The flags of a member and all commands in one declaration, for completions and man pages.
 fn full_command() -> clap::Command {
-    let mut tree = Command::command();
+    let mut tree = Command::command().mut_subcommand("check-config", |command| {
+        command.args(config::clap_command().get_arguments())
+    });
     // Gives each command its --help, which the member's declaration would switch off.
     tree.build();
     config::clap_command()
@@ -322,6 +333,8 @@ mod tests {
             ("help cluster", "Usage: raftlookupd cluster"),
             ("recover --help", "Usage: raftlookupd recover"),
             ("topic create -h", "--endpoints"),
+            ("help check-config", "Usage: raftlookupd check-config"),
+            ("check-config -name a -h", "Usage: raftlookupd check-config"),
             ("help diff", "Exit status:"),
             ("import -help", "--from <URL,...>"),
             ("version", crate::version::RAFTLOOKUPD_VERSION),
@@ -501,7 +514,7 @@ mod tests {
     #[test]
     fn unknown_commands_are_rejected_with_a_hint() {
         let all = "the commands are status, lookup, watch, topics, channels, nodes, explain, events, \
-                   tombstone, idle, topic, channel, apply, nsqds, cluster, health, doctor, dev, import, diff, backup, restore, \
+                   tombstone, idle, topic, channel, apply, nsqds, cluster, health, doctor, check-config, dev, import, diff, backup, restore, \
                    recover, token, completion, man, help, version";
         for (line, arg, hint) in [
             ("stats", "stats", "did you mean \"status\"?"),

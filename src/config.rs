@@ -67,6 +67,17 @@ pub fn load(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     hostname: &str,
 ) -> Result<Invocation> {
+    load_with_mistakes(args, variables, hostname, &mut Vec::new())
+}
+
+/// As [`load`], and adds a line to `mistakes` for each argument, variable or key that is not understood. Each line
+/// begins with the corresponding warning. The lines outlast an error, because a misspelt key may have caused it.
+pub(crate) fn load_with_mistakes(
+    args: impl IntoIterator<Item = OsString>,
+    variables: impl IntoIterator<Item = (OsString, OsString)>,
+    hostname: &str,
+    mistakes: &mut Vec<String>,
+) -> Result<Invocation> {
     let (from_flags, ignored) = match go_args::parse(args)? {
         CommandLine::Help => return Ok(Invocation::Help),
         CommandLine::Member {
@@ -76,16 +87,23 @@ pub fn load(
     let ignored = ignored.map(|arg| {
         format!("ignoring {arg:?} and everything after it on the command line: it is not a flag")
     });
+    if let Some(warning) = &ignored {
+        mistakes.push(format!("{warning}; to name a file, use --config=FILE"));
+    }
     let flags = Config::parse_canonical(&from_flags, Source::CommandLine)?;
     if flags.version == Some(true) {
         return Ok(Invocation::Version);
     }
     let variables = environment::read(variables)?;
+    // An empty variable is understood: it stands for the default.
+    let is_unknown = |warning: &&String| warning.starts_with("ignoring unknown variable");
+    mistakes.extend(variables.warnings.iter().filter(is_unknown).cloned());
     let environment = Config::parse_canonical(&variables.settings, Source::Environment)?;
     let file = match flags.config.or(environment.config).as_deref() {
         None | Some("") => SourceSettings::default(),
         Some(path) => file::load(path.as_ref())?,
     };
+    mistakes.extend_from_slice(&file.warnings);
     Config::parse_canonical(&file.settings, Source::File)?;
 
     let settings = [file.settings, variables.settings, from_flags].concat();
@@ -117,6 +135,11 @@ pub(crate) fn first_ignored_arg(args: &[OsString]) -> Option<String> {
         }
         Ok(_) | Err(_) => None,
     }
+}
+
+/// Whether these flags of a member request help.
+pub(crate) fn requests_help(args: &[OsString]) -> bool {
+    matches!(go_args::parse(args.iter().cloned()), Ok(CommandLine::Help))
 }
 
 /// Declares the flags of a member, to generate completions and man pages.
@@ -179,6 +202,20 @@ mod tests {
             panic!("no member");
         };
         assert_eq!(warnings, ["ignoring unknown config key \"odd\""]);
+    }
+
+    #[test]
+    fn a_misspelt_variable_is_a_mistake_but_an_empty_one_is_not() {
+        for (variable, value, count) in [
+            ("RAFTLOOKUPD_AUTHFILE", "f", 1),
+            ("RAFTLOOKUPD_AUTH_FILE", "", 0),
+            (TOKEN_VAR, "t", 0),
+        ] {
+            let mut mistakes = Vec::new();
+            let variables = [(variable.into(), value.into())];
+            load_with_mistakes([], variables, "here", &mut mistakes).unwrap();
+            assert_eq!(mistakes.len(), count, "{variable}: {mistakes:?}");
+        }
     }
 
     #[test]

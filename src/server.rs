@@ -3,6 +3,7 @@
 mod data_path;
 mod panics;
 mod peer_address;
+pub(crate) mod preflight;
 mod scheduled_backups;
 pub mod signals;
 pub mod system_limits;
@@ -27,6 +28,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::config::{Config, NsqdAck};
 use crate::error::{Error, Result};
+use crate::http;
 use crate::http::HttpSockets;
 use crate::http::cache::ResponseCache;
 use crate::http::limits::RequestLimiter;
@@ -46,7 +48,6 @@ use crate::security::settings_exchange::LocalSecuritySettings;
 use crate::server::system_limits::{ConnectionLimits, raise_open_file_limit};
 use crate::server::systemd::SystemdNotifier;
 use crate::text::durations::{format_duration, unix_millis};
-use crate::{http, version};
 use data_path::{
     DataPathCandidates, ServiceLock, disk_full_error, explain_permission_error, is_locked_error,
 };
@@ -76,11 +77,7 @@ async fn run_with(
     mut tasks: Tasks,
 ) -> Result<()> {
     let panics = PanicMonitor::install();
-    data_path::check_spelling(&config)?;
-    tracing::info!("{}", version::nsqlookupd_line());
-    tracing::info!("{}", version::raftlookupd_line());
-    let metrics = Arc::new(Metrics::new());
-    let mut security = InterfaceSecurity::load(&config, &metrics)?;
+    let (mut security, metrics) = preflight::prepare(&config)?;
     let listeners = Listeners::bind(&config)?;
     let limits = raise_open_file_limit();
     let mut member = Member::new(config, metrics, &security, &mut tasks);
@@ -634,6 +631,15 @@ impl HttpListeners {
 
 const DEFAULT_PEER_ADDRESS: &str = "0.0.0.0:4162";
 
+/// Where the member listens for its peers; `None` if that depends on the membership in its data path.
+fn configured_peer_address(config: &Config) -> Option<&str> {
+    let default = config
+        .initial_cluster
+        .as_ref()
+        .map(|_| DEFAULT_PEER_ADDRESS);
+    config.peer_address.as_deref().or(default)
+}
+
 impl Listeners {
     fn bind(config: &Config) -> Result<Listeners> {
         let bind = |address: Option<&str>| address.map(listen::bind).transpose();
@@ -649,10 +655,10 @@ impl Listeners {
                 explain_permission_error(Error::Start(error), &data_path.preferred)
             })
         };
-        let peers = match (&config.peer_address, &config.initial_cluster) {
-            (Some(address), _) => Some(listen::bind(address)?),
-            (None, None) if is_alone()? => None,
-            (None, _) => Some(listen::bind(DEFAULT_PEER_ADDRESS)?),
+        let peers = match configured_peer_address(config) {
+            Some(address) => Some(listen::bind(address)?),
+            None if is_alone()? => None,
+            None => Some(listen::bind(DEFAULT_PEER_ADDRESS)?),
         };
         Ok(Listeners {
             tcp,

@@ -106,6 +106,7 @@ Usage of raftlookupd:
 
 Run a member:
   raftlookupd [flags]               run a member; without --initial-cluster, a cluster of one
+  raftlookupd check-config [flags]  check a member's configuration without starting it
   raftlookupd dev [flags]           run a test cluster on this machine
 
 For a cluster of three, run this on host1, and likewise for b on host2 and for c on host3:

@@ -45,6 +45,11 @@ pub struct TlsFiles {
 }
 
 impl Config {
+    /// The configuration file that was read.
+    pub(crate) fn file(&self) -> Option<&str> {
+        self.config.as_deref().filter(|path| !path.is_empty())
+    }
+
     /// The member's name, unique in the cluster.
     pub(crate) fn name(&self) -> &str {
         self.name.as_deref().unwrap_or(&self.hostname)

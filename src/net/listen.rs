@@ -11,8 +11,26 @@ use crate::net::address::split_host_port;
 /// Large, because all nsqds reconnect at once after a restart. The system caps it at its own limit.
 const BACKLOG: i32 = 4096;
 
+const WILDCARD_HOSTS: [&str; 3] = ["", "0.0.0.0", "::"];
+
 /// Binds `host:port` as Go does: an empty host or `0.0.0.0` means all IPv4 and IPv6 addresses.
 pub(crate) fn bind(address: &str) -> Result<TcpListener> {
+    with_host_port(address, bind_host)
+}
+
+/// Returns the addresses that [`bind`] would try, in order.
+pub(crate) fn resolve(address: &str) -> Result<Vec<SocketAddr>> {
+    with_host_port(address, resolve_host)
+}
+
+/// Whether a listener on one address keeps another from binding the other address.
+pub(crate) fn overlaps(a: SocketAddr, b: SocketAddr) -> bool {
+    let share_host = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
+    share_host && a.port() == b.port() && a.port() != 0
+}
+
+/// Parses an address for `action`, and reports the errors of both steps in nsqlookupd's words.
+fn with_host_port<T>(address: &str, action: fn(&str, u16) -> IoResult<T>) -> Result<T> {
     let failed = |reason: String| Error::Listen {
         address: address.to_string(),
         reason,
@@ -21,7 +39,7 @@ pub(crate) fn bind(address: &str) -> Result<TcpListener> {
     let port: u16 = port
         .parse()
         .map_err(|_| failed(format!("invalid port {port:?}, must be 0 to 65535")))?;
-    bind_host(host, port).map_err(|error| failed(go_error_text(&error)))
+    action(host, port).map_err(|error| failed(go_error_text(&error)))
 }
 
 /// Registers a listener with the async runtime.
@@ -33,7 +51,7 @@ pub(crate) fn into_tokio(listener: TcpListener) -> Result<tokio::net::TcpListene
 }
 
 fn bind_host(host: &str, port: u16) -> IoResult<TcpListener> {
-    if matches!(host, "" | "0.0.0.0" | "::") {
+    if WILDCARD_HOSTS.contains(&host) {
         return match bind_address((Ipv6Addr::UNSPECIFIED, port).into()) {
             Err(error) if !is_unrelated_to_ipv6(&error) => {
                 // A host without IPv6.
@@ -42,17 +60,24 @@ fn bind_host(host: &str, port: u16) -> IoResult<TcpListener> {
             bound => bound,
         };
     }
-    let mut addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
-    // Go prefers IPv4 if a name has both.
-    addresses.sort_by_key(SocketAddr::is_ipv6);
     let mut failure = IoError::new(ErrorKind::NotFound, "no such host");
-    for address in addresses {
+    for address in resolve_host(host, port)? {
         match bind_address(address) {
             Ok(listener) => return Ok(listener),
             Err(error) => failure = error,
         }
     }
     Err(failure)
+}
+
+fn resolve_host(host: &str, port: u16) -> IoResult<Vec<SocketAddr>> {
+    if WILDCARD_HOSTS.contains(&host) {
+        return Ok(vec![(Ipv6Addr::UNSPECIFIED, port).into()]);
+    }
+    let mut addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
+    // Go prefers IPv4 if a name has both.
+    addresses.sort_by_key(SocketAddr::is_ipv6);
+    Ok(addresses)
 }
 
 fn bind_address(address: SocketAddr) -> IoResult<TcpListener> {

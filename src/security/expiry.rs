@@ -16,7 +16,7 @@ const WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
 const SETTING_PREFIX: &str = "the expiry of --";
 
 /// The setting that reports when the certificate in the file of a flag expires, in seconds since the Unix epoch.
-pub(super) fn expiry_setting(flag: &str, seconds: u64) -> CommonSetting {
+pub(crate) fn expiry_setting(flag: &str, seconds: u64) -> CommonSetting {
     CommonSetting {
         flag: format!("{SETTING_PREFIX}{flag}"),
         value: seconds.to_string(),

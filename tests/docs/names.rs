@@ -142,6 +142,9 @@ fn without_placeholders<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String>
 /// Parses a command line like the program does.
 fn parse_command_line(args: &[String]) -> Result<()> {
     let args = || args.iter().map(OsString::from);
+    if args().next().is_some_and(|first| first == "check-config") {
+        return config::load(args().skip(1), [], "host1").map(drop);
+    }
     // Commands need not be complete, because `--help` ends parsing before required arguments are checked.
     match select_action(args().chain(["--help".into()]))? {
         CliAction::RunMember(_) => config::load(args(), [], "host1").map(drop),

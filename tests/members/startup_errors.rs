@@ -83,6 +83,21 @@ fn a_port_in_use_is_reported() {
 }
 
 #[test]
+fn check_config_needs_neither_the_port_nor_the_data_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
+        .args(["check-config", "--data-path=data"])
+        .arg(format!("--tcp-address={}", taken.local_addr().unwrap()))
+        .current_dir(&dir)
+        .env_clear()
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
+}
+
+#[test]
 fn an_unusable_data_path_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = Member::new("a", dir.path());

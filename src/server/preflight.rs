@@ -1,0 +1,83 @@
+//! Runs the part of a start that needs neither the data path nor a port, for a member and for `check-config`.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{configured_peer_address, data_path, peer_address};
+use crate::config::Config;
+use crate::error::{Error, Result};
+use crate::metrics::Metrics;
+use crate::net::listen;
+use crate::security::InterfaceSecurity;
+use crate::security::expiry::{expiry_setting, expiry_warnings};
+use crate::text::durations::unix_millis;
+use crate::version;
+
+/// A member waits until the names of its peers exist, but a check has to end.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Does everything that precedes the binding of the listeners. Warnings are logged.
+pub(super) fn prepare(config: &Config) -> Result<(InterfaceSecurity, Arc<Metrics>)> {
+    data_path::check_spelling(config)?;
+    tracing::info!("{}", version::nsqlookupd_line());
+    tracing::info!("{}", version::raftlookupd_line());
+    let metrics = Arc::new(Metrics::new());
+    let security = InterfaceSecurity::load(config, &metrics)?;
+    Ok((security, metrics))
+}
+
+/// Prepares a start, and then looks for the problems that a member finds only when it binds its listeners or runs.
+pub(crate) async fn check(config: &Config) -> Result<()> {
+    let (_, metrics) = prepare(config)?;
+    if let Some(address) = check_listeners(config)? {
+        let _ = tokio::time::timeout(RESOLVE_TIMEOUT, peer_address::check(config, address)).await;
+    }
+    let expiries = metrics.certificate_expiries().into_iter();
+    let expiries = expiries.map(|(flag, seconds)| expiry_setting(flag, seconds));
+    let members = [(config.name().into(), expiries.collect())];
+    for warning in expiry_warnings(&members, unix_millis() / 1000) {
+        tracing::warn!("{warning}");
+    }
+    if let Some(schedule) = config.backup_schedule()
+        && let Err(error) = check_backup_dir(&schedule.dir)
+    {
+        let dir = schedule.dir.display();
+        tracing::warn!("cannot write backups to {dir}, the value of --backup-folder: {error}");
+    }
+    Ok(())
+}
+
+/// Gives each listener the first of its addresses that no earlier listener has, as binding them would. Returns the
+/// address of the peer listener.
+fn check_listeners(config: &Config) -> Result<Option<SocketAddr>> {
+    let mut taken: Vec<(&str, SocketAddr)> = Vec::new();
+    let mut reserve = |flag, address: Option<&str>| {
+        let Some(address) = address else {
+            return Ok(None);
+        };
+        let mut reason = String::from("no such host");
+        for candidate in listen::resolve(address)? {
+            let conflict = taken
+                .iter()
+                .find(|(_, other)| listen::overlaps(candidate, *other));
+            let Some((other, _)) = conflict else {
+                taken.push((flag, candidate));
+                return Ok(Some(candidate));
+            };
+            reason = format!("address already in use: --{other} and --{flag} have the same port");
+        }
+        let address = address.into();
+        Err(Error::Listen { address, reason })
+    };
+    reserve("tcp-address", Some(&config.tcp_address))?;
+    reserve("http-address", config.http_address())?;
+    reserve("https-address", config.https_address())?;
+    reserve("peer-address", configured_peer_address(config))
+}
+
+fn check_backup_dir(dir: &Path) -> std::io::Result<()> {
+    std::fs::read_dir(dir)?;
+    Ok(rustix::fs::access(dir, rustix::fs::Access::WRITE_OK)?)
+}
