@@ -22,7 +22,9 @@ use std::ffi::OsString;
 
 use crate::error::Result;
 pub use announce_allow::AnnounceAllowList;
-pub(crate) use environment::{ENDPOINTS_VAR, TOKEN_VAR};
+pub(crate) use environment::{
+    CA_FILE_VAR, CERT_FILE_VAR, ENDPOINTS_VAR, KEY_FILE_VAR, TOKEN_FILE_VAR, TOKEN_VAR,
+};
 pub use flags::Config;
 use flags::Source;
 pub(crate) use flags::parse_host_port;

@@ -8,7 +8,7 @@ use rustls::ClientConfig;
 
 use crate::cli::address::Address;
 use crate::cli::output::print_note;
-use crate::config::TOKEN_VAR;
+use crate::config::{CA_FILE_VAR, CERT_FILE_VAR, KEY_FILE_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
 use crate::error::CliError;
 use crate::security::tls::{self, IdentityFiles};
 use crate::text::user_file;
@@ -29,7 +29,9 @@ pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, 
         }
         None => match std::env::var(TOKEN_VAR) {
             Ok(token) if !token.is_empty() => (token, TOKEN_VAR.into()),
-            _ => return Ok(None),
+            _ => {
+                return path_in(TOKEN_FILE_VAR).map_or(Ok(None), |file| authorization(Some(&file)));
+            }
         },
     };
     let invalid = || CliError::other(format!("{source} must contain one line with a token"));
@@ -59,13 +61,15 @@ const SYSTEM_CA_BUNDLES: [&str; 2] = [
 /// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct TlsArgs {
-    /// CA certificate file for verifying members at https:// addresses [default: the system's CAs and SSL_CERT_FILE]
+    /// CA certificate file for verifying members at https:// addresses [default: RAFTLOOKUPD_CA_FILE, or the system's
+    /// CAs and SSL_CERT_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// Client certificate file, if the members require one
+    /// Client certificate file, if the members require one [default: RAFTLOOKUPD_CERT_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     cert_file: Option<PathBuf>,
-    /// Private key file for --cert-file [default: read the key from --cert-file]
+    /// Private key file for --cert-file [default: the certificate's file, or RAFTLOOKUPD_KEY_FILE for
+    /// RAFTLOOKUPD_CERT_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
@@ -76,9 +80,8 @@ impl TlsArgs {
         if !addresses.iter().any(Address::is_https) {
             return tls::cli_client_config(None, None);
         }
-        let ca = match &self.ca_file {
-            Some(file) => {
-                let ca = read_flag_file("--ca-file", file)?;
+        let ca = match read_named_file("--ca-file", self.ca_file.as_deref(), CA_FILE_VAR)? {
+            Some(ca) => {
                 for reason in tls::skipped_ca_blocks(&ca) {
                     print_note(&format!("warning: {reason}"));
                 }
@@ -91,13 +94,36 @@ impl TlsArgs {
 
     /// Reads the client certificate and its key; `None` without `--cert-file`.
     pub(super) fn identity(&self) -> Result<Option<IdentityFiles>, String> {
-        let Some(file) = &self.cert_file else {
+        let Some(certificate) =
+            read_named_file("--cert-file", self.cert_file.as_deref(), CERT_FILE_VAR)?
+        else {
             return Ok(None);
         };
-        let key = self.key_file.as_ref().unwrap_or(file);
-        let certificate = read_flag_file("--cert-file", file)?;
-        Ok(Some((certificate, read_flag_file("--key-file", key)?)))
+        // The key in the environment belongs to the certificate in the environment.
+        let key_file = self.key_file.as_deref().or(self.cert_file.as_deref());
+        let key = read_named_file("--key-file", key_file, KEY_FILE_VAR)?;
+        Ok(Some((certificate.clone(), key.unwrap_or(certificate))))
     }
+}
+
+/// Reads the file that a flag names, or else the file that its variable names.
+fn read_named_file(
+    flag: &str,
+    file: Option<&Path>,
+    variable: &str,
+) -> Result<Option<Vec<u8>>, String> {
+    match (file, path_in(variable)) {
+        (Some(file), _) => read_flag_file(flag, file).map(Some),
+        (None, Some(file)) => read_flag_file(variable, &file).map(Some),
+        (None, None) => Ok(None),
+    }
+}
+
+/// The path in a variable. An empty variable counts as unset.
+fn path_in(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable)
+        .filter(|path| !path.is_empty())
+        .map(PathBuf::from)
 }
 
 /// The system's CAs, and those in the file that the environment names. The variable may be meant for another program, so

@@ -11,12 +11,25 @@ use crate::text::suggestion::closest_match;
 /// The prefix of all variables.
 const VAR_PREFIX: &str = "RAFTLOOKUPD_";
 
-/// The token that commands send to a cluster. Members ignore it, since commands may run in the same
-/// container.
+/// The token that commands send to a cluster.
 pub(crate) const TOKEN_VAR: &str = "RAFTLOOKUPD_TOKEN";
 
-/// The endpoints that commands send requests to. Members ignore it as well.
+// The defaults of the commands' flags with the same names.
 pub(crate) const ENDPOINTS_VAR: &str = "RAFTLOOKUPD_ENDPOINTS";
+pub(crate) const TOKEN_FILE_VAR: &str = "RAFTLOOKUPD_TOKEN_FILE";
+pub(crate) const CA_FILE_VAR: &str = "RAFTLOOKUPD_CA_FILE";
+pub(crate) const CERT_FILE_VAR: &str = "RAFTLOOKUPD_CERT_FILE";
+pub(crate) const KEY_FILE_VAR: &str = "RAFTLOOKUPD_KEY_FILE";
+
+/// Members ignore the variables of commands, since commands may run in the same container.
+const COMMAND_VARS: [&str; 6] = [
+    TOKEN_VAR,
+    ENDPOINTS_VAR,
+    TOKEN_FILE_VAR,
+    CA_FILE_VAR,
+    CERT_FILE_VAR,
+    KEY_FILE_VAR,
+];
 
 /// If this variable is empty by mistake, the member forms a cluster of one.
 const INITIAL_CLUSTER_VAR: &str = "RAFTLOOKUPD_INITIAL_CLUSTER";
@@ -38,8 +51,7 @@ pub(super) fn read(
     let mut environment = SourceSettings::default();
     let ours = variables.into_iter().filter_map(|(variable, value)| {
         let variable = variable.into_string().ok()?;
-        let is_ours =
-            variable.starts_with(VAR_PREFIX) && ![TOKEN_VAR, ENDPOINTS_VAR].contains(&&*variable);
+        let is_ours = variable.starts_with(VAR_PREFIX) && !COMMAND_VARS.contains(&&*variable);
         is_ours.then_some((variable, value))
     });
     for (variable, value) in ours {
@@ -117,6 +129,7 @@ mod tests {
             ("RAFTLOOKUPD_NAME", ""),
             ("RAFTLOOKUPD_VERSION", "true"),
             ("RAFTLOOKUPD_TOKEN", "rlk_1"),
+            ("RAFTLOOKUPD_CA_FILE", "ca.crt"),
         ])
         .unwrap();
         let SourceSettings { settings, warnings } = environment;
