@@ -419,6 +419,13 @@ pub struct PinnedName {
     pub listed: bool,
 }
 
+impl PinnedName {
+    /// Whether a set declares the name, but the name was deleted.
+    pub fn is_missing(&self) -> bool {
+        self.set.is_some() && !self.listed
+    }
+}
+
 /// The response of `/cluster/health`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]

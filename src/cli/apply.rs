@@ -21,6 +21,7 @@ use crate::cli::output::{print_note, print_result};
 use crate::cli::retry::{RETRY_TIMEOUT, retry};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
+use crate::text::escape::escape;
 use crate::text::user_file::read_up_to;
 use file::Declaration;
 pub(super) use file::format_declaration;
@@ -28,6 +29,11 @@ pub(super) use file::format_declaration;
 /// The size limit of a file. It has room for about a million names, and parsing takes up to thirty times as much
 /// memory.
 const MAX_FILE_MIB: u64 = 16;
+
+/// An nsqd asks for the channels of a topic only when it creates the topic.
+const EXISTING_TOPIC_ADVICE: &str = "\
+apply does not reach an nsqd that already has the topic: connect the channel's consumer, or run for each such nsqd
+  curl -X POST 'http://NSQD:4151/channel/create?topic=TOPIC&channel=CHANNEL'";
 
 /// Declares the topics and channels of a file, so that they exist before their first message
 ///
@@ -113,6 +119,11 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
         pinned => pinned?,
     };
     let pinned: PinnedNames = parse_response(&pinned)?;
+    let restores_channel = pinned.pinned.iter().any(|pin| {
+        pin.is_missing()
+            && pin.channel.is_some()
+            && names.contains(&(pin.topic.clone(), pin.channel.clone()))
+    });
     let mut difference = compare(&names, pinned.pinned);
     let kept = if apply.prune {
         Vec::new()
@@ -135,6 +146,11 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     });
     let text = difference.to_text(apply.dry_run);
     print_result(apply.client_args.output, &json_result, &text)?;
+    if restores_channel {
+        print_note(&format!(
+            "a channel of this file had been deleted\n{EXISTING_TOPIC_ADVICE}"
+        ));
+    }
     if !kept.is_empty() {
         let (count, set) = (kept.len(), &set);
         print_note(&format!(
@@ -142,6 +158,33 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
         ));
     }
     Ok(())
+}
+
+/// Warns of the declared names among these pins that were deleted, and says how to restore them.
+pub(super) fn warn_of_missing(pins: &[PinnedName]) {
+    let missing = Vec::from_iter(pins.iter().filter(|pin| pin.is_missing()));
+    if missing.is_empty() {
+        return;
+    }
+    for pin in &missing {
+        let (set, topic) = (pin.set.as_deref().unwrap_or_default(), &pin.topic);
+        let problem = match &pin.channel {
+            None => format!("topic {topic}, which was deleted"),
+            Some(channel) => {
+                format!("channel {channel} of {topic}, which was deleted and can miss messages")
+            }
+        };
+        print_note(&escape(&format!(
+            "warning: the set {set} declares {problem}"
+        )));
+    }
+    print_note(
+        "if the deletion is intended, remove the name from the set's file, and run raftlookupd apply FILE --prune",
+    );
+    print_note("otherwise, run raftlookupd apply FILE to restore the name");
+    if missing.iter().any(|pin| pin.channel.is_some()) {
+        print_note(EXISTING_TOPIC_ADVICE);
+    }
 }
 
 fn read_declaration(path: &Path) -> Result<Declaration, CliError> {

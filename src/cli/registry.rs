@@ -21,10 +21,10 @@ use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, Topics};
+use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, PinnedNames, Topics};
 use crate::cli::address::{Address, parse_nsqd_address};
-use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
-use crate::cli::output::{OutputFormat, print_result, print_text};
+use crate::cli::client::{ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, parse_response};
+use crate::cli::output::{OutputFormat, print_note, print_result, print_text};
 use crate::cli::{apply, cluster, migrate, parse_topic_or_channel};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::{format_duration, parse_duration_with_days};
@@ -336,12 +336,7 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             print_response(output, &response, text)
         }
         RegistrySubcommand::Events(args) => events::run(&client, output, &args).await,
-        RegistrySubcommand::Idle { dry_run } => {
-            let dry_run = dry_run.map(format_duration);
-            let params = dry_run.as_deref().map(|retention| ("dry_run", retention));
-            let response = client.get("/idle", params.as_slice()).await?;
-            print_response(output, &response, |body: IdleNames| body.to_text())
-        }
+        RegistrySubcommand::Idle { dry_run } => idle(&client, output, dry_run).await,
         RegistrySubcommand::Tombstone { topic, node } => {
             tombstone(&client, output, &topic, &node).await
         }
@@ -373,6 +368,27 @@ fn print_response<T: DeserializeOwned>(
     text: impl FnOnce(T) -> String,
 ) -> Result<(), CliError> {
     print_result(output, response, &text(parse_response(response)?))
+}
+
+async fn idle(
+    client: &ClusterClient,
+    output: OutputFormat,
+    dry_run: Option<Duration>,
+) -> Result<(), CliError> {
+    let dry_run = dry_run.map(format_duration);
+    let params = dry_run.as_deref().map(|retention| ("dry_run", retention));
+    let response = client.get("/idle", params.as_slice()).await?;
+    let mut names: IdleNames = parse_response(&response)?;
+    print_result(output, &response, &names.to_text())?;
+    // A truncated list could hide a missing channel.
+    if names.more && dry_run.is_none() {
+        match client.get_as("/pinned", &[], MAX_RESPONSE_BYTES).await {
+            Ok(PinnedNames { pinned }) => names.pinned = pinned,
+            Err(error) => print_note(&format!("cannot check all declared names: {error}")),
+        }
+    }
+    apply::warn_of_missing(&names.pinned);
+    Ok(())
 }
 
 async fn fetch_explanation(

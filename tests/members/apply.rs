@@ -130,3 +130,33 @@ fn the_first_message_reaches_every_declared_channel() {
         waiting == [("billing", 1), ("shipping", 1)]
     });
 }
+
+#[test]
+fn deleted_names_are_reported_until_they_are_restored_or_withdrawn() {
+    let member = Member::start_single(&[]);
+    let run = |args: &[&str]| run_cli(&[member.http_port], args).expect_code(0);
+    let dir = tempfile::tempdir().unwrap();
+    let file = write_set(
+        dir.path(),
+        "shop",
+        "orders = ['billing', 'mail']\naudit = []",
+    );
+    let apply = ["apply", file.to_str().unwrap(), "--prune", "--wait"];
+    run(&apply);
+    assert_eq!(run(&["idle"]).stderr, "");
+
+    run(&["channel", "delete", "orders", "mail"])
+        .expect_stderr(0, "shop declares channel mail of orders");
+    run(&["channel", "create", "orders", "debug"]);
+    assert_eq!(run(&["channel", "delete", "orders", "debug"]).stderr, "");
+    run(&["topic", "delete", "orders"]).expect_stderr(0, "shop declares channel billing of orders");
+    let audit = run(&["topic", "delete", "audit"]).expect_stderr(0, "shop declares topic audit");
+    assert!(!audit.stderr.contains("channel"), "{audit:?}");
+    run(&["idle"])
+        .expect_stdout(0, "missing: deleted, but declared by shop")
+        .expect_stderr(0, "raftlookupd apply FILE");
+
+    write_set(dir.path(), "shop", "orders = ['billing']");
+    run(&apply).expect_stderr(0, "/channel/create");
+    assert_eq!(run(&["idle"]).stderr, "");
+}

@@ -7,6 +7,7 @@ use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde_json::json;
 
 use crate::api::{Lookup, PinnedNames};
+use crate::cli::apply::warn_of_missing;
 use crate::cli::client::ClusterClient;
 use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::error::{CliError, FailureKind};
@@ -103,7 +104,22 @@ pub(super) async fn run(
         }
     }
     let result = json!({ "topic": topic, "channel": channel, "changed": changed });
-    print_result(output, &result, &text)
+    print_result(output, &result, &text)?;
+    if verb == Verb::Delete {
+        warn_if_declared(client, topic, channel).await;
+    }
+    Ok(())
+}
+
+/// Warns if a deletion has removed declared names. A failed read is ignored, because the deletion has succeeded, and
+/// its token may lack the read scope.
+async fn warn_if_declared(client: &ClusterClient, topic: &str, channel: Option<&str>) {
+    if let Ok(PinnedNames { mut pinned }) = client.get_before_change("/pinned", &[]).await {
+        pinned.retain(|pin| {
+            pin.topic == topic && (channel.is_none() || pin.channel.as_deref() == channel)
+        });
+        warn_of_missing(&pinned);
+    }
 }
 
 /// Whether the registry has the name; `None` if it cannot be read.

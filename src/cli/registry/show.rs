@@ -108,7 +108,11 @@ impl IdleNames {
         rows.extend(self.pinned.iter().map(|name| {
             let channel = name.channel.clone().unwrap_or_else(dash);
             let kept = match &name.set {
-                None => "never: pinned".into(),
+                None if name.listed => "never: pinned".into(),
+                None => "does not exist, but is pinned".into(),
+                Some(set) if name.is_missing() => {
+                    format!("missing: deleted, but declared by {set}")
+                }
                 Some(set) => format!("never: declared by {set}"),
             };
             [name.topic.clone(), channel, dash(), kept]
