@@ -228,6 +228,16 @@ groups:
           summary: "{{ $labels.job }} has lost more than half of its nsqd connections"
           runbook: docs/monitoring.md#raftlookupdsessionsdropped
 
+      # A member without a leader may not know that the name was restored.
+      - alert: RaftlookupdDeclaredNameMissing
+        expr: max by (job) (nsqlookup_declarations_missing unless nsqlookup_raft_has_leader == 0) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A declared topic or channel of {{ $labels.job }} was deleted: run raftlookupd idle"
+          runbook: docs/monitoring.md#raftlookupddeclarednamemissing
+
       - alert: RaftlookupdBackupsFail
         expr: nsqlookup_alarm{type="backups_fail"} == 1
         for: 5m

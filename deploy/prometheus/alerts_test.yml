@@ -641,3 +641,29 @@ tests:
             exp_annotations:
               summary: "a:4161 has raised the alarm name_unresolved: run raftlookupd status"
               runbook: docs/monitoring.md#raftlookupdalarm
+
+  - interval: 30s
+    name: RaftlookupdDeclaredNameMissing
+    input_series:
+      - series: 'nsqlookup_declarations_missing{job="raftlookupd",instance="a:4161"}'
+        values: '0x4 2x6 0x10'
+      - series: 'nsqlookup_declarations_missing{job="raftlookupd",instance="b:4161"}'
+        values: '0x4 2x17'
+      - series: 'nsqlookup_raft_has_leader{job="raftlookupd",instance="b:4161"}'
+        values: '1x10 0x11'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RaftlookupdDeclaredNameMissing
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: RaftlookupdDeclaredNameMissing
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+            exp_annotations:
+              summary: "A declared topic or channel of raftlookupd was deleted: run raftlookupd idle"
+              runbook: docs/monitoring.md#raftlookupddeclarednamemissing
+      - eval_time: 8m
+        alertname: RaftlookupdDeclaredNameMissing
+        exp_alerts: []

@@ -7,8 +7,12 @@ use raftlookupd_raft::health::Alarm;
 use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
 use raftlookupd_raft::{NodeHandle, NodeMetrics, ProposalCounts, Status};
 
+use crate::api::PinnedName;
 use crate::config::security::compare;
 use crate::metrics::encode::Encoder;
+
+/// The number of pins that are read under one lock, so that a scrape does not delay writes.
+const MAX_PINS_PER_READ: usize = 256;
 
 /// Writes the metrics about the leader. A member without a status has not loaded, and knows no leader.
 pub(super) fn encode_leader(encoder: &mut Encoder, status: Option<&Status>) {
@@ -243,6 +247,11 @@ pub(super) fn encode_registry(encoder: &mut Encoder, node: &NodeHandle, status: 
         pinned,
     );
     encoder.gauge(
+        "nsqlookup_declarations_missing",
+        "Declarations whose topic or channel was deleted",
+        count_missing_declarations(node),
+    );
+    encoder.gauge(
         "nsqlookup_history_entries",
         "Events in the history that /events serves",
         node.read(|db| db.history_len()),
@@ -262,6 +271,22 @@ pub(super) fn encode_registry(encoder: &mut Encoder, node: &NodeHandle, status: 
         "Time since this member was last known to be up to date, in seconds",
         node.staleness().as_secs_f64(),
     );
+}
+
+fn count_missing_declarations(node: &NodeHandle) -> usize {
+    let (mut count, mut cursor) = (0, None);
+    loop {
+        let pins = node.read(|db| db.pins_after(cursor.as_ref(), MAX_PINS_PER_READ));
+        let Some((last, _)) = pins.last() else {
+            return count;
+        };
+        cursor = Some(last.clone());
+        count += pins
+            .into_iter()
+            .map(PinnedName::from)
+            .filter(PinnedName::is_missing)
+            .count();
+    }
 }
 
 /// Writes how many nsqds consumers find, and why they do not find the others.

@@ -187,3 +187,21 @@ fn nsqds_are_counted_by_state() {
     wait_until("it is tombstoned", || counted("tombstoned"));
     assert!(!counted("listed"));
 }
+
+#[test]
+fn deleted_names_are_counted_only_if_they_are_declared() {
+    let member = Member::start_single(&[]);
+    for (target, missing) in [
+        ("/declare?set=shop&topic=orders&channel=billing", 0),
+        ("/declare?set=shop&topic=orders&channel=mail", 0),
+        ("/topic/pin?topic=orders", 0),
+        ("/topic/delete?topic=orders", 2),
+        ("/channel/create?topic=orders&channel=mail", 1),
+        ("/withdraw?set=shop&topic=orders&channel=billing", 0),
+    ] {
+        member.post_with_retry(target);
+        wait_until(&format!("{missing} are missing after {target}"), || {
+            member.metric("nsqlookup_declarations_missing") == missing
+        });
+    }
+}
