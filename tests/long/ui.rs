@@ -147,6 +147,11 @@ fn the_ui_shows_who_changed_what() {
     browser.evaluate("location.hash = '#/idle'");
     browser.wait_for_texts(&["They are removed after 30 days", "Pinned", "archive"]);
     assert_eq!(browser.evaluate("document.title"), "Idle · a");
+    member.post_ok("/topic/delete?topic=orders");
+    let missing = "Declared, but deleted: channel billing of orders (set shop)";
+    browser.wait_for_texts(&[missing, "declared by shop missing"]);
+    browser.evaluate("location.hash = '#/topics/orders'");
+    browser.wait_for_texts(&[missing, "This topic does not exist"]);
     assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 }
 

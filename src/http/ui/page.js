@@ -178,6 +178,7 @@ async function pollChannelCounts(signal) {
 const routes = {
   ""(signal) {
     pollBackupTime(signal);
+    pollPins(signal);
     pollPendingNsqds(signal);
     return views.cluster;
   },
@@ -212,6 +213,7 @@ const routes = {
     return views.nsqd;
   },
   idle(signal) {
+    pollPins(signal);
     poll(signal, "idle", (json) => {
       state.idleNames = json ?? state.idleNames;
     });

@@ -11,6 +11,9 @@ const MIN_ROWS_FOR_FILTER = 10;
 /** The maximum number of nsqds that a row of the topic list names. */
 const MAX_NSQDS_PER_ROW = 3;
 
+/** The maximum number of deleted names that a banner lists. */
+const MAX_MISSING_NAMES = 5;
+
 /** A member counts as up to date, or as reachable, if the last contact is more recent than this. */
 const MAX_CONTACT_AGE_MS = 3000;
 
@@ -41,6 +44,23 @@ function withCode(message) {
 /** The entries of /nsqds with a pending registration. The entries are out of date once nothing is pending. */
 function pendingNsqds({ status, nsqds = [] }) {
   return status?.pending_registrations > 0 ? nsqds.filter((nsqd) => nsqd.pending) : [];
+}
+
+/** Whether a set declares a name that was deleted. */
+const isMissing = ({ set, listed }) => Boolean(set) && !listed;
+
+/** Warns of declared names that were deleted. In the view of a topic, it covers only that topic. */
+function missingBanner({ pins = [], topicName }) {
+  const missing = pins.filter((pin) => isMissing(pin) && (topicName === undefined || pin.topic === topicName));
+  const names = missing.slice(0, MAX_MISSING_NAMES)
+    .map(({ topic: name, channel, set }) => `${channel ? `channel ${channel} of` : "topic"} ${name} (set ${set})`);
+  return h("div", {}, missing.length > 0 && banner("warning",
+    h("strong", {}, "Declared, but deleted: "), names.join(", "),
+    missing.length > names.length && ` and ${number(missing.length - names.length)} more`,
+    withCode(". To restore a name, run `raftlookupd apply` with the set's file. "),
+    missing.some((pin) => pin.channel) && withCode("At an nsqd that already has the topic, a deleted channel misses messages "
+      + "until its consumer connects, or until you send `POST /channel/create` to that nsqd. "),
+    withCode("If the deletion was intended, remove the name from the file, and apply the file with `--prune`.")));
 }
 
 // Cluster health
@@ -197,6 +217,7 @@ export function cluster(state) {
   return [
     h("h1", {}, "Cluster"),
     h("div", {}, isAllClear && banner("good", "Healthy: all members are up to date.")),
+    missingBanner(state),
     h("dl", { class: "stats" },
       field("Leader", members.find((member) => member.leader)?.name ?? "none", !health.quorum && "critical"),
       field("Members up", healthError ? "unknown" : `${members.length - unreachable} of ${members.length}`, unreachable > 0 && severity),
@@ -326,6 +347,7 @@ export function topics(state) {
   ];
   return [
     h("h1", {}, "Topics"),
+    missingBanner(state),
     table(topicsWithNsqds(names, nodes), {
       id: "topics",
       caption: "Topics",
@@ -357,6 +379,7 @@ export function topic(state) {
   const heading = [
     breadcrumb("#/topics", "Topics"),
     h("h1", {}, topicName, " ", freshnessTag(state), exemptionTags(exemptionLookup(state)(topicName))),
+    missingBanner(state),
   ];
   if (!lookup) {
     return [heading, loading("the topic")];
@@ -596,7 +619,8 @@ export function events(state) {
 // Idle names
 
 /** Topics and channels that have no nsqd, and those that are exempt from expiry. */
-export function idle({ idleNames }) {
+export function idle(state) {
+  const { idleNames } = state;
   const heading = h("h1", {}, "Idle topics and channels");
   if (!idleNames) {
     return [heading, loading("idle topics and channels")];
@@ -611,11 +635,13 @@ export function idle({ idleNames }) {
     { label: "Channel", cell: ({ channel }) => channel ?? "–", sortKey: ({ channel }) => channel ?? "" },
   ];
   const exemption = ({ set }) => (set ? `declared by ${set}` : "pinned");
+  const reason = (pin) => [exemption(pin), isMissing(pin) && [" ", tag("warning", "missing")]];
   const retention = idleNames.retention_ms === null
     ? "They are kept indefinitely."
     : `They are removed after ${duration(idleNames.retention_ms)}, unless they are pinned or declared.`;
   return [
     heading,
+    missingBanner(state),
     muted(`Topics and channels are idle when no nsqd has registered them, and appear here within a minute. ${retention}`),
     table(idleNames.idle, {
       ...common,
@@ -637,7 +663,7 @@ export function idle({ idleNames }) {
       caption: "Pinned and declared topics and channels",
       empty: "No topics or channels are pinned or declared.",
       sortBy: "Topic",
-      columns: [...nameColumns, { label: "Reason", cell: exemption, sortKey: exemption }],
+      columns: [...nameColumns, { label: "Reason", cell: reason, sortKey: exemption }],
     }),
     idleNames.more && muted("These lists are incomplete, because the member limits the size of its response."),
   ];
