@@ -326,6 +326,9 @@ pub struct ExplainedConnection {
     pub hidden: Option<String>,
 }
 
+/// The maximum number of events in a response of `/events`.
+pub const MAX_EVENTS_LIMIT: usize = 1_000;
+
 /// The response of `/events`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
@@ -334,6 +337,14 @@ pub struct History {
     pub events: Vec<HistoryEvent>,
     /// Pass this value as `since` to get the events that follow.
     pub next: u64,
+    /// The last time in the period of this response at which changes were too frequent to record them all, as Unix
+    /// time in milliseconds. Absent if no matching event can be missing for this reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub omitted_at_ms: Option<u64>,
+    /// The time before which matching events may have been removed from the full history, as Unix time in
+    /// milliseconds. Absent if the history covers the period of this response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub evicted_before_ms: Option<u64>,
 }
 
 /// A change to the registry or the cluster. Fields that do not apply to the event are `null`.

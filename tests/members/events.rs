@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::support::cli::{run_cli, spawn_cli, spawn_line_reader};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
+use crate::support::{WAIT_TIMEOUT, mock_http, wait_for, wait_until};
 
 /// Returns a member's events, with a linearizable read.
 fn events(member: &Member) -> Value {
@@ -100,4 +100,32 @@ fn a_removal_is_dated_when_it_happens_and_a_stale_member_keeps_the_cursor() {
         .get("/events?since=1000000&consistency=stale")
         .unwrap();
     assert_eq!(response.json()["next"], 1_000_000);
+}
+
+#[test]
+fn the_command_says_when_its_limit_leaves_events_out() {
+    let member = Member::start_single(&[]);
+    member.wait_for_history();
+    member.post_ok("/topic/create?topic=orders");
+    member.post_ok("/topic/pin?topic=orders");
+    member.post_ok("/topic/delete?topic=orders");
+    let run = |flags: &[&str]| {
+        let args = [&["events", "--topic=orders", "--output=json"], flags].concat();
+        run_cli(&[member.http_port], &args).expect_code(0)
+    };
+    run(&["--limit=1", "--since=1h"]).expect_stderr(0, "older events are omitted");
+    let first = run(&["--limit=1", "--since=0"]);
+    let advice = format!("continue with --since={}", first.json()["next"]);
+    first.expect_stderr(0, &advice);
+    let complete = run(&["--limit=3"]);
+    assert!(!complete.stderr.contains("--limit"), "{complete:?}");
+}
+
+#[test]
+fn the_command_reports_the_gaps_of_the_history() {
+    let body = r#"{"events":[],"next":9,"omitted_at_ms":2000,"evicted_before_ms":1000}"#;
+    let port = mock_http::serve(move |_, _| (200, body.into()));
+    run_cli(&[port], &["events", "--topic=orders"])
+        .expect_stderr(0, "most recently at 1970-01-01T00:00:02Z")
+        .expect_stderr(0, "events before 1970-01-01T00:00:01Z");
 }

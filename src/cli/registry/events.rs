@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::api::History;
+use serde_json::Value;
+
+use crate::api::{History, MAX_EVENTS_LIMIT};
 use crate::cli::client::{ClusterClient, parse_response};
 use crate::cli::output::{
     OutputFormat, PipeState, format_utc, pretty_json, print_note, write_stdout,
@@ -37,13 +39,9 @@ async fn print_page(
     args: &EventsArgs,
     since: Option<&str>,
 ) -> Result<Option<u64>, CliError> {
-    let limit = args.limit.to_string();
-    let mut params = vec![("limit", &*limit)];
-    params.extend(args.topic.as_deref().map(|topic| ("topic", topic)));
-    params.extend(args.producer.as_deref().map(|nsqd| ("producer", nsqd)));
-    params.extend(since.map(|since| ("since", since)));
-    let response = client.get("/events", &params).await?;
-    let History { events, next } = parse_response(&response)?;
+    let response = fetch_page(client, args, since, args.limit.into()).await?;
+    let page: History = parse_response(&response)?;
+    let events = &page.events;
     if events.is_empty() && args.producer.is_some() && since == args.since.as_deref() {
         print_note(
             "no events found; if the nsqd is no longer connected, specify its TCP port instead of its HTTP port",
@@ -64,5 +62,71 @@ async fn print_page(
         OutputFormat::Json => pretty_json(&response),
     };
     let pipe = write_stdout(|out| out.write_all(text.as_bytes()))?;
-    Ok((pipe == PipeState::Open).then_some(next))
+    if pipe == PipeState::Closed {
+        return Ok(None);
+    }
+    if let Some(note) = limit_note(client, args, since, &page).await {
+        print_note(&note);
+    }
+    if let Some(time) = page.omitted_at_ms.map(format_utc) {
+        print_note(&format!(
+            "events may be missing: the history omitted part of a burst of changes, most recently at {time}"
+        ));
+    }
+    if let Some(time) = page.evicted_before_ms.map(format_utc) {
+        print_note(&format!(
+            "events before {time} may be missing: the history is full, and drops older events"
+        ));
+    }
+    Ok(Some(page.next))
+}
+
+async fn fetch_page(
+    client: &ClusterClient,
+    args: &EventsArgs,
+    since: Option<&str>,
+    limit: usize,
+) -> Result<Value, CliError> {
+    let limit = limit.to_string();
+    let mut params = vec![("limit", &*limit)];
+    params.extend(args.topic.as_deref().map(|topic| ("topic", topic)));
+    params.extend(args.producer.as_deref().map(|nsqd| ("producer", nsqd)));
+    params.extend(since.map(|since| ("since", since)));
+    client.get("/events", &params).await
+}
+
+/// Says how to see the events that `--limit` has left out, if there are any.
+async fn limit_note(
+    client: &ClusterClient,
+    args: &EventsArgs,
+    since: Option<&str>,
+    page: &History,
+) -> Option<String> {
+    let limit = usize::from(args.limit);
+    // After an id, the page has the oldest events, and --follow fetches the rest.
+    let is_after_id = since.is_some_and(|since| since.parse::<u64>().is_ok());
+    if page.events.len() < limit || is_after_id && args.follow {
+        return None;
+    }
+    // A full page may also be complete, which a request for one more event shows.
+    let mut verb = "may be";
+    if limit < MAX_EVENTS_LIMIT
+        && let Ok(longer) = fetch_page(client, args, since, limit + 1).await
+    {
+        longer["events"].get(limit)?;
+        verb = "are";
+    }
+    let (which, advice) = if is_after_id {
+        ("newer", format!("continue with --since={}", page.next))
+    } else if limit < MAX_EVENTS_LIMIT {
+        (
+            "older",
+            format!("raise the limit, up to {MAX_EVENTS_LIMIT}"),
+        )
+    } else {
+        ("older", "start at the oldest event with --since=0".into())
+    };
+    Some(format!(
+        "{which} events {verb} omitted because of --limit={limit}; {advice}"
+    ))
 }

@@ -10,7 +10,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use crate::api::{
     Explained, ExplainedProducer, ExplainedTopic, History, HistoryEvent, IdleName, IdleNames,
-    PinnedName, StatusMember,
+    MAX_EVENTS_LIMIT, PinnedName, StatusMember,
 };
 use crate::http::SharedState;
 use crate::http::connection::client::ClientSocket;
@@ -150,8 +150,6 @@ pub(super) fn parse_producer(text: &str) -> Option<ProducerId> {
 
 const DEFAULT_EVENTS_LIMIT: usize = 100;
 
-const MAX_EVENTS_LIMIT: usize = 1_000;
-
 /// GET /events[?topic=TOPIC][&producer=ADDRESS:PORT][&since=ID or DURATION][&limit=N], oldest first. Returns the first
 /// events after the given id or, without an id, the newest events.
 pub(in crate::http) async fn events(
@@ -160,7 +158,9 @@ pub(in crate::http) async fn events(
 ) -> Result<ApiResponse, HttpError> {
     let producer = query.optional("producer", parse_producer)?;
     let since = query.optional("since", parse_since)?;
-    let limit = query.optional("limit", parse_limit)?;
+    let limit = query
+        .optional("limit", parse_limit)?
+        .unwrap_or(DEFAULT_EVENTS_LIMIT);
     let topic = query.get("topic").map(String::from);
     let read = begin_read(
         &state,
@@ -172,12 +172,12 @@ pub(in crate::http) async fn events(
     let is_stale = read.is_stale();
     Ok(read.respond_small(|node, query_context| {
         let explain_context = explain_context(node, query_context);
-        let (entries, next) = node.read(|db| {
+        let (entries, next, gaps) = node.read(|db| {
             // Either port of a connected nsqd will do.
             let known = producer.as_ref().and_then(|producer| {
                 db.find_producer(&producer.broadcast_address, producer.tcp_port)
             });
-            let filter = HistoryFilter {
+            let mut filter = HistoryFilter {
                 topic,
                 producer: known.cloned().or(producer.clone()),
                 since: match since {
@@ -189,10 +189,14 @@ pub(in crate::http) async fn events(
                     _ => None,
                 },
             };
-            let (entries, next) = db.history(&filter, limit.unwrap_or(DEFAULT_EVENTS_LIMIT));
+            let (entries, next) = db.history(&filter, limit);
             // A lagging member must not move the client's cursor back to entries that the client has seen elsewhere.
             let cursor = filter.after.filter(|_| is_stale).unwrap_or(0);
-            (entries, next.max(cursor))
+            // A full page of the newest events covers only the period from its first event on.
+            if filter.after.is_none() && entries.len() == limit {
+                filter.after = entries.first().map(|(id, _)| id.saturating_sub(1));
+            }
+            (entries, next.max(cursor), db.history_gaps(&filter, next))
         });
         let events = entries.into_iter().map(|(id, entry)| {
             HistoryEvent::new(id, entry, |member| explain_context.member_name(member))
@@ -200,6 +204,8 @@ pub(in crate::http) async fn events(
         ApiResponse::json(&History {
             events: events.collect(),
             next,
+            omitted_at_ms: gaps.omitted_at,
+            evicted_before_ms: gaps.evicted_before,
         })
     }))
 }

@@ -21,7 +21,7 @@ const MAX_EVENTS = 1000;
 const RECENT_EVENTS = 10;
 
 /** The fields of `state` that belong to a single view, and are cleared on navigation. */
-const VIEW_FIELDS = ["topicName", "nsqdAddress", "lookup", "isLive", "explanation", "explainError", "events"];
+const VIEW_FIELDS = ["topicName", "nsqdAddress", "lookup", "isLive", "explanation", "explainError", "events", "eventGaps"];
 
 const byId = (id) => document.getElementById(id);
 const content = byId("content");
@@ -133,8 +133,15 @@ const pollExplanation = (signal, parameters) => poll(signal, "explain", (json, e
   state.explainError = isShown && (error.reason ?? EXPLAIN_ERRORS[error.message] ?? error.message);
 }, () => parameters);
 
+/** The gaps that a response of /events reports, in addition to those of earlier pages. */
+const gapsOf = (json, earlier = {}) => ({
+  omittedAt: json.omitted_at_ms ?? earlier.omittedAt,
+  evictedBefore: json.evicted_before_ms ?? earlier.evictedBefore,
+});
+
 const pollRecentEvents = (signal, parameters) => poll(signal, "events", (json) => {
   state.events = json?.events.reverse() ?? state.events;
+  state.eventGaps = json ? gapsOf(json) : state.eventGaps;
 }, () => ({ ...parameters, limit: RECENT_EVENTS }));
 
 async function pollBackupTime(signal) {
@@ -225,6 +232,7 @@ const routes = {
       if (json) {
         cursor = json.next;
         state.events = [...json.events.reverse(), ...state.events ?? []].slice(0, MAX_EVENTS);
+        state.eventGaps = { ...gapsOf(json, state.eventGaps), isFull: state.events.length === MAX_EVENTS };
       }
     }, () => ({ limit: MAX_EVENTS, ...(cursor !== undefined && { since: cursor }) }));
     return views.events;

@@ -375,7 +375,7 @@ export function topics(state) {
 
 /** One topic: its channels, and why each nsqd is listed or hidden. */
 export function topic(state) {
-  const { topicName, lookup, explanation, events } = state;
+  const { topicName, lookup, explanation } = state;
   const heading = [
     breadcrumb("#/topics", "Topics"),
     h("h1", {}, topicName, " ", freshnessTag(state), exemptionTags(exemptionLookup(state)(topicName))),
@@ -385,7 +385,7 @@ export function topic(state) {
     return [heading, loading("the topic")];
   }
   if (lookup.message) {
-    return [heading, banner("neutral", "This topic does not exist. It will appear here as soon as an nsqd registers it."), recentEvents(events)];
+    return [heading, banner("neutral", "This topic does not exist. It will appear here as soon as an nsqd registers it."), recentEvents(state)];
   }
   const hidden = explanation?.producers.filter((producer) => !producer.listed).length;
   return [
@@ -402,7 +402,7 @@ export function topic(state) {
       h("label", {}, "Is an nsqd missing? Enter its address to find out why.",
         h("input", { name: "nsqd", required: true, placeholder: "host:4150", autocomplete: "off", spellcheck: "false" })),
       h("button", {}, "Explain")),
-    recentEvents(events),
+    recentEvents(state),
   ];
 }
 
@@ -527,7 +527,7 @@ export function nsqds(state) {
 
 /** One nsqd and its topics. */
 export function nsqd(state) {
-  const { nsqdAddress, nodes, events } = state;
+  const { nsqdAddress, nodes } = state;
   const node = nodes?.find((candidate) => address(candidate) === nsqdAddress);
   const { members, pending, pending_topics: pendingNames } = (node && nsqdLookup(state)(node)) ?? {};
   const heading = [breadcrumb("#/nsqds", "nsqds"), h("h1", {}, hostAndPort(nsqdAddress), pendingTag(pending))];
@@ -536,7 +536,7 @@ export function nsqd(state) {
   }
   if (!node) {
     const advice = ["To find out why, open one of its ", link("#/topics", "topics"), "."];
-    return [heading, banner("warning", "This nsqd is not connected. ", advice), recentEvents(events)];
+    return [heading, banner("warning", "This nsqd is not connected. ", advice), recentEvents(state)];
   }
   const pendingTopics = new Set(pendingNames);
   return [
@@ -567,7 +567,7 @@ export function nsqd(state) {
         { label: "Reason", cell: ({ name }) => link(route("explain", name, nsqdAddress), "Explain") },
       ],
     }),
-    recentEvents(events),
+    recentEvents(state),
   ];
 }
 
@@ -576,9 +576,18 @@ export function nsqd(state) {
 const TIME_COLUMN = { label: "Time (UTC)", cell: (event) => h("time", {}, utc(event.at_ms)) };
 const EVENT_COLUMN = { label: "Event", cell: (event) => event.summary };
 
-function recentEvents(events) {
+function gapNotes({ events, eventGaps: { isFull, omittedAt, evictedBefore } }) {
+  return h("div", {},
+    isFull && muted(`Only the newest ${count(events.length, "event")} are shown.`),
+    omittedAt && muted(`Events may be missing: the history omitted part of a burst of changes, most recently at ${utc(omittedAt)} UTC.`),
+    evictedBefore && muted(`Events before ${utc(evictedBefore)} UTC may be missing: the history is full, and drops older events.`));
+}
+
+function recentEvents(state) {
+  const { events } = state;
   return events && [
     h("h2", {}, "Recent events"),
+    gapNotes(state),
     table(events, {
       id: "events",
       caption: "Recent events",
@@ -598,6 +607,7 @@ export function events(state) {
   const subject = ({ topic, producer }) => (topic ? topicLink(topic) : producer && !producer.includes("\\") && nsqdLink(producer));
   return [
     h("h1", {}, "Events"),
+    gapNotes(state),
     table(state.events, {
       id: "events",
       caption: "Events",

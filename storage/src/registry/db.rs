@@ -85,7 +85,7 @@ pub use explain::{
     ChannelDeletion, ExplainedAttachment, ProducerExplanation, TopicExplanation, TopicLoss,
 };
 use history::History;
-pub use history::HistoryFilter;
+pub use history::{HistoryFilter, HistoryGaps};
 pub(crate) use load::{Loader, topic_hash};
 pub use member_queries::{InheritedCursor, RecordedAttachment, SharedRegistrationKey};
 use members::Member;

@@ -39,10 +39,34 @@ pub struct HistoryFilter {
     pub after: Option<u64>,
 }
 
+/// Where the history may lack entries that a filter would select.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct HistoryGaps {
+    /// The last time at which the limit per second was reached.
+    pub omitted_at: Option<UnixMillis>,
+    /// Entries before this time may have been evicted.
+    pub evicted_before: Option<UnixMillis>,
+}
+
 impl HistoryFilter {
+    /// Whether entries of this kind can name the topic and the nsqd that the filter requires.
+    fn can_match(&self, kind: ActionKind) -> bool {
+        match kind {
+            ActionKind::Request | ActionKind::Name => true,
+            ActionKind::Nsqd => self.topic.is_none(),
+            ActionKind::Retention => self.producer.is_none(),
+            ActionKind::Member | ActionKind::Admin => {
+                self.topic.is_none() && self.producer.is_none()
+            }
+        }
+    }
+
+    fn is_in_period(&self, number: u64, at: UnixMillis) -> bool {
+        self.after.is_none_or(|after| number > after) && self.since.is_none_or(|since| at >= since)
+    }
+
     fn matches(&self, number: u64, entry: &HistoryEntry) -> bool {
-        self.after.is_none_or(|after| number > after)
-            && self.since.is_none_or(|since| entry.at >= since)
+        self.is_in_period(number, entry.at)
             && (self.topic.is_none() || self.topic == entry.topic)
             && (self.producer.is_none() || self.producer == entry.producer)
     }
@@ -133,6 +157,30 @@ impl RegistrationDb {
             found.into_iter().cloned().collect(),
             last.unwrap_or(self.history.last_number),
         )
+    }
+
+    /// The gaps in the period of a filter, for a page that ends at the cursor `next`.
+    pub fn history_gaps(&self, filter: &HistoryFilter, next: u64) -> HistoryGaps {
+        let mut gaps = HistoryGaps::default();
+        for (&kind, entries) in &self.history.by_kind {
+            if !filter.can_match(kind) {
+                continue;
+            }
+            let marker = entries.iter().rfind(|(number, entry)| {
+                entry.action == Action::Omitted(kind)
+                    && *number <= next
+                    && filter.is_in_period(*number, entry.at)
+            });
+            gaps.omitted_at = gaps.omitted_at.max(marker.map(|(_, entry)| entry.at));
+            // Evictions leave no record, but only a full quota has any, and they precede its oldest entry.
+            if entries.len() >= kind.max_entries()
+                && let Some((number, oldest)) = entries.front()
+                && filter.is_in_period(number.saturating_sub(1), oldest.at)
+            {
+                gaps.evicted_before = gaps.evicted_before.max(Some(oldest.at));
+            }
+        }
+        gaps
     }
 
     /// The number of entries in the history.
@@ -488,6 +536,54 @@ mod tests {
         }
         let deleted = entries.iter().find(|entry| entry.action == Action::Deleted);
         assert_eq!(deleted.unwrap().topic.as_deref(), Some("orders"));
+
+        let evicted_before = |since| {
+            let filter = HistoryFilter {
+                since: Some(since),
+                ..HistoryFilter::default()
+            };
+            fixture.db.history_gaps(&filter, u64::MAX).evicted_before
+        };
+        let (_, oldest) = fixture.db.history.of_kind(ActionKind::Nsqd).next().unwrap();
+        assert_eq!(evicted_before(0), Some(oldest.at));
+        assert_eq!(evicted_before(oldest.at + 1), None);
+    }
+
+    #[test]
+    fn a_burst_is_a_gap_only_for_filters_that_could_select_its_entries() {
+        let mut fixture = Fixture::with_history();
+        fixture.batch((0..20).map(|n| create(&format!("t{n}"), None)).collect());
+        let names_at = fixture.now;
+        fixture.batch((0..20).map(|n| attach(&format!("h{n}"), 0)).collect());
+        let all = HistoryFilter::default;
+        let last = fixture.db.history.last_number;
+        let of_topic = HistoryFilter {
+            topic: Some("t19".into()),
+            ..all()
+        };
+        let of_nsqd = HistoryFilter {
+            producer: Some(producer("h19")),
+            ..all()
+        };
+        let later = HistoryFilter {
+            since: Some(fixture.now + 1),
+            ..all()
+        };
+        let following = HistoryFilter {
+            after: Some(last),
+            ..all()
+        };
+        for (filter, next, omitted_at) in [
+            (of_topic, last, Some(names_at)),
+            (of_nsqd, last, Some(fixture.now)),
+            (later, last, None),
+            (following, last, None),
+            (all(), 3, None),
+        ] {
+            let gaps = fixture.db.history_gaps(&filter, next);
+            assert_eq!(gaps.omitted_at, omitted_at, "{filter:?}");
+            assert_eq!(gaps.evicted_before, None);
+        }
     }
 
     #[test]
