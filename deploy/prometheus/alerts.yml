@@ -90,8 +90,9 @@ groups:
           summary: "{{ $labels.instance }} conflicts with a peer, because a member was restored from an older copy"
           runbook: docs/monitoring.md#raftlookupdhistoryforked
 
+      # increase() extrapolates, so without rounding, three changes would exceed the threshold.
       - alert: RaftlookupdLeaderChanges
-        expr: max by (job) (increase(nsqlookup_raft_leader_changes_total[15m])) > 3
+        expr: round(max by (job) (increase(nsqlookup_raft_leader_changes_total[15m]))) > 3
         labels:
           severity: warning
         annotations:

@@ -667,3 +667,23 @@ tests:
       - eval_time: 8m
         alertname: RaftlookupdDeclaredNameMissing
         exp_alerts: []
+
+  # The window is not a multiple of this interval, so increase() returns fractions.
+  - interval: 35s
+    name: Leader changes are whole numbers
+    input_series:
+      - series: 'nsqlookup_raft_leader_changes_total{job="raftlookupd",instance="a:4161"}'
+        values: '1x30 4x5 5x10'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: RaftlookupdLeaderChanges
+        exp_alerts: []
+      - eval_time: 24m
+        alertname: RaftlookupdLeaderChanges
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+            exp_annotations:
+              summary: "raftlookupd changed its leader 4 times in 15 minutes"
+              runbook: docs/monitoring.md#raftlookupdleaderchanges
