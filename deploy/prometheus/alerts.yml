@@ -63,8 +63,13 @@ groups:
           summary: "{{ $labels.instance }} serves stale lookups because it reaches no quorum"
           runbook: docs/monitoring.md#raftlookupdreadsdegraded
 
+      # A cluster or member without a leader has other alerts. A member with a slow disk often loses its leader briefly,
+      # which must not reset this alert.
       - alert: RaftlookupdSelfCheckFails
-        expr: nsqlookup_alarm{type=~"reads_fail|writes_fail"} == 1
+        expr: |
+          nsqlookup_alarm{type=~"reads_fail|writes_fail"} == 1
+          unless on (job) max by (job) (nsqlookup_raft_has_leader) == 0
+          unless on (job, instance) max_over_time(nsqlookup_raft_has_leader[1m]) == 0
         for: 1m
         labels:
           severity: critical

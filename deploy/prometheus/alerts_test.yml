@@ -687,3 +687,20 @@ tests:
             exp_annotations:
               summary: "raftlookupd changed its leader 4 times in 15 minutes"
               runbook: docs/monitoring.md#raftlookupdleaderchanges
+
+  - interval: 30s
+    name: A failed self-check does not fire without a leader
+    input_series:
+      - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="reads_fail"}'
+        values: '1x20'
+      - series: 'nsqlookup_raft_has_leader{job="raftlookupd",instance="a:4161"}'
+        values: '1x5 0x14'
+      - series: 'nsqlookup_raft_has_leader{job="raftlookupd",instance="b:4161"}'
+        values: '1x5 0x3 1x10'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RaftlookupdSelfCheckFails
+        exp_alerts: []
+      - eval_time: 9m
+        alertname: RaftlookupdSelfCheckFails
+        exp_alerts: []
