@@ -1,7 +1,7 @@
 // The views. Each view is a function from `state`, which holds the latest responses, to DOM elements.
 
 import { h } from "./dom.js";
-import { address, ago, bytes, compareText, count, duration, number, utc } from "./format.js";
+import { address, ago, bytes, compareText, count, duration, escapeInvisible, number, utc } from "./format.js";
 import { memberLink, statsLink } from "./links.js";
 import { PAGE_SIZE, table } from "./table.js";
 
@@ -10,6 +10,9 @@ const MIN_ROWS_FOR_FILTER = 10;
 
 /** The maximum number of nsqds that a row of the topic list names. */
 const MAX_NSQDS_PER_ROW = 3;
+
+/** If their addresses have more characters than this in total, the row names only the first nsqd. */
+const MAX_ADDRESS_CHARS_PER_ROW = 48;
 
 /** The maximum number of deleted names that a banner lists. */
 const MAX_MISSING_NAMES = 5;
@@ -339,12 +342,16 @@ export function topics(state) {
     pendingCount(entry) > 0 && [" ", tag("warning", `${number(pendingCount(entry))} pending`)],
     exemptionTags(exemptionsOf(entry.name)),
   ];
-  const registeredBy = ({ name, nsqds, tombstones }) => [
-    nsqds.slice(0, MAX_NSQDS_PER_ROW)
-      .map((node, index) => [index > 0 && ", ", nsqdLink(address(node)), pendingTag(isPendingAt(node, name))]),
-    nsqds.length > MAX_NSQDS_PER_ROW && ` and ${number(nsqds.length - MAX_NSQDS_PER_ROW)} more`,
-    tombstones > 0 && [" ", tag("warning", `${number(tombstones)} tombstoned`)],
-  ];
+  const registeredBy = ({ name, nsqds, tombstones }) => {
+    const first = nsqds.slice(0, MAX_NSQDS_PER_ROW);
+    const shown = first.map(address).join("").length > MAX_ADDRESS_CHARS_PER_ROW ? first.slice(0, 1) : first;
+    const shortLink = (node) => h("span", { class: "short-host", title: escapeInvisible(address(node)) }, nsqdLink(address(node)));
+    return [
+      shown.map((node, index) => [index > 0 && ", ", shortLink(node), pendingTag(isPendingAt(node, name))]),
+      nsqds.length > shown.length && ` and ${number(nsqds.length - shown.length)} more`,
+      tombstones > 0 && [" ", tag("warning", `${number(tombstones)} tombstoned`)],
+    ];
+  };
   return [
     h("h1", {}, "Topics"),
     missingBanner(state),
