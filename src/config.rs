@@ -58,6 +58,8 @@ struct SourceSettings {
     settings: Vec<String>,
     /// Lines for the log, such as one for each unknown key. nsqlookupd ignores those, so they cannot be errors.
     warnings: Vec<String>,
+    /// Those of the warnings that fail `check-config`.
+    mistakes: Vec<String>,
 }
 
 /// Reads the arguments after the program's name, the environment, and the configuration file that either of them names.
@@ -97,15 +99,13 @@ pub(crate) fn load_with_mistakes(
         return Ok(Invocation::Version);
     }
     let variables = environment::read(variables)?;
-    // An empty variable is understood: it stands for the default.
-    let is_unknown = |warning: &&String| warning.starts_with("ignoring unknown variable");
-    mistakes.extend(variables.warnings.iter().filter(is_unknown).cloned());
+    mistakes.extend_from_slice(&variables.mistakes);
     let environment = Config::parse_canonical(&variables.settings, Source::Environment)?;
     let file = match flags.config.or(environment.config).as_deref() {
         None | Some("") => SourceSettings::default(),
         Some(path) => file::load(path.as_ref())?,
     };
-    mistakes.extend_from_slice(&file.warnings);
+    mistakes.extend_from_slice(&file.mistakes);
     Config::parse_canonical(&file.settings, Source::File)?;
 
     let settings = [file.settings, variables.settings, from_flags].concat();

@@ -58,6 +58,7 @@ pub(super) fn read(
         let Some((name, is_bool)) = flags_by_variable.get(&variable) else {
             if !is_kubernetes_service_variable(&variable, &value.to_string_lossy()) {
                 let warning = unknown_variable_warning(&variable, flags_by_variable.keys());
+                environment.mistakes.push(warning.clone());
                 environment.warnings.push(warning);
             }
             continue;
@@ -132,7 +133,9 @@ mod tests {
             ("RAFTLOOKUPD_CA_FILE", "ca.crt"),
         ])
         .unwrap();
-        let SourceSettings { settings, warnings } = environment;
+        let SourceSettings {
+            settings, warnings, ..
+        } = environment;
         assert_eq!(settings, ["--data-path=/data", "--tcp-address=:1"]);
         assert_eq!(warnings, ["ignoring RAFTLOOKUPD_NAME: it is empty"]);
     }

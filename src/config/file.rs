@@ -59,6 +59,7 @@ fn from_table(table: &Table) -> Result<SourceSettings> {
             None => file.warnings.push(unknown_key_warning(file_key, &flags)),
         }
     }
+    file.mistakes.clone_from(&file.warnings);
     Ok(file)
 }
 
