@@ -106,6 +106,21 @@ const WRITES_FAIL_KIND: &str = "writes_fail";
 /// The problem that stands for those of the members, if the leader's report is missing.
 pub const NO_PROGRESS_PROBLEM: &str = "the leader did not report the members' progress in time";
 
+/// What to do about silent voters, if there is no quorum. Commands that know more replace this text.
+pub const RESTART_ADVICE: &str = "Restart any member that has stopped, or check the network";
+
+/// The last resort without a quorum. Commands that reach a majority of the voters remove this text.
+pub const RECOVERY_ADVICE: &str =
+    ". If the data of too many members is lost, see `raftlookupd recover --help`";
+
+/// The start of each sentence that quotes the error of a peer connection. These sentences end a problem.
+pub const CONNECTION_ERROR_PREFIX: &str = ". Connections to ";
+
+/// What to do about a silent member. Its peers cannot tell whether it has stopped or is cut off.
+pub fn silent_member_advice(name: &str, address: &str) -> String {
+    format!("start {name} at {address} if it has stopped, or check the network")
+}
+
 /// A problem at a member that an operator has to fix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Alarm {
@@ -436,7 +451,7 @@ impl Health {
                 let members = self.members.iter();
                 let members =
                     members.filter(|member| !member.is_running() || member.role != Role::Voter);
-                problems.extend(members.filter_map(MemberHealth::problem));
+                problems.extend(members.filter_map(|member| self.member_problem(member)));
             }
             (Some(_), false) => problems.push(NO_PROGRESS_PROBLEM.into()),
             (Some(_), true) => {
@@ -448,13 +463,32 @@ impl Health {
                     member.is_running() && self.alarms.iter().any(is_own)
                 };
                 let members = self.members.iter().filter(|member| !has_own_alarm(member));
-                problems.extend(members.filter_map(MemberHealth::problem));
+                problems.extend(members.filter_map(|member| self.member_problem(member)));
             }
         }
         problems.extend(self.link_problems());
         problems.extend(self.voter_change.iter().map(VoterChange::problem));
         problems.extend(self.alarms.iter().map(|alarm| alarm.summary.clone()));
         problems
+    }
+
+    fn member_problem(&self, member: &MemberHealth) -> Option<String> {
+        let mut problem = member.problem()?;
+        problem.extend(self.connection_error(member));
+        Some(problem)
+    }
+
+    /// Why this member cannot connect to a silent member. A refused connection and a timeout have different remedies.
+    fn connection_error(&self, member: &MemberHealth) -> Option<String> {
+        if member.is_running() || member.has_recent_ack() || member.refusal.is_some() {
+            return None;
+        }
+        let mut links = self.broken_links.iter();
+        let link = links.find(|link| link.from == self.id && link.to == member.id)?;
+        Some(format!(
+            "{CONNECTION_ERROR_PREFIX}{} fail: {}",
+            member.name, link.error
+        ))
     }
 
     /// One problem for each running member and error with which links to that member are broken. A member that is
@@ -505,13 +539,14 @@ impl Health {
         }
         if !silent.is_empty() {
             let silent = silent.join(", ");
-            let remedy = "Restart any member that has stopped, or check the network";
-            reasons.insert(0, format!("no response from {silent}. {remedy}"));
+            reasons.insert(0, format!("no response from {silent}. {RESTART_ADVICE}"));
         }
         if !reasons.is_empty() {
-            problem += &format!(
-                ": {}. If the data of too many members is lost, see `raftlookupd recover --help`",
-                reasons.join(". ")
+            problem += &format!(": {}{RECOVERY_ADVICE}", reasons.join(". "));
+            problem.extend(
+                self.members
+                    .iter()
+                    .filter_map(|member| self.connection_error(member)),
             );
         }
         problem
@@ -557,17 +592,13 @@ impl MemberHealth {
                 "{name} has not accepted log entries {period}, but responded {responded} ago"
             );
         }
+        let advice = silent_member_advice(name, &self.address);
         match (&self.refusal, stalled_for) {
             (Some(refusal), _) => {
                 format!("{name_and_address} refuses the other members: {refusal}")
             }
-            (None, None) => {
-                format!("{name} does not respond to the leader: start {name_and_address}")
-            }
-            (None, Some(time)) => format!(
-                "{name} has not responded for {time}: start {name_and_address} again. If its disk is lost, start it with an \
-                 empty data path"
-            ),
+            (None, None) => format!("{name} does not respond to the leader: {advice}"),
+            (None, Some(time)) => format!("{name} has not responded for {time}: {advice}"),
         }
     }
 }
@@ -645,11 +676,10 @@ mod tests {
         assert_eq!(
             health(members).problems(),
             [
-                "m2 has not responded for 12 s: start m2 at host2:4162 again. If its disk is lost, start it \
-                 with an empty data path",
+                "m2 has not responded for 12 s: start m2 at host2:4162 if it has stopped, or check the network",
                 "m3 has not joined yet: start m3 at host3:4162 with an empty data path",
                 "m4 does not vote yet: it lacks 0 entries",
-                "m5 does not respond to the leader: start m5 at host5:4162",
+                "m5 does not respond to the leader: start m5 at host5:4162 if it has stopped, or check the network",
                 "m6 is 10001 entries behind",
             ]
         );
@@ -700,8 +730,7 @@ mod tests {
         foreign.refusal = Some("they differ. Mend it".into());
         let mut health = health(vec![foreign, member(3, Role::Voter, Some(12), 0)]);
         health.members[1].since_last_response = None;
-        let start =
-            "start m3 at host3:4162 again. If its disk is lost, start it with an empty data path";
+        let start = "start m3 at host3:4162 if it has stopped, or check the network";
         assert_eq!(
             health.problems(),
             [
@@ -761,7 +790,9 @@ mod tests {
         health.members[2].since_last_response = None;
         assert_eq!(
             health.problems(),
-            ["m3 does not respond to the leader: start m3 at host3:4162"]
+            [
+                "m3 does not respond to the leader: start m3 at host3:4162 if it has stopped, or check the network"
+            ]
         );
     }
 
@@ -832,5 +863,23 @@ mod tests {
                 "c cannot load the changed file for --tls-cert, and keeps the previous one until it restarts: it has no certificate",
             ]
         );
+    }
+
+    #[test]
+    fn the_error_of_connections_to_a_silent_member_is_quoted() {
+        let mut health = health(vec![member(2, Role::Voter, Some(12), 0)]);
+        health.broken_links = vec![BrokenLink {
+            from: 1,
+            to: 2,
+            error: "timed out".into(),
+        }];
+        for leader in [Some(1), None] {
+            health.leader = leader;
+            let problem = health.problems().remove(0);
+            assert!(
+                problem.ends_with(". Connections to m2 fail: timed out"),
+                "{problem}"
+            );
+        }
     }
 }

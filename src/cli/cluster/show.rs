@@ -286,11 +286,10 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
         assert_eq!(
             unhealthy.problems(),
             [
-                "b has not responded for 12 s: start b at b:4162 again. If its disk is lost, start it with an \
-                 empty data path",
+                "b has not responded for 12 s: start b at b:4162 if it has stopped, or check the network",
                 "c has not joined yet: start c at c:4162 with an empty data path",
                 "d does not vote yet: it lacks 0 entries",
-                "e does not respond to the leader: start e at e:4162",
+                "e does not respond to the leader: start e at e:4162 if it has stopped, or check the network",
             ]
         );
     }
