@@ -23,6 +23,7 @@ use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
 use raftlookupd_raft::health::human_duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
 use crate::api::{ClusterHealth, ClusterStatus};
@@ -50,6 +51,13 @@ const ENDPOINT_CHECK_TTL: Duration = Duration::from_secs(1);
 /// Timeout for a response that the command can do without.
 const OPTIONAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Timeout for a status that shows whether a member is running. It allows for a TLS handshake with a distant member.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What to do if the endpoints belong to different clusters.
+pub(super) const MIXED_CLUSTERS_ADVICE: &str =
+    "Correct --endpoints, or compare --initial-cluster of all members.";
+
 /// Timeout for reading the state before a change. It allows for one endpoint that hangs.
 const EARLIER_STATE_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -74,6 +82,8 @@ pub(super) struct ClusterClient {
     checked_at: RefCell<BTreeMap<String, Instant>>,
     /// Whether the user was told that responses are stale. A command can send thousands of requests.
     has_warned_stale: Cell<bool>,
+    /// Set once the clusters of the endpoints have been compared. Concurrent changes all wait for that.
+    clusters_compared: OnceCell<()>,
 }
 
 /// The kind of a request, which determines whether it can be retried after a lost response.
@@ -108,6 +118,7 @@ impl ClusterClient {
             failed_endpoints: RefCell::default(),
             checked_at: RefCell::default(),
             has_warned_stale: Cell::default(),
+            clusters_compared: OnceCell::new(),
         })
     }
 
@@ -220,6 +231,11 @@ impl ClusterClient {
             RequestKind::Read => Method::GET,
             RequestKind::IdempotentChange | RequestKind::Change => Method::POST,
         };
+        if kind != RequestKind::Read {
+            self.clusters_compared
+                .get_or_init(|| self.warn_of_mixed_clusters())
+                .await;
+        }
         let attempt = async |endpoint: &Address| {
             let url = endpoint.url(path, params);
             let sent = self.send(&method, &url, max_bytes, self.response_timeout);
@@ -318,24 +334,57 @@ impl ClusterClient {
         path: &str,
         params: &[(&str, &str)],
     ) -> BTreeMap<String, T> {
+        self.get_from_each_within(path, params, OPTIONAL_RESPONSE_TIMEOUT, Duration::MAX)
+            .await
+    }
+
+    /// `timeout` starts once a name is resolved, and `total_timeout` includes the resolution.
+    async fn get_from_each_within<T: DeserializeOwned + Send + 'static>(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+        timeout: Duration,
+        total_timeout: Duration,
+    ) -> BTreeMap<String, T> {
         let mut requests = JoinSet::new();
         for endpoint in self.endpoints.iter().filter(|_| self.endpoints.len() > 1) {
             let (name, url) = (endpoint.to_string(), endpoint.url(path, params));
             let http = self.http.clone();
             requests.spawn(async move {
-                let (limit, timeout) = (MAX_RESPONSE_BYTES, OPTIONAL_RESPONSE_TIMEOUT);
-                let response = http.request(&Method::GET, &url, limit, timeout).await;
+                let request = http.request(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout);
+                let response = tokio::time::timeout(total_timeout, request).await.ok()?;
                 Some((name, serde_json::from_slice(&response.ok()?.body).ok()?))
             });
         }
         requests.join_all().await.into_iter().flatten().collect()
     }
 
-    /// The endpoints whose members belong to another cluster than this one.
-    pub(super) async fn endpoints_in_other_clusters(&self, cluster_id: &str) -> Vec<String> {
-        let mut statuses = self.get_from_each("/cluster/status", &[]).await;
-        statuses.retain(|_, status: &mut ClusterStatus| status.cluster_id != cluster_id);
-        statuses.into_keys().collect()
+    /// The status of each endpoint that responds, if there are several endpoints.
+    pub(super) async fn statuses(&self) -> BTreeMap<String, ClusterStatus> {
+        self.get_from_each_within("/cluster/status", &[], STATUS_TIMEOUT, Duration::MAX)
+            .await
+    }
+
+    async fn warn_of_mixed_clusters(&self) {
+        let timeout = OPTIONAL_RESPONSE_TIMEOUT;
+        let statuses: BTreeMap<String, ClusterStatus> = self
+            .get_from_each_within("/cluster/status", &[], timeout, timeout)
+            .await;
+        let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (endpoint, status) in statuses {
+            clusters
+                .entry(status.cluster_id)
+                .or_default()
+                .push(endpoint);
+        }
+        if clusters.len() > 1 {
+            let groups = Vec::from_iter(clusters.values().map(|endpoints| endpoints.join(", ")));
+            print_note(&format!(
+                "warning: the endpoints belong to different clusters ({}), and a change reaches only one of them",
+                groups.join("; ")
+            ));
+            print_note(&format!("  {MIXED_CLUSTERS_ADVICE}"));
+        }
     }
 
     /// A member's report on the cluster's health; the default value if the request fails.

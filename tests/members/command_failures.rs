@@ -195,3 +195,21 @@ fn import_diff_and_health_use_the_endpoints_in_the_environment() {
     run(new.http_port, &["health"]).expect_code(0);
     run(free_port(), &["health"]).expect_code(3);
 }
+
+#[test]
+fn changes_warn_once_of_endpoints_in_different_clusters() {
+    let clusters = [(); 2].map(|()| Cluster::start(1, &[]));
+    let [one, two] = clusters
+        .each_ref()
+        .map(|cluster| cluster.members[0].http_port);
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("topics.toml").display().to_string();
+    let count_warnings = |ports: &[u16], topic: &str| {
+        let declared = format!("set = '{topic}'\n[topics]\n{topic} = ['audit', 'billing']\n");
+        std::fs::write(&file, declared).unwrap();
+        let output = run_cli(ports, &["apply", &file]).expect_code(0);
+        output.stderr.matches("different clusters").count()
+    };
+    assert_eq!(count_warnings(&[one, free_port()], "mails"), 0);
+    assert_eq!(count_warnings(&[one, free_port(), two], "orders"), 1);
+}

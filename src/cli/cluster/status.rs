@@ -6,7 +6,7 @@ use raftlookupd_raft::health::NO_PROGRESS_PROBLEM;
 use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Members};
-use crate::cli::client::{ClusterClient, parse_response};
+use crate::cli::client::{ClusterClient, MIXED_CLUSTERS_ADVICE, parse_response};
 use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
@@ -29,6 +29,7 @@ pub(in crate::cli) async fn status(
     let mut response = client.get("/cluster/members", &[]).await?;
     let members: Members = parse_response(&response)?;
     let (status, health) = fetch_status_and_health(client).await?;
+    let statuses = client.statuses().await;
     let table = members.to_table(&status, &health.alarms);
     let mut problems = health.complaints;
     // A distant leader does not respond within the timeout of a probe.
@@ -36,17 +37,16 @@ pub(in crate::cli) async fn status(
         problems.splice(position..=position, members.problems());
     }
     // Each of the clusters may be healthy by itself.
-    let foreign_endpoints = client.endpoints_in_other_clusters(&status.cluster_id).await;
-    problems.extend(foreign_endpoints.iter().map(|endpoint| {
-        format!(
-            "{endpoint} belongs to another cluster: stop the member with the wrong data, set its data aside \
-             with `raftlookupd recover --set-aside`, and start the member again"
-        )
-    }));
+    for (endpoint, other) in &statuses {
+        if other.cluster_id != status.cluster_id {
+            problems.push(format!(
+                "{endpoint} belongs to another cluster: {MIXED_CLUSTERS_ADVICE}"
+            ));
+        }
+    }
     let is_healthy = problems.is_empty();
     let warnings = [health.warnings, health.notices].concat();
     // Each member knows only its own pending registrations.
-    let statuses = client.get_from_each("/cluster/status", &[]).await;
     let pending: BTreeMap<String, usize> = statuses
         .values()
         .chain([&status])

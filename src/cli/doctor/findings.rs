@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+use crate::cli::client::MIXED_CLUSTERS_ADVICE;
 use crate::cli::nsqd_client::is_loopback;
 use crate::net::address::{join_host_port, split_host_port};
 use crate::text::escape::escape;
@@ -270,9 +271,7 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
     if clusters.len() > 1 {
         let clusters = clusters.join("; ");
         let problem = format!("the endpoints belong to different clusters: {clusters}");
-        let advice = "Correct --endpoints, or compare --initial-cluster of all members. A member joins another \
-                      cluster only with an empty data path.";
-        add("members-differ", problem, advice);
+        add("members-differ", problem, MIXED_CLUSTERS_ADVICE);
     } else if lists.len() > 1 {
         let problem = format!("--initial-cluster differs: {}", lists.join("; "));
         let advice = "List the current members in the configuration of each member. The change takes effect at the \
