@@ -5,9 +5,11 @@
 //!
 //! - `show` formats the list of members. PURE.
 //! - `status` reports the health of the cluster.
+//! - `views` combines what the endpoints say about each other. PURE.
 
 mod show;
 mod status;
+mod views;
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +26,7 @@ use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
 pub(super) use status::{STATUS_HELP, status};
+pub(super) use views::CombinedView;
 
 /// Shows and changes the members of a cluster
 #[derive(Debug, Args)]

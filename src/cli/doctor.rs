@@ -20,6 +20,7 @@ use crate::api::{
 };
 use crate::cli::address::Address;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
+use crate::cli::cluster::CombinedView;
 use crate::cli::credentials::TlsArgs;
 use crate::cli::dial::resolve;
 use crate::cli::nsqd_client::{
@@ -158,10 +159,24 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
     let mut members = Vec::new();
     let mut responding = Vec::new();
     let mut failures = Vec::new();
+    let mut statuses = Vec::new();
     for endpoint in &client_args.endpoints {
-        let report = fetch_member_report(&client, &client_args.tls_args, endpoint, topic).await;
+        statuses.push(
+            client
+                .get_from::<ClusterStatus>(endpoint, "/cluster/status", &[])
+                .await,
+        );
+    }
+    for (endpoint, status) in client_args.endpoints.iter().zip(&statuses) {
+        let report = match status {
+            Ok(status) => {
+                let view = CombinedView::new(status, statuses.iter().flatten());
+                fetch_member_report(&client, &client_args.tls_args, endpoint, &view, topic).await
+            }
+            Err(error) => Err(error.clone()),
+        };
         match &report {
-            Ok(report) => responding.push((endpoint, report.name.clone())),
+            Ok(_) => responding.extend(status.iter().map(|status| (endpoint, status))),
             Err(error) => failures.push(error.clone().context(endpoint)),
         }
         members.push(SurveyedMember {
@@ -169,6 +184,8 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
             report: report.map_err(|error| error.reason),
         });
     }
+    // The registry of a member that is cut off is stale.
+    responding.sort_by_key(|(_, status)| status.leader.is_none());
     let Some((endpoint, _)) = responding.first() else {
         return Err(survey_error(&failures));
     };
@@ -182,7 +199,7 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
         BTreeMap::new()
     });
     for (endpoint, member) in responding {
-        if let Err(reason) = record_connections(&client, endpoint, &member, &mut nsqds).await {
+        if let Err(reason) = record_connections(&client, endpoint, &member.name, &mut nsqds).await {
             print_note(&format!(
                 "{endpoint}: cannot check the connections of nsqds: {reason}"
             ));
@@ -209,9 +226,10 @@ async fn fetch_member_report(
     client: &ClusterClient,
     tls_args: &TlsArgs,
     endpoint: &Address,
+    view: &CombinedView<'_>,
     topic: Option<&str>,
 ) -> Result<MemberReport, CliError> {
-    let status: ClusterStatus = client.get_from(endpoint, "/cluster/status", &[]).await?;
+    let status = view.status;
     let health: ClusterHealth = client.get_from(endpoint, "/cluster/health", &[]).await?;
     let topic = topic.unwrap_or("doctor");
     let channels = match &status.http_address {
@@ -220,15 +238,20 @@ async fn fetch_member_report(
     };
     let http_address = status
         .http_address
+        .clone()
         .unwrap_or_else(|| endpoint.host_port().into());
     Ok(MemberReport {
-        name: status.name,
-        cluster_id: status.cluster_id,
-        initial_cluster: status.initial_cluster,
+        name: status.name.clone(),
+        cluster_id: status.cluster_id.clone(),
+        initial_cluster: status.initial_cluster.clone(),
         member_count: status.members.len(),
         applied_index: status.applied_index,
-        state_hash: status.state_hash,
-        problems: health.complaints,
+        state_hash: status.state_hash.clone(),
+        problems: health
+            .complaints
+            .iter()
+            .map(|problem| view.correct(problem))
+            .collect(),
         warnings: health.warnings,
         notices: health.notices,
         http_address,

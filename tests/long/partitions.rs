@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::support::cli::run_cli;
 use crate::support::faults::FaultyCluster;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
@@ -183,4 +184,22 @@ fn nsqd_gets_its_responses_in_time_in_every_state() {
         faulty.kill(other);
     }
     assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, "alone");
+}
+
+#[test]
+fn commands_tell_isolated_members_from_stopped_ones() {
+    let (faulty, leader) = start_cluster();
+    let ports = faulty.cluster.http_ports();
+    for (isolated, verdict) in [((leader + 1) % 3, " is running"), (leader, " are running")] {
+        faulty.isolate(isolated);
+        for (command, detail) in [("status", "cut-off"), ("doctor", "according to ")] {
+            wait_until("the command points to the network", || {
+                let output = run_cli(&ports, &[command]);
+                let text = output.stdout + &output.stderr;
+                let has = |part: &str| text.contains(part);
+                [verdict, detail, "Connections to "].into_iter().all(has)
+                    && !["start ", "recover", "unreachable"].into_iter().any(has)
+            });
+        }
+    }
 }

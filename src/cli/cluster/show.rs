@@ -6,6 +6,7 @@ use std::time::Duration;
 use raftlookupd_raft::health::{MemberHealth, Role, human_duration, is_running};
 
 use crate::api::{ClusterStatus, Member, MemberAlarm, Members, StatusMember};
+use crate::cli::cluster::CombinedView;
 use crate::cli::output::{format_table, shell_quote};
 use crate::net::address::split_host_port;
 use crate::text::escape::escape;
@@ -96,8 +97,8 @@ impl Members {
         self.members.iter().filter_map(Member::problem).collect()
     }
 
-    /// Formats the members. The status and the alarms are what the responding member knows even without a leader.
-    pub(super) fn to_table(&self, status: &ClusterStatus, alarms: &[MemberAlarm]) -> String {
+    /// Formats the members. The view and the alarms are what the responding member knows even without a leader.
+    pub(super) fn to_table(&self, view: &CombinedView<'_>, alarms: &[MemberAlarm]) -> String {
         let header = [
             "ID", "NAME", "ADDRESS", "ROLE", "STATE", "BEHIND", "HEARD", "VERSION",
         ];
@@ -114,14 +115,18 @@ impl Members {
                 Ok((_, "0")) => dash(),
                 _ => member.peer_address.clone(),
             };
-            let contact = status.members.iter().find(|known| known.id == member.id);
+            let contact = view
+                .status
+                .members
+                .iter()
+                .find(|known| known.id == member.id);
             let heard_ms = member.heard_ms.or_else(|| contact?.last_contact_ms);
             [
                 member.id.to_string(),
                 member.name.clone(),
                 address,
                 role.into(),
-                self.state_of(member, status, alarms).into(),
+                self.state_of(member, view, alarms).into(),
                 member.lag.map_or_else(dash, |lag| lag.to_string()),
                 heard_ms.map_or_else(dash, |ms| {
                     format!("{} ago", human_duration(Duration::from_millis(ms)))
@@ -133,13 +138,17 @@ impl Members {
     }
 
     /// The state of a member, in one word. The problems of the cluster have the details.
-    fn state_of(&self, member: &Member, status: &ClusterStatus, alarms: &[MemberAlarm]) -> &str {
+    fn state_of(&self, member: &Member, view: &CombinedView<'_>, alarms: &[MemberAlarm]) -> &str {
         // Only the leader knows how far the members are.
         let has_progress = self.members.iter().any(|member| member.heard_ms.is_some());
         if member.role == "announced" {
             "not-joined"
-        } else if !member.is_running(status) {
-            "unreachable"
+        } else if !member.is_running(view.status) {
+            if view.responds(member.id) {
+                "cut-off"
+            } else {
+                "unreachable"
+            }
         } else if alarms.iter().any(|alarm| alarm.member == member.name) {
             "alarm"
         } else if has_progress && member.problem().is_some() {
@@ -210,7 +219,7 @@ mod tests {
             kind: "no_space".into(),
             summary: String::new(),
         };
-        members.to_table(&status, &[alarm])
+        members.to_table(&CombinedView::new(&status, []), &[alarm])
     }
 
     #[test]

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Members};
 use crate::cli::client::{ClusterClient, MIXED_CLUSTERS_ADVICE, parse_response};
+use crate::cli::cluster::CombinedView;
 use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
@@ -15,8 +16,8 @@ use crate::text::escape::escape;
 pub(in crate::cli) const STATUS_HELP: &str = "\
 Example:
   raftlookupd status --endpoints=host1:4161,host2:4161
-STATE: up, unreachable, behind (it responds, but has not caught up), alarm (it reports a problem of its own)
-or not-joined.
+STATE: up, unreachable, cut-off (it responds to this command, but not to its peers), behind (it has not caught up),
+alarm (it reports a problem of its own) or not-joined. Only a member in --endpoints can be shown as cut-off.
 JSON fields: those of /cluster/members, and healthy, complaints, warnings, failure_tolerance,
 pending_registrations (a count for each member that has some) and registry {topics, channels, producers}.
 Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.";
@@ -30,11 +31,15 @@ pub(in crate::cli) async fn status(
     let members: Members = parse_response(&response)?;
     let (status, health) = fetch_status_and_health(client).await?;
     let statuses = client.statuses().await;
-    let table = members.to_table(&status, &health.alarms);
+    let view = CombinedView::new(&status, statuses.values());
+    let table = members.to_table(&view, &health.alarms);
     let mut problems = health.complaints;
     // A distant leader does not respond within the timeout of a probe.
     if let Some(position) = problems.iter().position(|text| text == NO_PROGRESS_PROBLEM) {
         problems.splice(position..=position, members.problems());
+    }
+    for problem in &mut problems {
+        *problem = view.correct(problem);
     }
     // Each of the clusters may be healthy by itself.
     for (endpoint, other) in &statuses {
@@ -106,7 +111,9 @@ pub(super) async fn list_members(
         print_note("there is no leader with a quorum: showing one member's local view");
     }
     let (status, health) = fetch_status_and_health(client).await?;
-    let table = members.to_table(&status, &health.alarms);
+    let statuses = client.statuses().await;
+    let view = CombinedView::new(&status, statuses.values());
+    let table = members.to_table(&view, &health.alarms);
     print_result(output, &response, &table)
 }
 

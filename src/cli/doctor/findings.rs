@@ -290,13 +290,8 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
             add("members-differ", problem, advice);
         }
     }
-    let problems: BTreeMap<Vec<&str>, &String> = reports()
-        .flat_map(|report| &report.problems)
-        .map(|problem| (words_without_quantities(problem), problem))
-        .collect();
-    for summary in problems.into_values() {
-        let advice = "Run raftlookupd status for details.";
-        add("cluster", summary.clone(), advice);
+    for problem in reported_problems(survey) {
+        add("cluster", problem, "Run raftlookupd status for details.");
     }
     let member_count = survey.member_count();
     let queried: BTreeSet<&str> = reports().map(|report| &*report.name).collect();
@@ -308,6 +303,31 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
         let advice = "List the HTTP addresses of all members with --endpoints.";
         add("members-unasked", problem, advice);
     }
+}
+
+/// Lists each problem that members report once, with the names of these members unless all agree.
+fn reported_problems(survey: &Survey) -> Vec<String> {
+    let mut problems = BTreeMap::new();
+    for report in survey.reports() {
+        for problem in &report.problems {
+            let entry = problems.entry(words_without_quantities(problem));
+            let (_, sources) = entry.or_insert((problem, BTreeSet::new()));
+            sources.insert(&report.name);
+        }
+    }
+    problems
+        .into_values()
+        .map(|(problem, sources)| {
+            if survey
+                .reports()
+                .all(|report| sources.contains(&report.name))
+            {
+                problem.clone()
+            } else {
+                format!("according to {}: {problem}", join_truncated(sources))
+            }
+        })
+        .collect()
 }
 
 fn check_security(survey: &Survey, findings: &mut Vec<Finding>) {
@@ -683,5 +703,16 @@ mod tests {
     fn untrusted_text_is_escaped() {
         let finding = Finding::new("cluster", "a\x1b[31m", "b\nc".into(), "d");
         assert_eq!(finding.to_text(), "a\\u{1b}[31m: b\\nc\n  d (cluster)\n");
+    }
+
+    #[test]
+    fn differing_views_name_their_sources() {
+        let mut survey = healthy_survey();
+        report_of(&mut survey, 0).problems = vec!["full disk".into()];
+        report_of(&mut survey, 1).problems = vec!["full disk".into(), "no leader".into()];
+        assert_eq!(
+            reported_problems(&survey),
+            ["full disk", "according to b: no leader"]
+        );
     }
 }

@@ -1,0 +1,179 @@
+//! Corrects one member's view of its cluster with what the other endpoints say. PURE.
+//!
+//! To a member, a peer behind a firewall looks like a peer that has stopped. A command that gets a response from that
+//! peer knows better. Problems arrive as sentences, also from members of the previous release, so their advice is
+//! replaced in the text.
+
+use std::collections::BTreeSet;
+
+use raftlookupd_raft::health::{
+    CONNECTION_ERROR_PREFIX, RECOVERY_ADVICE, RESTART_ADVICE, silent_member_advice,
+};
+
+use crate::api::{ClusterStatus, StatusMember};
+
+/// The members that one member knows, and which of them have responded to the command.
+pub(in crate::cli) struct CombinedView<'a> {
+    pub(in crate::cli) status: &'a ClusterStatus,
+    responding: BTreeSet<u64>,
+}
+
+impl<'a> CombinedView<'a> {
+    /// Combines a member's status with those of all endpoints.
+    pub(in crate::cli) fn new(
+        status: &'a ClusterStatus,
+        all: impl IntoIterator<Item = &'a ClusterStatus>,
+    ) -> Self {
+        let responding = all
+            .into_iter()
+            .filter(|other| other.cluster_id == status.cluster_id)
+            .map(|other| other.id)
+            .chain([status.id])
+            .collect();
+        CombinedView { status, responding }
+    }
+
+    /// Whether the member has responded to the command.
+    pub(super) fn responds(&self, id: u64) -> bool {
+        self.responding.contains(&id)
+    }
+
+    /// Replaces the advice of a problem where it concerns members that are known to run.
+    pub(in crate::cli) fn correct(&self, problem: &str) -> String {
+        let end = problem
+            .find(CONNECTION_ERROR_PREFIX)
+            .unwrap_or(problem.len());
+        let (text, errors) = problem.split_at(end);
+        self.correct_silence(text)
+            .unwrap_or_else(|| self.correct_lost_quorum(text))
+            + errors
+    }
+
+    fn correct_silence(&self, problem: &str) -> Option<String> {
+        let (symptom, _) = problem.split_once(": start ")?;
+        let (name, _) = symptom.split_once(' ')?;
+        // During a replacement, the lost member has the same name as the new one.
+        let named = self
+            .status
+            .members
+            .iter()
+            .filter(|member| member.name == name);
+        let member = named.min_by_key(|member| self.responds(member.id))?;
+        let advice = if self.responds(member.id) {
+            network_advice(&[member])
+        } else if member.joined {
+            // Members of version 0.5.0 take for granted that it has stopped.
+            silent_member_advice(name, &member.peer_address)
+        } else {
+            return None;
+        };
+        Some(format!("{symptom}: {advice}"))
+    }
+
+    fn correct_lost_quorum(&self, problem: &str) -> String {
+        let voters = self.status.members.iter().filter(|member| member.voter);
+        let (mut running, mut unknown): (Vec<_>, Vec<_>) =
+            voters.partition(|member| self.responds(member.id));
+        let problem = if running.len() > unknown.len() {
+            problem.replace(RECOVERY_ADVICE, "")
+        } else {
+            problem.into()
+        };
+        let Some((symptom, rest)) = problem.split_once(RESTART_ADVICE) else {
+            return problem;
+        };
+        let is_silent = |member: &&StatusMember| symptom.contains(&format!(" {} at ", member.name));
+        running.retain(is_silent);
+        unknown.retain(is_silent);
+        if running.is_empty() {
+            return problem;
+        }
+        let mut advice = vec![network_advice(&running)];
+        advice.extend(
+            unknown
+                .iter()
+                .map(|member| silent_member_advice(&member.name, &member.peer_address)),
+        );
+        format!("{symptom}{}{rest}", advice.join("; "))
+    }
+}
+
+fn network_advice(members: &[&StatusMember]) -> String {
+    let names = Vec::from_iter(members.iter().map(|member| &*member.name)).join(" and ");
+    let addresses =
+        Vec::from_iter(members.iter().map(|member| &*member.peer_address)).join(" and ");
+    let verb = if members.len() == 1 { "is" } else { "are" };
+    format!(
+        "{names} {verb} running and reachable from here, so check the network and firewalls between the \
+         members, for {addresses}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(cluster_id: &str, id: u64) -> ClusterStatus {
+        let members = ["a", "b", "c"]
+            .into_iter()
+            .zip(1..)
+            .map(|(name, id)| StatusMember {
+                id,
+                name: name.into(),
+                peer_address: format!("{name}:4162"),
+                voter: true,
+                joined: true,
+                version: None,
+                feature_level: 0,
+                last_contact_ms: None,
+            });
+        ClusterStatus {
+            cluster_id: cluster_id.into(),
+            id,
+            members: members.collect(),
+            ..ClusterStatus::default()
+        }
+    }
+
+    /// Corrects a problem that member 1 of the cluster `ours` has reported.
+    fn correct(problem: &str, others: &[(&str, u64)]) -> String {
+        let others = Vec::from_iter(others.iter().map(|&(cluster, id)| status(cluster, id)));
+        CombinedView::new(&status("ours", 1), &others).correct(problem)
+    }
+
+    fn silence() -> String {
+        let advice = silent_member_advice("b", "b:4162");
+        format!("b has not responded for 12 s: {advice}")
+    }
+
+    #[test]
+    fn a_responding_member_is_not_to_be_started() {
+        let problem = silence() + ". Connections to b fail: timed out";
+        assert_eq!(
+            correct(&problem, &[("ours", 2)]),
+            "b has not responded for 12 s: b is running and reachable from here, so check the network and firewalls \
+             between the members, for b:4162. Connections to b fail: timed out"
+        );
+        assert_eq!(correct(&problem, &[("ours", 3), ("other", 2)]), problem);
+    }
+
+    #[test]
+    fn the_guess_of_an_older_member_is_dropped() {
+        let old = "b has not responded for 12 s: start b at b:4162 again. If its disk is lost, start it with an \
+                   empty data path";
+        assert_eq!(correct(old, &[]), silence());
+    }
+
+    #[test]
+    fn no_recovery_is_suggested_while_a_majority_responds() {
+        let symptom = "there is no leader with a quorum: no response from b at b:4162, c at c:4162";
+        let problem = format!("{symptom}. {RESTART_ADVICE}{RECOVERY_ADVICE}");
+        assert_eq!(correct(&problem, &[]), problem);
+        let all = correct(&problem, &[("ours", 2), ("ours", 3)]);
+        assert!(all.contains("b and c are running"), "{all}");
+        assert!(!all.contains("start") && !all.contains("recover"), "{all}");
+        let two = correct(&problem, &[("ours", 2)]);
+        assert!(two.contains("b is running"), "{two}");
+        assert!(two.ends_with(&silent_member_advice("c", "c:4162")), "{two}");
+    }
+}
