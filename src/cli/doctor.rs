@@ -16,7 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{
-    Channels, ClusterHealth, ClusterStatus, Explained, ListedNsqd, Nodes, Nsqds, Producer, Topics,
+    Channels, ClusterHealth, ClusterStatus, Explained, ListedNsqd, Nodes, Nsqds, PinnedName,
+    PinnedNames, Producer, Topics,
 };
 use crate::cli::address::Address;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
@@ -55,6 +56,7 @@ Each finding comes with advice, and ends with one of these kinds:
   hidden             An nsqd is no longer listed, because all its members are down.
   tombstoned         Tombstones hide all nsqds of a topic.
   no-such-topic      The topic is unknown, or has no nsqd.
+  pinned-missing     A declared or pinned topic or channel was deleted.
   names-alike        Two names differ only in case.
   member-silent      An endpoint does not respond.
   members-unasked    Some members are missing from --endpoints.
@@ -198,6 +200,7 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
         ));
         BTreeMap::new()
     });
+    let pinned = fetch_pinned(&client, endpoint).await;
     for (endpoint, member) in responding {
         if let Err(reason) = record_connections(&client, endpoint, &member.name, &mut nsqds).await {
             print_note(&format!(
@@ -211,6 +214,7 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
         topics,
         nsqds,
         hidden,
+        pinned,
     })
 }
 
@@ -365,6 +369,17 @@ async fn fetch_hidden(
         hidden.retain(|address, _| of_topic.contains(address));
     }
     Ok(hidden)
+}
+
+/// Returns the declared and pinned names. The other checks are useful without them.
+async fn fetch_pinned(client: &ClusterClient, endpoint: &Address) -> Vec<PinnedName> {
+    match client.get_from(endpoint, "/pinned", &[]).await {
+        Ok(PinnedNames { pinned }) => pinned,
+        Err(error) => {
+            print_note(&format!("{endpoint}: cannot check declared names: {error}"));
+            Vec::new()
+        }
+    }
 }
 
 fn producer_key(producer: &Producer) -> (String, u16) {

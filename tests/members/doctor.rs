@@ -124,3 +124,19 @@ fn a_real_nsqd_behind_a_port_mapping_is_healthy_until_it_is_tombstoned() {
     run_cli(&[member.http_port], &["tombstone", "orders", &address]).expect_code(0);
     assert_eq!(diagnose(&[member.http_port]), ["tombstoned"]);
 }
+
+#[test]
+fn a_pinned_channel_is_reported_while_it_is_deleted() {
+    let cluster = Cluster::start(1, &[]);
+    let ports = cluster.http_ports();
+    let change = |verb| run_cli(&ports, &["channel", verb, "orders", "audit"]).expect_code(0);
+    change("create");
+    change("pin");
+    change("delete");
+    assert_eq!(diagnose(&ports), ["pinned-missing"]);
+    run_cli(&ports, &["doctor"]).expect_stdout(1, "raftlookupd channel create orders audit");
+    let other_topic = run_cli(&ports, &["doctor", "mails", "--output=json"]);
+    assert_eq!(finding_kinds(&other_topic), ["no-such-topic"]);
+    change("create");
+    run_cli(&ports, &["doctor"]).expect_code(0);
+}

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+use crate::api::PinnedName;
 use crate::cli::client::MIXED_CLUSTERS_ADVICE;
 use crate::cli::nsqd_client::is_loopback;
 use crate::net::address::{join_host_port, split_host_port};
@@ -29,6 +30,8 @@ pub(super) struct Survey {
     pub(super) nsqds: Vec<SurveyedNsqd>,
     /// The addresses of the nsqds that are hidden because their members are down, each with these members.
     pub(super) hidden: BTreeMap<String, Vec<String>>,
+    /// The declared and pinned names.
+    pub(super) pinned: Vec<PinnedName>,
 }
 
 impl Survey {
@@ -183,6 +186,7 @@ pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
     check_cluster(survey, &mut findings);
     check_security(survey, &mut findings);
     check_names(survey, &mut findings);
+    check_pinned(survey, &mut findings);
     check_tombstones(survey, &mut findings);
     // Loopback addresses are fine if everything runs on one machine. The endpoints are no evidence of that: operators
     // also use 127.0.0.1 on the machine of a member that serves other machines.
@@ -242,6 +246,40 @@ fn check_member(member: &SurveyedMember, nsqds: &[SurveyedNsqd], findings: &mut 
             add("member-address", problem, broadcast_advice);
         }
         None => {}
+    }
+}
+
+/// Finds the declared and pinned names that were deleted. A pin only protects against expiry.
+fn check_pinned(survey: &Survey, findings: &mut Vec<Finding>) {
+    for pin in &survey.pinned {
+        let topic = &pin.topic;
+        if pin.listed || !survey.covers(topic) {
+            continue;
+        }
+        let (noun, name, args) = match &pin.channel {
+            Some(channel) => ("channel", channel, format!("{topic} {channel}")),
+            None => ("topic", topic, topic.clone()),
+        };
+        let (origin, withdrawal) = match &pin.set {
+            Some(set) => (
+                format!("declared by {set}"),
+                "remove it from the set's file, and run raftlookupd apply --prune".into(),
+            ),
+            None => (
+                "pinned".into(),
+                format!("run raftlookupd {noun} unpin {args}"),
+            ),
+        };
+        let problem = format!("the {noun} {name} is {origin}, but was deleted");
+        let mut advice = format!("To get it back, run raftlookupd {noun} create {args}. ");
+        if let Some(channel) = &pin.channel {
+            advice += &format!(
+                "That does not reach an nsqd that already has the topic, so also start the channel's consumer, or \
+                 POST /channel/create?topic={topic}&channel={channel} to each such nsqd. "
+            );
+        }
+        advice += &format!("If it is no longer needed, {withdrawal}.");
+        findings.push(Finding::new("pinned-missing", topic, problem, &advice));
     }
 }
 
@@ -552,6 +590,7 @@ mod tests {
                 probe: Some(ProbeResult::Verified),
             }],
             hidden: BTreeMap::new(),
+            pinned: Vec::new(),
         }
     }
 
