@@ -312,8 +312,8 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
         add("members-differ", problem, MIXED_CLUSTERS_ADVICE);
     } else if lists.len() > 1 {
         let problem = format!("--initial-cluster differs: {}", lists.join("; "));
-        let advice = "List the current members in the configuration of each member. The change takes effect at the \
-                      next start.";
+        let advice = "This is harmless after a membership change. List the current members in the configuration of \
+                      each member. No restart is needed, but this finding remains until their next start.";
         add("lists-differ", problem, advice);
     }
     let mut first_at_index: BTreeMap<_, &MemberReport> = BTreeMap::new();
