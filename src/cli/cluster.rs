@@ -51,8 +51,8 @@ pub(super) enum ClusterSubcommand {
     Members,
     /// Announces a new member, which may then join
     ///
-    /// The new member joins as a learner and becomes a voter when it has caught up. Start it with its --name, an empty
-    /// --data-path, and an --initial-cluster that lists both the new member and existing members.
+    /// The new member joins as a learner and becomes a voter when it has caught up. Start it with an empty data path,
+    /// and with the configuration of an existing member. The command prints the settings to change.
     Add(AddArgs),
     /// Removes a member permanently, even the leader; its process exits
     Remove {
@@ -123,6 +123,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// If a quorum exists, it elects a leader within this time.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A single member that was restarted with its first peer address records that address within this time.
+const PEER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An announced member that is not listed for this long was removed. The responding member may lag
 /// behind, in particular the new member itself, which learns of its announcement from the log.
@@ -320,18 +323,21 @@ async fn members_with_leader(client: &ClusterClient) -> Result<Members, CliError
     }
 }
 
-/// The operator's next step after announcing a member: the command that starts it, with all members.
+/// The operator's next step after announcing a member.
 async fn start_instructions(
     client: &ClusterClient,
     name: &str,
     address: &str,
 ) -> Result<String, CliError> {
-    let members = fetch_members(client).await?;
-    Ok(format!(
-        "start the new member with an empty data path, and with the security settings of the other members: \
-         --auth-file, allow-lists, secret and certificates\n\n  {}",
-        members.start_command(name, address)
-    ))
+    let started = Instant::now();
+    loop {
+        let members = fetch_members(client).await?;
+        let has_address = |member: &Member| member.dialable_address().is_some();
+        if members.members.iter().all(has_address) || started.elapsed() > PEER_ADDRESS_TIMEOUT {
+            return Ok(members.start_instructions(name, address));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Waits for a member to stop responding; `false` if it keeps responding. The last contact with a member that

@@ -25,6 +25,11 @@ impl Member {
             || status.members.iter().any(has_replied)
     }
 
+    /// The member's peer address; `None` for a single member that does not listen for peers.
+    pub(super) fn dialable_address(&self) -> Option<&str> {
+        Some(&*self.peer_address).filter(|address| !address.ends_with(":0"))
+    }
+
     /// The problem of the member, as seen by the leader.
     fn problem(&self) -> Option<String> {
         let health = MemberHealth {
@@ -65,31 +70,58 @@ impl Members {
             .max_by_key(|member| member.id)
     }
 
-    /// The command that starts another member, or one of these at a new address.
-    pub(super) fn start_command(&self, name: &str, address: &str) -> String {
+    /// How to start another member, or one of these at a new address. A complete command cannot be given, because
+    /// members do not report most of their settings.
+    pub(super) fn start_instructions(&self, name: &str, address: &str) -> String {
+        let is_replacement = self
+            .members
+            .iter()
+            .any(|member| member.name == name && member.role != "announced");
+        let init_flag = if is_replacement { "--replace" } else { "--add" };
+        let host = address
+            .strip_suffix(&format!(":{DEFAULT_PEER_PORT}"))
+            .unwrap_or(address);
+        let entry = shell_quote(&format!("{name}={host}"));
+        let settings = self.own_settings(name, address).join("\n  ");
+        let mut text = format!(
+            "start the new member with an empty data path, and with the same configuration as the other members.\n\
+             If raftlookupd init made the cluster, this writes the member's files:\n\n  \
+             raftlookupd init DIRECTORY {init_flag} {entry}\n\n\
+             Otherwise, copy all flags and the configuration file (/etc/raftlookupd.toml for the service) of an\n\
+             existing member, with its auth file and secret. If you use TLS, issue a certificate. Change these\n\
+             settings, and any other address of that member's machine:\n\n  {settings}"
+        );
+        if !self.security_flags.is_empty() {
+            let flags = self.security_flags.join(" ");
+            text += &format!("\n\nThe security settings in use are {}", escape(&flags));
+        }
+        text
+    }
+
+    /// The lines of a configuration file in which a new member differs from the other members.
+    fn own_settings(&self, name: &str, address: &str) -> Vec<String> {
+        // Without an entry for the only existing member, the new member would form a cluster of its own.
         let mut list: BTreeMap<&str, &str> = self
             .members
             .iter()
-            .map(|member| (&*member.name, &*member.peer_address))
+            .map(|member| {
+                (
+                    &*member.name,
+                    member.dialable_address().unwrap_or("HOST:PORT"),
+                )
+            })
             .collect();
         list.insert(name, address);
         let entries = list.iter().map(|(name, peer)| format!("{name}={peer}"));
         let list = Vec::from_iter(entries).join(",");
         let (host, port) = split_host_port(address).unwrap_or((address, ""));
-        let mut args = vec![
-            "raftlookupd".into(),
-            format!("--name={name}"),
-            "--data-path=/var/lib/raftlookupd".into(),
-            format!("--broadcast-address={host}"),
-        ];
-        if port != DEFAULT_PEER_PORT {
-            args.push(format!("--peer-address=0.0.0.0:{port}"));
-            args.push(format!("--peer-broadcast-address={address}"));
-        }
-        args.push(format!("--initial-cluster={list}"));
-        args.extend(self.security_flags.iter().map(|flag| escape(flag).into()));
-        let args: Vec<String> = args.iter().map(|arg| shell_quote(arg)).collect();
-        args.join(" ")
+        vec![
+            format!("name = {name:?}"),
+            format!("broadcast_address = {host:?}"),
+            format!("peer_address = \"0.0.0.0:{port}\""),
+            format!("peer_broadcast_address = {address:?}"),
+            format!("initial_cluster = {list:?}"),
+        ]
     }
 
     /// Lists the problems that the leader knows of.
@@ -110,11 +142,7 @@ impl Members {
                 &member.role
             };
             let dash = || "-".to_string();
-            // A single member does not listen for peers.
-            let address = match split_host_port(&member.peer_address) {
-                Ok((_, "0")) => dash(),
-                _ => member.peer_address.clone(),
-            };
+            let address = member.dialable_address().map_or_else(dash, String::from);
             let contact = view
                 .status
                 .members
@@ -261,6 +289,8 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
         let mut members = members("a leader 0");
         members.members[0].peer_address = "127.0.0.1:0".into();
         assert!(table(&members, &[]).contains("\n1   a     -        leader"));
+        let text = members.start_instructions("b", "b:4162");
+        assert!(text.contains("a=HOST:PORT,b=b:4162"), "{text}");
     }
 
     #[test]
@@ -273,18 +303,24 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
     }
 
     #[test]
-    fn the_start_command_is_quoted_for_a_shell() {
-        let members = members("a leader 0, b voter 12");
-        assert_eq!(
-            members.start_command("c", "host3:4162"),
-            "raftlookupd --name=c --data-path=/var/lib/raftlookupd --broadcast-address=host3 \
-             --initial-cluster=a=a:4162,b=b:4162,c=host3:4162"
+    fn a_new_member_changes_only_its_own_settings() {
+        let members = members("a leader 0, b voter 12, c announced");
+        let added = members.start_instructions("c", "host3:4162");
+        assert!(added.contains(" --add c=host3\n"), "{added}");
+        let replaced = members.start_instructions("b", "[fd00::7]:5162");
+        assert!(
+            replaced.contains(" --replace 'b=[fd00::7]:5162'\n"),
+            "{replaced}"
         );
         assert_eq!(
-            members.start_command("b", "[fd00::7]:5162"),
-            "raftlookupd --name=b --data-path=/var/lib/raftlookupd --broadcast-address=fd00::7 \
-             --peer-address=0.0.0.0:5162 '--peer-broadcast-address=[fd00::7]:5162' \
-             '--initial-cluster=a=a:4162,b=[fd00::7]:5162'"
+            members.own_settings("b", "[fd00::7]:5162"),
+            [
+                r#"name = "b""#,
+                r#"broadcast_address = "fd00::7""#,
+                r#"peer_address = "0.0.0.0:5162""#,
+                r#"peer_broadcast_address = "[fd00::7]:5162""#,
+                r#"initial_cluster = "a=a:4162,b=[fd00::7]:5162,c=c:4162""#
+            ]
         );
     }
 
