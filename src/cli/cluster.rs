@@ -255,11 +255,7 @@ async fn replace(
     };
     let expected = if old.name == name {
         if !stops_responding(client, old.id).await? {
-            let reason = format!(
-                "{name} (id {}) is still running: stop it first, or give the new member another \
-                 name",
-                old.id
-            );
+            let reason = old.describe_refused_replacement(address);
             return Err(CliError::new(FailureKind::Refused, reason));
         }
         let instructions = start_instructions(client, name, address).await?;

@@ -30,6 +30,21 @@ impl Member {
         Some(&*self.peer_address).filter(|address| !address.ends_with(":0"))
     }
 
+    /// Why this running member is not replaced by one of the same name at this address.
+    pub(super) fn describe_refused_replacement(&self, address: &str) -> String {
+        let (name, id) = (&self.name, self.id);
+        if self.peer_address == address {
+            format!(
+                "{name} (id {id}) is already running at {address}, so nothing was changed. If it is the replacement, \
+                 there is nothing left to do: see raftlookupd status"
+            )
+        } else {
+            format!(
+                "{name} (id {id}) is still running: stop it first, or give the new member another name"
+            )
+        }
+    }
+
     /// The problem of the member, as seen by the leader.
     fn problem(&self) -> Option<String> {
         let health = MemberHealth {
@@ -353,5 +368,17 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
         let members = members("a leader 0, c voter 0, c learner 0");
         let newest = |min_id| members.find_newest("c", min_id).map(|member| member.id);
         assert_eq!((newest(2), newest(3), newest(4)), (Some(3), Some(3), None));
+    }
+
+    #[test]
+    fn a_finished_replacement_is_not_to_be_stopped() {
+        let member = members("b voter 0").members.remove(0);
+        let advises_stop = |address| {
+            member
+                .describe_refused_replacement(address)
+                .contains("stop")
+        };
+        assert!(!advises_stop("b:4162"));
+        assert!(advises_stop("host5:4162"));
     }
 }
