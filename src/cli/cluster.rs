@@ -18,7 +18,7 @@ use raftlookupd_raft::health::PEER_SILENCE_TIMEOUT;
 use serde_json::{Value, json};
 
 use crate::api::{Member, Members, RegisteredNsqd};
-use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
+use crate::cli::client::{ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, parse_response};
 use crate::cli::nsqds::{fetch_all_nsqds, nsqd_name};
 use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::config::{parse_host_port, parse_member_name};
@@ -120,6 +120,9 @@ pub(super) struct ReplaceArgs {
 
 /// Interval between checks of a joining member.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Interval between checks of why a joining member is not a voter yet.
+const OBSTACLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// If a quorum exists, it elects a leader within this time.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -373,6 +376,7 @@ async fn wait_for_voter(
     let started = Instant::now();
     let mut last_state = String::new();
     let mut last_listed = Instant::now();
+    let (mut obstacles, mut obstacles_checked) = (String::new(), Instant::now());
     loop {
         let state = match client.get("/cluster/members", &[]).await {
             Ok(response) => {
@@ -386,7 +390,11 @@ async fn wait_for_voter(
                     Some(member) if member.role == "voter" => return Ok(member.id),
                     Some(member) => {
                         last_listed = Instant::now();
-                        describe_progress(member)
+                        if obstacles_checked.elapsed() > OBSTACLE_CHECK_INTERVAL {
+                            obstacles = fetch_obstacles(client, member).await;
+                            obstacles_checked = Instant::now();
+                        }
+                        describe_progress(member) + &obstacles
                     }
                     None if is_announced && last_listed.elapsed() > UNLISTED_MEMBER_TIMEOUT => {
                         let message = format!("{name} is no longer a member");
@@ -411,12 +419,24 @@ async fn wait_for_voter(
     }
 }
 
+/// What keeps a member from becoming a voter, as lines to append to its progress.
+async fn fetch_obstacles(client: &ClusterClient, member: &Member) -> String {
+    let health = client
+        .get_as("/cluster/health", &[], MAX_RESPONSE_BYTES)
+        .await;
+    let mut lines = String::new();
+    for obstacle in member.obstacles(&health.unwrap_or_default()) {
+        lines += &format!("\n  {}", escape(obstacle));
+    }
+    lines
+}
+
 fn describe_progress(member: &Member) -> String {
     let name = &member.name;
     match (&*member.role, member.lag) {
         ("announced", _) => format!("{name} has not joined yet"),
         (_, None) => format!("{name} has joined, but has received no entries yet"),
-        (_, Some(0)) => format!("{name} has caught up, and is becoming a voter"),
+        (_, Some(0)) => format!("{name} has caught up, but is not a voter yet"),
         (_, Some(lag)) => format!("{name} is catching up: {lag} entries behind"),
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::health::{MemberHealth, Role, human_duration, is_running};
 
-use crate::api::{ClusterStatus, Member, MemberAlarm, Members, StatusMember};
+use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
 use crate::cli::cluster::CombinedView;
 use crate::cli::output::{format_table, shell_quote};
 use crate::net::address::split_host_port;
@@ -43,6 +43,22 @@ impl Member {
                 "{name} (id {id}) is still running: stop it first, or give the new member another name"
             )
         }
+    }
+
+    /// The problems that keep this member from becoming a voter: those of its links, and its alarms.
+    pub(super) fn obstacles<'a>(&self, health: &'a ClusterHealth) -> Vec<&'a String> {
+        let name = &self.name;
+        let inbound = format!(" to {name} at ");
+        let starts = [
+            format!("from {name} to "),
+            format!("{name} cannot open "),
+            format!("{name} at "),
+        ];
+        let links = health.complaints.iter().filter(|problem| {
+            problem.contains(&inbound) || starts.iter().any(|start| problem.starts_with(start))
+        });
+        let alarms = health.alarms.iter().filter(|alarm| alarm.member == *name);
+        links.chain(alarms.map(|alarm| &alarm.summary)).collect()
     }
 
     /// The problem of the member, as seen by the leader.
@@ -380,5 +396,21 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
         };
         assert!(!advises_stop("b:4162"));
         assert!(advises_stop("host5:4162"));
+    }
+
+    #[test]
+    fn only_the_links_of_a_learner_are_its_obstacles() {
+        let problems = [
+            "from a, b to d at d:4162, round trips take longer",
+            "d cannot open a new connection to a at a:4162: timed out",
+            "d does not vote yet: it lacks 0 entries",
+            "from a to dd at dd:4162, round trips take longer",
+        ];
+        let health = ClusterHealth {
+            complaints: problems.map(String::from).into(),
+            ..ClusterHealth::default()
+        };
+        let learner = members("d learner 0").members.remove(0);
+        assert_eq!(learner.obstacles(&health), problems[..2]);
     }
 }
