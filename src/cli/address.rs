@@ -25,6 +25,11 @@ impl Address {
             None => (false, text.strip_prefix("http://").unwrap_or(text)),
         };
         let host_port = rest.strip_suffix('/').unwrap_or(rest);
+        // Without a scheme, a single word may not be meant as an address at all.
+        if rest != text && check_host_port(&format!("{host_port}:1")).is_ok() {
+            let port = if is_https { 4163 } else { 4161 };
+            return Err(format!("must include a port, such as :{port}"));
+        }
         check_host_port(host_port).map_err(|_| invalid())?;
         let authority: Authority = host_port.parse().map_err(|_| invalid())?;
         // An authority may also contain a user name.
@@ -100,7 +105,6 @@ mod tests {
             "",
             "old",
             "http://",
-            "http://old",
             "http://old:x",
             "http://old:70000",
             "ftp://old:4161",
@@ -142,5 +146,17 @@ mod tests {
         let parse = |text| Address::parse(text).unwrap();
         assert_eq!(parse("http://Old:4161/"), parse("old:4161"));
         assert_ne!(parse("old:4161"), parse("old:4261"));
+    }
+
+    #[test]
+    fn a_missing_port_is_named() {
+        for (text, port) in [
+            ("https://old", 4163),
+            ("http://old/", 4161),
+            ("https://[::1]", 4163),
+        ] {
+            let expected = format!("must include a port, such as :{port}");
+            assert_eq!(Address::parse(text), Err(expected));
+        }
     }
 }
