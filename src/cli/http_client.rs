@@ -158,9 +158,9 @@ impl HttpClient {
                 let limit = format_duration(self.connect_timeout);
                 RequestError::NotSent(format!("no connection within {limit}"))
             } else if error.is_connect() {
-                RequestError::NotSent(describe_error(&error))
+                RequestError::NotSent(describe_unanswered(&error))
             } else {
-                RequestError::ResponseLost(describe_error(&error))
+                RequestError::ResponseLost(describe_unanswered(&error))
             }
         })
     }
@@ -233,10 +233,26 @@ async fn with_timeout<T>(
     })
 }
 
+/// Describes an error before any response. A member closes a connection that it does not allow without a word.
+fn describe_unanswered(error: &(dyn Error + 'static)) -> String {
+    use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    let cause = root_cause(error);
+    let io_kind = cause.downcast_ref().map(std::io::Error::kind);
+    let is_closed = |error: &hyper::Error| error.is_incomplete_message() || error.is_canceled();
+    let mut text = describe_error(error);
+    if matches!(io_kind, Some(BrokenPipe | ConnectionReset | UnexpectedEof))
+        || cause.downcast_ref().is_some_and(is_closed)
+    {
+        text +=
+            "; if it is a member, it closes connections from addresses outside its --http-allow";
+    }
+    text
+}
+
 fn describe_error(error: &(dyn Error + 'static)) -> String {
     let cause = root_cause(error);
     let io_kind = cause.downcast_ref().map(std::io::Error::kind);
-    if let Some(error) = find_tls_error(cause) {
+    if let Some(error) = cause.downcast_ref::<rustls::Error>() {
         tls_advice(error).map_or_else(|| describe_tls_error(error), String::from)
     } else if cause.downcast_ref().is_some_and(hyper::Error::is_parse) {
         "the response is not HTTP; if the port is for HTTPS, use https://".into()
@@ -245,14 +261,6 @@ fn describe_error(error: &(dyn Error + 'static)) -> String {
     } else {
         cause.to_string()
     }
-}
-
-/// Finds the TLS error within an I/O error. `source` does not return it, and libraries nest I/O errors.
-fn find_tls_error<'a>(cause: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
-    cause.downcast_ref().or_else(|| {
-        let contained = cause.downcast_ref::<std::io::Error>()?.get_ref()?;
-        find_tls_error(contained)
-    })
 }
 
 /// Returns advice for the TLS errors that the user's flags can cause.
@@ -276,12 +284,16 @@ fn tls_advice(error: &rustls::Error) -> Option<&'static str> {
     }
 }
 
-/// The innermost source of an error.
-fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
-    while let Some(source) = error.source() {
-        error = source;
+/// The innermost source of an error. Libraries also nest errors in I/O errors, whose `source` skips the nested error.
+fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    let nested = error.downcast_ref().and_then(std::io::Error::get_ref);
+    match nested {
+        // A nested text is no cause, and would lose the kind of the I/O error.
+        Some(nested) if nested.is::<std::io::Error>() || nested.is::<rustls::Error>() => {
+            root_cause(nested)
+        }
+        _ => error.source().map_or(error, root_cause),
     }
-    error
 }
 
 /// The limit of concurrent requests. A cluster commits the requests that arrive together in one log entry, so
@@ -352,6 +364,21 @@ mod tests {
             request_error(&format!("https://{address}/ping"), Duration::from_secs(5)).await;
         assert!(reason.starts_with("the response is not TLS"), "{reason}");
         server.join().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_closed_connection_mentions_the_allow_list() {
+        for scheme in ["http", "https"] {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let url = format!("{scheme}://{}/", listener.local_addr().unwrap());
+            let server = std::thread::spawn(move || {
+                let (mut stream, _) = listener.accept().unwrap();
+                stream.read_exact(&mut [0]).unwrap();
+            });
+            let reason = request_error(&url, Duration::from_secs(5)).await;
+            assert!(reason.ends_with("--http-allow"), "{reason}");
+            server.join().unwrap();
+        }
     }
 
     /// A hanging process still accepts connections, since the kernel does.
