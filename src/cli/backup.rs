@@ -16,6 +16,7 @@ use raftlookupd_raft::offline::restore::{RestorePlan, RestoreSummary, restore};
 use raftlookupd_raft::storage::Error as StorageError;
 use raftlookupd_raft::storage::backup::{BackupReader, MAX_HEADER_BYTES};
 use raftlookupd_raft::storage::fs::durable::AtomicFile;
+use raftlookupd_raft::storage::registry::db::RegistrationDb;
 
 use crate::cli::address::Address;
 use crate::cli::client::{ClusterClient, DEFAULT_ENDPOINTS};
@@ -51,6 +52,11 @@ fn open(file: &Path) -> Result<BackupReader<Box<dyn Read>>, CliError> {
         BackupReader::open(input, file)
     };
     opened().map_err(storage_error)
+}
+
+/// Reads the registry in a backup, after checking the whole file.
+pub(super) fn load_registry(file: &Path) -> Result<RegistrationDb, CliError> {
+    describe::load(file).map(|(_, db)| db)
 }
 
 fn storage_error(error: StorageError) -> CliError {

@@ -3,7 +3,7 @@
 //!
 //! Both commands `fetch` an `inventory` of the sources and of the cluster, through a `client` of each. `diff` prints
 //! how the inventories differ; `import` creates in the cluster what only the sources have. Everything uses the public
-//! HTTP interface, so each side can be an nsqlookupd or a member.
+//! HTTP interface, so each side can be an nsqlookupd or a member. The source of an import can also be a backup.
 //!
 //! # Invariants
 //! - Nothing is ever deleted, on either side, and nothing is written to a source.
@@ -20,7 +20,7 @@ mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Subcommand;
@@ -28,18 +28,23 @@ use clap::Subcommand;
 use crate::cli::address::Address;
 use crate::cli::client::{ClientArgs, endpoints_from_environment};
 use crate::cli::credentials::TlsArgs;
+use crate::cli::parse_topic_or_channel;
 use crate::config::ENDPOINTS_VAR;
 use crate::error::{CliError, Error, FailureKind};
 
 /// A command of a migration, with its flags.
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum MigrateCommand {
-    /// Copies topics, channels and tombstones from running nsqlookupds to a cluster
+    /// Copies topics and channels from running nsqlookupds, or from a backup, to a cluster
     ///
     /// The import only creates what is missing and never deletes anything, so you can safely run it again. Names that
     /// end in #ephemeral are skipped, because they are removed with their last nsqd. A tombstone is copied only if its
     /// nsqd has registered the topic in the cluster; otherwise it would have no effect.
+    ///
+    /// To undo a deletion, use --from-backup. It copies only topics and channels, including those that were deleted on
+    /// purpose, so check the list with --dry-run, and narrow it with --topic.
     #[command(
+        override_usage = "raftlookupd import [OPTIONS] <--from <URL,...>|--from-backup <FILE>>",
         verbatim_doc_comment,
         after_help = "\
 Standard output: a line for each item once it is created, such as
@@ -72,6 +77,12 @@ failed, or the flags are invalid."
 pub(in crate::cli) struct ImportArgs {
     #[command(flatten)]
     registries: RegistryArgs,
+    /// Read this backup instead of --from, or - for standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["from", "from_token_file", "stale"])]
+    from_backup: Option<PathBuf>,
+    /// Import only this topic and its channels; may be repeated [default: all topics]
+    #[arg(long = "topic", value_name = "NAME", value_parser = parse_topic_or_channel)]
+    topics: Vec<String>,
     /// Print what would be created, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -82,7 +93,7 @@ pub(in crate::cli) struct ImportArgs {
 pub(in crate::cli) struct RegistryArgs {
     /// HTTP addresses of all running nsqlookupds, such as http://old1:4161,http://old2:4161
     #[arg(long, value_name = "URL,...", required = true, value_delimiter = ',',
-        value_parser = Address::parse)]
+        value_parser = parse_source)]
     from: Vec<Address>,
     /// Members of the cluster, tried in order [default: RAFTLOOKUPD_ENDPOINTS, or http://127.0.0.1:4161 if that is a
     /// member]
@@ -99,6 +110,19 @@ pub(in crate::cli) struct RegistryArgs {
     stale: bool,
     #[command(flatten)]
     tls_args: TlsArgs,
+}
+
+/// Parses an address in `--from`, which is easily mistaken for the flag that takes a backup.
+fn parse_source(text: &str) -> Result<Address, String> {
+    Address::parse(text).map_err(|reason| {
+        let path = Path::new(text);
+        if path.is_file() || path.extension().is_some_and(|it| it == "backup") {
+            "must be an HTTP address; to read a backup, use raftlookupd import --from-backup=FILE"
+                .into()
+        } else {
+            reason
+        }
+    })
 }
 
 impl MigrateCommand {
@@ -161,6 +185,19 @@ pub(super) async fn run(command: MigrateCommand) -> Result<ExitCode, CliError> {
 mod tests {
     use super::*;
     use crate::cli::{Command, parse_line};
+
+    #[test]
+    fn a_backup_takes_the_place_of_the_addresses() {
+        parse_line("import --from-backup=a.backup --topic=a --topic=b").unwrap();
+        for (flags, expected) in [
+            ("--from=/backups/a.backup", "import --from-backup=FILE"),
+            ("--from-backup=a.backup --from=a:1", "cannot be used with"),
+            ("--from-backup=a.backup --topic=a/b", "a name has"),
+        ] {
+            let error = parse_line(&format!("import {flags}")).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+    }
 
     #[test]
     fn flags_are_parsed() {

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use crate::support::cli::{CommandOutput, program_command, run_command, run_program};
+use crate::support::cli::{CommandOutput, program_command, run_cli, run_command, run_program};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{list_files, wait_for, wait_until, with_load};
@@ -186,6 +186,23 @@ fn a_backup_of_the_first_format_is_restored() {
 }
 
 #[test]
+fn names_are_imported_from_a_backup_into_a_running_cluster() {
+    let member = Member::start_single(&[]);
+    let import = |flags: &[&str]| {
+        let args = [&["import", "--from-backup", FORMAT_1_BACKUP], flags].concat();
+        run_cli(&[member.http_port], &args)
+    };
+    import(&["--dry-run"]).expect_stdout(0, "to be imported: topics 4,");
+    import(&["--topic=orders", "--topic=typo"]).expect_stderr(1, "has no topic typo");
+    assert_eq!(member.linearizable_topics(), Some(vec![]));
+
+    import(&["--topic=orders", "--topic=topic-00002"]).expect_stdout(0, "+ channel orders/billing");
+    assert_eq!(member.wait_for_topics(), ["orders", "topic-00002"]);
+    assert_eq!(member.lookup("topic-00002"), Some(vec![]));
+    import(&[]).expect_stdout(0, "already there: topics 2,");
+}
+
+#[test]
 fn without_a_quorum_only_stale_backups_are_possible() {
     let dir = tempfile::tempdir().unwrap();
     let file = path_string(dir.path(), "a.backup");
@@ -248,6 +265,8 @@ fn damaged_and_newer_backups_are_refused_with_one_line() {
             assert_eq!(refused.stdout, "");
         }
         assert!(!member.data_path.exists());
+        let refused = run_program(&["import", "--from-backup", &file, &endpoints]);
+        assert_eq!(refused.expect_stderr(1, message).stderr.lines().count(), 1);
     }
     let missing = path_string(dir.path(), "missing.backup");
     run_program(&["backup", "verify", &missing]).expect_code(74);

@@ -1,11 +1,13 @@
-//! Reads the inventories of both sides of a migration: the nsqlookupds, and the cluster.
+//! Reads the inventories of both sides of a migration: the nsqlookupds or a backup, and the cluster.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use hyper::header::HeaderValue;
 
 use crate::api::{Channels, Nodes, Topics};
 use crate::cli::address::Address;
+use crate::cli::backup::load_registry;
 use crate::cli::client::{
     ClientArgs, LOCAL_ENDPOINT, MAX_RESPONSE_BYTES, endpoints_from_environment,
 };
@@ -185,6 +187,20 @@ pub(super) async fn fetch_inventory(
         inventory.add_nsqd(node);
     }
     invalid.report(name);
+    Ok(inventory)
+}
+
+/// Reads the topics and channels in a backup. Its nsqds and tombstones are out of date, so they are left out.
+pub(super) fn read_backup(file: &Path) -> Result<Inventory, CliError> {
+    let db = load_registry(file)?;
+    let (mut inventory, mut invalid) = (Inventory::default(), InvalidNames::default());
+    for topic in invalid.filter_valid(db.topics().map(String::from).collect()) {
+        let channels = db.channels(&topic).into_iter().flatten();
+        let channels = invalid.filter_valid(channels.map(String::from).collect());
+        let contents = inventory.topics.entry(topic).or_default();
+        contents.channels.extend(channels);
+    }
+    invalid.report("the backup");
     Ok(inventory)
 }
 

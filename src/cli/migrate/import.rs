@@ -1,4 +1,4 @@
-//! Runs `raftlookupd import`: creates in the cluster what only the nsqlookupds list.
+//! Runs `raftlookupd import`: creates in the cluster what only the nsqlookupds or a backup list.
 
 use std::fmt;
 
@@ -6,17 +6,19 @@ use crate::cli::http_client::for_each_concurrent;
 use crate::cli::migrate::ImportArgs;
 use crate::cli::migrate::client::LookupdClient;
 use crate::cli::migrate::diff::{Difference, Item, Side, compare};
-use crate::cli::migrate::fetch::Inventories;
+use crate::cli::migrate::fetch::{Inventories, read_backup};
 use crate::cli::migrate::inventory::Inventory;
 use crate::cli::migrate::progress::Progress;
-use crate::cli::output::print_text;
+use crate::cli::output::{print_note, print_text};
 use crate::error::CliError;
 
 /// Reads both sides and creates what is missing; a dry run only prints it. After an error, the items that were already
 /// created are reported and kept.
 pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
+    let backup = import.from_backup.as_deref().map(read_backup).transpose()?;
     let inventories = Inventories::fetch(import.registries).await?;
-    let plan = ImportPlan::new(&inventories.source, &inventories.target);
+    let source = select_topics(backup.unwrap_or(inventories.source), &import.topics)?;
+    let plan = ImportPlan::new(&source, &inventories.target);
     let mut created = Counts::default();
     let (title, outcome) = if import.dry_run {
         let mut steps = plan.items_to_create.iter();
@@ -27,7 +29,28 @@ pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
         ("imported", outcome)
     };
     let summary = plan.summary(title, created).join("\n") + "\n";
-    outcome.and(print_text(&summary))
+    let printed = print_text(&summary);
+    // Also after a failure: the next run no longer finds the channels that this run has created.
+    if import.from_backup.is_some()
+        && let Some(warning) = plan.running_nsqds_warning(&inventories.target)
+    {
+        print_note(&warning);
+    }
+    outcome.and(printed)
+}
+
+/// Keeps only the named topics, or all topics if there are no names.
+fn select_topics(mut source: Inventory, names: &[String]) -> Result<Inventory, CliError> {
+    if let Some(unknown) = names.iter().find(|name| !source.topics.contains_key(*name)) {
+        return Err(CliError::other(format!(
+            "nothing was imported, since the source has no topic {unknown}; use --dry-run without --topic to see \
+             what can be imported"
+        )));
+    }
+    source
+        .topics
+        .retain(|name, _| names.is_empty() || names.contains(name));
+    Ok(source)
 }
 
 async fn execute(
@@ -132,6 +155,33 @@ impl ImportPlan {
         plan
     }
 
+    /// Names the new channels of topics that nsqds already have. An nsqd asks for channels only when it creates a topic.
+    fn running_nsqds_warning(&self, target: &Inventory) -> Option<String> {
+        let has_nsqds = |topic: &str| {
+            target
+                .topics
+                .get(topic)
+                .is_some_and(|it| !it.producers.is_empty())
+        };
+        let channels: Vec<String> = self
+            .items_to_create
+            .iter()
+            .filter_map(|item| match item {
+                Item::Channel { topic, channel } if has_nsqds(topic) => {
+                    Some(format!("{topic}/{channel}"))
+                }
+                _ => None,
+            })
+            .collect();
+        (!channels.is_empty()).then(|| {
+            format!(
+                "warning: nsqds that already have a topic do not learn its channels from the registry. So that they \
+                 queue messages for these channels, start a consumer of each, or create them in nsqadmin: {}",
+                channels.join(", ")
+            )
+        })
+    }
+
     /// The summary: the last lines of the output.
     pub(super) fn summary(&self, title: &str, created: Counts) -> Vec<String> {
         let mut lines = vec![
@@ -197,6 +247,17 @@ mod tests {
         let mut lines: Vec<String> = steps.collect();
         lines.extend(plan.summary("imported", created));
         lines.join("\n")
+    }
+
+    #[test]
+    fn new_channels_of_topics_with_nsqds_cause_a_warning() {
+        let source = inventory(&["a: x y", "b: x", "c: x"]);
+        let warning = |target: &[&str]| {
+            let target = inventory(target);
+            ImportPlan::new(&source, &target).running_nsqds_warning(&target)
+        };
+        assert!(warning(&["a: x +h:1", "b:"]).unwrap().ends_with(": a/y"));
+        assert_eq!(warning(&["a: x y +h:1", "b:"]), None);
     }
 
     #[test]
