@@ -1,9 +1,11 @@
 //! Runs `raftlookupd backup` and `restore`: saves the registry of a running cluster, inspects
 //! backups, and restores them into the data paths of a new cluster.
 //!
-//! `describe` prints the origin and contents of a backup, or its registry as JSON.
+//! - `source` finds a member that can take a backup.
+//! - `describe` prints the origin and contents of a backup, or its registry as JSON.
 
 mod describe;
+mod source;
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
@@ -19,7 +21,7 @@ use raftlookupd_raft::storage::fs::durable::AtomicFile;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 
 use crate::cli::address::Address;
-use crate::cli::client::{ClusterClient, DEFAULT_ENDPOINTS};
+use crate::cli::client::DEFAULT_ENDPOINTS;
 use crate::cli::credentials::{TlsArgs, authorization};
 use crate::cli::http_client::StreamingResponse;
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
@@ -126,7 +128,7 @@ pub(super) struct BackupArgs {
     /// The file to write, or - for standard output
     #[arg(required = true)]
     pub(super) file: Option<PathBuf>,
-    /// Comma-separated HTTP addresses of members; the first member that responds and has a quorum is used. Set
+    /// Comma-separated HTTP addresses of members; the first member that can take a backup is used. Set
     /// RAFTLOOKUPD_ENDPOINTS to change the default
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',',
         value_parser = Address::parse, default_value = DEFAULT_ENDPOINTS.as_str())]
@@ -230,11 +232,7 @@ async fn take_backup(args: BackupArgs) -> Result<(), CliError> {
     // Fail before sending a request to the cluster.
     let destination = Destination::open(&file)?;
     let token = authorization(args.token_file.as_deref())?;
-    let client = ClusterClient::new(args.endpoints, &args.tls_args, token)?;
-    let consistency = if args.stale { "stale" } else { "linearizable" };
-    let params = [("consistency", consistency)];
-    let stream = client.stream("/cluster/backup", &params).await;
-    let stream = stream.map_err(|error| add_stale_hint(error, args.stale))?;
+    let stream = source::start_download(&args.endpoints, &args.tls_args, token, args.stale).await?;
     match destination {
         Destination::Stdout => {
             copy_stream(stream, &mut io::stdout().lock(), "standard output").await
@@ -361,18 +359,6 @@ async fn next_chunk(stream: &mut StreamingResponse, done: u64) -> Result<Option<
         let reason = format!("the backup was interrupted after {done}{of} bytes: {reason}");
         CliError::other(reason)
     })
-}
-
-/// Adds a hint about `--stale` if there is no quorum.
-fn add_stale_hint(error: CliError, stale: bool) -> CliError {
-    match (error.kind, stale) {
-        (FailureKind::NoQuorum, false) => CliError::new(
-            FailureKind::NoQuorum,
-            "there is no leader with a quorum; --stale backs up the member's own state, which may \
-             miss recent changes",
-        ),
-        _ => error,
-    }
 }
 
 /// Shows progress on standard error.

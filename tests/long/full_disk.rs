@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::cli::run_cluster_command;
+use crate::support::cli::{run_cli, run_cluster_command};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::skip::skip;
@@ -199,6 +199,30 @@ fn a_follower_whose_disk_is_full_causes_no_election() {
     assert_eq!(full.wait_for_topics().len(), topic);
     cluster.assert_same_registry();
     assert_eq!(term(), initial_term, "{}", full.log());
+}
+
+#[test]
+fn a_backup_does_not_wait_for_a_member_whose_disk_is_full() {
+    let Some(disk) = mount_or_skip() else {
+        return;
+    };
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.members[0].data_path = disk.dir.join("data");
+    cluster.start_and_wait();
+    cluster.transfer_leadership_to(1);
+    disk.fill(0);
+    cluster.members[0].wait_for_log("disk full");
+    let (ports, started) = (cluster.http_ports(), Instant::now());
+    for args in [
+        &["backup", "/dev/null"][..],
+        &["backup", "/dev/null", "--stale"],
+    ] {
+        run_cli(&ports, args).expect_code(0);
+    }
+    run_cli(&ports[..1], &["backup", "/dev/null", "--stale"]).expect_stderr(1, "the disk of a is");
+    let refused = cluster.members[0].get("/cluster/backup?consistency=stale");
+    assert_eq!(refused.unwrap().body, r#"{"message":"DISK_FULL"}"#);
+    assert!(started.elapsed() < Duration::from_secs(60));
 }
 
 #[test]

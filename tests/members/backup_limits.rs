@@ -33,3 +33,12 @@ fn a_response_that_is_not_a_backup_is_not_written() {
     assert_contains(&output.stderr, "it is not a raftlookupd backup");
     assert_eq!((output.code == Some(0), &*output.stdout), (false, ""));
 }
+
+#[test]
+fn a_member_without_space_is_skipped() {
+    let full = mock_http::serve(|_, _| (503, r#"{"message":"DISK_FULL"}"#.into()));
+    let cluster = Cluster::start(1, &[]);
+    let args = ["backup", "/dev/null"];
+    run_cli(&[full, cluster.members[0].http_port], &args).expect_code(0);
+    run_cli(&[full], &args).expect_stderr(1, &format!("127.0.0.1:{full}: "));
+}

@@ -26,6 +26,10 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between requests for the snapshot: openraft ignores one while it takes another.
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A backup fails after this many snapshots could not be written, so that the client can try another member. By then,
+/// the member has measured its disk again, and can report that it is full.
+const MAX_FAILED_SNAPSHOTS: u64 = 3;
+
 /// A backup that is ready to be copied: the header, then the file.
 #[derive(Debug)]
 pub struct ReadyBackup {
@@ -58,7 +62,7 @@ pub(crate) async fn take(
 ) -> Result<ReadyBackup> {
     let started_at = Instant::now();
     loop {
-        wait_for_snapshot(raft, min_log_id, started_at).await?;
+        wait_for_snapshot(raft, snapshots, min_log_id, started_at).await?;
         let (snapshots, source) = (snapshots.clone(), source.clone());
         let opened = run_blocking(move || open_newest(&snapshots, min_log_id, source)).await;
         match opened {
@@ -81,10 +85,20 @@ pub(crate) async fn take(
 }
 
 /// Waits for a snapshot that includes this entry, and requests one if there is none.
-async fn wait_for_snapshot(raft: &Raft, min_log_id: LogId, started_at: Instant) -> Result<()> {
+async fn wait_for_snapshot(
+    raft: &Raft,
+    snapshots: &SnapshotFiles,
+    min_log_id: LogId,
+    started_at: Instant,
+) -> Result<()> {
     let fatal = |error: &dyn std::fmt::Display| Error::Fatal(error.to_string());
+    let failed_before = snapshots.counts().failed;
     while raft.metrics().borrow().snapshot < Some(min_log_id) {
         check_timeout(started_at)?;
+        if snapshots.counts().failed >= failed_before + MAX_FAILED_SNAPSHOTS {
+            let reason = "the snapshot for a backup cannot be written; see the log";
+            return Err(Error::StorageFailed(reason.into()));
+        }
         let requested = raft.trigger().snapshot().await;
         requested.map_err(|error| fatal(&error))?;
         let waiting = raft.wait(Some(SNAPSHOT_RETRY_INTERVAL));
