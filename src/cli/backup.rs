@@ -25,7 +25,7 @@ use crate::cli::client::DEFAULT_ENDPOINTS;
 use crate::cli::credentials::{TlsArgs, authorization};
 use crate::cli::http_client::StreamingResponse;
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
-use crate::cli::recover::chown_to_owner;
+use crate::cli::recover::{chown_to_owner, warn_of_original_nsqds};
 use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};
 use crate::error::{CliError, Error, FailureKind};
 use crate::text::typing_mistakes::check_new_data_path;
@@ -81,7 +81,10 @@ pub(super) async fn run_restore(command: RestoreCommand) -> Result<(), CliError>
     let backup = open(&command.file)?;
     let restored = restore(backup, &plan);
     chown_to_owner(&plan.data_path);
-    print_text(&describe_restore(&plan, &restored?))
+    let restored = restored?;
+    print_text(&describe_restore(&plan, &restored))?;
+    warn_of_original_nsqds(restored.totals.producers);
+    Ok(())
 }
 
 fn describe_restore(plan: &RestorePlan, restored: &RestoreSummary) -> String {

@@ -14,7 +14,8 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::output::{
-    OutputFormat, format_fields, format_registry_size, format_utc, print_result, print_text,
+    OutputFormat, format_fields, format_registry_size, format_utc, pluralize, print_note,
+    print_result, print_text,
 };
 use crate::error::{CliError, Error};
 use crate::text::durations::format_duration;
@@ -84,7 +85,22 @@ pub(super) async fn run(recover: RecoverCommand) -> Result<(), CliError> {
         (OutputFormat::Table, false) => report.to_table(SystemTime::now()) + &report.advice(),
         (OutputFormat::Table, true) => report.to_table(SystemTime::now()) + &report.next_steps(),
     };
-    print_text(&text)
+    print_text(&text)?;
+    if recover.force_new_cluster {
+        warn_of_original_nsqds(all.iter().map(|contents| contents.totals.producers).sum());
+    }
+    Ok(())
+}
+
+/// Warns that a new cluster has inherited nsqds. A real recovery needs them listed, but a rehearsal does not.
+pub(super) fn warn_of_original_nsqds(count: usize) {
+    if count > 0 {
+        print_note(&format!(
+            "warning: the new cluster starts with {} of the original cluster. If this is a rehearsal or a copy, keep \
+             consumers away from it: they could connect to production's nsqds and take their messages.",
+            pluralize(count, "nsqd")
+        ));
+    }
 }
 
 fn set_all_aside(recover: &RecoverCommand) -> Result<(), CliError> {

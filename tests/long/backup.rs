@@ -131,7 +131,7 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
     let _nsqd = old.members[0].register_nsqd("host", "orders", "billing");
     backup(&old.members[1], &file, &[]).expect_code(0);
     let mut solo = Member::new("solo", dir.path());
-    restore(&solo, &file).expect_code(0);
+    restore(&solo, &file).expect_stderr(0, "1 nsqd of the original cluster");
     solo.start();
     assert_eq!(solo.wait_for_topics(), ["orders"]);
     // The nsqd was connected to a member that is not part of the new cluster, so it may not be running.

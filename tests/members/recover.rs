@@ -56,6 +56,7 @@ fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
 
     let text = recovery_report(&[&survivors_path], &["--force-new-cluster"]);
     assert!(!text.contains(&before), "{text}");
+    assert!(!text.contains("consumers"), "{text}");
 
     // A returning member of the old cluster is refused.
     cluster.members[survivor].start();
@@ -127,4 +128,15 @@ fn set_aside_leaves_the_files_of_other_programs_alone() {
     // Nothing was lost.
     let text = recovery_report(&[&kept], &[]);
     assert!(text.contains("1 topic,"), "{text}");
+}
+
+#[test]
+fn a_new_cluster_that_inherits_nsqds_causes_a_warning() {
+    let mut member = Member::start_single(&[]);
+    let _nsqd = member.register_nsqd("h1", "orders", "");
+    member.create_topic("mails");
+    member.kill();
+    assert!(!recovery_report(&[&member.data_path], &[]).contains("warning"));
+    recover(&[&member.data_path], &["--force-new-cluster"])
+        .expect_stderr(0, "1 nsqd of the original cluster");
 }
