@@ -45,15 +45,23 @@ pub(super) async fn run(command: BackupCommand) -> Result<(), CliError> {
 
 /// Opens a file, or standard input, as a backup.
 fn open(file: &Path) -> Result<BackupReader<Box<dyn Read>>, CliError> {
-    let opened = || -> raftlookupd_raft::storage::Result<_> {
-        let input: Box<dyn Read> = if file == Path::new(STDIO_PATH) {
-            Box::new(std::io::stdin().lock())
-        } else {
-            Box::new(File::open(file).map_err(StorageError::io("open", file))?)
-        };
-        BackupReader::open(input, file)
+    let input: Box<dyn Read> = if file == Path::new(STDIO_PATH) {
+        Box::new(std::io::stdin().lock())
+    } else {
+        Box::new(File::open(file).map_err(|error| open_error(file, error))?)
     };
-    opened().map_err(storage_error)
+    BackupReader::open(input, file).map_err(storage_error)
+}
+
+/// Backups have mode 600, so the service's user cannot read a backup that root has taken.
+fn open_error(file: &Path, cause: io::Error) -> CliError {
+    let is_denied = cause.kind() == io::ErrorKind::PermissionDenied;
+    let mut error = storage_error(StorageError::io("open", file)(cause));
+    if is_denied {
+        error.reason += ". Run this command as root, or give - as the file and pipe the backup in: \
+                         sudo cat FILE | raftlookupd ...";
+    }
+    error
 }
 
 /// Reads the registry in a backup, after checking the whole file.
@@ -456,6 +464,15 @@ mod tests {
         };
         backup.commit().unwrap();
         assert!(link.is_symlink() && !file.is_symlink());
+    }
+
+    #[test]
+    fn a_backup_of_another_user_gets_a_remedy() {
+        let error = |kind: io::ErrorKind| open_error(Path::new("a.backup"), kind.into());
+        let denied = error(io::ErrorKind::PermissionDenied);
+        assert_eq!(denied.kind, FailureKind::Storage);
+        assert!(denied.reason.contains("as root"), "{denied}");
+        assert!(!error(io::ErrorKind::NotFound).reason.contains("as root"));
     }
 
     #[test]
