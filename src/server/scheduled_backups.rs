@@ -26,8 +26,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of the barrier before a backup.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Delay after a failed backup, unless the backup interval is shorter.
-const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Delay after a failed backup. Only another attempt shows that the cause is gone, and the alarm must end within 15
+/// seconds of a repair.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Interval between a follower's checks of its directory, and between reports of an unusable directory.
+const DIR_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 const EXTENSION: &str = ".backup";
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
@@ -43,12 +47,18 @@ impl ScheduledBackups {
     /// Runs while the member runs. A follower only checks its directory, because it may become the leader later.
     pub(super) async fn run(self) {
         let prefix = file_prefix(&self.node.status().cluster_id);
-        let retry_delay = RETRY_DELAY.min(self.schedule.interval);
-        let recent = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < retry_delay);
         let (mut failed, mut checked, mut is_unusable) = (None, None, false);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let is_leader = self.node.leads_with_quorum(MAX_QUORUM_AGE);
+            let delay = if failed.is_some() && !is_unusable {
+                RETRY_DELAY
+            } else {
+                DIR_CHECK_INTERVAL
+            };
+            let recent = |at: Option<Instant>| {
+                at.is_some_and(|at| at.elapsed() < delay.min(self.schedule.interval))
+            };
             // An operator who has just created the directory should not have to wait for the retry delay.
             let is_usable_again = is_unusable && self.newest_backup_time(&prefix).await.is_ok();
             if !is_usable_again && (recent(failed) || !is_leader && recent(checked)) {
@@ -124,10 +134,11 @@ impl ScheduledBackups {
         }
         let dir = &self.schedule.dir;
         let started_at = Instant::now();
-        let (path, bytes) = self
-            .take_backup(prefix)
-            .await
-            .map_err(|error| error.to_string())?;
+        let (path, bytes) = match self.take_backup(prefix).await {
+            // These errors say nothing about backups. The backup stays due, so the next poll tries again.
+            Err(Error::NoQuorum | Error::Loading | Error::Stopping) => return Ok(()),
+            taken => taken.map_err(|error| error.to_string())?,
+        };
         let taken_ms = started_at.elapsed().as_millis();
         let (keep, max_plausible_time) = (self.schedule.keep, self.max_plausible_time());
         let removed = spawn_blocking_in_dir(dir, prefix, move |dir, prefix| {
