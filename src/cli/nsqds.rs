@@ -5,6 +5,7 @@
 //! that it is the registered one. The nsqds are updated one at a time. Each first gets the new members in addition to
 //! its current list, and must register with them; otherwise its old list is restored. An address is dropped only while
 //! the nsqd is connected to all members that it keeps, and is restored if one of those connections depended on it.
+//! That check can take seconds, so once the first nsqd has passed it, it runs while the next nsqds are updated.
 //!
 //! - `target` decides where the entries of an nsqd's list lead. PURE.
 //! - `plan` decides which members each nsqd gets. PURE.
@@ -14,15 +15,19 @@ mod target;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
+use tokio::task::{JoinSet, LocalSet};
 
 use crate::api::{self, RegisteredNsqd};
 use crate::cli::address::parse_nsqd_address;
-use crate::cli::client::{ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, parse_response};
+use crate::cli::client::{
+    ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, combine_failures, parse_response,
+};
 use crate::cli::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
 use crate::cli::http_client::for_each_concurrent;
 use crate::cli::nsqd_client::{
@@ -106,7 +111,7 @@ struct UpdateArgs {
 
 /// Runs the command.
 pub(super) async fn run(nsqds: NsqdsCommand) -> Result<(), CliError> {
-    let client = nsqds.client_args.client()?;
+    let client = Rc::new(nsqds.client_args.client()?);
     let output = nsqds.client_args.output;
     match nsqds.subcommand {
         None => {
@@ -151,6 +156,7 @@ pub(super) fn nsqd_name(nsqd: &RegisteredNsqd) -> String {
 }
 
 /// An nsqd whose identity was verified, with the HTTP address at which it can be changed.
+#[derive(Clone)]
 struct VerifiedNsqd {
     name: String,
     http_address: SocketAddr,
@@ -165,7 +171,7 @@ struct SkippedNsqd {
 }
 
 async fn run_update(
-    client: &ClusterClient,
+    client: &Rc<ClusterClient>,
     output: OutputFormat,
     update: UpdateArgs,
 ) -> Result<(), CliError> {
@@ -200,9 +206,9 @@ async fn run_update(
         .iter()
         .for_each(|problem| print_note(&escape(problem)));
 
-    for (nsqd, change) in changes.iter().filter(|_| update.yes) {
-        apply_change(client, nsqd, change, &members).await?;
-        print_note(&format!("updated {}", escape(&nsqd.name)));
+    if update.yes {
+        let applied = apply_changes(client, &changes, &members);
+        LocalSet::new().run_until(applied).await?;
     }
     match (changes.is_empty(), update.yes) {
         (true, _) if members.is_empty() => {
@@ -463,13 +469,58 @@ async fn classify_entry(
     }
 }
 
-/// Changes the list of one nsqd. The nsqd must register with all new members before any address is dropped.
+/// Changes one nsqd after the other, until a change or a check fails.
+async fn apply_changes(
+    client: &Rc<ClusterClient>,
+    changes: &[(&VerifiedNsqd, ListChange)],
+    members: &AssignableMembers,
+) -> Result<(), CliError> {
+    let (mut checks, mut failures) = (JoinSet::new(), Vec::new());
+    let mut has_checked_a_drop = false;
+    for (nsqd, change) in changes {
+        let started = Instant::now();
+        let list = match apply_change(client, nsqd, change, members).await {
+            Ok(list) => list,
+            Err(error) => {
+                failures.push(error);
+                break;
+            }
+        };
+        let check = check_change(client.clone(), (*nsqd).clone(), change.clone(), list);
+        if has_checked_a_drop {
+            checks.spawn_local(check);
+            // Limits how many nsqds are changed before a check can fail.
+            tokio::time::sleep(POLL_INTERVAL.saturating_sub(started.elapsed())).await;
+        } else {
+            // The nsqds usually have the same list, so a harmful change shows at the first of them.
+            failures.extend(check.await.err());
+            has_checked_a_drop = !change.dropped.is_empty();
+        }
+        while let Some(joined) = checks.try_join_next() {
+            let checked = joined.unwrap_or_else(|error| Err(CliError::other(error.to_string())));
+            failures.extend(checked.err());
+        }
+        if !failures.is_empty() {
+            break;
+        }
+    }
+    // Also after a failure, because each check may have to restore a list.
+    failures.extend(checks.join_all().await.into_iter().filter_map(Result::err));
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(combine_failures(&failures))
+    }
+}
+
+/// Changes the list of one nsqd. The nsqd must register with all new members before any address is dropped. Returns the
+/// list that it had before the drop.
 async fn apply_change(
     client: &ClusterClient,
     nsqd: &VerifiedNsqd,
     change: &ListChange,
     members: &AssignableMembers,
-) -> Result<(), CliError> {
+) -> Result<Vec<String>, CliError> {
     let to_error = |reason: String| CliError::other(reason).context(&nsqd.name);
     let entries = nsqd.state.lookupds.iter();
     let old: Vec<String> = entries.map(|entry| entry.address.clone()).collect();
@@ -499,13 +550,26 @@ async fn apply_change(
         let mut remaining = list.clone();
         remaining.retain(|address| !change.dropped.contains(address));
         set(&remaining).await?;
-        if let Some(lost) = find_lost_member(client, nsqd, change).await {
-            let outcome = restore_list(nsqd, &list).await;
-            return Err(to_error(format!(
-                "it needs one of the dropped addresses to reach {lost}, and {outcome}"
-            )));
-        }
     }
+    Ok(list)
+}
+
+/// Reports an nsqd as updated, or restores `list` if the nsqd turns out to need a dropped address.
+async fn check_change(
+    client: Rc<ClusterClient>,
+    nsqd: VerifiedNsqd,
+    change: ListChange,
+    list: Vec<String>,
+) -> Result<(), CliError> {
+    if !change.dropped.is_empty()
+        && let Some(lost) = find_lost_member(&client, &nsqd, &change).await
+    {
+        let outcome = restore_list(&nsqd, &list).await;
+        let reason =
+            format!("it needs one of the dropped addresses to reach {lost}, and {outcome}");
+        return Err(CliError::other(reason).context(&nsqd.name));
+    }
+    print_note(&format!("updated {}", escape(&nsqd.name)));
     Ok(())
 }
 

@@ -1,5 +1,7 @@
 //! Tests `raftlookupd nsqds update`, which configures running nsqds with new members. Most tests need a real nsqd.
 
+use std::time::{Duration, Instant};
+
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
@@ -51,6 +53,39 @@ fn running_nsqds_get_the_members_that_they_lack() {
     run_nsqds(&["update", "--members=2", "--yes"]);
     assert_eq!(configured_lookupds(&nsqd).len(), 2);
     run_cli(&ports, &["nsqds", "update", "nsqd9:4150"]).expect_code(5);
+}
+
+/// Each nsqd is watched for five seconds after it has dropped the address.
+#[test]
+fn the_checks_of_dropped_addresses_overlap() {
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
+    let member = Member::start_single(&[]);
+    let lookupds = [member.tcp_port, free_port()];
+    let dirs = [(); 8].map(|()| tempfile::tempdir().unwrap());
+    let nsqds = dirs
+        .each_ref()
+        .map(|dir| NsqProcess::nsqd(&program, dir.path(), &lookupds));
+    for nsqd in &nsqds {
+        nsqd.create_channel("orders", "billing");
+    }
+    wait_until("all nsqds are listed", || {
+        member
+            .lookup("orders")
+            .is_some_and(|hosts| hosts.len() == nsqds.len())
+    });
+    let started = Instant::now();
+    let output = run_cli(
+        &[member.http_port],
+        &["nsqds", "update", "--replace", "--yes"],
+    )
+    .expect_code(0);
+    assert!(started.elapsed() < Duration::from_secs(35));
+    assert_eq!(output.stderr.matches("updated ").count(), nsqds.len());
+    for nsqd in &nsqds {
+        assert_eq!(configured_lookupds(nsqd).len(), 1);
+    }
 }
 
 #[test]
