@@ -144,7 +144,8 @@ pub(super) struct BackupArgs {
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',',
         value_parser = Address::parse, default_value = DEFAULT_ENDPOINTS.as_str())]
     pub(super) endpoints: Vec<Address>,
-    /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN]
+    /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN, or
+    /// RAFTLOOKUPD_TOKEN_FILE]
     #[arg(long, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
     #[command(flatten)]

@@ -99,7 +99,8 @@ pub(in crate::cli) struct RegistryArgs {
     /// member]
     #[arg(long, visible_alias = "endpoints", value_name = "URL,...", value_delimiter = ',', value_parser = Address::parse)]
     to: Option<Vec<Address>>,
-    /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN]
+    /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN, or
+    /// RAFTLOOKUPD_TOKEN_FILE]
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// File containing an access token for raftlookupds in --from
