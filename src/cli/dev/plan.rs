@@ -166,6 +166,7 @@ impl ClusterPlan {
             self.members.iter().map(format).collect::<String>()
         };
         let urls = Vec::from_iter(self.members.iter().map(|member| self.client_url(member)));
+        let first_url = urls.first().map_or("", String::as_str);
         let pid = pids.first().copied().unwrap_or(0);
         // nsqadmin cannot send a token.
         let (nsqadmin, lookup) = match &self.credentials {
@@ -187,7 +188,7 @@ impl ClusterPlan {
              curl -d hello 'http://{HOST}:4151/pub?topic=orders'\n    \
              {lookup}    \
              kill -9 {pid}\n\n  \
-             Press Ctrl-C to stop all members.\n",
+             The web UI is at {first_url}/ui. Press Ctrl-C to stop all members.\n",
             address_flags("--lookupd-tcp-address", |member| member.tcp_port),
         )
     }
