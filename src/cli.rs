@@ -7,6 +7,7 @@
 
 mod address;
 mod apply;
+mod authority;
 mod backup;
 mod check_config;
 mod client;
@@ -18,10 +19,12 @@ mod doctor;
 mod generate;
 mod health;
 mod http_client;
+mod init;
 mod migrate;
 mod nsqd_client;
 mod nsqds;
 mod output;
+mod private_files;
 mod recover;
 mod registry;
 mod retry;
@@ -58,6 +61,7 @@ enum Command {
     Doctor(doctor::DoctorCommand),
     CheckConfig(check_config::CheckConfigCommand),
     Dev(dev::DevCommand),
+    Init(init::InitCommand),
     #[command(flatten)]
     Migrate(migrate::MigrateCommand),
     Backup(backup::BackupCommand),
@@ -87,6 +91,7 @@ impl ParsedCommand {
             Command::Doctor(command) => doctor::run(command).await?,
             Command::CheckConfig(command) => check_config::run(command).await?,
             Command::Dev(command) => dev::run(command).await?,
+            Command::Init(command) => init::run(&command)?,
             Command::Migrate(command) => return migrate::run(command).await,
             Command::Backup(command) => backup::run(command).await?,
             Command::Restore(command) => backup::run_restore(command).await?,
@@ -514,7 +519,7 @@ mod tests {
     #[test]
     fn unknown_commands_are_rejected_with_a_hint() {
         let all = "the commands are status, lookup, watch, topics, channels, nodes, explain, events, \
-                   tombstone, idle, topic, channel, apply, nsqds, cluster, health, doctor, check-config, dev, import, diff, backup, restore, \
+                   tombstone, idle, topic, channel, apply, nsqds, cluster, health, doctor, check-config, dev, init, import, diff, backup, restore, \
                    recover, token, completion, man, help, version";
         for (line, arg, hint) in [
             ("stats", "stats", "did you mean \"status\"?"),

@@ -12,6 +12,9 @@ use crate::text::durations::{parse_duration_with_days, to_millis, unix_millis};
 /// Makes tokens recognizable, for people and for tools that search for leaked secrets.
 const TOKEN_PREFIX: &str = "rlk_";
 
+/// The scopes of an administrator.
+pub(super) const ALL_SCOPES: [Scope; 4] = [Scope::Read, Scope::Write, Scope::Cluster, Scope::Debug];
+
 /// Makes a token for HTTP clients
 ///
 /// Prints the token to standard error, and the lines for the members' --auth-file, which have only
@@ -41,8 +44,10 @@ pub(super) struct TokenCommand {
 
 /// Makes a token, and prints it.
 pub(super) fn run(command: &TokenCommand) -> std::result::Result<(), CliError> {
-    let secret = new_secret();
-    let entry = command.auth_file_entry(&secret, unix_millis());
+    let expiry = command
+        .expires
+        .map(|after| unix_millis().saturating_add(to_millis(after)));
+    let NewToken { secret, entry } = generate(&command.name, &command.scope, expiry);
     if write_stdout(|out| out.write_all(entry.as_bytes()))? == PipeState::Closed {
         // Without its hash in the file, the token is useless.
         return Err(CliError::other(
@@ -53,38 +58,26 @@ pub(super) fn run(command: &TokenCommand) -> std::result::Result<(), CliError> {
     Ok(())
 }
 
-/// Creates a token with all scopes. Returns the token and its entry for the auth file.
-pub(super) fn with_all_scopes(name: &str) -> (String, String) {
-    let token = TokenCommand {
-        name: name.into(),
-        scope: vec![Scope::Read, Scope::Write, Scope::Cluster, Scope::Debug],
-        expires: None,
-    };
-    let secret = new_secret();
-    let entry = token.auth_file_entry(&secret, unix_millis());
-    (secret, entry)
+/// A token that no auth file contains yet.
+pub(super) struct NewToken {
+    /// What the client sends.
+    pub(super) secret: String,
+    /// The lines for the auth file.
+    pub(super) entry: String,
 }
 
-fn new_secret() -> String {
-    format!("{TOKEN_PREFIX}{}", hex(&rand::random::<[u8; 32]>()))
-}
-
-impl TokenCommand {
-    /// The entry for the auth file.
-    fn auth_file_entry(&self, secret: &str, now: u64) -> String {
-        let quoted = |scope: &Scope| format!("\"{}\"", scope.name());
-        let scopes = Vec::from_iter(self.scope.iter().map(quoted)).join(", ");
-        let expires = self
-            .expires
-            .map(|after| format_utc(now.saturating_add(to_millis(after))))
-            .map(|time| format!("expires = {time}\n"));
-        format!(
-            "[tokens.{}]\nhash = \"{}\"\nscopes = [{scopes}]\n{}",
-            self.name,
-            hash_token(secret),
-            expires.unwrap_or_default()
-        )
-    }
+/// Generates a token. `expiry` is in milliseconds since 1970.
+pub(super) fn generate(name: &str, scopes: &[Scope], expiry: Option<u64>) -> NewToken {
+    let secret = format!("{TOKEN_PREFIX}{}", hex(&rand::random::<[u8; 32]>()));
+    let quoted = |scope: &Scope| format!("\"{}\"", scope.name());
+    let scopes = Vec::from_iter(scopes.iter().map(quoted)).join(", ");
+    let expires = expiry.map(|time| format!("expires = {}\n", format_utc(time)));
+    let entry = format!(
+        "[tokens.{name}]\nhash = \"{}\"\nscopes = [{scopes}]\n{}",
+        hash_token(&secret),
+        expires.unwrap_or_default()
+    );
+    NewToken { secret, entry }
 }
 
 fn parse_token_name(text: &str) -> std::result::Result<String, String> {
@@ -93,15 +86,11 @@ fn parse_token_name(text: &str) -> std::result::Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::{Command, parse_line};
+    use super::*;
 
     #[test]
     fn the_entry_is_a_valid_auth_file() {
-        let Ok(Command::Token(token)) = parse_line("token ci --scope=read,write --expires=24h")
-        else {
-            panic!("not a token command");
-        };
-        let entry = token.auth_file_entry("rlk_1", 1_800_000_000_000);
+        let entry = generate("ci", &[Scope::Read, Scope::Write], Some(1_800_086_400_000)).entry;
         let start = "[tokens.ci]\nhash = \"sha256:";
         let end = "scopes = [\"read\", \"write\"]\nexpires = 2027-01-16T08:00:00Z\n";
         assert!(entry.starts_with(start) && entry.ends_with(end), "{entry}");

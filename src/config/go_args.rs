@@ -106,6 +106,7 @@ Usage of raftlookupd:
 
 Run a member:
   raftlookupd [flags]               run a member; without --initial-cluster, a cluster of one
+  raftlookupd init DIR NAME=HOST... write the files of a secure cluster
   raftlookupd check-config [flags]  check a member's configuration without starting it
   raftlookupd dev [flags]           run a test cluster on this machine
 

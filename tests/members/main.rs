@@ -17,6 +17,7 @@ mod events;
 mod failover;
 mod harmed_data_path;
 mod history_checker;
+mod init;
 mod logging;
 mod malformed_input;
 mod metrics;

@@ -1,24 +1,17 @@
 //! Creates a CA, a certificate and a token for `raftlookupd dev --secure`, and shows how to use them.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
-    KeyPair,
-};
-
+use crate::cli::authority::{Authority, CA_LIFETIME};
 use crate::cli::credentials::authorization;
 use crate::cli::dev::HOST;
 use crate::cli::output::shell_quote;
-use crate::cli::token;
+use crate::cli::{private_files, token};
 use crate::error::CliError;
 
 /// The credential files of a cluster. All members share one certificate, because they have the same address.
 #[derive(Debug)]
 pub(super) struct DevCredentials {
-    dir: PathBuf,
     ca_file: PathBuf,
     certificate: PathBuf,
     key: PathBuf,
@@ -37,7 +30,6 @@ impl DevCredentials {
             key: dir.join("members.key"),
             token: dir.join("token"),
             auth_file: dir.join("auth.toml"),
-            dir,
         }
     }
 
@@ -46,38 +38,18 @@ impl DevCredentials {
         if self.auth_file.exists() {
             return Ok(());
         }
-        self.create().map_err(|reason| {
-            let dir = self.dir.display();
-            CliError::other(format!("cannot generate certificates in {dir}: {reason}"))
-        })
-    }
-
-    fn create(&self) -> Result<(), Box<dyn std::error::Error>> {
-        let mut params = certificate_params("raftlookupd dev CA", Vec::new())?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // Its key is not stored, so it cannot issue more certificates.
-        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-        let mut params =
-            certificate_params("raftlookupd dev", vec![HOST.into(), "localhost".into()])?;
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
-        let key = KeyPair::generate()?;
-        let certificate = params.signed_by(&key, &ca)?;
-        let (token, entry) = token::with_all_scopes("dev");
-
-        // Mode 0700: the directory holds the private key and the token.
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&self.dir)?;
-        std::fs::write(&self.ca_file, ca.pem())?;
-        std::fs::write(&self.certificate, certificate.pem())?;
-        std::fs::write(&self.key, key.serialize_pem())?;
-        std::fs::write(&self.token, token + "\n")?;
-        std::fs::write(&self.auth_file, format!("anonymous = [\"nsqd\"]\n{entry}"))?;
-        Ok(())
+        // The CA's key is not stored, so the certificate cannot be renewed.
+        let (authority, ca) = Authority::generate()?;
+        let issued = authority.issue("raftlookupd dev", &[HOST, "localhost"], CA_LIFETIME)?;
+        let token = token::generate("dev", &token::ALL_SCOPES, None);
+        let auth_file = format!("anonymous = [\"nsqd\"]\n{}", token.entry);
+        private_files::write_all(&[
+            (self.ca_file.clone(), ca.certificate),
+            (self.certificate.clone(), issued.certificate),
+            (self.key.clone(), issued.key),
+            (self.token.clone(), token.secret + "\n"),
+            (self.auth_file.clone(), auth_file),
+        ])
     }
 
     /// The flags of a member.
@@ -113,11 +85,4 @@ impl DevCredentials {
              {program} status --endpoints={all} --ca-file={ca} --token-file={token}\n"
         )
     }
-}
-
-/// The parameters of a certificate with this subject, for these hosts.
-fn certificate_params(name: &str, hosts: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
-    let mut params = CertificateParams::new(hosts)?;
-    params.distinguished_name.push(DnType::CommonName, name);
-    Ok(params)
 }

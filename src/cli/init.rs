@@ -1,0 +1,295 @@
+//! Runs `raftlookupd init`: writes the files of a secure cluster, and later those of new members and new certificates.
+//!
+//! The directory is the command's only state, and operators may edit it. A member is a subdirectory with a
+//! configuration file. Every check comes before the first write.
+//!
+//! - `members` (PURE) parses and checks names and hosts.
+//! - `contents` (PURE) has the text of the files, and `steps` (PURE) the instructions that the command prints.
+//! - `file` names the files, and `directory` reads those of an earlier run.
+
+mod contents;
+mod directory;
+mod file;
+mod members;
+mod steps;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use raftlookupd_raft::Networks;
+
+use crate::auth::{Scope, hex};
+use crate::cli::authority::{Authority, CA_LIFETIME};
+use crate::cli::output::print_text;
+use crate::cli::private_files::{self, PrivateFile};
+use crate::cli::token;
+use crate::error::{CliError, FailureKind};
+use crate::security::tls::check_peer_certificate;
+use crate::text::durations::parse_duration_with_days;
+use directory::ClusterDirectory;
+use members::Member;
+
+/// A name in every member's certificate, for proxies such as nginx that verify one name for a group of servers.
+const SHARED_HOST_NAME: &str = "raftlookupd.internal";
+
+/// Writes the configuration, certificates and tokens of a secure cluster
+///
+/// Creates a directory for each member, which you copy to its machine. Keep DIRECTORY: its CA issues the certificates of
+/// later members, and renews certificates. The command does not use the network.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  raftlookupd init cluster a=host1 b=host2 c=host3 --allow=10.0.0.0/8
+  raftlookupd init cluster --add d=host4
+  raftlookupd init cluster --replace b=host5
+  raftlookupd init cluster --renew")]
+pub(super) struct InitCommand {
+    /// Where to write the files; for a new cluster, it must be missing or empty
+    directory: PathBuf,
+    /// The members of a new cluster, each with the host name or IP address at which others reach it; HOST:PORT
+    /// selects another peer port than 4162
+    #[arg(value_name = "NAME=HOST", group = "action")]
+    members: Vec<String>,
+    /// Accept connections only from these networks, which must contain all members and clients [default: from all]
+    #[arg(long, value_name = "NETWORK,...", value_parser = parse_networks)]
+    #[arg(conflicts_with_all = ["add", "replace", "renew"])]
+    allow: Option<String>,
+    /// Write the directory of a new member, with the settings of the existing members, and add it to their lists
+    #[arg(long, value_name = "NAME=HOST", group = "action")]
+    add: Option<String>,
+    /// Overwrite the directory of a member that gets a new machine or address
+    #[arg(long, value_name = "NAME=HOST", group = "action")]
+    replace: Option<String>,
+    /// Overwrite the certificate and key of every member with new ones
+    #[arg(long, group = "action")]
+    renew: bool,
+    /// Duration after which the members' certificates expire
+    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_lifetime)]
+    expires: Duration,
+}
+
+/// What a run writes, and what it prints afterwards.
+struct Plan {
+    files: Vec<PrivateFile>,
+    steps: String,
+}
+
+/// Writes the files, and prints the remaining steps.
+pub(super) fn run(command: &InitCommand) -> Result<(), CliError> {
+    let directory = ClusterDirectory::new(&command.directory);
+    let plan = if let Some(member) = &command.add {
+        plan_addition(&directory, &parse_member(member)?, command.expires)?
+    } else if let Some(member) = &command.replace {
+        plan_replacement(&directory, &parse_member(member)?, command.expires)?
+    } else if command.renew {
+        plan_renewal(&directory, command.expires)?
+    } else {
+        plan_cluster(&directory, command)?
+    };
+    private_files::write_all(&plan.files)?;
+    print_text(&plan.steps)
+}
+
+fn plan_cluster(directory: &ClusterDirectory, command: &InitCommand) -> Result<Plan, CliError> {
+    let members = command
+        .members
+        .iter()
+        .map(|text| parse_member(text))
+        .collect::<Result<Vec<_>, _>>()?;
+    directory.check_unused()?;
+    let allow = command.allow.as_deref();
+    members::check_cluster(&members, allow).map_err(usage_error)?;
+
+    let (authority, ca) = Authority::generate()?;
+    let admin = token::generate("admin", &token::ALL_SCOPES, None);
+    let nsqadmin = token::generate("nsqadmin", &[Scope::Read, Scope::Write], None);
+    let shared = SharedFiles {
+        secret: hex(&rand::random::<[u8; 32]>()) + "\n",
+        auth_file: contents::auth_file(&[&admin.entry, &nsqadmin.entry]),
+    };
+    let variables = contents::variables(&directory.absolute_path()?, &members);
+    let mut files = vec![
+        (directory.path(file::CA_KEY), ca.key),
+        (directory.path(file::CA), ca.certificate.clone()),
+        (directory.path(file::ADMIN_TOKEN), admin.secret + "\n"),
+        (directory.path(file::NSQADMIN_TOKEN), nsqadmin.secret + "\n"),
+        (directory.path(file::VARIABLES), variables),
+    ];
+    let issuer = Issuer {
+        directory,
+        authority,
+        ca_file: ca.certificate,
+        lifetime: command.expires,
+    };
+    for member in &members {
+        let config = contents::config(member, &members, allow);
+        files.extend(issuer.member_files(member, &shared, config)?);
+    }
+    let steps = steps::new_cluster(&command.directory, &members, allow.is_some());
+    Ok(Plan { files, steps })
+}
+
+fn plan_addition(
+    directory: &ClusterDirectory,
+    member: &Member,
+    lifetime: Duration,
+) -> Result<Plan, CliError> {
+    let existing = directory.members()?;
+    let path = directory.path(&member.name);
+    if path.exists() {
+        return Err(CliError::other(format!(
+            "{} already exists: choose another name, or overwrite the member's files with --replace",
+            path.display()
+        )));
+    }
+    // `members` never returns an empty list.
+    plan_member(directory, member, &existing[0], &existing, lifetime)
+}
+
+fn plan_replacement(
+    directory: &ClusterDirectory,
+    member: &Member,
+    lifetime: Duration,
+) -> Result<Plan, CliError> {
+    let existing = directory.members()?;
+    let Some(old) = existing.iter().find(|old| old.name == member.name) else {
+        let reason = format!(
+            "{} has no member {}: use --add for a new name",
+            directory.root().display(),
+            member.name
+        );
+        return Err(CliError::new(FailureKind::NotFound, reason));
+    };
+    plan_member(directory, member, old, &existing, lifetime)
+}
+
+/// Plans the directory of a member that joins an existing cluster, with the configuration of `model`.
+fn plan_member(
+    directory: &ClusterDirectory,
+    member: &Member,
+    model: &Member,
+    existing: &[Member],
+    lifetime: Duration,
+) -> Result<Plan, CliError> {
+    let others = existing.iter().filter(|other| other.name != member.name);
+    let mut members = Vec::from_iter(others.clone().chain([member]).cloned());
+    members.sort();
+    let model_config = directory.config(&model.name)?;
+    members::check_cluster(&members, model_config.string("peer_allow")).map_err(usage_error)?;
+
+    let shared = SharedFiles {
+        secret: directory.read_shared(existing, file::SECRET)?,
+        auth_file: directory.read_shared(existing, file::AUTH)?,
+    };
+    let config = model_config.adapt(model, member, &members);
+    let mut files = Issuer::load(directory, lifetime)?.member_files(member, &shared, config)?;
+    // A restore installs all directories at once, and requires the same list in each.
+    for other in others {
+        let config = directory.config(&other.name)?.with_members(&members);
+        files.push((directory.path(&other.name).join(file::CONFIG), config));
+    }
+    let variables = contents::with_endpoints(&directory.read(file::VARIABLES)?, &members);
+    files.push((directory.path(file::VARIABLES), variables));
+    let steps = steps::new_member(directory.root(), member, model, &members);
+    Ok(Plan { files, steps })
+}
+
+fn plan_renewal(directory: &ClusterDirectory, lifetime: Duration) -> Result<Plan, CliError> {
+    let members = directory.members()?;
+    let issuer = Issuer::load(directory, lifetime)?;
+    let mut files = Vec::new();
+    for member in &members {
+        files.extend(issuer.certificate_files(member)?);
+    }
+    let steps = steps::renewal(directory.root(), &members);
+    Ok(Plan { files, steps })
+}
+
+/// The contents of the files that must be the same on all members.
+struct SharedFiles {
+    secret: String,
+    auth_file: String,
+}
+
+/// Issues the files of members from the cluster's CA.
+struct Issuer<'a> {
+    directory: &'a ClusterDirectory,
+    authority: Authority,
+    /// It has two certificates while the CA is being replaced.
+    ca_file: String,
+    lifetime: Duration,
+}
+
+impl Issuer<'_> {
+    fn load(directory: &ClusterDirectory, lifetime: Duration) -> Result<Issuer<'_>, CliError> {
+        let authority = Authority::from_key(&directory.read(file::CA_KEY)?).map_err(|error| {
+            CliError::other(error.to_string()).context(directory.path(file::CA_KEY).display())
+        })?;
+        Ok(Issuer {
+            directory,
+            authority,
+            ca_file: directory.read(file::CA)?,
+            lifetime,
+        })
+    }
+
+    fn certificate_files(&self, member: &Member) -> Result<Vec<PrivateFile>, CliError> {
+        let hosts = [&member.host, SHARED_HOST_NAME];
+        let issued = self.authority.issue(&member.name, &hosts, self.lifetime)?;
+        // The CA's key may have been kept elsewhere, and mixed up with that of another cluster.
+        check_peer_certificate(&issued.certificate, &issued.key, &self.ca_file).map_err(
+            |reason| {
+                CliError::other(format!(
+                    "cannot issue a certificate with {} for the CA in {}: {reason}",
+                    self.directory.path(file::CA_KEY).display(),
+                    self.directory.path(file::CA).display()
+                ))
+            },
+        )?;
+        let path = self.directory.path(&member.name);
+        Ok(vec![
+            (path.join(file::CA), self.ca_file.clone()),
+            (path.join(file::KEY), issued.key),
+            (path.join(file::CERTIFICATE), issued.certificate),
+        ])
+    }
+
+    fn member_files(
+        &self,
+        member: &Member,
+        shared: &SharedFiles,
+        config: String,
+    ) -> Result<Vec<PrivateFile>, CliError> {
+        let path = self.directory.path(&member.name);
+        let mut files = self.certificate_files(member)?;
+        files.extend([
+            (path.join(file::SECRET), shared.secret.clone()),
+            (path.join(file::AUTH), shared.auth_file.clone()),
+            (path.join(file::INSTALLER), contents::INSTALLER.into()),
+            // It comes last, because it makes the directory count as a member.
+            (path.join(file::CONFIG), config),
+        ]);
+        Ok(files)
+    }
+}
+
+fn parse_member(text: &str) -> Result<Member, CliError> {
+    Member::parse(text).map_err(|reason| usage_error(format!("invalid member {text:?}: {reason}")))
+}
+
+fn parse_networks(text: &str) -> Result<String, String> {
+    Networks::parse(text).map(|_| text.split_whitespace().collect())
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    let lifetime = parse_duration_with_days(text)?;
+    if lifetime.is_zero() || lifetime > CA_LIFETIME {
+        return Err("must be more than 0, and at most 3650d, the lifetime of the CA".into());
+    }
+    Ok(lifetime)
+}
+
+fn usage_error(reason: String) -> CliError {
+    CliError::new(FailureKind::Usage, reason)
+}

@@ -1,0 +1,75 @@
+//! Writes keys, tokens and the files that belong to them, so that only their owner can read them.
+
+use std::fs::{self, DirBuilder};
+use std::io::Write;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use raftlookupd_raft::storage::fs::durable::AtomicFile;
+
+use crate::error::CliError;
+
+/// A file's path, and its content.
+pub(super) type PrivateFile = (PathBuf, String);
+
+/// Writes the files with mode 600, and creates their directories with mode 700.
+///
+/// The files get their names in the given order, and only after all are on the disk. So a full disk or a missing
+/// permission replaces nothing, and leaves nothing behind.
+pub(super) fn write_all(files: &[PrivateFile]) -> Result<(), CliError> {
+    let mut new_directories = Vec::new();
+    let written = files
+        .iter()
+        .map(|(path, content)| stage(path, content, &mut new_directories))
+        .collect::<Result<Vec<_>, _>>()
+        .and_then(|staged| staged.into_iter().try_for_each(commit));
+    if written.is_err() {
+        for directory in new_directories.iter().rev() {
+            // The error of the write is the one to report.
+            let _ = fs::remove_dir(directory);
+        }
+    }
+    written.map_err(CliError::other)
+}
+
+/// Writes a file under its temporary name, and records the directories that it had to create.
+fn stage<'a>(
+    path: &'a Path,
+    content: &str,
+    new_directories: &mut Vec<&'a Path>,
+) -> Result<AtomicFile, String> {
+    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let missing = Vec::from_iter(path.ancestors().skip(1).take_while(is_missing));
+    for directory in missing.into_iter().rev() {
+        DirBuilder::new()
+            .mode(0o700)
+            .create(directory)
+            .map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
+        new_directories.push(directory);
+    }
+    let mut file = AtomicFile::create(path).map_err(|error| error.to_string())?;
+    file.write_all(content.as_bytes())
+        .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    file.sync().map_err(|error| error.to_string())?;
+    Ok(file)
+}
+
+fn commit(file: AtomicFile) -> Result<(), String> {
+    file.commit_on_any_file_system()
+        .map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_replaces_nothing_and_leaves_nothing_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("key"), "old").unwrap();
+        let files = ["key", "a/b/key", "key/below-a-file"];
+        write_all(&files.map(|name| (dir.path().join(name), "new".into()))).unwrap_err();
+        assert_eq!(fs::read_to_string(dir.path().join("key")).unwrap(), "old");
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+    }
+}
