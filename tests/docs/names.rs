@@ -98,7 +98,7 @@ fn code_of_page(page: &Page) -> Vec<(usize, String)> {
 
 /// Returns the arguments of each invocation of `raftlookupd`, or of `rl`, its short form on Kubernetes.
 fn invocations(code: &str) -> Vec<Vec<String>> {
-    let joined = code.replace("\\\n", " ");
+    let joined = code.replace("\\\n", " ").replace(" 2>", " >");
     let without_notes = joined.lines().filter_map(|line| line.split(" #").next());
     let parts = without_notes.flat_map(|line| line.split([';', '|', '&', '(', ')', '<', '>']));
     let commands = parts.filter_map(|part| {
@@ -143,7 +143,8 @@ fn without_placeholders<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String>
 fn parse_command_line(args: &[String]) -> Result<()> {
     let args = || args.iter().map(OsString::from);
     if args().next().is_some_and(|first| first == "check-config") {
-        return config::load(args().skip(1), [], "host1").map(drop);
+        // With `--version`, the flags are parsed, but no file is read.
+        return config::load(args().skip(1).chain(["--version".into()]), [], "host1").map(drop);
     }
     // Commands need not be complete, because `--help` ends parsing before required arguments are checked.
     match select_action(args().chain(["--help".into()]))? {

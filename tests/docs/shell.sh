@@ -1,8 +1,8 @@
 # Runs a story. It enters the commands of one page as a reader would, and does what the text asks for in words, such as
 # "stop the member". BLOCK is a part of the block that is meant. Of several such blocks, the current or next one counts.
 #
-# The machines of the docs are addresses and folders of this one: host2 is 127.0.0.2 and $world/host2. Everything uses the
-# documented ports.
+# By default, the machines of the docs are addresses and folders of this one: host2 is 127.0.0.2 and $world/host2. Stories
+# of operating procedures call `use_machines` instead. Everything uses the documented ports.
 set -euo pipefail
 # Each background job is a process group of its own.
 set -m
@@ -13,8 +13,7 @@ host=terminal
 address=127.0.0.1
 name=a
 block=
-# Of each machine: the process group that runs there, and the command that started it.
-declare -A group=() command=()
+# The process groups in the background.
 groups=()
 # All blocks that were entered.
 declare -A entered=()
@@ -33,7 +32,7 @@ cd terminal
 # --- Blocks
 
 # Enters it, and expects all of its commands to succeed. On a busy machine, members may lose their leader for a moment,
-# so one failure in a story is forgiven.
+# so one failure of an operator's command in a story is forgiven.
 run() { # BLOCK
   local failed=yes
   enter "$1"
@@ -57,14 +56,19 @@ shows() { # BLOCK [-x] TEXT
 # Starts it, and continues.
 background() { # BLOCK
   enter "$1"
-  command[$host]=$text
-  begin
+  spawn eval "$text"
 }
 
 # Does not enter it.
 skip() { # BLOCK REASON
   enter "$1"
   echo "NOT RUN: $(place): $2"
+}
+
+# Does it with the blocks of another page.
+from() { # PAGE COMMAND...
+  local PAGE=$1 block=
+  "${@:2}"
 }
 
 # Skips the rest of the page if one of these programs is missing.
@@ -79,6 +83,11 @@ needs() { # PROGRAM...
 }
 
 # --- Machines
+
+# Switches to separate machines, and to the secure cluster of the manual.
+use_machines() {
+  source "$REPOSITORY/tests/docs/machines/cluster.sh"
+}
 
 # Does it on this machine. The docs show the commands of member a on host1: on host2, they have the name and address of b.
 on() { # HOST COMMAND...
@@ -98,18 +107,15 @@ each() { # COMMAND...
   for number in 1 2 3; do on "host$number" "$@"; done
 }
 
-# Starts new members a, b and c with this command, or with the usual one.
-cluster() { # [BLOCK]
-  stop_all KILL
-  rm -rf "$world"/host*
-  if [ "$#" = 1 ]; then each background "$1"; else each member; fi
+# Starts the members a, b and c.
+cluster() {
+  each member
   ready host1 host2 host3
 }
 
 # Starts a member with the usual flags, and these.
 member() { # FLAG...
-  command[$host]=$(here <<<"raftlookupd $* ...")
-  begin
+  spawn eval "$(here <<<"raftlookupd $* ...")"
 }
 
 # Waits until the members of these machines have caught up.
@@ -120,46 +126,12 @@ ready() { # HOST...
   done
 }
 
-# Starts these machines' members again.
-start() { # HOST...
-  local machine
-  for machine; do on "$machine" begin; done
-}
-
-# Ends what runs on these machines.
-stop() { # HOST...
-  local machine
-  for machine; do
-    kill -TERM -- "-${group[$machine]}" || true
-    gone "${group[$machine]}"
-  done
-}
-
-# Kills what runs on these machines, and erases their disks.
-lose() { # HOST...
-  local machine
-  for machine; do
-    kill -KILL -- "-${group[$machine]}"
-    gone "${group[$machine]}"
-    rm -r "${world:?}/$machine"
-  done
-}
-
 # Ends everything in the background.
 stop_all() { # [SIGNAL]
   local one
   for one in "${groups[@]}"; do kill -"${1:-TERM}" -- "-$one" 2>/dev/null || true; done
   for one in "${groups[@]}"; do gone "$one"; done
   groups=()
-}
-
-# What the package's service does.
-systemctl() {
-  case $* in
-    'enable --now raftlookupd') command[$host]=$(here <<<'raftlookupd --config=/etc/raftlookupd.toml') && begin ;;
-    'restart raftlookupd') stop "$host" && begin ;;
-    *) return 1 ;;
-  esac
 }
 
 # Connects an nsqd to the member on host1. It registers a topic and a channel.
@@ -176,17 +148,31 @@ prints() { # TEXT
   until grep -rqF -- "$1" "$world/output"; do pause; done
 }
 
+# Repeats a command until it succeeds.
+eventually() { # COMMAND...
+  local attempts
+  attempts=$(output)
+  until "$@" >"$attempts" 2>&1 </dev/null; do pause; done
+}
+
+# Starts a command in the background.
+spawn() { # COMMAND...
+  output=$(output)
+  ("$@") >"$output" 2>&1 </dev/null &
+  groups+=("$!")
+}
+
 # --- Shared
 
 # Finds a block, and sets `block`, `text` and `output` for it.
 enter() { # BLOCK
   local found
-  found=$(cd "$world/blocks" && grep -lF -- "$1" *) || { echo "$PAGE has no block with: $1" && exit 1; }
+  found=$(cd "$world/blocks/$PAGE" && grep -lF -- "$1" *) || { echo "$PAGE has no block with: $1" && exit 1; }
   # Files are named after their line.
   block=$(awk -v last="$block" '$0 >= last' <<<"$found" | head -n 1)
   block=${block:-$(head -n 1 <<<"$found")}
-  entered[$(<"$world/blocks/$block")]=1
-  text=$(here <"$world/blocks/$block")
+  entered[$(<"$world/blocks/$PAGE/$block")]=1
+  text=$(here <"$world/blocks/$PAGE/$block")
   output=$(output)
 }
 
@@ -196,19 +182,9 @@ here() {
     -e "s/ \.\.\.$/ ${usual//\//\\/}/" \
     -e "s/\b(name ?= ?\"?)a\b/\1$name/" \
     -e "s/(address ?= ?\"?)host1\b/\1$address/g" \
-    -e "s/\bhost1\.(crt|key)/host${address##*.}.\1/g" \
     -e 's/\bhost([1-9])\b/127.0.0.\1/g' \
-    -e "s/\b(localhost|0\.0\.0\.0)\b/$address/g" \
     -e "s#(^|[ =>\"])/(etc|tmp|usr|var)\b#\1$world/$host/\2#g" \
-    -e 's/\bDNS:/IP:/g' \
     -e 's/cargo dev/raftlookupd dev/'
-}
-
-begin() {
-  output=$(output)
-  (eval "${command[$host]}") >"$output" 2>&1 </dev/null &
-  group[$host]=$!
-  groups+=("$!")
 }
 
 gone() { # GROUP
@@ -233,7 +209,8 @@ output() {
 
 # Waits for an election to end, or fails the story if it has done so before.
 forgive_once() {
-  [ -z "${has_forgiven-}" ] || exit 1
+  [ -z "${has_forgiven-}" ] && [ "$host" = terminal ] || exit 1
+  echo "REPEATED: $(place): $(<"$output")"
   has_forgiven=yes
   sleep 5
 }
@@ -249,7 +226,8 @@ finish() {
   if [ "$status" != 0 ]; then
     while caller "$line"; do line=$((line + 1)); done
     echo "The last block was at $(place). The last lines of all outputs:"
-    tail -n 15 "$world"/output/*
+    shopt -s nullglob
+    tail -n 15 "$world"/host*/var/raftlookupd.log "$world"/output/*
   fi
   for one in "${groups[@]}"; do kill -KILL -- "-$one" 2>/dev/null || true; done
   exit "$status"
@@ -258,6 +236,6 @@ trap finish EXIT
 
 source "$1"
 
-for block in $(cd "$world/blocks" && ls | grep 'sh$'); do
-  [ -n "${entered[$(<"$world/blocks/$block")]-}" ] || { echo "$(place) is not in $1" && exit 1; }
+for block in $(cd "$world/blocks/$PAGE" && ls | grep 'sh$'); do
+  [ -n "${entered[$(<"$world/blocks/$PAGE/$block")]-}" ] || { echo "$(place) is not in $1" && exit 1; }
 done

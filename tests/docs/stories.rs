@@ -12,16 +12,15 @@ use crate::markdown::Page;
 use crate::skip::skip;
 use crate::{page_paths, parse_page, repo_root};
 
-/// Seconds after which a story stops waiting. The slowest story takes twenty on an idle machine.
-const WAIT_TIMEOUT_SECS: &str = "240";
+/// Seconds after which a story stops waiting. The slowest stories take a hundred, because nsqds reconnect slowly.
+const WAIT_TIMEOUT_SECS: &str = "360";
 
 /// Seconds after which everything that a story has started is killed, even if it hangs.
-const KILL_TIMEOUT_SECS: &str = "270";
+const KILL_TIMEOUT_SECS: &str = "390";
 
-/// Runs a story in its own network and PID namespaces, so that everything that it has started ends with it.
-const UNSHARE_COMMAND: [&str; 9] = [
-    "unshare",
-    "--map-root-user",
+/// Runs a story in its own namespaces, so that everything that it has started ends with it.
+const UNSHARE_ARGS: [&str; 8] = [
+    "--mount",
     "--net",
     "--pid",
     "--fork",
@@ -29,6 +28,14 @@ const UNSHARE_COMMAND: [&str; 9] = [
     "sh",
     "-c",
     "ip link set lo up && exec \"$0\" \"$@\"",
+];
+
+/// The variables that select the programs and packages on the machines of `machines/cluster.sh`.
+const MACHINE_VARIABLES: [&str; 4] = [
+    "PREVIOUS_RAFTLOOKUPD",
+    "PACKAGE",
+    "PREVIOUS_PACKAGE",
+    "CONTAINER_LABEL",
 ];
 
 /// The documented ports, which a story needs if it cannot be isolated.
@@ -64,6 +71,7 @@ stories! {
     topics "docs/topics.md"
     tour "docs/tour.md"
     troubleshooting "docs/troubleshooting.md"
+    upgrading "docs/upgrading.md"
     watching "docs/watching.md"
 }
 
@@ -111,7 +119,12 @@ pub(crate) fn run_story(file: &str, page: &Page, story: &Path) -> Option<String>
         return None;
     };
     let dir = tempfile::tempdir().unwrap();
-    write_blocks(page, dir.path());
+    // A story can refer to the procedures of other pages.
+    for other in STORIES.iter().filter(|other| **other != file) {
+        write_blocks(other, &parse_page(other), dir.path());
+    }
+    write_blocks(file, page, dir.path());
+    let variables = MACHINE_VARIABLES.map(|name| Some((name, std::env::var_os(name)?)));
     let output = Command::new("timeout")
         .args(["--signal=KILL", KILL_TIMEOUT_SECS])
         .args(isolation)
@@ -120,6 +133,7 @@ pub(crate) fn run_story(file: &str, page: &Page, story: &Path) -> Option<String>
         .arg(story)
         .current_dir(&dir)
         .env_clear()
+        .envs(variables.into_iter().flatten())
         .env("PATH", search_path())
         .env("PAGE", file)
         .env("REPOSITORY", repo_root())
@@ -139,9 +153,9 @@ pub(crate) fn run_story(file: &str, page: &Page, story: &Path) -> Option<String>
 
 /// Writes each block to a file that is named after its line number. Blocks with commands, which the story must run, get
 /// the extension `.sh`.
-fn write_blocks(page: &Page, dir: &Path) {
-    let blocks = dir.join("blocks");
-    std::fs::create_dir(&blocks).unwrap();
+fn write_blocks(file: &str, page: &Page, dir: &Path) {
+    let blocks = dir.join("blocks").join(file);
+    std::fs::create_dir_all(&blocks).unwrap();
     for (line, block) in &page.blocks {
         let (extension, text) = match block.commands() {
             Some(commands) => ("sh", commands),
@@ -153,19 +167,25 @@ fn write_blocks(page: &Page, dir: &Path) {
 
 /// Returns the command prefix that isolates a story. Without namespaces, returns a lock instead, so that stories run
 /// one after the other on the real ports.
-fn isolation() -> Option<(Option<MutexGuard<'static, ()>>, &'static [&'static str])> {
+fn isolation() -> Option<(Option<MutexGuard<'static, ()>>, Vec<&'static str>)> {
     static PORTS_LOCK: Mutex<()> = Mutex::new(());
-    let [program, flags @ ..] = UNSHARE_COMMAND;
-    let output = Command::new(program).args(flags).arg("true").output();
-    if output.is_ok_and(|output| output.status.success()) {
-        return Some((None, &UNSHARE_COMMAND));
+    // Root needs no user namespace, in which there would be no other user for the service.
+    for prefix in [&["unshare"][..], &["unshare", "--map-root-user"]] {
+        let command = [prefix, &UNSHARE_ARGS].concat();
+        let output = Command::new(command[0])
+            .args(&command[1..])
+            .arg("true")
+            .output();
+        if output.is_ok_and(|output| output.status.success()) {
+            return Some((None, command));
+        }
     }
     let guard = PORTS_LOCK.lock();
     let free = |port: &u16| TcpListener::bind(("0.0.0.0", *port)).is_ok();
     DOCUMENTED_PORTS
         .iter()
         .all(free)
-        .then_some((Some(guard), &[]))
+        .then_some((Some(guard), Vec::new()))
 }
 
 /// Returns a `PATH` that begins with the directories of raftlookupd and of NSQ's programs.

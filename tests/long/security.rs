@@ -345,24 +345,19 @@ fn commands_reach_a_cluster_over_https() {
     import.expect_stdout(0, "+ topic moved");
 }
 
-/// Runs the commands of docs/security.md, with 127.0.0.1 as the host.
+/// The other tests use certificates from rcgen, but an operator's own CA is more likely to use OpenSSL.
 #[test]
-fn the_documented_certificates_can_be_used() {
-    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/security.md");
-    let guide = fs::read_to_string(guide).unwrap();
-    let mut blocks = guide
-        .split("```sh\n")
-        .skip(1)
-        .filter_map(|block| block.split("```").next());
-    let recipe = blocks
-        .find(|block| block.contains("openssl x509"))
-        .unwrap()
-        .replace("host1 host2 host3", "127.0.0.1");
-    let recipe = format!("set -e\n{}", recipe.replace("DNS:", "IP:"));
+fn certificates_from_openssl_can_be_used() {
+    let recipe = "set -e
+        new_key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+        openssl req -x509 $new_key -subj /CN=CA -keyout ca.key -out ca.crt
+        openssl req -new $new_key -subj /CN=a -keyout 127.0.0.1.key -out a.csr \
+          -addext subjectAltName=IP:127.0.0.1 -addext extendedKeyUsage=serverAuth,clientAuth
+        openssl x509 -req -in a.csr -CA ca.crt -CAkey ca.key -copy_extensions copy -out 127.0.0.1.crt";
     let dir = TempDir::new().unwrap();
     let mut shell = Command::new("sh");
     let output = shell
-        .args(["-c", &recipe])
+        .args(["-c", recipe])
         .current_dir(dir.path())
         .output()
         .unwrap();

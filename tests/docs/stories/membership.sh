@@ -1,50 +1,60 @@
-# Waits until the member on a machine has found out that it was removed.
-removed() { # HOST
-  local status=0
-  wait "${group[$1]}" || status=$?
-  [ "$status" = 77 ]
-}
+use_machines
+secure_cluster
+start_nsqd
 
-cluster
-export RAFTLOOKUPD_ENDPOINTS=127.0.0.1:4161,127.0.0.2:4161,127.0.0.3:4161
+has_stopped() { ! execute "$host" systemctl is-active raftlookupd; }
 
 # Add a member
+on host4 boot
+run '--add d=host4'
 background 'cluster add d'
-on host4 background '--name=d'
+on host4 run 'd/install.sh'
 prints 'd (id 4) is a voter'
+on host4 is_secure
 
-# Grow from a single member
-on host5 background '--peer-address=0.0.0.0:4162'
-
-# Remove a member
+# Remove a member, and empty its data path
 run 'cluster remove d'
-removed host4
-
-# Tell running nsqds about members: this one cannot be reached
-nsqd_with nsqd1 orders billing
-shows 'raftlookupd nsqds update' 'skipping nsqd1:4150'
-
-# Empty a data path
+on host4 eventually has_stopped
 on host4 shows '--set-aside' "moved the member's data to"
+rm -r cluster/d
+lose host4
 
 # Replace a member
-cluster
 lose host2
+on host5 boot
+run '--replace b=host5'
 background 'cluster replace b b'
-on host5 background '--name=b'
-prints 'b (id 4) is a voter and replaces b (id 2)'
+on host5 run 'b/install.sh'
+prints 'is a voter and replaces b (id 2)'
+on host5 is_secure
+
+# Tell running nsqds about members
+from docs/operations.md run 'admin.env'
+healthy a b c
+run 'raftlookupd nsqds update'
+eventually nsqd_is_connected_to 'a, \(b, c\|c, b\)'
+
+# Move a member: b goes back to host2
+run 'cluster move b'
+on host2 boot
+raftlookupd init cluster --replace b=host2 >/dev/null
+scp cluster/b host2:
+execute host5 systemctl disable --now raftlookupd 2>/dev/null
+execute host5 tar --create --directory /var/lib raftlookupd | execute host2 tar --extract --directory /var/lib
+on host2 run 'b/install.sh'
+from docs/operations.md run 'admin.env'
+healthy a b c
 
 # Replace a member that is still running
-cluster
-command[$host]=$(here <<<'raftlookupd cluster replace b d host4:4162')
-begin
-on host4 background '--name=d'
-removed host2
+on host4 boot
+run '--add d=host4'
+spawn raftlookupd cluster replace b d host4:4162
+on host4 run 'd/install.sh'
+on host2 eventually has_stopped
+healthy a c d
 
-# Move a member
-cluster
-stop host2
-mv "$world/host2" "$world/host5"
-on host5 background '--name=b'
-ready host5
-run 'cluster move b'
+# Grow from a single member
+lose host5
+on host5 boot
+on host5 background '--peer-address=0.0.0.0:4162'
+eventually execute host5 raftlookupd status

@@ -1,7 +1,7 @@
 run 'OLD=http://old1'
 needs nsqlookupd nsqd
 export TMPDIR=$HOME/tmp
-launch() { command[$host]=$* && begin; }
+launch() { spawn eval "$*"; }
 
 # An nsqlookupd and two nsqds. Both nsqds have `orders`, and only the nsqlookupd knows `invoices`.
 OLD=http://127.0.0.1:4161

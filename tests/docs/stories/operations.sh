@@ -1,12 +1,26 @@
+use_machines
+secure_cluster
+start_nsqd
+
 # Check the cluster
-cluster
 run 'export RAFTLOOKUPD_ENDPOINTS'
 shows 'raftlookupd status' -x 'healthy'
+run 'admin.env'
+execute host1 raftlookupd health --endpoint=localhost:4161 >/dev/null
 
-# Restart all members
-each run 'systemctl restart raftlookupd'
+# Restart all members. A mistyped key stops the procedure before it opens the cluster to everybody.
+execute host1 sed --in-place=.good s/^auth_file/auth-file/ /etc/raftlookupd.toml
+on host1 shows 'systemctl restart' 'auth_file'
+on host1 is_secure
+execute host1 mv /etc/raftlookupd.toml.good /etc/raftlookupd.toml
+
+restart() {
+  run 'systemctl restart'
+  run 'until raftlookupd health'
+  nsqd_is_connected_to 'a, b, c'
+}
+each restart
 run 'cluster transfer-leader'
 
 # What changed, and who did it
-nsqd_with nsqd1 orders billing
-shows 'raftlookupd events' 'channel billing of orders was created by nsqd nsqd1:4150'
+shows 'raftlookupd events' 'channel billing of orders was created by'

@@ -1,31 +1,59 @@
+use_machines
 needs openssl
+secure_cluster
+start_nsqd
 
-# A complete configuration. The service's user does not exist here, and all networks are the loopback network.
-install() { command install "${@/#raftlookupd/$(id -un)}"; }
-configure() {
-  enter 'cluster_secret_file = '
-  sed -E 's#10\.[0-9.]+/[0-9]+#127.0.0.0/8#' <<<"$text" >"$world/$host/etc/raftlookupd.toml"
-}
-run 'openssl req -x509'
-run 'openssl rand'
-each run 'install -D'
-each configure
-each systemctl enable --now raftlookupd
-ready host1 host2 host3
-run 'raftlookupd status --ca-file'
-
-# nsqds and consumers need no token, but changes do.
-nsqd_with nsqd1 orders billing
-until curl -s --cacert ca.crt 'https://127.0.0.3:4163/lookup?topic=orders' | grep -F '"nsqd1"' >/dev/null; do pause; done
-[ "$(curl -s -o /dev/null -w '%{http_code}' -X POST '127.0.0.2:4161/topic/delete?topic=orders')" = 401 ]
-# Every measure is in effect.
-curl -s 127.0.0.2:4161/cluster/members >members.json
+# A complete configuration: every measure is in effect.
+curl -s host2:4161/cluster/members >members.json
 for flag in cluster-secret-file peer-tls-cert tls-cert auth-file tcp-allow http-allow peer-allow; do
   grep -qF -- "--$flag=" members.json
 done
 
+# Tokens for HTTP
+run 'raftlookupd token'
+from docs/installation.md run 'scp -r'
+each run '/etc/raftlookupd a/auth.toml'
+eventually raftlookupd topic create invoices --token-file=deploy.token
+
 # Networks
-stop_all KILL
-rm -r "$world"/host*
-on host1 background '--announce-allow'
-until curl -sf 127.0.0.1:4161/livez >/dev/null; do pause; done
+enter 'announce_allow'
+execute host1 tee announce.toml <<<"$text" >/dev/null
+execute host1 raftlookupd check-config --config=announce.toml >/dev/null
+
+# Renew the certificates
+serves_its_certificate() {
+  openssl s_client -connect "$host:4163" </dev/null | openssl x509 | cmp - "cluster/$name/member.crt"
+}
+renew() {
+  run '--renew'
+  each run 'a/member.key'
+  each eventually serves_its_certificate
+  healthy a b c
+}
+renew
+
+# Replace the CA
+install_ca() { execute "$host" tee /etc/raftlookupd/ca.crt <cluster/ca.crt >/dev/null; }
+run 'next/ca.key'
+each install_ca
+renew
+cp next/ca.crt cluster/ca.crt
+each install_ca
+execute host3 systemctl restart raftlookupd
+healthy a b c
+
+# nsqadmin, while the first member's machine is down
+needs nginx nsqadmin
+sed "s/rlk_\.\.\./$(<cluster/nsqadmin.token)/" "$REPOSITORY/docs/examples/nginx.conf" >proxy.conf
+cp cluster/ca.crt .
+echo 'daemon off; pid nginx.pid; events {} http { access_log off; include proxy.conf; }' >nginx.conf
+spawn nginx -p "$PWD" -c "$PWD/nginx.conf" -e stderr
+background 'nsqadmin --lookupd-http-address'
+lose host1
+eventually curl -sf 127.0.0.1:4171/api/topics/orders
+# The proxy takes the members in turn, so one of these deletions meets the dead one.
+for channel in billing shipping audit; do
+  eventually raftlookupd channel create orders "$channel"
+  curl -sf -X DELETE "127.0.0.1:4171/api/topics/orders/$channel" >/dev/null
+  [ "$(curl -s 'host2:4161/channels?topic=orders')" = '{"channels":[]}' ]
+done

@@ -1,6 +1,5 @@
 # A single member is enough, and starts faster than a cluster.
-command[$host]=raftlookupd
-begin
+spawn raftlookupd
 ready host1
 
 # Declare topics

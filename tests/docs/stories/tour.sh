@@ -36,8 +36,7 @@ run 'kill -9 PID'
 shows 'raftlookupd lookup orders' '127.0.0.1:4150'
 shows 'raftlookupd status' "$leader does not respond to the leader"
 prints "raftlookupd --name=$leader"
-command[$host]=$(grep -rhE "raftlookupd --name=$leader" "$world/output")
-begin
+spawn eval "$(grep -rhE "raftlookupd --name=$leader" "$world/output")"
 shows 'raftlookupd status' -x 'healthy'
 
 # Find out why an nsqd is not listed
