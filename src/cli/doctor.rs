@@ -56,7 +56,7 @@ Each finding comes with advice, and ends with one of these kinds:
   hidden             An nsqd is no longer listed, because all its members are down.
   tombstoned         Tombstones hide all nsqds of a topic.
   no-such-topic      The topic is unknown, or has no nsqd.
-  pinned-missing     A declared or pinned topic or channel was deleted.
+  declared-missing   A declared topic or channel was deleted.
   names-alike        Two names differ only in case.
   member-silent      An endpoint does not respond.
   members-unasked    Some members are missing from --endpoints.

@@ -126,17 +126,26 @@ fn a_real_nsqd_behind_a_port_mapping_is_healthy_until_it_is_tombstoned() {
 }
 
 #[test]
-fn a_pinned_channel_is_reported_while_it_is_deleted() {
+fn a_declared_channel_is_reported_while_it_is_deleted() {
     let cluster = Cluster::start(1, &[]);
     let ports = cluster.http_ports();
     let change = |verb| run_cli(&ports, &["channel", verb, "orders", "audit"]).expect_code(0);
     change("create");
     change("pin");
     change("delete");
-    assert_eq!(diagnose(&ports), ["pinned-missing"]);
-    run_cli(&ports, &["doctor"]).expect_stdout(1, "raftlookupd channel create orders audit");
+    // A pin does not say that the name should exist.
+    run_cli(&ports, &["doctor"]).expect_code(0);
+
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("shop.toml");
+    std::fs::write(&file, "set = 'shop'\n[topics]\norders = ['audit']\n").unwrap();
+    let apply = || run_cli(&ports, &["apply", file.to_str().unwrap()]).expect_code(0);
+    apply();
+    change("delete");
+    assert_eq!(diagnose(&ports), ["declared-missing"]);
+    run_cli(&ports, &["doctor"]).expect_stdout(1, "raftlookupd apply FILE");
     let other_topic = run_cli(&ports, &["doctor", "mails", "--output=json"]);
     assert_eq!(finding_kinds(&other_topic), ["no-such-topic"]);
-    change("create");
+    apply();
     run_cli(&ports, &["doctor"]).expect_code(0);
 }

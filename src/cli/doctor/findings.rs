@@ -186,7 +186,7 @@ pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
     check_cluster(survey, &mut findings);
     check_security(survey, &mut findings);
     check_names(survey, &mut findings);
-    check_pinned(survey, &mut findings);
+    check_declared(survey, &mut findings);
     check_tombstones(survey, &mut findings);
     // Loopback addresses are fine if everything runs on one machine. The endpoints are no evidence of that: operators
     // also use 127.0.0.1 on the machine of a member that serves other machines.
@@ -249,37 +249,29 @@ fn check_member(member: &SurveyedMember, nsqds: &[SurveyedNsqd], findings: &mut 
     }
 }
 
-/// Finds the declared and pinned names that were deleted. A pin only protects against expiry.
-fn check_pinned(survey: &Survey, findings: &mut Vec<Finding>) {
-    for pin in &survey.pinned {
-        let topic = &pin.topic;
-        if pin.listed || !survey.covers(topic) {
-            continue;
-        }
-        let (noun, name, args) = match &pin.channel {
-            Some(channel) => ("channel", channel, format!("{topic} {channel}")),
-            None => ("topic", topic, topic.clone()),
-        };
-        let (origin, withdrawal) = match &pin.set {
-            Some(set) => (
-                format!("declared by {set}"),
-                "remove it from the set's file, and run raftlookupd apply --prune".into(),
+/// Finds the declared names that were deleted. A declaration only protects against expiry.
+fn check_declared(survey: &Survey, findings: &mut Vec<Finding>) {
+    let is_reported = |pin: &&PinnedName| pin.is_missing() && survey.covers(&pin.topic);
+    for pin in survey.pinned.iter().filter(is_reported) {
+        let set = pin.set.as_deref().unwrap_or_default();
+        let (name, further_step) = match &pin.channel {
+            Some(channel) => (
+                format!("channel {channel}"),
+                ", and connect the channel's consumer, because apply does not reach an nsqd that already has the topic",
             ),
-            None => (
-                "pinned".into(),
-                format!("run raftlookupd {noun} unpin {args}"),
-            ),
+            None => ("topic".into(), ""),
         };
-        let problem = format!("the {noun} {name} is {origin}, but was deleted");
-        let mut advice = format!("To get it back, run raftlookupd {noun} create {args}. ");
-        if let Some(channel) = &pin.channel {
-            advice += &format!(
-                "That does not reach an nsqd that already has the topic, so also start the channel's consumer, or \
-                 POST /channel/create?topic={topic}&channel={channel} to each such nsqd. "
-            );
-        }
-        advice += &format!("If it is no longer needed, {withdrawal}.");
-        findings.push(Finding::new("pinned-missing", topic, problem, &advice));
+        let problem = format!("the {name} is declared by {set}, but was deleted");
+        let advice = format!(
+            "To get it back, run raftlookupd apply FILE{further_step}. If it is no longer needed, remove it from the \
+             file, and run raftlookupd apply FILE --prune."
+        );
+        findings.push(Finding::new(
+            "declared-missing",
+            &pin.topic,
+            problem,
+            &advice,
+        ));
     }
 }
 
