@@ -489,7 +489,13 @@ fn check_nsqd(
         }
         Some(ProbeResult::Verified) | None => {}
     }
-    if nsqd.origins.len() > 1 {
+    // One nsqd has an origin of each family if it reaches some members over IPv4, and others over IPv6.
+    let ipv6_count = nsqd
+        .origins
+        .iter()
+        .filter(|origin| origin.contains(':'))
+        .count();
+    if ipv6_count > 1 || nsqd.origins.len() - ipv6_count > 1 {
         let problem = format!("is announced from {}", join_truncated(&nsqd.origins));
         let advice = "If these are different nsqds, give each its own --broadcast-address.";
         add("one-address", problem, advice);
@@ -696,6 +702,9 @@ mod tests {
         assert_finds(&[], |survey| survey.nsqds[0].members = None);
         assert_finds(&["one-address"], |survey| {
             survey.nsqds[0].origins.insert("10.0.0.8".into());
+        });
+        assert_finds(&[], |survey| {
+            survey.nsqds[0].origins.insert("[fd00::7]".into());
         });
         let hidden = [("nsqd2:4150".into(), vec!["c".into()])];
         assert_finds(&["hidden"], |survey| survey.hidden = hidden.into());
