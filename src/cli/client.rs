@@ -365,6 +365,10 @@ impl ClusterClient {
             .await
     }
 
+    pub(super) fn endpoint_count(&self) -> usize {
+        self.endpoints.len()
+    }
+
     async fn warn_of_mixed_clusters(&self) {
         let timeout = OPTIONAL_RESPONSE_TIMEOUT;
         let statuses: BTreeMap<String, ClusterStatus> = self

@@ -116,7 +116,7 @@ impl Members {
         let settings = self.own_settings(name, address).join("\n  ");
         let mut text = format!(
             "start the new member with an empty data path, and with the same configuration as the other members.\n\
-             If raftlookupd init made the cluster, this writes the member's files:\n\n  \
+             If raftlookupd init made the cluster, this writes the member's files, unless you already have them:\n\n  \
              raftlookupd init DIRECTORY {init_flag} {entry}\n\n\
              Otherwise, copy all flags and the configuration file (/etc/raftlookupd.toml for the service) of an\n\
              existing member, with its auth file and secret. If you use TLS, issue a certificate. Change these\n\

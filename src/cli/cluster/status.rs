@@ -91,6 +91,11 @@ pub(in crate::cli) async fn status(
         text += "healthy\n";
     }
     print_result(output, &response, &text)?;
+    if !health.quorum && client.endpoint_count() < status.members.len() {
+        print_note(
+            "to tell stopped members from those that are cut off, list all members in --endpoints",
+        );
+    }
     // The problems are on standard output.
     let unhealthy = |kind| Err(CliError::new(kind, "the cluster is not healthy"));
     match (is_healthy, health.quorum) {
