@@ -1,0 +1,248 @@
+//! Defines the problems that a member reports about itself. PURE.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::health::format::{describe_rollback, human_duration, human_size};
+
+/// A setting that must be the same at all members, as operators write it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommonSetting {
+    /// The flag, with dashes.
+    pub flag: String,
+    /// Its value.
+    pub value: String,
+}
+
+/// A setting that has a different value at another member.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SettingMismatch {
+    /// The flag, with dashes.
+    pub flag: String,
+    /// The value at this member.
+    pub own_value: String,
+    /// The name of the other member.
+    pub peer: String,
+    /// The value at the other member.
+    pub peer_value: String,
+}
+
+// The kinds that members recognize in each other's alarms.
+const NO_SPACE_KIND: &str = "no_space";
+const NO_MEMORY_KIND: &str = "no_memory";
+const READS_FAIL_KIND: &str = "reads_fail";
+const WRITES_FAIL_KIND: &str = "writes_fail";
+
+/// A problem at a member that an operator has to fix.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Alarm {
+    /// This member's disk is almost full: the member is read-only.
+    NoSpace {
+        /// The data path.
+        path: String,
+        /// The free bytes.
+        free: u64,
+        /// The free bytes that the member needs.
+        needed: u64,
+    },
+    /// This member's disk has almost no free inodes: the member is read-only.
+    NoInodes {
+        /// The data path.
+        path: String,
+        /// The free inodes.
+        free: u64,
+    },
+    /// This member's memory is almost full: the member is read-only.
+    NoMemory,
+    /// The leader's disk or memory is almost full: no member accepts writes.
+    LeaderNoSpace,
+    /// A disk sync of the log has been running for seconds.
+    DiskHangs,
+    /// These members have a different registry at the same log index.
+    StateDiffers(Vec<String>),
+    /// Settings that must be the same at all members have different values.
+    SettingsDiffer(Vec<SettingMismatch>),
+    /// This member's writes are not committed in time, although there is a leader.
+    WritesSlow {
+        /// How long the slowest recent write took, or has been waiting.
+        slowest: Duration,
+        /// The leader's name.
+        leader: String,
+    },
+    /// Scheduled backups of this member cannot be written, for this reason.
+    BackupsFail(String),
+    /// The file of a setting was changed and cannot be loaded. The member continues with the previous contents, but
+    /// would not start again.
+    FileUnusable {
+        /// The setting.
+        flag: String,
+        /// Why.
+        reason: String,
+    },
+    /// The data path has this damage, which is not repaired yet. The member continues, but may not start again.
+    DataPathDamaged(String),
+    /// This member was restored from an older copy, and has continued from there.
+    RolledBack {
+        /// The name of a peer that remembers what this member lacks.
+        witness: String,
+    },
+    /// This member lacks nothing, but has no quorum, because these members were restored and the cluster has continued
+    /// from their copies.
+    Forked(Vec<String>),
+    /// Linearizable reads fail at this member for this reason, although there is a leader.
+    ReadsFail(String),
+    /// This member's writes do not reach the leader or its own disk in time, for this reason.
+    WritesFail(String),
+    /// The name of a peer no longer resolves. This member uses cached addresses, but could not rejoin after a restart.
+    NameUnresolved {
+        /// The peer's `host:port`.
+        address: String,
+        /// The resolver's error.
+        error: String,
+    },
+}
+
+impl Alarm {
+    /// The labels of all alarms.
+    pub const KINDS: [&str; 14] = [
+        NO_SPACE_KIND,
+        NO_MEMORY_KIND,
+        "leader_no_space",
+        "disk_hangs",
+        "state_differs",
+        "settings_differ",
+        "writes_slow",
+        "backups_fail",
+        "file_unusable",
+        "rolled_back",
+        "forked",
+        READS_FAIL_KIND,
+        WRITES_FAIL_KIND,
+        "name_unresolved",
+    ];
+
+    /// Its label value in metrics.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Alarm::NoSpace { .. } | Alarm::NoInodes { .. } => NO_SPACE_KIND,
+            Alarm::NoMemory => NO_MEMORY_KIND,
+            Alarm::LeaderNoSpace => "leader_no_space",
+            Alarm::DiskHangs => "disk_hangs",
+            Alarm::StateDiffers(_) => "state_differs",
+            Alarm::SettingsDiffer(_) => "settings_differ",
+            Alarm::WritesSlow { .. } => "writes_slow",
+            Alarm::BackupsFail(_) => "backups_fail",
+            Alarm::FileUnusable { .. } | Alarm::DataPathDamaged(_) => "file_unusable",
+            Alarm::RolledBack { .. } => "rolled_back",
+            Alarm::Forked(_) => "forked",
+            Alarm::ReadsFail(_) => READS_FAIL_KIND,
+            Alarm::WritesFail(_) => WRITES_FAIL_KIND,
+            Alarm::NameUnresolved { .. } => "name_unresolved",
+        }
+    }
+
+    /// The alarm of the member with this name.
+    pub fn raised_by(&self, member: &str) -> RaisedAlarm {
+        let summary = match self {
+            Alarm::NoSpace { path, free, needed } => format!(
+                "the disk of {member} is almost full: {path} has {} free, and needs {}. Registrations are \
+                 refused there until there is space",
+                human_size(*free),
+                human_size(*needed)
+            ),
+            Alarm::NoInodes { path, free } => format!(
+                "the disk of {member} is almost full: {path} has {free} free inodes (see df -i). Registrations are \
+                 refused there until files are deleted"
+            ),
+            Alarm::NoMemory => format!(
+                "the memory of {member} is almost full: delete topics, or give the member more memory"
+            ),
+            Alarm::LeaderNoSpace => "the leader's disk or memory is almost full".into(),
+            Alarm::DiskHangs => format!("a disk sync at {member} hangs: check its disk"),
+            Alarm::StateDiffers(peers) => {
+                let peers = peers.join(", ");
+                format!("the registry of {member} differs from that of {peers}")
+            }
+            Alarm::SettingsDiffer(others) => {
+                let mut peers: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+                for other in others {
+                    let difference = (&other.flag, &other.own_value, &other.peer_value);
+                    peers.entry(difference).or_default().push(&other.peer);
+                }
+                peers
+                    .iter()
+                    .map(|((flag, own_value, peer_value), peers)| {
+                        let peers = peers.join(", ");
+                        format!("{flag} is {own_value} at {member}, but {peer_value} at {peers}")
+                    })
+                    .collect::<Vec<_>>()
+                    .join("; ")
+            }
+            Alarm::WritesSlow { slowest, leader } => {
+                let took = human_duration(*slowest);
+                format!("writes at {member} take {took}, with {leader} as the leader")
+            }
+            Alarm::ReadsFail(reason) => {
+                format!("linearizable reads fail at {member}: {reason}")
+            }
+            Alarm::WritesFail(reason) => format!("{member} fails its check of writes: {reason}"),
+            Alarm::NameUnresolved { address, error } => format!(
+                "{member} cannot resolve {address}, and would not find that peer after a restart: {error}"
+            ),
+            Alarm::BackupsFail(reason) => {
+                format!("{member} cannot write scheduled backups: {reason}")
+            }
+            Alarm::FileUnusable { flag, reason } => format!(
+                "{member} cannot load the changed file for --{flag}, and keeps the previous one until it restarts: {reason}"
+            ),
+            Alarm::DataPathDamaged(damage) => format!(
+                "the data path of {member} is damaged, and may not survive a restart, so take a backup first: {damage}"
+            ),
+            Alarm::RolledBack { witness } => format!(
+                "{}: keep its data, because the cluster has no quorum without it. Start the members that are down. \
+                 If none is down, the history has forked, and `raftlookupd status` at {witness} shows the ways out",
+                describe_rollback(member, witness)
+            ),
+            Alarm::Forked(restored) => format!(
+                "the cluster has continued from an older copy of {}: {member} keeps its data, and marks its \
+                 responses as stale. To give up the changes that only {member} has, stop {member}, run `raftlookupd \
+                 recover --set-aside --data-path=DIR` there, and start it again. To give up the changes since the \
+                 restore instead, stop all members, and run `raftlookupd recover --force-new-cluster \
+                 --data-path=DIR` at {member}",
+                restored.join(", ")
+            ),
+        };
+        RaisedAlarm {
+            member: member.into(),
+            kind: self.kind().into(),
+            summary,
+        }
+    }
+}
+
+/// An alarm with the member that raised it, as members report it to each other and in `/cluster/health`. It consists of
+/// strings, so that members can also show the alarms of newer versions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaisedAlarm {
+    /// The member's name.
+    pub member: String,
+    /// As [`Alarm::kind`].
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The problem in one sentence.
+    pub summary: String,
+}
+
+impl RaisedAlarm {
+    /// Whether the member refuses registrations, because its own disk or memory is almost full.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.kind == NO_SPACE_KIND || self.kind == NO_MEMORY_KIND
+    }
+
+    /// Whether the member has found that its reads or writes fail.
+    pub(crate) fn is_from_self_check(&self) -> bool {
+        self.kind == READS_FAIL_KIND || self.kind == WRITES_FAIL_KIND
+    }
+}
