@@ -7,10 +7,11 @@ use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::Serialize;
 
-use crate::fitness::quorum::{BrokenLink, TOO_DISTANT};
+use crate::fitness::quorum::BrokenLink;
 use crate::fitness::{PEER_SILENCE_TIMEOUT, Replication, is_running};
 use crate::health::alarm::RaisedAlarm;
 use crate::health::format::human_duration;
+use crate::health::link_error::LinkError;
 
 /// The role of a member in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -235,9 +236,11 @@ impl Health {
         }
         let problems = dialling.into_iter().map(|((to, error), from)| {
             let from = from.join(", ");
-            match error.as_str() {
-                TOO_DISTANT => format!("from {from} to {to}, {error}"),
-                _ => format!("{from} cannot open a new connection to {to}: {error}"),
+            match LinkError::decode(error) {
+                LinkError::TooDistant => format!("from {from} to {to}, {error}"),
+                LinkError::Other(error) => {
+                    format!("{from} cannot open a new connection to {to}: {error}")
+                }
             }
         });
         problems.collect()

@@ -21,6 +21,7 @@ use crate::consensus::registry_state::RegistryState;
 use crate::election::transfer::{LeadershipTransfer, TransferError};
 use crate::fitness::quorum::TOO_DISTANT;
 use crate::fitness::{MAX_QUORUM_AGE, Replication};
+use crate::health::LinkError;
 use crate::health::human_duration;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::monitor::reports::Reports;
@@ -217,7 +218,9 @@ impl MembershipCoordinator {
         }
         // With five voters, the guard below would accept a voter that does not count.
         let has_reported_distance = self.view.broken_links().iter().any(|link| {
-            link.from == id && link.to == self.view.own_id() && link.error == TOO_DISTANT
+            link.from == id
+                && link.to == self.view.own_id()
+                && LinkError::decode(&link.error) == LinkError::TooDistant
         });
         if has_reported_distance || self.view.is_too_distant(id) {
             return Err(RemoteError::Rejected(format!(

@@ -16,8 +16,7 @@ use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
 use crate::fitness::is_running;
-use crate::fitness::quorum::TOO_DISTANT;
-use crate::health::Alarm;
+use crate::health::{Alarm, LinkError};
 use crate::monitor::reports::{AlarmSource, Reports};
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::connection::Resolver;
@@ -172,11 +171,11 @@ async fn exchange_reports(
 /// broken.
 fn log_transition(node: &PeerNode, error: Option<&str>, was_broken: bool) -> bool {
     let (peer, address) = (&node.name, &node.address);
-    match (error, was_broken) {
-        (Some(TOO_DISTANT), false) => {
+    match (error.map(LinkError::decode), was_broken) {
+        (Some(LinkError::TooDistant), false) => {
             tracing::error!(peer, address, error, "the link to a peer is too slow");
         }
-        (Some(error), false) => {
+        (Some(LinkError::Other(error)), false) => {
             tracing::error!(
                 peer,
                 address,

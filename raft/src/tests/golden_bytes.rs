@@ -19,7 +19,7 @@ use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::cluster_state::identity::{Identity, OwnMembership};
-use crate::health::{CommonSetting, RaisedAlarm};
+use crate::health::{CommonSetting, LinkError, RaisedAlarm};
 use crate::consensus::applied_state::AppliedState;
 use crate::node::uncommitted_disconnects;
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
@@ -247,4 +247,10 @@ fn responses_are_unchanged() {
         line(AppendEntriesResponse::<u64>::Conflict, b"\x02\x02"),
         line(AppendEntriesResponse::HigherVote(vote), b"\x02\x03\x02\x01\x00"),
     ]);
+}
+
+#[test]
+fn the_error_of_a_distant_link_is_unchanged() {
+    assert_eq!(LinkError::decode("round trips take longer than --election-timeout allows for"), LinkError::TooDistant);
+    assert_eq!(LinkError::decode("timed out"), LinkError::Other("timed out"));
 }
