@@ -14,7 +14,7 @@ mod verdict;
 
 pub use crate::fitness::quorum::BrokenLink;
 pub use crate::fitness::{MAX_QUORUM_AGE, PEER_SILENCE_TIMEOUT, is_running};
-pub use alarm::{Alarm, CommonSetting, RaisedAlarm, SettingMismatch};
+pub use alarm::{Alarm, AlarmKind, CommonSetting, RaisedAlarm, SettingMismatch};
 pub(crate) use format::describe_rollback;
 pub use format::human_duration;
 pub(crate) use link_error::LinkError;

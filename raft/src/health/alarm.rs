@@ -29,11 +29,54 @@ pub struct SettingMismatch {
     pub peer_value: String,
 }
 
-// The kinds that members recognize in each other's alarms.
-const NO_SPACE_KIND: &str = "no_space";
-const NO_MEMORY_KIND: &str = "no_memory";
-const READS_FAIL_KIND: &str = "reads_fail";
-const WRITES_FAIL_KIND: &str = "writes_fail";
+/// Derives the type and its conversions from one list, so that no label can be missing from the metrics.
+macro_rules! alarm_kinds {
+    ($($kind:ident = $label:literal,)*) => {
+        /// The kind of an alarm. Members, commands and alerts depend on the labels, so they must not change.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum AlarmKind {
+            $(#[doc = concat!("The label `", $label, "`.")] $kind,)*
+            /// A label of a newer version.
+            Unknown,
+        }
+
+        impl AlarmKind {
+            const LABELS: [&'static str; [$($label),*].len()] = [$($label),*];
+
+            /// Decodes a label that a member has sent.
+            pub fn decode(label: &str) -> Self {
+                match label {
+                    $($label => Self::$kind,)*
+                    _ => Self::Unknown,
+                }
+            }
+
+            fn label(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $label,)*
+                    Self::Unknown => "unknown",
+                }
+            }
+        }
+    };
+}
+
+alarm_kinds! {
+    NoSpace = "no_space",
+    NoMemory = "no_memory",
+    LeaderNoSpace = "leader_no_space",
+    DiskHangs = "disk_hangs",
+    StateDiffers = "state_differs",
+    SettingsDiffer = "settings_differ",
+    WritesSlow = "writes_slow",
+    BackupsFail = "backups_fail",
+    FileUnusable = "file_unusable",
+    RolledBack = "rolled_back",
+    Forked = "forked",
+    ReadsFail = "reads_fail",
+    WritesFail = "writes_fail",
+    NameUnresolved = "name_unresolved",
+}
 
 /// A problem at a member that an operator has to fix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,41 +149,27 @@ pub enum Alarm {
 
 impl Alarm {
     /// The labels of all alarms.
-    pub const KINDS: [&str; 14] = [
-        NO_SPACE_KIND,
-        NO_MEMORY_KIND,
-        "leader_no_space",
-        "disk_hangs",
-        "state_differs",
-        "settings_differ",
-        "writes_slow",
-        "backups_fail",
-        "file_unusable",
-        "rolled_back",
-        "forked",
-        READS_FAIL_KIND,
-        WRITES_FAIL_KIND,
-        "name_unresolved",
-    ];
+    pub const KINDS: [&str; 14] = AlarmKind::LABELS;
 
     /// Its label value in metrics.
     pub fn kind(&self) -> &'static str {
-        match self {
-            Alarm::NoSpace { .. } | Alarm::NoInodes { .. } => NO_SPACE_KIND,
-            Alarm::NoMemory => NO_MEMORY_KIND,
-            Alarm::LeaderNoSpace => "leader_no_space",
-            Alarm::DiskHangs => "disk_hangs",
-            Alarm::StateDiffers(_) => "state_differs",
-            Alarm::SettingsDiffer(_) => "settings_differ",
-            Alarm::WritesSlow { .. } => "writes_slow",
-            Alarm::BackupsFail(_) => "backups_fail",
-            Alarm::FileUnusable { .. } | Alarm::DataPathDamaged(_) => "file_unusable",
-            Alarm::RolledBack { .. } => "rolled_back",
-            Alarm::Forked(_) => "forked",
-            Alarm::ReadsFail(_) => READS_FAIL_KIND,
-            Alarm::WritesFail(_) => WRITES_FAIL_KIND,
-            Alarm::NameUnresolved { .. } => "name_unresolved",
-        }
+        let kind = match self {
+            Alarm::NoSpace { .. } | Alarm::NoInodes { .. } => AlarmKind::NoSpace,
+            Alarm::NoMemory => AlarmKind::NoMemory,
+            Alarm::LeaderNoSpace => AlarmKind::LeaderNoSpace,
+            Alarm::DiskHangs => AlarmKind::DiskHangs,
+            Alarm::StateDiffers(_) => AlarmKind::StateDiffers,
+            Alarm::SettingsDiffer(_) => AlarmKind::SettingsDiffer,
+            Alarm::WritesSlow { .. } => AlarmKind::WritesSlow,
+            Alarm::BackupsFail(_) => AlarmKind::BackupsFail,
+            Alarm::FileUnusable { .. } | Alarm::DataPathDamaged(_) => AlarmKind::FileUnusable,
+            Alarm::RolledBack { .. } => AlarmKind::RolledBack,
+            Alarm::Forked(_) => AlarmKind::Forked,
+            Alarm::ReadsFail(_) => AlarmKind::ReadsFail,
+            Alarm::WritesFail(_) => AlarmKind::WritesFail,
+            Alarm::NameUnresolved { .. } => AlarmKind::NameUnresolved,
+        };
+        kind.label()
     }
 
     /// The alarm of the member with this name.
@@ -228,7 +257,7 @@ impl Alarm {
 pub struct RaisedAlarm {
     /// The member's name.
     pub member: String,
-    /// As [`Alarm::kind`].
+    /// The label, which [`AlarmKind::decode`] reads.
     #[serde(rename = "type")]
     pub kind: String,
     /// The problem in one sentence.
@@ -238,11 +267,17 @@ pub struct RaisedAlarm {
 impl RaisedAlarm {
     /// Whether the member refuses registrations, because its own disk or memory is almost full.
     pub(crate) fn is_read_only(&self) -> bool {
-        self.kind == NO_SPACE_KIND || self.kind == NO_MEMORY_KIND
+        matches!(
+            AlarmKind::decode(&self.kind),
+            AlarmKind::NoSpace | AlarmKind::NoMemory
+        )
     }
 
     /// Whether the member has found that its reads or writes fail.
     pub(crate) fn is_from_self_check(&self) -> bool {
-        self.kind == READS_FAIL_KIND || self.kind == WRITES_FAIL_KIND
+        matches!(
+            AlarmKind::decode(&self.kind),
+            AlarmKind::ReadsFail | AlarmKind::WritesFail
+        )
     }
 }

@@ -19,7 +19,7 @@ use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::cluster_state::identity::{Identity, OwnMembership};
-use crate::health::{CommonSetting, LinkError, RaisedAlarm};
+use crate::health::{AlarmKind, CommonSetting, LinkError, RaisedAlarm};
 use crate::consensus::applied_state::AppliedState;
 use crate::node::uncommitted_disconnects;
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
@@ -253,4 +253,23 @@ fn responses_are_unchanged() {
 fn the_error_of_a_distant_link_is_unchanged() {
     assert_eq!(LinkError::decode("round trips take longer than --election-timeout allows for"), LinkError::TooDistant);
     assert_eq!(LinkError::decode("timed out"), LinkError::Other("timed out"));
+}
+
+#[test]
+fn the_labels_of_alarms_are_unchanged() {
+    assert_eq!(AlarmKind::decode("no_space"), AlarmKind::NoSpace);
+    assert_eq!(AlarmKind::decode("no_memory"), AlarmKind::NoMemory);
+    assert_eq!(AlarmKind::decode("leader_no_space"), AlarmKind::LeaderNoSpace);
+    assert_eq!(AlarmKind::decode("disk_hangs"), AlarmKind::DiskHangs);
+    assert_eq!(AlarmKind::decode("state_differs"), AlarmKind::StateDiffers);
+    assert_eq!(AlarmKind::decode("settings_differ"), AlarmKind::SettingsDiffer);
+    assert_eq!(AlarmKind::decode("writes_slow"), AlarmKind::WritesSlow);
+    assert_eq!(AlarmKind::decode("backups_fail"), AlarmKind::BackupsFail);
+    assert_eq!(AlarmKind::decode("file_unusable"), AlarmKind::FileUnusable);
+    assert_eq!(AlarmKind::decode("rolled_back"), AlarmKind::RolledBack);
+    assert_eq!(AlarmKind::decode("forked"), AlarmKind::Forked);
+    assert_eq!(AlarmKind::decode("reads_fail"), AlarmKind::ReadsFail);
+    assert_eq!(AlarmKind::decode("writes_fail"), AlarmKind::WritesFail);
+    assert_eq!(AlarmKind::decode("name_unresolved"), AlarmKind::NameUnresolved);
+    assert_eq!(AlarmKind::decode("overheated"), AlarmKind::Unknown);
 }

@@ -14,6 +14,7 @@
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
+use raftlookupd_raft::health::AlarmKind;
 use tokio::time::{sleep, timeout};
 
 use crate::api::{ClusterHealth, ClusterStatus};
@@ -138,10 +139,9 @@ impl Source<'_> {
             .get_from(endpoint, "/cluster/health", &[])
             .await
             .ok()?;
-        let alarm = health
-            .alarms
-            .iter()
-            .find(|alarm| alarm.member == status.name && alarm.kind == "no_space")?;
+        let alarm = health.alarms.iter().find(|alarm| {
+            alarm.member == status.name && AlarmKind::decode(&alarm.kind) == AlarmKind::NoSpace
+        })?;
         let (kind, problem) = if self.stale || health.quorum {
             (FailureKind::NoSpace, "cannot take a backup")
         } else {
