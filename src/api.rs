@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_raft::health::is_running;
+use raftlookupd_raft::health::{Role, is_running};
 #[cfg(test)]
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -504,7 +504,8 @@ pub struct HealthMember {
     /// The member's name.
     pub name: String,
     /// `voter`, `learner`, or `announced` for a member that was added but has not joined yet.
-    pub role: String,
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub role: Role,
     /// Whether the member is the leader.
     pub leader: bool,
     /// Whether the leader has heard from the member recently. `null` if the leader did not respond.
@@ -550,7 +551,8 @@ pub struct Member {
     #[serde(default)]
     pub tcp_address: Option<String>,
     /// `voter`, `learner`, or `announced` for a member that was added but has not joined yet.
-    pub role: String,
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub role: Role,
     /// Whether the member is the leader.
     pub leader: bool,
     /// How many log entries the member is behind the leader. `null` if the leader has never reached the member, or if

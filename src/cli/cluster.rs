@@ -14,7 +14,7 @@ mod views;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use raftlookupd_raft::health::PEER_SILENCE_TIMEOUT;
+use raftlookupd_raft::health::{PEER_SILENCE_TIMEOUT, Role};
 use serde_json::{Value, json};
 
 use crate::api::{Member, Members, RegisteredNsqd};
@@ -266,7 +266,7 @@ async fn replace(
         ExpectedMember::ReplacementOf(old.id)
     } else if let Some(existing) = members.find(name)
         && existing.peer_address == address
-        && existing.role != "announced"
+        && existing.role != Role::Announced
     {
         // The new member joined during an earlier run of this command, which was interrupted.
         ExpectedMember::Announced(existing.id)
@@ -387,7 +387,7 @@ async fn wait_for_voter(
                     ExpectedMember::ReplacementOf(id) => (id.saturating_add(1), false),
                 };
                 match members.find_newest(name, min_id) {
-                    Some(member) if member.role == "voter" => return Ok(member.id),
+                    Some(member) if member.role == Role::Voter => return Ok(member.id),
                     Some(member) => {
                         last_listed = Instant::now();
                         if obstacles_checked.elapsed() > OBSTACLE_CHECK_INTERVAL {
@@ -433,8 +433,8 @@ async fn fetch_obstacles(client: &ClusterClient, member: &Member) -> String {
 
 fn describe_progress(member: &Member) -> String {
     let name = &member.name;
-    match (&*member.role, member.lag) {
-        ("announced", _) => format!("{name} has not joined yet"),
+    match (&member.role, member.lag) {
+        (Role::Announced, _) => format!("{name} has not joined yet"),
         (_, None) => format!("{name} has joined, but has received no entries yet"),
         (_, Some(0)) => format!("{name} has caught up, but is not a voter yet"),
         (_, Some(lag)) => format!("{name} is catching up: {lag} entries behind"),

@@ -19,6 +19,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use raftlookupd_raft::health::Role;
 use serde::Serialize;
 use serde_json::json;
 use tokio::task::{JoinSet, LocalSet};
@@ -332,7 +333,9 @@ async fn usable_members(
         let status = parse_response(&client.get("/cluster/status", &[]).await?)?;
         let mut response: api::Members =
             parse_response(&client.get("/cluster/members", &[]).await?)?;
-        response.members.retain(|member| member.role != "announced");
+        response
+            .members
+            .retain(|member| member.role != Role::Announced);
         if are_all_reachable(&response.members, &status).await
             || started.elapsed() > MEMBER_ADDRESS_TIMEOUT
         {

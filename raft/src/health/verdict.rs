@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::fitness::quorum::BrokenLink;
 use crate::fitness::{PEER_SILENCE_TIMEOUT, Replication, is_running};
@@ -14,7 +14,8 @@ use crate::health::format::human_duration;
 use crate::health::link_error::LinkError;
 
 /// The role of a member in its cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
 pub enum Role {
     /// It may join, but has not yet.
     Announced,
@@ -22,6 +23,23 @@ pub enum Role {
     Learner,
     /// It votes, and counts towards the quorum.
     Voter,
+    /// A role of a newer version, with its name.
+    Unknown(String),
+}
+
+impl From<String> for Role {
+    fn from(name: String) -> Role {
+        let known = [Role::Announced, Role::Learner, Role::Voter]
+            .into_iter()
+            .find(|role| role.name() == name);
+        known.unwrap_or(Role::Unknown(name))
+    }
+}
+
+impl From<Role> for String {
+    fn from(role: Role) -> String {
+        role.name().into()
+    }
 }
 
 impl Role {
@@ -35,11 +53,12 @@ impl Role {
     }
 
     /// The role's name, as shown to operators.
-    pub fn name(self) -> &'static str {
+    pub fn name(&self) -> &str {
         match self {
             Role::Announced => "announced",
             Role::Learner => "learner",
             Role::Voter => "voter",
+            Role::Unknown(name) => name,
         }
     }
 }
@@ -292,7 +311,7 @@ impl MemberHealth {
     /// The problem of a member, as seen by the leader.
     pub fn problem(&self) -> Option<String> {
         let (name, name_and_address) = (&self.name, self.name_and_address());
-        match (self.role, Replication::new(self.since_last_ack, self.lag)) {
+        match (&self.role, Replication::new(self.since_last_ack, self.lag)) {
             (Role::Announced, _) => Some(format!(
                 "{name} has not joined yet: start {name_and_address} with an empty data path"
             )),
@@ -305,6 +324,8 @@ impl MemberHealth {
                 Some(format!("{name} is {lag} entries behind"))
             }
             (Role::Voter, Replication::KeepsUp) => None,
+            // This version cannot tell how far such a member may lag.
+            (Role::Unknown(_), _) => None,
         }
     }
 

@@ -69,11 +69,7 @@ impl Member {
             address: self.peer_address.clone(),
             since_last_response: None,
             refusal: None,
-            role: match &*self.role {
-                "announced" => Role::Announced,
-                "learner" => Role::Learner,
-                _ => Role::Voter,
-            },
+            role: self.role.clone(),
             lag: self.lag,
             since_last_ack: self.heard_ms.map(Duration::from_millis),
             version: None,
@@ -107,7 +103,7 @@ impl Members {
         let is_replacement = self
             .members
             .iter()
-            .any(|member| member.name == name && member.role != "announced");
+            .any(|member| member.name == name && member.role != Role::Announced);
         let init_flag = if is_replacement { "--replace" } else { "--add" };
         let host = address
             .strip_suffix(&format!(":{DEFAULT_PEER_PORT}"))
@@ -170,7 +166,7 @@ impl Members {
             let role = if member.leader {
                 "leader"
             } else {
-                &member.role
+                member.role.name()
             };
             let dash = || "-".to_string();
             let address = member.dialable_address().map_or_else(dash, String::from);
@@ -200,7 +196,7 @@ impl Members {
     fn state_of(&self, member: &Member, view: &CombinedView<'_>, alarms: &[MemberAlarm]) -> &str {
         // Only the leader knows how far the members are.
         let has_progress = self.members.iter().any(|member| member.heard_ms.is_some());
-        if member.role == "announced" {
+        if member.role == Role::Announced {
             "not-joined"
         } else if !member.is_running(view.status) {
             if view.responds(member.id) {
@@ -240,7 +236,7 @@ mod tests {
                 name: fields[0].into(),
                 peer_address: format!("{}:4162", fields[0]),
                 tcp_address: None,
-                role: role.replace("leader", "voter"),
+                role: role.replace("leader", "voter").into(),
                 leader: role == "leader",
                 lag: (role != "announced").then_some(0),
                 heard_ms: last_ack.map(|ms| ms.parse().unwrap()),
@@ -412,5 +408,19 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
         };
         let learner = members("d learner 0").members.remove(0);
         assert_eq!(learner.obstacles(&health), problems[..2]);
+    }
+
+    #[test]
+    fn roles_keep_their_names_in_json() {
+        for (name, role) in [
+            ("announced", Role::Announced),
+            ("learner", Role::Learner),
+            ("voter", Role::Voter),
+            ("witness", Role::Unknown("witness".into())),
+        ] {
+            let json = serde_json::json!(name);
+            assert_eq!(serde_json::to_value(&role).unwrap(), json);
+            assert_eq!(serde_json::from_value::<Role>(json).unwrap(), role);
+        }
     }
 }

@@ -47,9 +47,7 @@ pub(in crate::http) async fn members(
     }
     let members = status.members.into_iter().map(|member| Member {
         id: member.id,
-        role: Role::from_flags(member.has_joined, member.is_voter)
-            .name()
-            .into(),
+        role: Role::from_flags(member.has_joined, member.is_voter),
         leader: status.leader == Some(member.id),
         lag: progress_of(member.id).and_then(|peer| peer.lag),
         heard_ms: progress_of(member.id)

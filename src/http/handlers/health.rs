@@ -246,7 +246,7 @@ fn members(health: Health) -> Vec<HealthMember> {
     );
     let to_api = |member: MemberHealth| HealthMember {
         id: member.id,
-        role: member.role.name().into(),
+        role: member.role.clone(),
         leader: leader == Some(member.id),
         heard: surveyed.then(|| member.has_recent_ack()),
         heard_ms: member.since_last_ack.map(|ago| ago.as_millis() as u64),
