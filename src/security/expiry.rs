@@ -13,6 +13,7 @@ use crate::security::describe::format_time;
 /// The same period as that of the alert `RaftlookupdCertificateExpires`.
 const WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
 
+/// Members of other versions recognize this text, so it must not change.
 const SETTING_PREFIX: &str = "the expiry of --";
 
 /// The setting that reports when the certificate in the file of a flag expires, in seconds since the Unix epoch.
@@ -23,14 +24,29 @@ pub(crate) fn expiry_setting(flag: &str, seconds: u64) -> CommonSetting {
     }
 }
 
+/// The content of an [`expiry_setting`].
+struct CertificateExpiry<'a> {
+    flag: &'a str,
+    expiry: u64,
+}
+
+impl<'a> CertificateExpiry<'a> {
+    /// Returns `None` for any other setting.
+    fn decode(setting: &'a CommonSetting) -> Option<Self> {
+        Some(CertificateExpiry {
+            flag: setting.flag.strip_prefix(SETTING_PREFIX)?,
+            expiry: setting.value.parse().ok()?,
+        })
+    }
+}
+
 /// One sentence for each certificate that has expired or expires soon, the earliest first. `now` is in seconds since
 /// the Unix epoch.
 pub(crate) fn expiry_warnings(members: &[(String, Vec<CommonSetting>)], now: u64) -> Vec<String> {
     let mut expiring: BTreeMap<(u64, &str), BTreeSet<&str>> = BTreeMap::new();
     for (member, settings) in members {
         for setting in settings {
-            if let Some(flag) = setting.flag.strip_prefix(SETTING_PREFIX)
-                && let Ok(expiry) = setting.value.parse::<u64>()
+            if let Some(CertificateExpiry { flag, expiry }) = CertificateExpiry::decode(setting)
                 && expiry.saturating_sub(now) < WARNING_PERIOD.as_secs()
             {
                 expiring.entry((expiry, flag)).or_default().insert(member);
@@ -79,5 +95,16 @@ mod tests {
                 "the certificate in --peer-tls-root-ca-file of a, b expires in 10 days, at 1970-04-21 00:00:00 UTC: renew it",
             ]
         );
+    }
+
+    #[test]
+    fn the_setting_is_that_of_released_versions() {
+        let released = CommonSetting {
+            flag: "the expiry of --tls-cert".into(),
+            value: "86400".into(),
+        };
+        assert_eq!(expiry_setting("tls-cert", DAY), released);
+        let decoded = CertificateExpiry::decode(&released).unwrap();
+        assert_eq!((decoded.flag, decoded.expiry), ("tls-cert", DAY));
     }
 }
