@@ -4,10 +4,12 @@
 //!
 //! - `alarm` defines the problems that a member reports about itself.
 //! - `verdict` decides whether the cluster is healthy, and lists its problems.
+//! - `complaint` decodes those problems for the commands.
 //! - `link_error` decodes why a link is broken.
 //! - `format` formats durations, sizes and shared phrases.
 
 mod alarm;
+mod complaint;
 mod format;
 mod link_error;
 mod verdict;
@@ -15,10 +17,8 @@ mod verdict;
 pub use crate::fitness::quorum::BrokenLink;
 pub use crate::fitness::{MAX_QUORUM_AGE, PEER_SILENCE_TIMEOUT, is_running};
 pub use alarm::{Alarm, AlarmKind, CommonSetting, RaisedAlarm, SettingMismatch};
+pub use complaint::{Complaint, LostQuorum};
 pub(crate) use format::describe_rollback;
 pub use format::human_duration;
 pub(crate) use link_error::LinkError;
-pub use verdict::{
-    CONNECTION_ERROR_PREFIX, Health, MemberHealth, NO_PROGRESS_PROBLEM, RECOVERY_ADVICE,
-    RESTART_ADVICE, Role, VoterChange, WriteTimes, silent_member_advice,
-};
+pub use verdict::{Health, MemberHealth, Role, VoterChange, WriteTimes, silent_member_advice};

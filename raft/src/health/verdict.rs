@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::fitness::quorum::BrokenLink;
 use crate::fitness::{PEER_SILENCE_TIMEOUT, Replication, is_running};
 use crate::health::alarm::RaisedAlarm;
+use crate::health::complaint::{
+    CONNECTION_ERROR_PREFIX, NO_PROGRESS_PROBLEM, RECOVERY_ADVICE, RESTART_ADVICE,
+};
 use crate::health::format::human_duration;
 use crate::health::link_error::LinkError;
 
@@ -62,19 +65,6 @@ impl Role {
         }
     }
 }
-
-/// The problem that stands for those of the members, if the leader's report is missing.
-pub const NO_PROGRESS_PROBLEM: &str = "the leader did not report the members' progress in time";
-
-/// What to do about silent voters, if there is no quorum. Commands that know more replace this text.
-pub const RESTART_ADVICE: &str = "Restart any member that has stopped, or check the network";
-
-/// The last resort without a quorum. Commands that reach a majority of the voters remove this text.
-pub const RECOVERY_ADVICE: &str =
-    ". If the data of too many members is lost, see `raftlookupd recover --help`";
-
-/// The start of each sentence that quotes the error of a peer connection. These sentences end a problem.
-pub const CONNECTION_ERROR_PREFIX: &str = ". Connections to ";
 
 /// What to do about a silent member. Its peers cannot tell whether it has stopped or is cut off.
 pub fn silent_member_advice(name: &str, address: &str) -> String {
@@ -189,7 +179,8 @@ impl Health {
         self.problems().is_empty()
     }
 
-    /// The problems, one sentence each, with the next step where there is one.
+    /// The problems, one sentence each, with the next step where there is one. Commands of other versions decode
+    /// them as a [`Complaint`](super::Complaint), which limits how they can be reworded.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         match (self.leader, self.has_progress) {
@@ -359,7 +350,7 @@ impl MemberHealth {
 mod tests {
     use super::*;
     use crate::fitness::MAX_HEALTHY_LAG_ENTRIES;
-    use crate::health::{Alarm, SettingMismatch};
+    use crate::health::{Alarm, Complaint, LostQuorum, SettingMismatch};
 
     fn member(id: MemberId, role: Role, heard_secs: Option<u64>, lag: u64) -> MemberHealth {
         MemberHealth {
@@ -616,6 +607,91 @@ mod tests {
                 problem.ends_with(". Connections to m2 fail: timed out"),
                 "{problem}"
             );
+        }
+    }
+
+    /// Member 1 cannot connect to the silent member 2, and member 3 refuses it.
+    fn isolated() -> Health {
+        let mut health = health(
+            (2..=3)
+                .map(|id| member(id, Role::Voter, Some(12), 0))
+                .collect(),
+        );
+        health.members[1].refusal = Some("wrong secret: start it again".into());
+        health.broken_links = vec![BrokenLink {
+            from: 1,
+            to: 2,
+            error: "timed out".into(),
+        }];
+        health
+    }
+
+    #[track_caller]
+    fn assert_decodes(health: &Health, expected: &[Complaint<'_>]) {
+        let problems = health.problems();
+        let decoded = Vec::from_iter(problems.iter().map(|text| Complaint::decode(text)));
+        assert_eq!(decoded, expected);
+    }
+
+    #[test]
+    fn problems_of_members_are_decoded() {
+        let mut health = isolated();
+        health.members.extend([
+            member(4, Role::Announced, None, 0),
+            member(5, Role::Learner, Some(0), 0),
+        ]);
+        assert_decodes(
+            &health,
+            &[
+                Complaint::Silent {
+                    name: "m2",
+                    symptom: "m2 has not responded for 12 s",
+                    errors: ". Connections to m2 fail: timed out",
+                },
+                Complaint::Refusal("m3"),
+                Complaint::Silent {
+                    name: "m4",
+                    symptom: "m4 has not joined yet",
+                    errors: "",
+                },
+                Complaint::Other,
+            ],
+        );
+        health.has_progress = false;
+        assert_decodes(&health, &[Complaint::NoProgress]);
+    }
+
+    #[test]
+    fn a_lost_quorum_is_decoded() {
+        let mut health = isolated();
+        health.leader = None;
+        let expected = LostQuorum {
+            silent: vec!["m2"],
+            symptom: "there is no leader with a quorum: no response from m2 at host2:4162. ",
+            restart_advice: RESTART_ADVICE,
+            refusals: ". m3 at host3:4162 refuses this member: wrong secret: start it again",
+            recovery_advice: RECOVERY_ADVICE,
+            errors: ". Connections to m2 fail: timed out",
+        };
+        assert_decodes(&health, &[Complaint::LostQuorum(expected)]);
+    }
+
+    #[test]
+    fn broken_links_are_decoded() {
+        let mut health = health(
+            (1..=3)
+                .map(|id| member(id, Role::Voter, Some(0), 0))
+                .collect(),
+        );
+        for error in ["timed out", crate::fitness::quorum::TOO_DISTANT] {
+            let links = [1, 2].map(|from| BrokenLink {
+                from,
+                to: 3,
+                error: error.into(),
+            });
+            health.broken_links = links.into();
+            let from = vec!["m1", "m2"];
+            assert_decodes(&health, &[Complaint::BrokenLinks { from, to: "m3" }]);
         }
     }
 }

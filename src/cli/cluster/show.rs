@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_raft::health::{MemberHealth, Role, human_duration, is_running};
+use raftlookupd_raft::health::{Complaint, MemberHealth, Role, human_duration, is_running};
 
 use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
 use crate::cli::cluster::CombinedView;
@@ -47,17 +47,16 @@ impl Member {
 
     /// The problems that keep this member from becoming a voter: those of its links, and its alarms.
     pub(super) fn obstacles<'a>(&self, health: &'a ClusterHealth) -> Vec<&'a String> {
-        let name = &self.name;
-        let inbound = format!(" to {name} at ");
-        let starts = [
-            format!("from {name} to "),
-            format!("{name} cannot open "),
-            format!("{name} at "),
-        ];
-        let links = health.complaints.iter().filter(|problem| {
-            problem.contains(&inbound) || starts.iter().any(|start| problem.starts_with(start))
-        });
-        let alarms = health.alarms.iter().filter(|alarm| alarm.member == *name);
+        let name = self.name.as_str();
+        let links = health
+            .complaints
+            .iter()
+            .filter(|problem| match Complaint::decode(problem) {
+                Complaint::BrokenLinks { from, to } => to == name || from == [name],
+                Complaint::Refusal(member) => member == name,
+                _ => false,
+            });
+        let alarms = health.alarms.iter().filter(|alarm| alarm.member == name);
         links.chain(alarms.map(|alarm| &alarm.summary)).collect()
     }
 

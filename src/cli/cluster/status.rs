@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raftlookupd_raft::health::NO_PROGRESS_PROBLEM;
+use raftlookupd_raft::health::Complaint;
 use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Members};
@@ -35,7 +35,10 @@ pub(in crate::cli) async fn status(
     let table = members.to_table(&view, &health.alarms);
     let mut problems = health.complaints;
     // A distant leader does not respond within the timeout of a probe.
-    if let Some(position) = problems.iter().position(|text| text == NO_PROGRESS_PROBLEM) {
+    if let Some(position) = problems
+        .iter()
+        .position(|text| Complaint::decode(text) == Complaint::NoProgress)
+    {
         problems.splice(position..=position, members.problems());
     }
     for problem in &mut problems {

@@ -6,9 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use raftlookupd_raft::health::{
-    CONNECTION_ERROR_PREFIX, RECOVERY_ADVICE, RESTART_ADVICE, silent_member_advice,
-};
+use raftlookupd_raft::health::{Complaint, LostQuorum, silent_member_advice};
 
 use crate::api::{ClusterStatus, StatusMember};
 
@@ -40,18 +38,21 @@ impl<'a> CombinedView<'a> {
 
     /// Replaces the advice of a problem where it concerns members that are known to run.
     pub(in crate::cli) fn correct(&self, problem: &str) -> String {
-        let end = problem
-            .find(CONNECTION_ERROR_PREFIX)
-            .unwrap_or(problem.len());
-        let (text, errors) = problem.split_at(end);
-        self.correct_silence(text)
-            .unwrap_or_else(|| self.correct_lost_quorum(text))
-            + errors
+        let corrected = match Complaint::decode(problem) {
+            Complaint::Silent {
+                name,
+                symptom,
+                errors,
+            } => self
+                .correct_silence(name, symptom)
+                .map(|text| text + errors),
+            Complaint::LostQuorum(lost) => Some(self.correct_lost_quorum(&lost)),
+            _ => None,
+        };
+        corrected.unwrap_or_else(|| problem.into())
     }
 
-    fn correct_silence(&self, problem: &str) -> Option<String> {
-        let (symptom, _) = problem.split_once(": start ")?;
-        let (name, _) = symptom.split_once(' ')?;
+    fn correct_silence(&self, name: &str, symptom: &str) -> Option<String> {
         // During a replacement, the lost member has the same name as the new one.
         let named = self
             .status
@@ -70,31 +71,37 @@ impl<'a> CombinedView<'a> {
         Some(format!("{symptom}: {advice}"))
     }
 
-    fn correct_lost_quorum(&self, problem: &str) -> String {
+    fn correct_lost_quorum(&self, lost: &LostQuorum<'_>) -> String {
         let voters = self.status.members.iter().filter(|member| member.voter);
         let (mut running, mut unknown): (Vec<_>, Vec<_>) =
             voters.partition(|member| self.responds(member.id));
-        let problem = if running.len() > unknown.len() {
-            problem.replace(RECOVERY_ADVICE, "")
+        let recovery = if running.len() > unknown.len() {
+            ""
         } else {
-            problem.into()
+            lost.recovery_advice
         };
-        let Some((symptom, rest)) = problem.split_once(RESTART_ADVICE) else {
-            return problem;
-        };
-        let is_silent = |member: &&StatusMember| symptom.contains(&format!(" {} at ", member.name));
+        let is_silent = |member: &&StatusMember| lost.silent.contains(&member.name.as_str());
         running.retain(is_silent);
         unknown.retain(is_silent);
-        if running.is_empty() {
-            return problem;
-        }
-        let mut advice = vec![network_advice(&running)];
-        advice.extend(
-            unknown
-                .iter()
-                .map(|member| silent_member_advice(&member.name, &member.peer_address)),
-        );
-        format!("{symptom}{}{rest}", advice.join("; "))
+        let advice = if running.is_empty() {
+            lost.restart_advice.to_string()
+        } else {
+            let mut advice = vec![network_advice(&running)];
+            advice.extend(
+                unknown
+                    .iter()
+                    .map(|member| silent_member_advice(&member.name, &member.peer_address)),
+            );
+            advice.join("; ")
+        };
+        [
+            lost.symptom,
+            advice.as_str(),
+            lost.refusals,
+            recovery,
+            lost.errors,
+        ]
+        .concat()
     }
 }
 
@@ -167,7 +174,10 @@ mod tests {
     #[test]
     fn no_recovery_is_suggested_while_a_majority_responds() {
         let symptom = "there is no leader with a quorum: no response from b at b:4162, c at c:4162";
-        let problem = format!("{symptom}. {RESTART_ADVICE}{RECOVERY_ADVICE}");
+        let problem = format!(
+            "{symptom}. Restart any member that has stopped, or check the network. If the data of too many members \
+             is lost, see `raftlookupd recover --help`"
+        );
         assert_eq!(correct(&problem, &[]), problem);
         let all = correct(&problem, &[("ours", 2), ("ours", 3)]);
         assert!(all.contains("b and c are running"), "{all}");
