@@ -17,7 +17,7 @@ WORKDIR /src
 FROM toolchain AS skeleton
 COPY . .
 RUN mkdir /skeleton \
-    && cp --parents .cargo/config.toml Cargo.lock Cargo.toml ./*/Cargo.toml /skeleton \
+    && cp --parents .cargo/config.toml Cargo.lock Cargo.toml ./*/Cargo.toml tests/kit/Cargo.toml /skeleton \
     && cargo metadata --no-deps --format-version 1 >/tmp/metadata \
     && for file in $(grep -oP '"src_path":"/src/\K[^"]+' /tmp/metadata); do \
         mkdir -p "/skeleton/$(dirname "$file")" \

@@ -1,11 +1,7 @@
-//! Tests the encodings of the whole crate, and provides helpers that the unit tests share with other tests.
+//! Tests the encodings of the whole crate, and provides a helper for the unit tests.
 
-#[path = "../tests/support/copy.rs"]
-pub(crate) mod copy;
 #[rustfmt::skip] // one line for each value
 mod golden_bytes;
-#[path = "../../tests/support/skip.rs"]
-pub(crate) mod skip;
 
 use crate::registry::db::{Change, RegistrationDb};
 use crate::registry::event::{Event, MemberBatch, Proposal};

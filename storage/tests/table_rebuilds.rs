@@ -2,10 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
 #![allow(unreachable_pub)] // the modules are a test's, nothing else sees them
 
-#[path = "../../tests/support/skip.rs"]
-mod skip;
-#[path = "../../tests/support/small_disk.rs"]
-mod small_disk;
 mod support;
 
 use std::fs::{self, File};
@@ -15,8 +11,8 @@ use parking_lot::Mutex;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::{Error, Result};
-use skip::skip;
-use small_disk::SmallDisk;
+use raftlookupd_test_kit::skip::skip;
+use raftlookupd_test_kit::small_disk::SmallDisk;
 use support::{RegistryDriver, TestRng, append, attach, claim, copy_dir, entry, load, remove};
 use tempfile::TempDir;
 

@@ -117,7 +117,7 @@ fn disabling_the_members_fails_an_installation_but_no_upgrade() {
 fn has_helm() -> bool {
     let found = Command::new("helm").arg("version").output().is_ok();
     if !found {
-        crate::skip::skip("install helm");
+        raftlookupd_test_kit::skip::skip("install helm");
     }
     found
 }

@@ -10,8 +10,6 @@ mod chart;
 mod links;
 mod markdown;
 mod names;
-#[path = "../support/skip.rs"]
-mod skip;
 mod stories;
 
 use std::path::Path;

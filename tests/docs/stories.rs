@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use parking_lot::{Mutex, MutexGuard};
+use raftlookupd_test_kit::skip::skip;
 
 use crate::markdown::Page;
-use crate::skip::skip;
 use crate::{page_paths, parse_page, repo_root};
 
 /// Seconds after which a story stops waiting. The slowest stories take a hundred, because nsqds reconnect slowly.

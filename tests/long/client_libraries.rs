@@ -5,10 +5,11 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use raftlookupd_test_kit::skip::skip;
+
 use crate::support::cluster::Cluster;
 use crate::support::consumer::{Consumer, run_discovery_scenario};
 use crate::support::nsq_programs::find_program;
-use crate::support::skip::skip;
 use crate::support::wait_until;
 
 /// Whether the interpreter can load a library. Otherwise prints that the test is skipped.

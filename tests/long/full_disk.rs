@@ -4,11 +4,12 @@
 
 use std::time::{Duration, Instant};
 
+use raftlookupd_test_kit::skip::skip;
+use raftlookupd_test_kit::small_disk::SmallDisk;
+
 use crate::support::cli::{run_cli, run_cluster_command};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::skip::skip;
-use crate::support::small_disk::SmallDisk;
 use crate::support::{wait_for, wait_until};
 
 fn mount_or_skip() -> Option<SmallDisk> {

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use raftlookupd_test_kit::skip::skip;
 use rustls::ClientConfig;
 use tempfile::TempDir;
 
@@ -16,7 +17,6 @@ use crate::support::cli::{program_command, run_command, run_program};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::identify_bytes;
-use crate::support::skip::skip;
 use crate::support::{assert_contains, free_port, wait_until, with_load};
 
 const OLD_SECRET: &str = "the first secret of this cluster, which is long enough";

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use crate::support::skip::skip;
+use raftlookupd_test_kit::skip::skip;
+
 use crate::support::{KillOnDrop, assert_contains, http, signal, wait_for, wait_until};
 
 /// A running `raftlookupd dev`.

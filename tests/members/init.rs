@@ -6,10 +6,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
+use raftlookupd_test_kit::skip::skip;
 use tempfile::TempDir;
 
 use crate::support::cli::{CommandOutput, new_token, program_command, run_command};
-use crate::support::skip::skip;
 
 fn init(dir: &TempDir, args: &str) -> CommandOutput {
     run_command(

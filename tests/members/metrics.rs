@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use raftlookupd_raft::health::Alarm;
+use raftlookupd_test_kit::skip::skip;
 use serde_json::json;
 
 use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::skip::skip;
 use crate::support::{assert_contains, wait_until};
 
 /// Returns the metrics that a text mentions.

@@ -17,10 +17,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use raftlookupd_test_kit::copy::copy_dir;
 use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
-use crate::support::copy::copy_dir;
 use crate::support::member::Member;
 use crate::support::strace::{Syscall, can_trace, read_trace, strace_prelude};
 use crate::support::{list_files, wait_until};

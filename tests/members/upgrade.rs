@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 
 use crate::support::cli::run_program;
 use crate::support::cluster::Cluster;
-use crate::support::copy::copy_dir;
 use crate::support::member::Member;
-use crate::support::skip::skip;
 use crate::support::traffic::Traffic;
 use crate::support::{cli, read_all_files, wait_until};
 use raftlookupd_storage::data_dir::{FORMAT_FILE, FORMAT_VERSION};
 use raftlookupd_storage::feature_level::CURRENT_LEVEL;
 use raftlookupd_storage::record_file::RecordFile;
+use raftlookupd_test_kit::copy::copy_dir;
+use raftlookupd_test_kit::skip::skip;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
+use raftlookupd_test_kit::skip::skip;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::skip::skip;
 use super::{KillOnDrop, WAIT_TIMEOUT, wait_until};
 
 /// Starts the browser with its debugging pipe, which is file descriptors 3 and 4.

@@ -6,10 +6,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 use raftlookupd::server::system_limits::raise_open_file_limit;
+use raftlookupd_test_kit::copy::copy_dir;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use tempfile::TempDir;
 
-use super::copy::copy_dir;
 use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
 use super::timing::{LONG_ELECTION_TIMEOUT_FLAG, is_timed_run};

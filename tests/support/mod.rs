@@ -9,8 +9,6 @@ pub mod certificates;
 pub mod cli;
 pub mod cluster;
 pub mod consumer;
-#[path = "../../storage/tests/support/copy.rs"]
-pub mod copy;
 pub mod fault_run;
 pub mod faults;
 pub mod health_claims;
@@ -26,8 +24,6 @@ pub mod nsq_programs;
 pub mod nsqd;
 pub mod proxy;
 pub mod short_lived_nsqds;
-pub mod skip;
-pub mod small_disk;
 pub mod strace;
 pub mod timing;
 pub mod traffic;

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::skip::skip;
+use raftlookupd_test_kit::skip::skip;
+
 use super::{KillOnDrop, free_port, http, wait_until};
 
 /// Finds a program, or prints that the test is skipped.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use super::skip::skip;
+use raftlookupd_test_kit::skip::skip;
 
 /// Traces all threads. The program keeps its process id, so a test can signal it as usual.
 const STRACE_COMMAND: &str = "strace -D -f --seccomp-bpf -qq";

@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
+use raftlookupd_test_kit::copy::copy_dir;
+
 use super::context::{HostId, SECOND, Time, name, now};
-use super::copy::copy_dir;
 use super::disk::Space;
 use super::network::{HOSTS, Link};
 use super::world::World;

@@ -18,8 +18,6 @@ compile_error!("RUSTFLAGS has replaced the flags of .cargo/config.toml: add --cf
 
 mod clients;
 mod context;
-#[path = "../../../storage/tests/support/copy.rs"]
-mod copy;
 mod disk;
 mod faults;
 mod file_system;

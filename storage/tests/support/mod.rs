@@ -2,8 +2,6 @@
 // Each test file is a crate of its own that uses only a part of this.
 #![allow(dead_code, unreachable_pub)]
 
-mod copy;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -18,7 +16,7 @@ use raftlookupd_storage::{Error, Result};
 use tempfile::TempDir;
 
 #[allow(unused_imports)]
-pub(crate) use self::copy::copy_dir;
+pub(crate) use raftlookupd_test_kit::copy::copy_dir;
 
 /// How often a randomized test repeats: `default` times, unless this environment variable asks for a longer search.
 pub fn repetitions(variable: &str, default: u64) -> u64 {

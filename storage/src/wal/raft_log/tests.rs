@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use raftlookupd_test_kit::copy::copy_dir;
+use raftlookupd_test_kit::skip::skip;
 use tempfile::TempDir;
 
 use super::*;
 use crate::data_dir::Store;
-use crate::tests::copy::copy_dir;
-use crate::tests::skip::skip;
 use crate::wal::record::Record;
 use crate::wal::segments;
 use crate::wal::state::SegmentLocation;

@@ -8,7 +8,7 @@ const MAX_ATTEMPTS: usize = 100;
 
 /// Copies a directory and its contents. For an open store that is not being written to, the copy is what a kill would
 /// leave.
-pub(crate) fn copy_dir(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     for _ in 0..MAX_ATTEMPTS {
         match try_copy_dir(from, to) {
             // The threads of an open store may have removed or renamed a file.

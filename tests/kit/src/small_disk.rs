@@ -1,4 +1,4 @@
-//! Mounts a small file system that a test can fill. The crate `storage` uses this file as well.
+//! Mounts a small file system that a test can fill.
 
 use std::fs::File;
 use std::io::Write;
@@ -12,6 +12,7 @@ const DISK_BYTES: u64 = 60 << 20;
 
 /// A file system in memory, which is unmounted when dropped.
 pub struct SmallDisk {
+    /// The mount point.
     pub dir: PathBuf,
     _parent: TempDir,
 }
@@ -56,6 +57,7 @@ impl SmallDisk {
         }
     }
 
+    /// Undoes [`Self::fill`].
     pub fn free_space(&self) {
         std::fs::remove_file(self.filler_path()).unwrap();
     }
