@@ -32,7 +32,6 @@ pub mod cli;
 pub mod config;
 pub mod error;
 #[cfg(any(test, fuzzing))]
-#[path = "../fuzz/checks/clients.rs"]
 pub mod fuzzing;
 pub mod http;
 pub mod logging;

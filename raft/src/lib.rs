@@ -66,7 +66,6 @@ mod environment;
 pub mod error;
 mod fitness;
 #[cfg(any(test, fuzzing))]
-#[path = "../../fuzz/checks/peers.rs"]
 pub mod fuzzing;
 pub mod health;
 mod maintenance;

@@ -66,7 +66,6 @@ pub mod encoding;
 pub mod error;
 pub mod fs;
 #[cfg(any(test, fuzzing))]
-#[path = "../../fuzz/checks/storage.rs"]
 pub mod fuzzing;
 pub mod histogram;
 pub mod legacy;

@@ -26,7 +26,6 @@
 
 mod disk;
 #[cfg(any(test, fuzzing))]
-#[path = "../../fuzz/checks/log_segment.rs"]
 pub(crate) mod fuzzing;
 pub(crate) mod hard_state;
 mod raft_log;

@@ -3,5 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::panic)] // tests fail by panicking
 
 pub mod copy;
+pub mod seeds;
 pub mod skip;
 pub mod small_disk;

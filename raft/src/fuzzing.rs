@@ -89,9 +89,6 @@ fn now(future: impl Future<Output = ()>) {
 }
 
 #[cfg(test)]
-mod seeds;
-
-#[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
@@ -102,6 +99,7 @@ mod tests {
     };
     use openraft::{EntryPayload, Membership};
     use raftlookupd_storage::event::{BatchResult, MemberBatch, Proposal, Refusal};
+    use raftlookupd_test_kit::seeds;
 
     use super::*;
     use crate::peer::frames::encode_frame;

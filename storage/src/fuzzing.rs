@@ -156,10 +156,9 @@ fn with_checksum(parts: &[&[u8]]) -> Vec<u8> {
 }
 
 #[cfg(test)]
-mod seeds;
-
-#[cfg(test)]
 mod tests {
+    use raftlookupd_test_kit::seeds;
+
     use super::*;
     use crate::backup::BackupOrigin;
     use crate::registry::event::{Event, MemberBatch};

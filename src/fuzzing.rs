@@ -84,11 +84,10 @@ pub fn identify_body(input: &[u8]) {
     assert_eq!(again, Ok((producer, info)));
 }
 
-#[cfg(test)]
-mod seeds;
-
 #[test]
 fn seeds() {
+    use raftlookupd_test_kit::seeds;
+
     let body = br#"{"broadcast_address":"h1","hostname":"box","http_port":4151,"tcp_port":4150,"version":"1.3.0"}"#;
     let unusual = br#"{"Broadcast_Address":"\ud800h\ud83d\ude00","tcp_port":-1,"tcp_port":null,"http_port":1,"version":"\\","topology_zone":"z","topology_region":"r","x":[{"y":1.5e3}]}"#;
     seeds::run(
