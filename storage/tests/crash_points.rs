@@ -9,13 +9,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    RegistryDriver, TestRng, append, attach, changed_copy, claim, copy_dir, flush, load,
-    open_with_repair, release, remove, repetitions,
+    RegistryDriver, append, attach, changed_copy, claim, copy_dir, flush, load, open_with_repair,
+    release, remove, repetitions,
 };
 use raftlookupd_storage::Error;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::event::Event;
+use raftlookupd_test_kit::random::Random;
 use tempfile::TempDir;
 
 const STEPS: u64 = 40;
@@ -27,7 +28,7 @@ const STEPS_PER_CRASH: u64 = 6;
 const DAMAGED_LOGS_PER_CRASH: u64 = 3;
 
 struct Scenario {
-    rng: TestRng,
+    rng: Random,
     dir: TempDir,
     store: Store,
     driver: RegistryDriver,
@@ -49,7 +50,7 @@ impl Scenario {
         let store = Store::open(&dir.path().join("data")).unwrap();
         load(&store).unwrap();
         Scenario {
-            rng: TestRng(seed),
+            rng: Random(seed),
             dir,
             store,
             driver: RegistryDriver::default(),

@@ -7,11 +7,12 @@
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    PURGE_POINT, RegistryDriver, TestRng, append, attach, changed_copy, claim, copy_dir, entry,
-    modify_file, number, open_with_repair, repetitions, vote,
+    PURGE_POINT, RegistryDriver, append, attach, changed_copy, claim, copy_dir, entry, modify_file,
+    number, open_with_repair, repetitions, vote,
 };
 use raftlookupd_storage::Result;
 use raftlookupd_storage::data_dir::Store;
+use raftlookupd_test_kit::random::Random;
 
 const LAST_INDEX: u64 = 299;
 const PURGED_INDEX: u64 = 199;
@@ -78,7 +79,7 @@ fn check(store: Store, state_hash: u128) -> Result<()> {
 }
 
 /// Damages copies of a store and reads them. Returns the number of refused ones.
-fn count_refused(name: &str, damage: impl Fn(&Path, &mut TestRng)) -> usize {
+fn count_refused(name: &str, damage: impl Fn(&Path, &mut Random)) -> usize {
     let dir = tempfile::tempdir().unwrap();
     let good = dir.path().join("good");
     let state_hash = write_intact_store(&good);
@@ -91,7 +92,7 @@ fn count_refused(name: &str, damage: impl Fn(&Path, &mut TestRng)) -> usize {
     let seeds = repetitions("DAMAGE_SEEDS", 6);
     for seed in 0..seeds {
         let original = if seed % 2 == 0 { &good } else { &other };
-        let copy = changed_copy(original, |path| damage(path, &mut TestRng(seed)));
+        let copy = changed_copy(original, |path| damage(path, &mut Random(seed)));
         let bad = copy.path();
         // Twice: a failed attempt must not repair it.
         let results = [read_all(bad, state_hash), read_all(bad, state_hash)];
@@ -120,7 +121,7 @@ fn count_refused(name: &str, damage: impl Fn(&Path, &mut TestRng)) -> usize {
 }
 
 /// Changes bytes of sled's main file, or of one of the log's files.
-fn change_file(path: &Path, rng: &mut TestRng, change: impl FnOnce(&mut Vec<u8>, &mut TestRng)) {
+fn change_file(path: &Path, rng: &mut Random, change: impl FnOnce(&mut Vec<u8>, &mut Random)) {
     let mut large = files(&path.join("log"));
     // As often as all of the log's files together.
     large.resize(2 * large.len(), path.join("sled/db"));

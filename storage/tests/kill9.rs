@@ -14,9 +14,9 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
 use raftlookupd_storage::data_dir::Store;
+use raftlookupd_test_kit::random::Random;
 use support::{
-    RegistryDriver, TestRng, attach, claim, entry, flush, indexes, load, number, release,
-    repetitions, vote,
+    RegistryDriver, attach, claim, entry, flush, indexes, load, number, release, repetitions, vote,
 };
 
 /// The child's data path; set only for the child.
@@ -29,7 +29,7 @@ const MAX_IN_FLIGHT_APPENDS: usize = 4;
 fn nothing_acknowledged_is_lost() {
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Acknowledged::default();
-    let mut rng = TestRng(9);
+    let mut rng = Random(9);
     for cycle in 0..repetitions("KILLS", 20) {
         let lines_before_kill = 1 + rng.below(400);
         let mut child = Command::new(std::env::current_exe().unwrap())
@@ -158,7 +158,7 @@ fn child() {
     let mut driver = RegistryDriver::resume(loaded.db, loaded.applied_state);
     let mut next = log.last_or_purged_index().map_or(0, |last| last + 1);
     let mut term = log.vote().unwrap().map_or(0, |vote| vote.term);
-    let mut rng = TestRng(next);
+    let mut rng = Random(next);
     let mut waiting = VecDeque::new();
     loop {
         let length = match rng.below(10) {

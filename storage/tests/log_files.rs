@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::support::{
-    TestRng, append, assert_refused, changed_copy, copy_dir, entry, flush, indexes, modify_file,
-    open, remove, reopen, repetitions, segment_path,
+    append, assert_refused, changed_copy, copy_dir, entry, flush, indexes, modify_file, open,
+    remove, reopen, repetitions, segment_path,
 };
 use raftlookupd_storage::data_dir::DiskUsage;
 use raftlookupd_storage::wal::RaftLog;
+use raftlookupd_test_kit::random::Random;
 
 /// One more entry than this would make a segment longer than 4 MiB.
 const LARGE_ENTRY_BYTES: usize = 1_000_000;
@@ -378,7 +379,7 @@ impl Model {
 fn random_changes_match_a_simple_model() {
     for seed in 0..repetitions("LOG_SEEDS", 6) {
         let dir = tempfile::tempdir().unwrap();
-        let mut rng = TestRng(seed);
+        let mut rng = Random(seed);
         let mut model = Model::default();
         let (mut store, mut log) = open(dir.path());
         for step in 0..120 {
@@ -390,7 +391,7 @@ fn random_changes_match_a_simple_model() {
                     let entries: Vec<_> = (next..next + 1 + rng.below(5))
                         .map(|index| {
                             let length = 8 + rng.below(max_len) as usize;
-                            (index, entry(rng.next(), length).1)
+                            (index, entry(rng.next_u64(), length).1)
                         })
                         .collect();
                     model.entries.extend(entries.iter().cloned());
@@ -405,7 +406,7 @@ fn random_changes_match_a_simple_model() {
                 8 | 9 => {
                     // Sometimes beyond the end.
                     let up_to = (next + 1).saturating_sub(rng.below(20));
-                    let point = rng.next().to_be_bytes();
+                    let point = rng.next_u64().to_be_bytes();
                     model.purge(up_to, &point);
                     log.purge(up_to, &point).unwrap();
                 }

@@ -11,9 +11,10 @@ use parking_lot::Mutex;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::{Error, Result};
+use raftlookupd_test_kit::random::Random;
 use raftlookupd_test_kit::skip::skip;
 use raftlookupd_test_kit::small_disk::SmallDisk;
-use support::{RegistryDriver, TestRng, append, attach, claim, copy_dir, entry, load, remove};
+use support::{RegistryDriver, append, attach, claim, copy_dir, entry, load, remove};
 use tempfile::TempDir;
 
 /// The tests take turns, because the `mount` process would briefly inherit the other test's file locks.
@@ -198,7 +199,7 @@ fn a_crash_at_any_point_of_a_rebuild_loses_nothing() {
     crash("all is removed", Rebuild::Install, &before, &remove);
     let whole = fs::read(after.join("sled/db")).unwrap();
     let last = whole.iter().rposition(|byte| *byte != 0).unwrap();
-    let mut rng = TestRng(1);
+    let mut rng = Random(1);
     // The first bytes create the empty table, and the last ones complete the head row.
     let random = [200, last, last].map(|end| rng.below(end as u64) as usize);
     for at in random.into_iter().chain([last]) {

@@ -32,7 +32,6 @@ mod node;
 mod nsqd;
 mod oracle;
 mod pending;
-mod random;
 mod receipts;
 mod replication;
 mod rogue_client;

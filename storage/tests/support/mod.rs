@@ -1,4 +1,4 @@
-//! Provides entries, proposals, damaged files and a small random generator for several test files.
+//! Provides entries, proposals and damaged files for several test files.
 // Each test file is a crate of its own that uses only a part of this.
 #![allow(dead_code, unreachable_pub)]
 
@@ -13,6 +13,7 @@ use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 use raftlookupd_storage::wal::{RaftLog, StoredVote, SystemDisk};
 use raftlookupd_storage::{Error, Result};
+use raftlookupd_test_kit::random::Random;
 use tempfile::TempDir;
 
 #[allow(unused_imports)]
@@ -107,29 +108,12 @@ pub fn flush(log: &RaftLog) {
 /// An entry that differs from all others.
 pub fn entry(index: u64, length: usize) -> (u64, Vec<u8>) {
     let mut bytes = index.to_be_bytes().to_vec();
-    let mut rng = TestRng(index);
+    let mut rng = Random(index);
     while bytes.len() < length {
-        bytes.extend_from_slice(&rng.next().to_be_bytes());
+        bytes.extend_from_slice(&rng.next_u64().to_be_bytes());
     }
     bytes.truncate(length.max(8));
     (index, bytes)
-}
-
-/// xorshift64*: the same seed gives the same numbers.
-pub struct TestRng(pub u64);
-
-impl TestRng {
-    pub fn next(&mut self) -> u64 {
-        let mut x = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        self.0 = x;
-        x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        x ^ (x >> 31)
-    }
-
-    pub fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
 }
 
 /// Drives a registry with the batches of one member and one nsqd.

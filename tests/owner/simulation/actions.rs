@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use raftlookupd::config::NsqdAck;
 use raftlookupd::nsqd::owner::OwnerSettings;
+use raftlookupd_test_kit::random::Random;
 
 use super::names::{CHANNELS, Name, TOPICS};
-use super::random::Random;
 
 /// Number of members.
 pub const MEMBER_COUNT: usize = 3;

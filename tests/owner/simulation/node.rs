@@ -9,10 +9,10 @@ use raftlookupd::nsqd::owner::{
 use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, GracePeriod};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_test_kit::random::Random;
 
 use super::actions::Conditions;
 use super::pending::Exemptions;
-use super::random::Random;
 use super::receipts::DelayedRequest;
 use super::world::{ConnectionId, ProcessEvent, SimEvent, Time, World, trace};
 use crate::display::format_batch;

@@ -4,10 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use raftlookupd_test_kit::random::Random;
+
 use super::actions::Conditions;
 use super::connection::{Client, Command};
 use super::names::Name;
-use super::random::Random;
 use super::world::{ConnectionId, SimEvent, Time, World, trace};
 
 const PING_INTERVAL: Time = 15_000;

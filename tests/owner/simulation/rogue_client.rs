@@ -1,10 +1,11 @@
 //! Simulates rogue clients, which do not behave like nsqd: they register without PING, pipeline commands, fall silent,
 //! and reconnect before their old connection has ended.
 
+use raftlookupd_test_kit::random::Random;
+
 use super::actions::{Conditions, NSQD_COUNT, RogueCommand};
 use super::connection::{Client, Command};
 use super::names::Name;
-use super::random::Random;
 use super::world::{ConnectionId, SimEvent, Time, World};
 
 const PING_INTERVAL: Time = 10_000;

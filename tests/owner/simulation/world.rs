@@ -9,13 +9,13 @@ use raftlookupd::nsqd::owner::{Now, Ticket};
 use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_storage::event::{BatchResult, MemberBatch, Proposal};
 use raftlookupd_storage::registry::values::{MemberId, ProducerId};
+use raftlookupd_test_kit::random::Random;
 
 use super::actions::{Action, Conditions, MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT, TimedAction};
 use super::checks::CheckerState;
 use super::connection::{Connection, Message};
 use super::node::Node;
 use super::nsqd::Nsqd;
-use super::random::Random;
 use super::rogue_client::RogueClient;
 use crate::leader::FailureDetector;
 use crate::log::Log;
