@@ -11,6 +11,7 @@ use crate::support::{
 use raftlookupd_storage::data_dir::DiskUsage;
 use raftlookupd_storage::wal::RaftLog;
 use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::wait::wait_until;
 
 /// One more entry than this would make a segment longer than 4 MiB.
 const LARGE_ENTRY_BYTES: usize = 1_000_000;
@@ -252,7 +253,7 @@ fn purge_point_and_commit_point_survive_segment_removal() {
     let bytes = DiskUsage::measure(&path).unwrap().total();
     assert_eq!(log.committed().unwrap(), Some(b"committed".to_vec()));
     log.purge(1020, b"all").unwrap();
-    wait_until(|| segments(&path).len() == 1);
+    wait_until("one segment remains", || segments(&path).len() == 1);
     assert!(DiskUsage::measure(&path).unwrap().total() + 10_000_000 < bytes);
     let (store, log) = reopen(store, log);
     assert_eq!((log.last_entry().unwrap(), log.live_entries()), (None, 0));
@@ -277,7 +278,9 @@ fn segments_of_truncated_entries_are_removed_with_the_others() {
     }
     log.purge(8, b"").unwrap();
     let oldest = segments(&path)[0];
-    wait_until(|| segments(&path)[0] > oldest + 4);
+    wait_until("the oldest segments are removed", || {
+        segments(&path)[0] > oldest + 4
+    });
     assert_eq!(indexes(&reopen(store, log).1), [9, 10, 11]);
 }
 
@@ -324,14 +327,6 @@ fn an_unchanged_commit_point_is_not_written_again() {
         let written = std::fs::read(segment_path(dir.path(), 1)).unwrap();
         let times = written.windows(5).filter(|bytes| bytes == b"seven");
         assert_eq!(times.count(), 1);
-    }
-}
-
-fn wait_until(condition: impl Fn() -> bool) {
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    while !condition() {
-        assert!(std::time::Instant::now() < deadline);
-        std::thread::yield_now();
     }
 }
 

@@ -37,15 +37,10 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::mpsc::{self, TryRecvError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
-
-/// Much longer than any condition takes.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub use raftlookupd_test_kit::wait::{WAIT_TIMEOUT, wait_for, wait_until};
 
 /// A child process, which is killed when dropped.
 pub struct KillOnDrop(pub Child);
@@ -86,30 +81,6 @@ pub fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         }
     }
     files
-}
-
-/// Polls until there is a value. Panics after the deadline.
-pub fn wait_for<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(value) = condition() {
-            return value;
-        }
-        assert!(
-            started.elapsed() < WAIT_TIMEOUT,
-            "timed out waiting: {description}"
-        );
-        // Most conditions send a request, which takes an unoptimized member milliseconds of CPU time. So back off,
-        // unless the time of the wait is being measured.
-        let divisor = if timing::is_timed_run() { 100 } else { 10 };
-        let interval = started.elapsed() / divisor;
-        std::thread::sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
-    }
-}
-
-/// Polls until the condition is true. Panics after the deadline.
-pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    wait_for(description, || condition().then_some(()));
 }
 
 /// Does the work while another thread repeats a request.

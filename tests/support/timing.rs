@@ -10,6 +10,8 @@
 
 use std::time::{Duration, Instant};
 
+pub use raftlookupd_test_kit::wait::is_timed_run;
+
 use super::WAIT_TIMEOUT;
 
 /// Unoptimized members on a busy machine miss the default election timeout, and an unplanned election would fail any
@@ -21,11 +23,6 @@ pub const DEFAULT_ELECTION_TIMEOUT_FLAG: &str = "--election-timeout=250ms..400ms
 
 /// A PING never waits for the cluster.
 pub const MAX_PING_TIME: Duration = Duration::from_millis(50);
-
-/// Whether this run enforces promised times.
-pub fn is_timed_run() -> bool {
-    std::env::var_os("CHECK_TIMES").is_some_and(|value| value == "1")
-}
 
 /// Returns how long something may take in this run, given the time that we promise for it.
 pub fn time_limit(promised: Duration) -> Duration {

@@ -7,3 +7,4 @@ pub mod random;
 pub mod seeds;
 pub mod skip;
 pub mod small_disk;
+pub mod wait;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use raftlookupd_test_kit::copy::copy_dir;
 use raftlookupd_test_kit::skip::skip;
+use raftlookupd_test_kit::wait::wait_until;
 use tempfile::TempDir;
 
 use super::*;
@@ -49,14 +50,6 @@ fn append(log: &RaftLog, index: u64) -> IoResult<()> {
     append_bytes(log, vec![(index, vec![1])])
 }
 
-fn wait_until(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline);
-        std::thread::yield_now();
-    }
-}
-
 #[test]
 fn an_idle_log_detects_that_its_disk_has_recovered() {
     let (_dir, _store, log) = open();
@@ -64,7 +57,9 @@ fn an_idle_log_detects_that_its_disk_has_recovered() {
         log.shared.sync_timer.estimate.lock().record(Duration::MAX);
     }
     log.shared.wake_thread();
-    wait_until(|| log.estimated_sync_time() < Duration::MAX);
+    wait_until("the estimate falls", || {
+        log.estimated_sync_time() < Duration::MAX
+    });
 }
 
 #[test]
@@ -193,7 +188,9 @@ fn a_failing_hard_state_write_delays_no_append() {
     }
     assert_eq!(log.shared.hard_state.get().durable_index, None);
     log.shared.hard_state.set_failing(false);
-    wait_until(|| log.shared.hard_state.get().durable_index == Some(last - 1));
+    wait_until("the durable index catches up", || {
+        log.shared.hard_state.get().durable_index == Some(last - 1)
+    });
     store.close().unwrap();
 }
 
@@ -203,9 +200,13 @@ fn the_stored_durable_index_follows_appends_and_is_lowered_by_a_truncation() {
     for index in 0..5 {
         append(&log, index).unwrap();
     }
-    wait_until(|| log.shared.hard_state.get().durable_index == Some(4));
+    wait_until("the durable index is 4", || {
+        log.shared.hard_state.get().durable_index == Some(4)
+    });
     log.truncate(2).unwrap();
-    wait_until(|| log.shared.hard_state.get().durable_index == Some(1));
+    wait_until("the durable index is 1", || {
+        log.shared.hard_state.get().durable_index == Some(1)
+    });
     append(&log, 2).unwrap();
     assert_eq!(log.shared.writer.lock().durable_index(), Some(2));
 }
@@ -371,14 +372,18 @@ fn purged_segments_are_removed() {
     log.purge(fourth - 1, b"").unwrap();
     // The files are removed after the range has moved.
     let files = segments::log_dir(dir.path());
-    wait_until(|| segments::list_numbers(&files).unwrap() == [4, 5]);
+    wait_until("two segments remain", || {
+        segments::list_numbers(&files).unwrap() == [4, 5]
+    });
     assert_eq!(log.shared.segments.number_range(), (4, 5));
     let kept = log.read(0, 100, usize::MAX).unwrap();
     assert_eq!(kept.len() as u64, 100 - fourth);
     assert_eq!(kept[0].0, fourth);
     // The last segment is never removed, even if none of its entries is needed.
     log.purge(99, b"").unwrap();
-    wait_until(|| log.shared.segments.number_range() == (5, 5));
+    wait_until("one segment remains", || {
+        log.shared.segments.number_range() == (5, 5)
+    });
 }
 
 fn scrub(log: &RaftLog) -> Option<LogDamage> {
@@ -410,7 +415,9 @@ fn damage_is_found_by_a_scrub_and_removed_with_its_segment() {
     append_range(&log, 100..150);
     assert_eq!(scrub(&log).unwrap().purge_up_to, Some(99));
     log.purge(99, b"point").unwrap();
-    wait_until(|| !log.shared.segments.path(1).exists());
+    wait_until("the first segment is removed", || {
+        !log.shared.segments.path(1).exists()
+    });
     assert_eq!(scrub(&log), None);
     drop(log);
     store.close().unwrap();
