@@ -4,9 +4,6 @@
 //! change, append a variant instead, or raise a format as CONTRIBUTING.md describes. A new variant needs a
 //! new line.
 
-#[path = "../../../storage/src/tests/golden_bytes/lines.rs"]
-mod lines;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +13,7 @@ use openraft::{EntryPayload, Membership};
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::registry::values::ProducerId;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
+use raftlookupd_test_kit::golden::{GoldenCase, check};
 
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::cluster_state::identity::{Identity, OwnMembership};
@@ -27,7 +25,8 @@ use crate::peer::identity::handshake::{ConnectionRefusal, HandshakeRequest, Peer
 use crate::peer::identity::boot_history::{PeerRecord, BootHistory, AckWatermark};
 use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, ConnectionClass, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ConfirmQuorumRequest, LinkReport, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, SnapshotMeta, StoredMembership, TypeConfig, Vote};
-use lines::{GoldenCase, check, check_all_variants, line};
+
+raftlookupd_test_kit::define_golden_helpers!(encode, decode);
 
 fn node() -> PeerNode {
     PeerNode { name: "a".into(), address: "h1:4162".into(), instance: 7 }

@@ -4,7 +4,7 @@
 //! change, append a variant instead, or raise a format as CONTRIBUTING.md describes. A new variant needs a
 //! new line.
 
-mod lines;
+use raftlookupd_test_kit::golden::{GoldenCase, check};
 
 use crate::backup::{BackupOrigin, encode_header};
 use crate::encoding::{decode, encode};
@@ -19,7 +19,8 @@ use crate::registry::rows::{
 use crate::registry::values::{PeerInfo, ProducerId, Requester};
 use crate::fuzzing::write_snapshot;
 use crate::data_dir::Store;
-use lines::{GoldenCase, check, check_all_variants, line};
+
+raftlookupd_test_kit::define_golden_helpers!(encode, decode);
 
 fn t() -> String {
     "t".into()

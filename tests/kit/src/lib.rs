@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::panic)] // tests fail by panicking
 
 pub mod copy;
+pub mod golden;
 pub mod random;
 pub mod seeds;
 pub mod skip;
