@@ -9,7 +9,7 @@
 //! depend on the member that serves it, and nothing else would reveal that. The same goes for timeouts, which apply at
 //! the member that serves a lookup. Of two members with different registries, at least one stops serving linearizable
 //! reads: see [`is_diverged`]. Hashes are also compared across versions, so a release that applies an event differently
-//! is fenced at the first member that is upgraded.
+//! is noticed at the first member that is upgraded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -296,15 +296,15 @@ impl ReportCollector {
             requests.spawn(async move { collector.fetch_report(id, &node).await });
         }
         while requests.join_next().await.is_some() {
-            self.fence_if_diverged();
+            self.update_divergence();
         }
         // The last member that differed may have been removed.
-        self.fence_if_diverged();
+        self.update_divergence();
     }
 
-    pub(super) fn fence_if_diverged(&self) {
+    pub(super) fn update_divergence(&self) {
         let compared = &self.reports.comparisons;
-        compared.fence_if_diverged(&self.state, &self.view);
+        compared.update_divergence(&self.state, &self.view);
     }
 
     async fn fetch_report(&self, id: MemberId, node: &PeerNode) {
@@ -451,7 +451,7 @@ impl ComparisonTracker {
     }
 
     /// Marks the registry as diverged, or no longer diverged, according to the comparisons.
-    pub(crate) fn fence_if_diverged(&self, state: &RegistryState, view: &ClusterView) {
+    pub(crate) fn update_divergence(&self, state: &RegistryState, view: &ClusterView) {
         let diverged = is_diverged(&self.lock(), view);
         if !state.set_diverged(diverged) {
             return;
@@ -679,7 +679,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_member_is_fenced_unless_its_registry_may_be_the_clusters() {
+    fn a_member_has_diverged_unless_its_registry_may_be_the_clusters() {
         let (three, five): (&[MemberId], &[MemberId]) = (&[1, 2, 3], &[1, 2, 3, 4, 5]);
         // This is member 1.
         let rows: [(_, _, &[MemberId], &[MemberId], _); 9] = [
@@ -707,19 +707,19 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_member_is_fenced_by_a_leader_that_it_cannot_follow() {
+    fn a_member_has_diverged_from_a_leader_that_it_cannot_follow() {
         let view = FakeMetrics::new(&[&[1, 2, 3]], None).view();
         let report = ComparisonTracker::default();
-        let is_fenced = || is_diverged(&report.lock(), &view);
+        let has_diverged = || is_diverged(&report.lock(), &view);
         report.record_fork(2, "m2", false);
         assert!(
-            report.has_different_registry(2) && !is_fenced(),
+            report.has_different_registry(2) && !has_diverged(),
             "it has only been elected"
         );
         report.record_fork(2, "m2", true);
-        assert!(is_fenced());
+        assert!(has_diverged());
         report.lock().record(3, "m3", true);
-        assert!(!is_fenced(), "a majority has this member's registry");
+        assert!(!has_diverged(), "a majority has this member's registry");
     }
 
     #[test]

@@ -12,7 +12,7 @@
 //! | lacks nothing, but cannot follow the leader of a restored peer | it keeps its data, serves stale responses, and tells the operator both ways out |
 //! | has a registry that has diverged for an unknown reason | it keeps its data. It advises to set the data aside only if a quorum without it agrees |
 //!
-//! The last row also covers a fork of which no peer has a record: see [`verification`](crate::monitor::verification).
+//! The last row also covers a fork of which no peer has a record: see [`startup_comparison`](crate::monitor::startup_comparison).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -217,7 +217,7 @@ impl NodeHandle {
 
     /// Whether the registry was found to match the cluster's after the start, and has not diverged since.
     pub fn matches_cluster(&self) -> bool {
-        self.node.barrier.is_verified() && !self.node.state.is_diverged()
+        self.node.barrier.has_registry_matched() && !self.node.state.is_diverged()
     }
 
     /// For how long this member may have missed changes.

@@ -28,8 +28,8 @@ use crate::monitor::keep_alive::KeepAliveTask;
 use crate::monitor::link_probe::LinkProbe;
 use crate::monitor::reports::{AlarmSource, ReportCollector};
 use crate::monitor::self_check::SelfCheck;
+use crate::monitor::startup_comparison::StartupComparison;
 use crate::monitor::transitions::log_transitions;
-use crate::monitor::verification::StateVerification;
 use crate::node::Node;
 use crate::node::fencing::{
     open_and_join, persist_known_peers_periodically, report_address_periodically, stop_when_fenced,
@@ -46,8 +46,8 @@ const MEMBERSHIP_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the cause of a failed task may take to be reported. The store is checked once a second.
 const FAILURE_CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a member that has caught up waits for its fence before it serves reads.
-const FENCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a member that has caught up waits for its first batch before it serves reads.
+const FIRST_BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a stopping member may take to repair its data path.
 const SHUTDOWN_REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,7 +70,7 @@ impl Node {
         node.spawn_background_tasks(&mut tasks);
         tasks.spawn(node.fork_monitor.clone().run(node.fatal_sender.clone()));
         node.spawn_health_checks(&mut tasks);
-        node.spawn_verification(&mut tasks);
+        node.spawn_comparison(&mut tasks);
         node.spawn_catch_up(&mut tasks, has_silent_peers);
         node.config.startup.set_waiting(
             "this member has not caught up with the cluster yet. It needs a leader with a quorum, and free disk \
@@ -177,16 +177,16 @@ impl Node {
     }
 
     /// Starts to compare the registry with those of the other members.
-    fn spawn_verification(&self, tasks: &mut Tasks) {
+    fn spawn_comparison(&self, tasks: &mut Tasks) {
         let (log, barrier) = (self.log_store.clone(), self.barrier.clone());
-        let verification = StateVerification {
+        let comparison = StartupComparison {
             collector: self.report_collector(),
             read_index_client: self.read_index_client(),
             last_index: Box::new(move || log.last_index().unwrap_or(0)),
         };
         tasks.spawn_finite(async move {
-            verification.run().await;
-            barrier.record_verified();
+            comparison.run().await;
+            barrier.record_registry_match();
         });
     }
 
@@ -207,8 +207,9 @@ impl Node {
         tasks.spawn_finite(async move {
             if catch_up.run().await {
                 // If this start has restored the quorum, the other members are only now committing what their nsqds
-                // sent during the outage. That usually takes fewer rounds than this member's fence.
-                let _ = tokio::time::timeout(FENCE_TIMEOUT, batcher.wait_for_fence()).await;
+                // sent during the outage. That usually takes fewer rounds than this member's first batch.
+                let _ =
+                    tokio::time::timeout(FIRST_BATCH_TIMEOUT, batcher.wait_for_first_batch()).await;
             } else {
                 // Otherwise the first reads would wait for the same leader once more.
                 barrier.fail_fast();

@@ -508,7 +508,7 @@ impl Node {
                 let has_quorum = committed.leader_id == request.vote.leader_id;
                 let compared = &self.reports.comparisons;
                 compared.record_fork(from, &self.view.name(from), has_quorum);
-                compared.fence_if_diverged(&self.state, &self.view);
+                compared.update_divergence(&self.state, &self.view);
                 Err(invalid)
             }
             _ if self.has_stale_term(&request.vote) => Ok(()),
@@ -549,7 +549,7 @@ impl Node {
             // The follower has probably restarted, and serves nsqds after the next heartbeat.
             let _ = self.raft.trigger().heartbeat().await;
         }
-        if !self.barrier.is_verified() {
+        if !self.barrier.has_registry_matched() {
             return None;
         }
         let is_confirmed = self.read_index_source.is_quorum_with(from)

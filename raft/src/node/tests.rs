@@ -282,7 +282,7 @@ fn a_request_with_the_vote_of_another_member_is_rejected() {
 }
 
 #[test]
-fn a_committed_entry_of_another_history_fences_the_registry() {
+fn a_committed_entry_of_another_history_marks_the_registry_as_diverged() {
     run_in_real_time(async {
         let member = Member::start_as_follower().await;
         assert!(member.rejects(3, commit_first_entry(2, 3)).await);
@@ -313,7 +313,7 @@ fn only_the_current_leader_with_the_same_registry_is_confirmed() {
 }
 
 #[test]
-fn a_leader_provides_no_read_index_before_its_registry_is_verified() {
+fn a_leader_provides_no_read_index_before_its_registry_has_matched() {
     run_in_real_time(async {
         let member = Member::start_in(tempdir().unwrap(), 1).await;
         member.node.raft.trigger().elect().await.unwrap();
@@ -322,7 +322,7 @@ fn a_leader_provides_no_read_index_before_its_registry_is_verified() {
         let request = || Request::ReadIndex(ReadIndexRequest { leader });
         let response = member.handle(2, request()).await;
         assert!(matches!(response, Response::ReadIndex(None)));
-        member.node.barrier.record_verified();
+        member.node.barrier.record_registry_match();
         let response = member.handle(2, request()).await;
         assert!(matches!(response, Response::ReadIndex(Some(_))));
     });

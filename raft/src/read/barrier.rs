@@ -6,7 +6,7 @@
 //!
 //! This assumes that the member has applied the leader's entries and no others, with the same result. That is not true
 //! after data paths were restored from older copies and the history has forked, or after a hardware fault. So a member
-//! confirms no reads before its registry is [verified](crate::monitor::verification), or after it has detected a
+//! confirms no reads before its registry has [matched](crate::monitor::startup_comparison), or after it has detected a
 //! difference.
 //!
 //! With `--read-lease`, a round also requests a lease, under which the next reads need no round: see
@@ -68,7 +68,7 @@ pub(crate) struct Barrier {
     /// When this member began to serve reads.
     started_at: Instant,
     source: ReadIndexSource,
-    is_verified: AtomicBool,
+    has_registry_matched: AtomicBool,
     /// The number of reads under a lease.
     leased_reads: AtomicU64,
     waiters: Mutex<Waiters>,
@@ -140,7 +140,7 @@ impl Barrier {
         let barrier = Arc::new(Barrier {
             started_at: Instant::now(),
             source,
-            is_verified: AtomicBool::new(false),
+            has_registry_matched: AtomicBool::new(false),
             leased_reads: AtomicU64::new(0),
             waiters: Mutex::default(),
             round_needed: Notify::new(),
@@ -151,13 +151,13 @@ impl Barrier {
     }
 
     /// Records that the registry with which this member started matches the cluster's. Until then, every round fails.
-    pub(crate) fn record_verified(&self) {
-        self.is_verified.store(true, Ordering::Relaxed);
+    pub(crate) fn record_registry_match(&self) {
+        self.has_registry_matched.store(true, Ordering::Relaxed);
     }
 
-    /// Whether [`record_verified`](Self::record_verified) was called.
-    pub(crate) fn is_verified(&self) -> bool {
-        self.is_verified.load(Ordering::Relaxed)
+    /// Whether [`record_registry_match`](Self::record_registry_match) was called.
+    pub(crate) fn has_registry_matched(&self) -> bool {
+        self.has_registry_matched.load(Ordering::Relaxed)
     }
 
     /// Makes requests fail immediately until a round succeeds, as after seconds of failed rounds.
@@ -303,7 +303,7 @@ impl Barrier {
     }
 
     async fn run_round(&self, client: &impl FetchReadIndex) -> bool {
-        if !self.is_verified() {
+        if !self.has_registry_matched() {
             return false;
         }
         let Some(index) = client.fetch_read_index().await else {

@@ -48,7 +48,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The sequence number of the first batch of an incarnation. Once that batch is applied, the registry rejects the
 /// batches of earlier incarnations.
-const FENCE_SEQUENCE: u64 = 1;
+const FIRST_SEQUENCE: u64 = 1;
 
 /// Timeout for one attempt to learn the cluster's time and state.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,8 +91,8 @@ pub(crate) struct Batcher {
     wakeup: Arc<Notify>,
     /// Whether a batch must be proposed even if it is empty.
     force_batch: AtomicBool,
-    /// Set once the earlier incarnations are fenced, and this member has applied that.
-    has_fenced: watch::Sender<bool>,
+    /// Set once the earlier incarnations are superseded, and this member has applied that.
+    is_first_batch_applied: watch::Sender<bool>,
     committed_events: AtomicU64,
     in_flight_events: AtomicUsize,
 }
@@ -141,7 +141,7 @@ impl Batcher {
             requests: RequestQueue::default(),
             wakeup: deps.owner.waker().clone(),
             force_batch: AtomicBool::new(false),
-            has_fenced: watch::Sender::new(false),
+            is_first_batch_applied: watch::Sender::new(false),
             committed_events: AtomicU64::new(0),
             in_flight_events: AtomicUsize::new(0),
         });
@@ -174,10 +174,14 @@ impl Batcher {
         Ok(())
     }
 
-    /// Waits until this process has committed and applied its first batch, which fences the earlier incarnations.
-    pub(crate) async fn wait_for_fence(&self) {
+    /// Waits until this process has committed and applied its first batch, which supersedes the earlier incarnations.
+    pub(crate) async fn wait_for_first_batch(&self) {
         // Cannot fail: `self` has the sender.
-        let _ = self.has_fenced.subscribe().wait_for(|it| *it).await;
+        let _ = self
+            .is_first_batch_applied
+            .subscribe()
+            .wait_for(|it| *it)
+            .await;
     }
 
     /// Accepts no more requests and sends no more batches.
@@ -196,7 +200,7 @@ impl Batcher {
         let mut incarnations = deps.incarnation.clone();
         loop {
             // A snapshot skips entries, so the owner no longer knows the outcome of its batch in flight. A new
-            // incarnation abandons that batch, and fences it so that it cannot be applied late.
+            // incarnation abandons that batch, which then cannot be applied late.
             let incarnation = *incarnations.borrow_and_update();
             tokio::select! {
                 biased;
@@ -209,7 +213,7 @@ impl Batcher {
     }
 
     /// Proposes batches under this incarnation, until no further batches may be proposed. Dropped when a new incarnation
-    /// begins, whose first batch fences the one in flight.
+    /// begins, whose first batch supersedes the one in flight.
     async fn run_incarnation(
         &self,
         deps: &BatcherDeps<impl BatchSink>,
@@ -217,22 +221,22 @@ impl Batcher {
     ) -> Option<Infallible> {
         // The first batch carries the time, so the time must be known.
         self.wait_for_barrier(deps).await?;
-        let mut fence = InFlightBatch {
+        let mut first_batch = InFlightBatch {
             batch: MemberBatch {
                 member: deps.member,
                 incarnation,
-                sequence: FENCE_SEQUENCE,
+                sequence: FIRST_SEQUENCE,
                 at: deps.clock.now(),
                 events: Vec::new(),
             },
             waiters: Vec::new(),
             first_owner_position: 0,
         };
-        self.submit_until_applied(deps, &mut fence).await?;
+        self.submit_until_applied(deps, &mut first_batch).await?;
         // Earlier incarnations can change nothing from here on, but their effects must be visible here.
         self.wait_for_barrier(deps).await?;
-        self.has_fenced.send_replace(true);
-        let mut sequence = FENCE_SEQUENCE;
+        self.is_first_batch_applied.send_replace(true);
+        let mut sequence = FIRST_SEQUENCE;
         loop {
             // The number rises only after the outcome of the previous batch is known. So batches are applied in order,
             // and the registry needs to remember only the last number to recognize a retry.

@@ -35,12 +35,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Fixture {
     fn new() -> Fixture {
-        let fixture = Fixture::unverified();
-        fixture.barrier.record_verified();
+        let fixture = Fixture::unmatched();
+        fixture.barrier.record_registry_match();
         fixture
     }
 
-    fn unverified() -> Fixture {
+    fn unmatched() -> Fixture {
         let (sender, rounds) = mpsc::unbounded_channel();
         let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
         let (source, applied) = read_index_source(metrics.view(), None);
@@ -185,13 +185,13 @@ fn a_member_whose_registry_has_diverged_confirms_no_read() {
 }
 
 #[test]
-fn a_read_waits_until_the_registry_is_verified() {
+fn a_read_waits_until_the_registry_has_matched() {
     run(async {
-        let mut fixture = Fixture::unverified();
+        let mut fixture = Fixture::unmatched();
         let caller = fixture.start_read(READ_TIMEOUT).await;
         tokio::time::sleep(READ_TIMEOUT / 2).await;
         assert!(fixture.is_idle() && !caller.is_finished());
-        fixture.barrier.record_verified();
+        fixture.barrier.record_registry_match();
         fixture.confirm(caller, 0).await;
     });
 }

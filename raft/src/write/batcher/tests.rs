@@ -103,7 +103,7 @@ impl Fixture {
         let fatal_sender = watch::Sender::new(None);
         let mut tasks = Tasks::default();
         let barrier = Barrier::start(AlwaysConfirmed, source, &mut tasks, &Handle::current());
-        barrier.record_verified();
+        barrier.record_registry_match();
         let deps = BatcherDeps {
             member: 1,
             incarnation: incarnation.subscribe(),
@@ -128,8 +128,8 @@ impl Fixture {
         }
     }
 
-    /// Creates a batcher whose first batch, the fence, is committed.
-    async fn fenced() -> Fixture {
+    /// Creates a batcher whose first batch is committed.
+    async fn after_first_batch() -> Fixture {
         let mut fixture = Fixture::new(SpaceLevel::Enough);
         fixture.commit_next_batch(1, &[]).await;
         fixture
@@ -177,7 +177,7 @@ fn assert_batch(batch: &MemberBatch, sequence: u64, topics: &[&str]) {
 #[test]
 fn each_request_gets_its_own_outcome_once_it_is_committed() {
     run(async {
-        let mut fixture = Fixture::fenced().await;
+        let mut fixture = Fixture::after_first_batch().await;
         let mut first = fixture.submit("a");
         let (batch, outcome) = fixture.next().await;
         assert_batch(&batch, 2, &["a"]);
@@ -205,7 +205,7 @@ fn each_request_gets_its_own_outcome_once_it_is_committed() {
 #[test]
 fn a_batch_with_an_unknown_outcome_is_retried() {
     run(async {
-        let mut fixture = Fixture::fenced().await;
+        let mut fixture = Fixture::after_first_batch().await;
         let mut request = fixture.submit("a");
         let (batch, outcome) = fixture.next().await;
         let _waits_b = fixture.submit("b");
@@ -229,7 +229,7 @@ fn a_batch_with_an_unknown_outcome_is_retried() {
 #[test]
 fn an_event_that_the_owner_no_longer_wants_is_not_proposed_again() {
     run(async {
-        let mut fixture = Fixture::fenced().await;
+        let mut fixture = Fixture::after_first_batch().await;
         fixture.owner.lock().unwrap().topics = vec!["obsolete", "wanted"];
         // A client's request for the same change is not the owner's to withdraw.
         let _request = fixture.submit("obsolete");
@@ -246,7 +246,7 @@ fn an_event_that_the_owner_no_longer_wants_is_not_proposed_again() {
 #[test]
 fn a_request_that_no_client_waits_for_is_not_proposed_again() {
     run(async {
-        let mut fixture = Fixture::fenced().await;
+        let mut fixture = Fixture::after_first_batch().await;
         fixture.owner.lock().unwrap().topics = vec!["wanted"];
         let abandoned = fixture.submit("abandoned");
         let awaited = fixture.submit("awaited");
@@ -278,7 +278,7 @@ fn a_request_that_no_client_waits_for_is_not_proposed_again() {
 #[test]
 fn a_new_leader_is_tried_as_soon_as_it_is_known() {
     run(async {
-        let mut fixture = Fixture::fenced().await;
+        let mut fixture = Fixture::after_first_batch().await;
         let _waits_a = fixture.submit("a");
         let started_at = Instant::now();
         // The first leader hangs.
@@ -304,7 +304,7 @@ fn a_new_leader_is_tried_as_soon_as_it_is_known() {
 #[test]
 fn session_events_come_after_requests() {
     run(async {
-        let mut fixture = Fixture::fenced().await;
+        let mut fixture = Fixture::after_first_batch().await;
         fixture.owner.lock().unwrap().topics = vec!["wanted"];
         let _waits_requested = fixture.submit("requested");
         fixture.commit_next_batch(2, &["requested", "wanted"]).await;
@@ -329,7 +329,7 @@ fn session_events_wait_while_the_disk_is_almost_full() {
 #[test]
 fn an_empty_batch_reports_presence() {
     run(async {
-        let mut fixture = Fixture::fenced().await;
+        let mut fixture = Fixture::after_first_batch().await;
         fixture.batcher.wake();
         settle().await;
         assert!(fixture.submitted.try_recv().is_err(), "no batch is needed");
@@ -340,27 +340,27 @@ fn an_empty_batch_reports_presence() {
 }
 
 #[test]
-fn a_new_incarnation_begins_with_a_fence() {
+fn a_new_incarnation_begins_with_an_empty_batch() {
     run(async {
-        let mut fixture = Fixture::fenced().await;
+        let mut fixture = Fixture::after_first_batch().await;
         let request = fixture.submit("a");
         let (_, hangs) = fixture.next().await;
         fixture.incarnation.send_replace(2);
-        let (fence, outcome) = fixture.next().await;
-        assert_eq!((fence.incarnation, fence.sequence), (2, FENCE_SEQUENCE));
-        assert!(hangs.is_closed() && fence.events.is_empty());
+        let (first, outcome) = fixture.next().await;
+        assert_eq!((first.incarnation, first.sequence), (2, FIRST_SEQUENCE));
+        assert!(hangs.is_closed() && first.events.is_empty());
         assert!(matches!(request.await, Err(Error::OutcomeUnknown)));
-        // Nothing else is proposed before the fence is committed.
+        // Nothing else is proposed before the first batch is committed.
         let _waits_b = fixture.submit("b");
         outcome.send(None).unwrap();
-        fixture.commit_next_batch(FENCE_SEQUENCE, &[]).await;
+        fixture.commit_next_batch(FIRST_SEQUENCE, &[]).await;
         fixture.commit_next_batch(2, &["b"]).await;
     });
 }
 
 /// The reason for which the member stops when its batch is superseded.
 async fn fatal_error_when_superseded(removed: bool) -> Error {
-    let mut fixture = Fixture::fenced().await;
+    let mut fixture = Fixture::after_first_batch().await;
     let _waits_a = fixture.submit("a");
     let (_, outcome) = fixture.next().await;
     outcome.send(Some(BatchResult::Superseded)).unwrap();
@@ -389,21 +389,27 @@ fn a_member_stops_when_it_is_superseded_or_removed() {
 }
 
 #[test]
-fn a_barrier_precedes_and_follows_the_fence() {
+fn a_barrier_precedes_and_follows_the_first_batch() {
     run(async {
         let mut fixture = Fixture::new(SpaceLevel::Enough);
         let _request = fixture.submit("a");
         // Barriers fail while the registry has diverged.
         fixture.state.set_diverged(true);
         tokio::time::sleep(BARRIER_TIMEOUT).await;
-        assert!(fixture.submitted.try_recv().is_err(), "before the fence");
+        assert!(
+            fixture.submitted.try_recv().is_err(),
+            "before the first batch"
+        );
         fixture.state.set_diverged(false);
         let (_, outcome) = fixture.next().await;
 
         fixture.state.set_diverged(true);
         outcome.send(Some(applied(&[]))).unwrap();
         tokio::time::sleep(BARRIER_TIMEOUT).await;
-        assert!(fixture.submitted.try_recv().is_err(), "after the fence");
+        assert!(
+            fixture.submitted.try_recv().is_err(),
+            "after the first batch"
+        );
         fixture.state.set_diverged(false);
         fixture.commit_next_batch(2, &["a"]).await;
     });

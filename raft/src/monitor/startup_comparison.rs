@@ -1,15 +1,16 @@
-//! Verifies, after a start, that this member's registry matches the cluster's. Until then, the member serves no
+//! Checks, after a start, that this member's registry matches the cluster's. Until then, the member serves no
 //! linearizable reads, and provides no read index as the leader.
 //!
 //! After members were restored from older copies, two logs can have different entries with equal log ids. Raft cannot
 //! detect that, and the handshake detects it only if a peer has a record of the lost history. So each start compares
-//! state hashes first. That also keeps a diverged member fenced across restarts, without a record on disk.
+//! state hashes first. That also keeps a diverged member from confirming reads after a restart, without a record
+//! on disk.
 //!
 //! | situation | result |
 //! |---|---|
-//! | the member started without entries | verified: all of its entries come from this cluster |
-//! | a quorum has the same registry, after all entries that the member started with | verified |
-//! | the leader has the same registry there, and provides a read index | verified: the member need not reach the others |
+//! | the member started without entries | a match: all of its entries come from this cluster |
+//! | a quorum has the same registry, after all entries that the member started with | a match |
+//! | the leader has the same registry there, and provides a read index | a match: the member need not reach the others |
 //! | the leader's read index is before an entry that the member has applied | the histories have forked |
 //!
 //! The periodic [comparisons](crate::monitor::reports) find the differences that arise later.
@@ -37,7 +38,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// How long a comparison waits for entries that the peer has applied. It delays no other comparison.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A verification that takes longer than this logs what it waits for.
+/// A comparison that takes longer than this logs what it waits for.
 const WAITING_LOG_DELAY: Duration = Duration::from_secs(10);
 
 /// Interval between further log lines.
@@ -46,16 +47,16 @@ const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Why the registry of each peer is not known to match.
 type Obstacles = Arc<Mutex<BTreeMap<MemberId, String>>>;
 
-/// Verifies the registry of one member.
-pub(crate) struct StateVerification<R> {
+/// Compares the registry of one member with the cluster's.
+pub(crate) struct StartupComparison<R> {
     pub(crate) collector: ReportCollector,
     pub(crate) read_index_client: R,
     /// Returns the index of the last entry in the log; 0 if there is none.
     pub(crate) last_index: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
-impl<R: FetchReadIndex> StateVerification<R> {
-    /// Returns when the registry is verified.
+impl<R: FetchReadIndex> StartupComparison<R> {
+    /// Returns when the registry has matched.
     pub(crate) async fn run(self) {
         let initial_last_index = (self.last_index)();
         if initial_last_index == 0 {
@@ -86,7 +87,7 @@ impl<R: FetchReadIndex> StateVerification<R> {
             tokio::select! {
                 Some(Ok(id)) = comparisons.join_next() => matching.extend(id),
                 () = tokio::time::sleep(pause) => {
-                    if this.verified_leader().await.is_some_and(|id| matching.contains(&id)) {
+                    if this.matched_leader().await.is_some_and(|id| matching.contains(&id)) {
                         return;
                     }
                 }
@@ -113,7 +114,7 @@ impl<R: FetchReadIndex> StateVerification<R> {
             let obstacle = match response.await {
                 Ok(theirs) => {
                     let is_match = collector.compare(id, &node, theirs, APPLY_TIMEOUT).await;
-                    collector.fence_if_diverged();
+                    collector.update_divergence();
                     // Histories are equal up to their fork. Entries that a leader has replaced no longer count.
                     let needed = initial_last_index.min((self.last_index)());
                     if is_match && theirs.index >= needed {
@@ -149,8 +150,8 @@ impl<R: FetchReadIndex> StateVerification<R> {
         }
     }
 
-    /// The leader, if it is another member and provides a read index, which shows that its own registry is verified.
-    async fn verified_leader(&self) -> Option<MemberId> {
+    /// The leader, if it is another member and provides a read index, which shows that its own registry has matched.
+    async fn matched_leader(&self) -> Option<MemberId> {
         let collector = &self.collector;
         let view = &collector.view;
         let (leader, node) = view.remote_leader()?;
@@ -162,7 +163,7 @@ impl<R: FetchReadIndex> StateVerification<R> {
         if index < applied {
             let compared = &collector.reports.comparisons;
             compared.record_fork(leader, &node.name, true);
-            collector.fence_if_diverged();
+            collector.update_divergence();
             return None;
         }
         Some(leader)
@@ -200,15 +201,15 @@ mod tests {
 
     #[derive(Debug, PartialEq)]
     enum Outcome {
-        Verified,
+        Matches,
         Waits,
-        Fenced,
+        Diverged,
     }
 
     /// The index and the state hash of members 2, 3 and so on. Here, the hash after each entry is its index.
     type Peers = &'static [Option<(u64, u128)>];
 
-    async fn verify(others: Peers, read_index: Option<u64>) -> Outcome {
+    async fn compare(others: Peers, read_index: Option<u64>) -> Outcome {
         let (state, progress) = empty_registry();
         for index in 5..=10 {
             let point = AppliedPoint {
@@ -228,7 +229,7 @@ mod tests {
         });
         let voters: Vec<MemberId> = (1..).take(others.len() + 1).collect();
         let metrics = FakeMetrics::new(&[&voters], Some(2));
-        let verification = StateVerification {
+        let comparison = StartupComparison {
             collector: ReportCollector {
                 view: metrics.view(),
                 feature_levels: current_levels(),
@@ -239,31 +240,31 @@ mod tests {
             read_index_client: FakeLeader(read_index),
             last_index: Box::new(|| 10),
         };
-        match tokio::time::timeout(Duration::from_secs(5), verification.run()).await {
-            Ok(()) => Outcome::Verified,
-            Err(_) if state.is_diverged() => Outcome::Fenced,
+        match tokio::time::timeout(Duration::from_secs(5), comparison.run()).await {
+            Ok(()) => Outcome::Matches,
+            Err(_) if state.is_diverged() => Outcome::Diverged,
             Err(_) => Outcome::Waits,
         }
     }
 
     #[test]
-    fn a_registry_is_verified_by_a_quorum_or_by_a_verified_leader() {
+    fn a_registry_must_match_a_quorum_or_a_leader_that_has_matched() {
         const SAME: Option<(u64, u128)> = Some((10, 10));
         const OTHER: Option<(u64, u128)> = Some((10, 99));
         let rows: [(Peers, _, _); 7] = [
-            (&[None, SAME], None, Outcome::Verified),
+            (&[None, SAME], None, Outcome::Matches),
             (&[SAME, None, None, None], None, Outcome::Waits),
-            (&[SAME, None, None, None], Some(10), Outcome::Verified),
+            (&[SAME, None, None, None], Some(10), Outcome::Matches),
             (&[None, SAME, None, None], Some(10), Outcome::Waits),
             // The histories may fork after entry 7.
             (&[Some((7, 7)), Some((7, 7))], None, Outcome::Waits),
-            (&[OTHER, OTHER], Some(10), Outcome::Fenced),
+            (&[OTHER, OTHER], Some(10), Outcome::Diverged),
             // The hash after entry 3 is not remembered here.
-            (&[Some((3, 3)), None], Some(3), Outcome::Fenced),
+            (&[Some((3, 3)), None], Some(3), Outcome::Diverged),
         ];
         run(async move {
             for (others, read_index, expected) in rows {
-                let outcome = verify(others, read_index).await;
+                let outcome = compare(others, read_index).await;
                 assert_eq!(outcome, expected, "{others:?}, {read_index:?}");
             }
         });
