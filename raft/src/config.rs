@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::UnixMillis;
 use tokio::time::Instant;
 
+use crate::allowlist::Networks;
 use crate::error::{Error, Result};
 use crate::health::{Alarm, CommonSetting};
-use crate::networks::Networks;
 use crate::peer::connection::Security;
 
 /// A snapshot is taken when the log has grown by this many bytes, however few entries that is.

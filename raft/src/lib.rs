@@ -58,6 +58,7 @@
 //! - After [`NodeHandle::barrier`], a read at this member includes every write acknowledged before.
 //! - No two data paths ever use the same Raft node id.
 
+mod allowlist;
 mod cluster_state;
 mod config;
 mod consensus;
@@ -68,11 +69,11 @@ mod fitness;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod health;
+mod log_limiter;
 mod maintenance;
 mod membership;
 mod membership_change;
 mod monitor;
-mod networks;
 mod node;
 pub mod offline;
 pub mod owner;
@@ -83,6 +84,7 @@ mod tasks;
 pub mod types;
 mod write;
 
+pub use allowlist::Networks;
 pub use cluster_state::identity::is_single_member;
 pub use config::StartupStatus;
 pub use config::{BootstrapMode, MemberConfig, UnusableFiles};
@@ -90,9 +92,9 @@ pub use consensus::registry_state::TopicWatch;
 pub use consensus::store_monitor::scrub::ScrubCounts;
 pub use environment::Environment;
 pub use error::{Error, Result};
+pub use log_limiter::LogRateLimiter;
 pub use membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 pub use monitor::reports::StateComparisons;
-pub use networks::Networks;
 pub use node::handle::NodeHandle;
 pub use node::status::{MemberStatus, NodeMetrics, PeerMetrics, Status};
 pub use peer::auth::ClusterSecret;
@@ -100,7 +102,6 @@ pub use peer::connection::{
     AcceptFuture, ConnectFuture, Dialer, Listener, Security, Stream, TcpMss, Transport,
     connect_to_any,
 };
-pub use peer::rate_limit::LogRateLimiter;
 pub use runtime::is_panic_fatal;
 pub use tasks::Tasks;
 pub use write::latency::registration_timeout;

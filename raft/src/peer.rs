@@ -27,6 +27,5 @@ pub(crate) mod frames;
 pub(crate) mod identity;
 pub(crate) mod links;
 pub(crate) mod message;
-pub(crate) mod rate_limit;
 pub(crate) mod server;
 pub(crate) mod verifier;

@@ -15,8 +15,8 @@ use crate::fitness::leader::{
     JITTER_PERIOD, LeaderAction, LeaderCheck, LeaderState, Reason, is_clearly_faster,
 };
 use crate::health::RaisedAlarm;
+use crate::log_limiter::LogRateLimiter;
 use crate::monitor::reports::Reports;
-use crate::peer::rate_limit::LogRateLimiter;
 use crate::read::barrier::Barrier;
 use crate::types::PeerNode;
 use crate::write::resource_limits::ResourceLimits;

@@ -25,10 +25,10 @@ use crate::cluster_state::view::ClusterView;
 use crate::config::UnusableFiles;
 use crate::consensus::registry_state::RegistryState;
 use crate::health::{Alarm, CommonSetting, PEER_SILENCE_TIMEOUT, RaisedAlarm, SettingMismatch};
+use crate::log_limiter::LogRateLimiter;
 use crate::membership_change::ReplicationProgress;
 use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
 use crate::peer::message::{ReportRequest, StateHashResponse};
-use crate::peer::rate_limit::LogRateLimiter;
 use crate::types::PeerNode;
 use crate::write::resource_limits::ResourceLimits;
 

@@ -29,11 +29,11 @@ use crate::config::{BootstrapMode, MemberConfig};
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::health::{Alarm, describe_rollback};
+use crate::log_limiter::LogRateLimiter;
 use crate::monitor::reports::{AlarmSource, Reports};
 use crate::node::quorum_confirmation::{leader_known_at, peer_addresses, request_confirmation};
 use crate::peer::client::PeerClient;
 use crate::peer::message::Hello;
-use crate::peer::rate_limit::LogRateLimiter;
 use crate::peer::verifier::PeerVerifier;
 use crate::runtime::run_blocking;
 

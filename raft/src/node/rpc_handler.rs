@@ -20,6 +20,7 @@ use crate::consensus::replication::last_log_id;
 use crate::consensus::validation::{
     InvalidMessage, applied_range, check_entries, check_snapshot, check_vote,
 };
+use crate::log_limiter::LogRateLimiter;
 use crate::monitor::keep_alive::unrecorded_absence;
 use crate::node::Node;
 use crate::peer::contacts::Contacts;
@@ -34,7 +35,6 @@ use crate::peer::message::{
     Response, RpcResult, StateHashResponse, StepDownRequest, SubmitBatchRequest,
     TimedChangeRequest,
 };
-use crate::peer::rate_limit::LogRateLimiter;
 use crate::peer::server::RpcService;
 use crate::peer::verifier::PeerVerifier;
 use crate::read::barrier::LEADER_ROUND_TRIPS;

@@ -18,12 +18,12 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::log_limiter::LogRateLimiter;
 use crate::peer::connection::{Connector, DialError, dial_as_guest};
 use crate::peer::contacts::{Contact, Contacts};
 use crate::peer::frames::encode_frame;
 use crate::peer::identity::handshake::{ConnectionRefusal, LocalIdentity};
 use crate::peer::message::{ConnectionClass, RemoteError, Response, Rpc};
-use crate::peer::rate_limit::LogRateLimiter;
 use crate::peer::verifier::PeerVerifier;
 use crate::types::PeerNode;
 pub(crate) use pool::MAX_IDLE_CONNECTIONS;

@@ -16,7 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::networks::Networks;
+use crate::allowlist::Networks;
+use crate::log_limiter::LogRateLimiter;
 use crate::peer::connection::{Listener, Security, Stream};
 use crate::peer::frames::{FramedStream, encode_frame, set_request_id};
 use crate::peer::identity::boot_history::PeerRecord;
@@ -25,7 +26,6 @@ use crate::peer::identity::handshake::{
     HandshakeResponse, PROTOCOL_VERSION, PeerIdentity, RemoteCaller,
 };
 use crate::peer::message::{ConnectionClass, Request, Response};
-use crate::peer::rate_limit::LogRateLimiter;
 use limiter::SlotGroup;
 
 pub(crate) use limiter::{ConnectionLimiter, Slot};

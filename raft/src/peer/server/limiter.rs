@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::Notify;
 
+use crate::log_limiter::LogRateLimiter;
 use crate::peer::message::ConnectionClass;
-use crate::peer::rate_limit::LogRateLimiter;
 
 /// Bulk connections carry replication, snapshots and the member's batches. A distant leader has up to four
 /// heartbeats, its entries and a commit probe in flight.
