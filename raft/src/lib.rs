@@ -45,7 +45,7 @@
 //! | read leases (optional) | `consensus::read_lease` | 6.4.1 |
 //! | syncing the leader's log in parallel | `consensus::durable_index` | 10.2.1 |
 //! | batching | `write::proposer` | 10.2.2 |
-//! | fencing cloned, restored and forked data | `peer::identity`, `node::fencing`, `node::forks` | ours: Raft assumes that a disk never goes back in time |
+//! | fencing cloned, restored and forked data | `peer::identity`, `node::fencing` | ours: Raft assumes that a disk never goes back in time |
 //! | comparing state hashes | `monitor::reports`, `monitor::startup_comparison` | ours: detects a registry that has diverged |
 //! | link probes and the self-check | `monitor::link_probe`, `monitor::self_check` | ours: heartbeats on old connections do not show that the cluster works |
 //! | failure detector | `monitor::failure_detector` | ours: decides when the nsqds of a silent member are hidden |

@@ -5,17 +5,14 @@
 //! - `startup`: opens the data path, and builds the components.
 //! - `lifecycle`: starts the member's tasks, and stops them.
 //! - `rpc_handler`: handles the requests of peers.
-//! - `fencing`: stops a process whose data was cloned or restored from an older copy, and lets it rejoin.
-//! - `forks`: handles restored members that have continued from their copies.
-//! - `quorum_confirmation`: confirms that the cluster works without a member, before that member gives up its data.
+//! - `fencing`: stops a process whose data was cloned or restored from an older copy, and lets it rejoin. It also
+//!   handles restored members that have continued from their copies.
 //! - `uncommitted_disconnects`: disconnects of nsqds that could not be recorded before a restart.
 //! - `status`: this member's status and metrics.
 
 mod fencing;
-mod forks;
 pub(crate) mod handle;
 mod lifecycle;
-mod quorum_confirmation;
 mod rpc_handler;
 mod startup;
 pub(crate) mod status;
@@ -56,8 +53,8 @@ use crate::types::Raft;
 use crate::write::batcher::{Batcher, LeaderClient};
 use crate::write::proposer::Proposer;
 use crate::write::resource_limits::ResourceLimits;
-use forks::ForkMonitor;
-use quorum_confirmation::QuorumConfirmer;
+use fencing::forks::ForkMonitor;
+use fencing::quorum_confirmation::QuorumConfirmer;
 use uncommitted_disconnects::UncommittedDisconnects;
 
 /// A running member of a cluster.

@@ -32,8 +32,9 @@ use crate::monitor::startup_comparison::StartupComparison;
 use crate::monitor::transitions::log_transitions;
 use crate::node::Node;
 use crate::node::fencing::{
-    open_and_join, persist_known_peers_periodically, report_address_periodically, stop_when_fenced,
+    persist_known_peers_periodically, report_address_periodically, stop_when_fenced,
 };
+use crate::node::startup::rollback::open_and_join;
 use crate::owner::SharedOwner;
 use crate::peer::message::PromoteRequest;
 use crate::read::catch_up::CatchUp;

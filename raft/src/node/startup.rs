@@ -2,6 +2,7 @@
 //! components.
 
 mod load;
+pub(super) mod rollback;
 
 use std::path::Path;
 use std::sync::Arc;

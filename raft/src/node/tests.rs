@@ -15,9 +15,9 @@ use tempfile::{TempDir, tempdir};
 use tokio::runtime::Handle;
 
 use super::Node;
-use super::fencing::{PeerEvidence, relearn_from};
 use super::rpc_handler::RpcHandler;
 use super::startup::OpenedMember;
+use super::startup::rollback::{PeerEvidence, relearn_from};
 use crate::cluster_state::identity::{OwnMembership, record_boot};
 use crate::config::{BootstrapMode, MemberConfig};
 use crate::environment::Environment;

@@ -31,7 +31,7 @@ const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why no quorum was confirmed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unconfirmed {
+pub(crate) enum Unconfirmed {
     #[error("no leader with a quorum responds")]
     NoLeader,
     #[error("the leader, {leader}, does not confirm a quorum without this member: {error}")]
@@ -40,7 +40,7 @@ pub(super) enum Unconfirmed {
 
 impl Unconfirmed {
     /// What the operator of a restored member that waits can do.
-    pub(super) fn advice(&self) -> &'static str {
+    pub(crate) fn advice(&self) -> &'static str {
         match self {
             Unconfirmed::Refused {
                 error: CallError::Unsupported,
@@ -58,7 +58,7 @@ impl Unconfirmed {
 }
 
 /// The addresses at which other members were reached or are listed.
-pub(super) fn peer_addresses(hello: &Hello, verifier: &PeerVerifier) -> BTreeSet<String> {
+pub(crate) fn peer_addresses(hello: &Hello, verifier: &PeerVerifier) -> BTreeSet<String> {
     let listed = hello.initial_cluster.iter();
     let listed = listed.map(|(_, address)| address.clone());
     listed
@@ -68,7 +68,7 @@ pub(super) fn peer_addresses(hello: &Hello, verifier: &PeerVerifier) -> BTreeSet
 
 /// Finds the leader through the members at these addresses, and asks it to confirm a quorum without this member. Returns
 /// the leader's name.
-pub(super) async fn request_confirmation(
+pub(crate) async fn request_confirmation(
     peers: &PeerClient,
     hello: &Hello,
     addresses: BTreeSet<String>,
@@ -109,7 +109,7 @@ pub(super) async fn request_confirmation(
 }
 
 /// The leader that the member of this cluster at this address knows, if any.
-pub(super) async fn leader_known_at(
+pub(crate) async fn leader_known_at(
     peers: &PeerClient,
     hello: Hello,
     address: String,

@@ -12,7 +12,8 @@
 //! | lacks nothing, but cannot follow the leader of a restored peer | it keeps its data, serves stale responses, and tells the operator both ways out |
 //! | has a registry that has diverged for an unknown reason | it keeps its data. It advises to set the data aside only if a quorum without it agrees |
 //!
-//! The last row also covers a fork of which no peer has a record: see [`startup_comparison`](crate::monitor::startup_comparison).
+//! The last row also covers a fork of which no peer has a record: see
+//! [`startup_comparison`](crate::monitor::startup_comparison).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +32,9 @@ use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::health::{Alarm, describe_rollback};
 use crate::log_limiter::LogRateLimiter;
 use crate::monitor::reports::{AlarmSource, Reports};
-use crate::node::quorum_confirmation::{leader_known_at, peer_addresses, request_confirmation};
+use crate::node::fencing::quorum_confirmation::{
+    leader_known_at, peer_addresses, request_confirmation,
+};
 use crate::peer::client::PeerClient;
 use crate::peer::message::Hello;
 use crate::peer::verifier::PeerVerifier;
@@ -212,7 +215,7 @@ impl ForkMonitor {
 
 /// Makes the next start move the data aside and rejoin. Call this only after `leader` has confirmed a quorum without this
 /// member, which lacks something that `witness` remembers.
-pub(super) async fn set_aside_at_next_start(
+pub(crate) async fn set_aside_at_next_start(
     config: &MemberConfig,
     witness: &str,
     leader: &str,
