@@ -14,13 +14,13 @@
 //! | `election` | campaigns, stepping down and leadership transfer |
 //! | `membership` | bootstrap, and adding, promoting, moving and removing members |
 //! | `monitor` | the failure detector, alarms and the comparison of registries |
-//! | `maintenance` | the leader's periodic jobs |
+//! | `leader_jobs` | the leader's periodic jobs |
 //! | `cluster_state` | what this member knows about itself, its cluster and the leader |
 //! | `peer` | the protocol between members; nothing else crosses machines |
 //! | [`offline`] | backups, restoring them, and recovery after a lost quorum |
 //! | `node` | builds and connects all of the above, and supervises their [`Tasks`] |
 //!
-//! Imports point one way. `node` uses all other modules; below it come `offline` and `maintenance`, then `membership`,
+//! Imports point one way. `node` uses all other modules; below it come `offline` and `leader_jobs`, then `membership`,
 //! `election`, `monitor`, `write`, `read`, `consensus`, `cluster_state`, `peer` and `fitness`.
 //!
 //! # Standard Raft, and what is ours
@@ -69,8 +69,8 @@ mod fitness;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod health;
+mod leader_jobs;
 mod log_limiter;
-mod maintenance;
 mod membership;
 mod membership_change;
 mod monitor;

@@ -5,9 +5,11 @@
 //! - `latency`: tracks whether this member's batches are committed in time; pure.
 //! - `proposer`: merges the members' batches into one log entry, and counts entries by outcome.
 //! - `resource_limits`: makes the member read-only while its disk or memory is almost full.
+//! - `low_disk`: tells a follower whether the leader's disk is almost full.
 
 pub(crate) mod batcher;
 pub(crate) mod latency;
+pub(crate) mod low_disk;
 pub(crate) mod proposer;
 pub(crate) mod requests;
 pub(crate) mod resource_limits;

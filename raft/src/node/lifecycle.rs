@@ -17,10 +17,10 @@ use crate::election::leader_monitor::LeaderMonitor;
 use crate::election::transfer::transfer_before_shutdown;
 use crate::environment::Environment;
 use crate::error::{Error, FatalError, FatalSender, Result};
-use crate::maintenance::expiry::{
-    ExpiryTask, RetentionTask, slew_to_wall_clock, sweep_periodically,
-};
-use crate::maintenance::low_disk::poll_leader_disk;
+use crate::leader_jobs::clock::slew_to_wall_clock;
+use crate::leader_jobs::expiry::ExpiryTask;
+use crate::leader_jobs::retention::RetentionTask;
+use crate::leader_jobs::sweep::sweep_periodically;
 use crate::membership::reconciler::{
     VoterReconciler, monitor_removal, warn_if_initial_cluster_differs,
 };
@@ -40,6 +40,7 @@ use crate::peer::message::PromoteRequest;
 use crate::read::catch_up::CatchUp;
 use crate::runtime::run_blocking;
 use crate::tasks::Tasks;
+use crate::write::low_disk::poll_leader_disk;
 
 /// How long a new Raft node may take to publish the membership that it has loaded.
 const MEMBERSHIP_LOAD_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,0 +1,129 @@
+//! Removes what only absent members still list, in small steps: producers whose sessions at the other members have
+//! ended, and names that were released there.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::event::Event;
+use raftlookupd_storage::registry::db::{RegistrationDb, ReleasedCursor};
+use raftlookupd_storage::registry::values::UnixMillis;
+use tokio::time::Instant;
+
+use super::SCAN_PAGE_ROWS;
+use crate::cluster_state::leader_contact::LeaderContact;
+use crate::cluster_state::view::ClusterView;
+use crate::consensus::registry_state::RegistryState;
+use crate::health::PEER_SILENCE_TIMEOUT;
+use crate::monitor::reports::Reports;
+use crate::owner::GracePeriod;
+use crate::read::clock::{ClusterClock, millis};
+use crate::write::proposer::Proposer;
+
+/// Interval between checks for expired producers and names.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+const MAX_EVENTS_PER_ENTRY: usize = 256;
+
+/// Expires producers and names while this member leads.
+pub(crate) struct ExpiryTask {
+    pub(crate) view: ClusterView,
+    pub(crate) state: Arc<RegistryState>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
+    /// Also has the grace cutoffs that the other members report.
+    pub(crate) reports: Arc<Reports>,
+    pub(crate) proposer: Arc<Proposer>,
+}
+
+impl ExpiryTask {
+    /// Runs until the member stops.
+    pub(crate) async fn run(self) {
+        let started_at = Instant::now();
+        let mut grace = GracePeriod::default();
+        loop {
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            let length = grace.check(started_at.elapsed(), self.has_quorum());
+            let own_cutoff = length.map(|length| self.clock.now().saturating_sub(millis(length)));
+            self.reports
+                .record_grace_cutoff(self.view.own_id(), own_cutoff);
+            if self.view.is_leader() && self.state.read(RegistrationDb::has_absent_attachments) {
+                self.expire_names().await;
+                if let Some(cutoff) = self.reports.latest_grace_cutoff() {
+                    self.expire_producers(cutoff).await;
+                }
+            }
+        }
+    }
+
+    fn has_quorum(&self) -> bool {
+        if self.view.is_leader() {
+            return self.view.leads_with_quorum(PEER_SILENCE_TIMEOUT);
+        }
+        self.leader_contact
+            .up_to_date_at()
+            .is_some_and(|at| at.elapsed() < PEER_SILENCE_TIMEOUT)
+    }
+
+    /// Expires producers whose last session ended up to this time.
+    async fn expire_producers(&self, until: UnixMillis) {
+        let mut cursor = None;
+        loop {
+            let (found, next_cursor) = self
+                .state
+                .read(|db| db.expirable_producers(until, cursor, SCAN_PAGE_ROWS));
+            let events = found
+                .into_iter()
+                .map(|(producer, ended)| Event::Expire { producer, ended });
+            let Some(producers) = self.propose(events.collect()).await else {
+                return;
+            };
+            if producers > 0 {
+                tracing::info!(
+                    producers,
+                    "unlisted nsqds that stopped while a member that listed them was away"
+                );
+            }
+            cursor = next_cursor;
+            if cursor.is_none() {
+                return;
+            }
+            // Other tasks must not wait for all pages.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn expire_names(&self) {
+        let mut cursor: Option<ReleasedCursor> = None;
+        loop {
+            let (found, next_cursor) = self
+                .state
+                .read(|db| db.expirable_names(cursor.as_ref(), SCAN_PAGE_ROWS));
+            let events = found.into_iter().map(|found| {
+                let (topic, channel) = found.name;
+                Event::ExpireName {
+                    producer: found.producer,
+                    topic: topic.to_string(),
+                    channel: channel.as_deref().map(String::from),
+                    released: found.released,
+                }
+            });
+            if self.propose(events.collect()).await.is_none() || next_cursor.is_none() {
+                return;
+            }
+            cursor = next_cursor;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Proposes the events, and returns their number. Returns `None` if some were not committed; the next check finds
+    /// them again.
+    async fn propose(&self, events: Vec<Event>) -> Option<usize> {
+        for chunk in events.chunks(MAX_EVENTS_PER_ENTRY) {
+            if let Err(error) = self.proposer.submit_leader_events(chunk.to_vec()).await {
+                tracing::debug!(%error, "expiry not committed; retrying");
+                return None;
+            }
+        }
+        Some(events.len())
+    }
+}
