@@ -10,7 +10,6 @@
 //! - `validation`: rejects messages that contradict the log.
 //! - `read_state`: what reads need to know before openraft's metrics show it.
 //! - `read_lease`: when a read needs no ReadIndex round, and which votes and entries wait for the lease; pure.
-//! - `store_monitor`: takes snapshots, purges the log, and scrubs and repairs the data on disk.
 //! - `blocking`: keeps disk access off Raft's thread.
 //!
 //! # What we assume about openraft 0.9.25
@@ -34,7 +33,7 @@
 //! | An AppendEntries call that is dropped after one heartbeat interval is repeated on the same connection object. | `replication` | `slow_members_elect_a_leader_that_stays` in `raft/tests/simulation/scripts.rs` |
 //! | Only the metadata of a built snapshot is used. The snapshot for a follower comes from `get_current_snapshot`. | `state_machine` | `a_member_that_lost_its_disk_rejoins_as_a_new_one` in `tests/members/failover.rs` |
 //! | A built snapshot without a position is ignored, and the next trigger builds another. | postponed snapshots | `a_lack_of_file_descriptors_postpones_snapshots_and_scrubs` in `tests/members/snapshot_files.rs` |
-//! | A triggered snapshot is built even if nothing was applied since the last one. | `store_monitor::repair` | `a_member_repairs_what_a_clean_up_does_to_its_files` in `tests/members/harmed_data_path.rs` |
+//! | A triggered snapshot is built even if nothing was applied since the last one. | `maintenance::repair` | `a_member_repairs_what_a_clean_up_does_to_its_files` in `tests/members/harmed_data_path.rs` |
 //! | Replication takes an empty read of the log for a heartbeat. If that call fails, the entries may be purged. | `log_store` | `a_follower_that_needs_lost_entries_gets_a_snapshot` in `tests/members/harmed_data_path.rs` |
 //! | Setting the new voters again completes a joint configuration that was interrupted. | `membership::changes` | `an_interrupted_removal_leaves_no_joint_configuration` in `raft/tests/simulation/scripts.rs` |
 //! | After `SetNodes`, replication to that member restarts with its new address and instance. | joining and moving members | `a_member_joins_only_once_it_is_announced` in `raft/tests/simulation/scripts/membership.rs` |
@@ -53,7 +52,6 @@ pub(crate) mod read_state;
 pub(crate) mod registry_state;
 pub(crate) mod replication;
 pub mod state_machine;
-pub(crate) mod store_monitor;
 pub(crate) mod validation;
 
 #[cfg(test)]

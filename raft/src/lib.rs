@@ -15,13 +15,14 @@
 //! | `membership` | bootstrap, and adding, promoting, moving and removing members |
 //! | `monitor` | the failure detector, alarms and the comparison of registries |
 //! | `leader_jobs` | the leader's periodic jobs |
+//! | `maintenance` | snapshots and log compaction; finding and repairing damage on disk |
 //! | `cluster_state` | what this member knows about itself, its cluster and the leader |
 //! | `peer` | the protocol between members; nothing else crosses machines |
 //! | [`offline`] | backups, restoring them, and recovery after a lost quorum |
 //! | `node` | builds and connects all of the above, and supervises their [`Tasks`] |
 //!
 //! Imports point one way. `node` uses all other modules; below it come `offline` and `leader_jobs`, then `membership`,
-//! `election`, `monitor`, `write`, `read`, `consensus`, `cluster_state`, `peer` and `fitness`.
+//! `election`, `monitor`, `write`, `read`, `consensus`, `maintenance`, `cluster_state`, `peer` and `fitness`.
 //!
 //! # Standard Raft, and what is ours
 //!
@@ -38,7 +39,7 @@
 //! | learners that catch up | `membership::changes` | 4.2.1 |
 //! | joint consensus | openraft, `membership::changes` | 4.3 |
 //! | bootstrap | `membership::bootstrap` | ours: waiting for all members tells a wiped member from a late one |
-//! | snapshots and log compaction | `consensus::store_monitor` | 5.1 |
+//! | snapshots and log compaction | `maintenance` | 5.1 |
 //! | forwarding to the leader | `write::batcher`, `membership::forward` | 6.2 |
 //! | applying a retried write once | `write::batcher` | 6.3, with one client session for each incarnation of a member |
 //! | ReadIndex | `read::barrier` | 6.4 |
@@ -71,6 +72,7 @@ pub mod fuzzing;
 pub mod health;
 mod leader_jobs;
 mod log_limiter;
+mod maintenance;
 mod membership;
 mod membership_change;
 mod monitor;
@@ -89,10 +91,10 @@ pub use cluster_state::identity::is_single_member;
 pub use config::StartupStatus;
 pub use config::{BootstrapMode, MemberConfig, UnusableFiles};
 pub use consensus::registry_state::TopicWatch;
-pub use consensus::store_monitor::scrub::ScrubCounts;
 pub use environment::Environment;
 pub use error::{Error, Result};
 pub use log_limiter::LogRateLimiter;
+pub use maintenance::scrub::ScrubCounts;
 pub use membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 pub use monitor::reports::StateComparisons;
 pub use node::handle::NodeHandle;

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use crate::consensus::blocking::block_in_place;
 use crate::consensus::registry_state::RegistryState;
-use crate::consensus::store_monitor::scrub::ScrubReport;
+use crate::maintenance::scrub::ScrubReport;
 
 /// Interval between checks whether a snapshot still holds the tables frozen.
 pub(super) const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(20);

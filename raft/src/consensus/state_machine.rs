@@ -32,7 +32,7 @@ use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::read_state::ReadState;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
-use crate::consensus::store_monitor::scrub::ScrubReport;
+use crate::maintenance::scrub::ScrubReport;
 use crate::owner::SharedOwner;
 use crate::types::{
     Entry, LeaderId, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,

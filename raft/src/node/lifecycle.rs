@@ -9,10 +9,6 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{MAX_LOG_GROWTH_BYTES, MemberConfig};
-use crate::consensus::store_monitor::compaction::Compaction;
-use crate::consensus::store_monitor::monitor_store;
-use crate::consensus::store_monitor::repair::Repair;
-use crate::consensus::store_monitor::scrub::Scrubber;
 use crate::election::leader_monitor::LeaderMonitor;
 use crate::election::transfer::transfer_before_shutdown;
 use crate::environment::Environment;
@@ -21,6 +17,10 @@ use crate::leader_jobs::clock::slew_to_wall_clock;
 use crate::leader_jobs::expiry::ExpiryTask;
 use crate::leader_jobs::retention::RetentionTask;
 use crate::leader_jobs::sweep::sweep_periodically;
+use crate::maintenance::compaction::Compaction;
+use crate::maintenance::monitor_store;
+use crate::maintenance::repair::Repair;
+use crate::maintenance::scrub::Scrubber;
 use crate::membership::reconciler::{
     VoterReconciler, monitor_removal, warn_if_initial_cluster_differs,
 };

@@ -9,8 +9,8 @@ use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshot::SnapshotCounts;
 use tokio::time::Instant;
 
-use crate::consensus::store_monitor::scrub::ScrubCounts;
 use crate::fitness::{Cluster, Replication, is_working};
+use crate::maintenance::scrub::ScrubCounts;
 use crate::membership_change::ReplicationProgress;
 use crate::monitor::reports::StateComparisons;
 use crate::node::Node;
