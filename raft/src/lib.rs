@@ -47,7 +47,7 @@
 //! | syncing the leader's log in parallel | `consensus::durable_index` | 10.2.1 |
 //! | batching | `write::proposer` | 10.2.2 |
 //! | fencing cloned, restored and forked data | `peer::identity`, `node::fencing` | ours: Raft assumes that a disk never goes back in time |
-//! | comparing state hashes | `monitor::reports`, `monitor::startup_comparison` | ours: detects a registry that has diverged |
+//! | comparing state hashes | `monitor::state_comparison`, `monitor::startup_comparison` | ours: detects a registry that has diverged |
 //! | link probes and the self-check | `monitor::link_probe`, `monitor::self_check` | ours: heartbeats on old connections do not show that the cluster works |
 //! | failure detector | `monitor::failure_detector` | ours: decides when the nsqds of a silent member are hidden |
 //! | the cluster's time | `read::clock` | ours: tombstones must expire at the same moment everywhere |
@@ -96,7 +96,7 @@ pub use error::{Error, Result};
 pub use log_limiter::LogRateLimiter;
 pub use maintenance::scrub::ScrubCounts;
 pub use membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
-pub use monitor::reports::StateComparisons;
+pub use monitor::state_comparison::StateComparisons;
 pub use node::handle::NodeHandle;
 pub use node::status::{MemberStatus, NodeMetrics, PeerMetrics, Status};
 pub use peer::auth::ClusterSecret;

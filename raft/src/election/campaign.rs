@@ -15,7 +15,7 @@ use crate::cluster_state::leader_contact::{LeaderContact, StepDown, StepDownStat
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::durable_index::DurableIndex;
 use crate::election::rules::{Campaign, ElectionPolicy, ElectionState, ElectionStep, Priority};
-use crate::monitor::reports::ComparisonTracker;
+use crate::monitor::state_comparison::ComparisonTracker;
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::message::{EarlyVoteRequest, Hello, PreVoteRequest, PreVoteResponse};

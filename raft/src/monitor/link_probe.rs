@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::cluster_state::view::ClusterView;
 use crate::fitness::is_running;
 use crate::health::{Alarm, LinkError};
-use crate::monitor::reports::{AlarmSource, Reports};
+use crate::monitor::alarms::{AlarmSource, OwnAlarms};
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::connection::Resolver;
 use crate::peer::message::{LinkReport, ProbeEntryRequest};
@@ -35,7 +35,7 @@ pub(crate) struct LinkProbe {
     pub(crate) view: ClusterView,
     pub(crate) peers: PeerClient,
     pub(crate) resolver: Arc<Resolver>,
-    pub(crate) reports: Arc<Reports>,
+    pub(crate) alarms: Arc<OwnAlarms>,
 }
 
 impl LinkProbe {
@@ -48,8 +48,8 @@ impl LinkProbe {
                     tasks.spawn(self.clone().probe_peer(id));
                 }
             }
-            self.reports
-                .set_alarm(AlarmSource::LinkProbe, self.unresolved_name());
+            self.alarms
+                .set(AlarmSource::LinkProbe, self.unresolved_name());
             tokio::select! {
                 Some(Ok(id)) = tasks.join_next() => drop(probed.remove(&id)),
                 () = tokio::time::sleep(RETRY_INTERVAL) => {}

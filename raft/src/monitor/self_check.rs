@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::health::{Alarm, human_duration};
-use crate::monitor::reports::{AlarmSource, Reports};
+use crate::monitor::alarms::{AlarmSource, OwnAlarms};
 use crate::peer::client::PeerClient;
 use crate::peer::message::ProbeEntryRequest;
 use crate::read::barrier::Barrier;
@@ -83,7 +83,7 @@ pub(crate) struct SelfCheck {
     pub(crate) batcher: Arc<Batcher>,
     pub(crate) wal: RaftLog,
     pub(crate) resource_limits: Arc<ResourceLimits>,
-    pub(crate) reports: Arc<Reports>,
+    pub(crate) alarms: Arc<OwnAlarms>,
 }
 
 impl SelfCheck {
@@ -107,7 +107,7 @@ impl SelfCheck {
                 failures = Failures::update(failures, result);
             }
             let alarm = failures.as_ref().and_then(Failures::alarm);
-            self.reports.set_alarm(AlarmSource::SelfCheck, alarm);
+            self.alarms.set(AlarmSource::SelfCheck, alarm);
             let pause = failures.as_ref().map_or(CHECK_INTERVAL, |_| RETRY_INTERVAL);
             // A new leader that this member cannot reach must be noticed early, because the cluster has just had an outage.
             self.view.wait_for_leader_change(pause).await;

@@ -13,7 +13,7 @@
 //! | the leader has the same registry there, and provides a read index | a match: the member need not reach the others |
 //! | the leader's read index is before an entry that the member has applied | the histories have forked |
 //!
-//! The periodic [comparisons](crate::monitor::reports) find the differences that arise later.
+//! The periodic [comparisons](crate::monitor::state_comparison) find the differences that arise later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -434,20 +434,20 @@ impl NodeHandle {
 
     /// Sets the security settings that this member reports to its peers.
     pub fn report_security_settings(&self, settings: Vec<CommonSetting>) {
-        *self.node.reports.settings.security() = settings;
+        self.node.reports.settings.set_security(settings);
     }
 
     /// The name and the last reported settings of each member, including this one.
     pub fn settings_by_member(&self) -> Vec<(String, Vec<CommonSetting>)> {
         let settings = &self.node.reports.settings;
         let mut members = vec![(self.node.config.name.clone(), settings.for_peers())];
-        members.extend(settings.reported().values().cloned());
+        members.extend(self.node.reports.peer_settings());
         members
     }
 
     /// Sets the reason why scheduled backups fail; `None` clears the alarm.
     pub fn report_backup_error(&self, problem: Option<String>) {
-        *self.node.reports.backup_error() = problem;
+        self.node.reports.alarms.set_backup_error(problem);
     }
 
     /// Waits until the member cannot continue: [`Error::StorageFailed`], [`Error::Membership`] or

@@ -24,9 +24,10 @@ use crate::maintenance::scrub::Scrubber;
 use crate::membership::reconciler::{
     VoterReconciler, monitor_removal, warn_if_initial_cluster_differs,
 };
+use crate::monitor::alarms::AlarmSource;
 use crate::monitor::keep_alive::KeepAliveTask;
 use crate::monitor::link_probe::LinkProbe;
-use crate::monitor::reports::{AlarmSource, ReportCollector};
+use crate::monitor::reports::ReportCollector;
 use crate::monitor::self_check::SelfCheck;
 use crate::monitor::startup_comparison::StartupComparison;
 use crate::monitor::transitions::log_transitions;
@@ -162,7 +163,7 @@ impl Node {
             view: self.view.clone(),
             peers: self.peers.clone(),
             resolver: self.resolver.clone(),
-            reports: self.reports.clone(),
+            alarms: self.reports.alarms.clone(),
         };
         tasks.spawn(link_probe.run());
         let self_check = SelfCheck {
@@ -173,7 +174,7 @@ impl Node {
             batcher: self.batcher.clone(),
             wal: self.wal.clone(),
             resource_limits: self.resource_limits.clone(),
-            reports: self.reports.clone(),
+            alarms: self.reports.alarms.clone(),
         };
         tasks.spawn(self_check.run());
     }
@@ -291,7 +292,7 @@ impl Node {
         };
         tasks.spawn(compaction.run());
         let reports = self.reports.clone();
-        let set_alarm = move |alarm| reports.set_alarm(AlarmSource::Repair, alarm);
+        let set_alarm = move |alarm| reports.alarms.set(AlarmSource::Repair, alarm);
         tasks.spawn(self.repair().run(set_alarm));
         let resource_limits = self.resource_limits.clone();
         let set_hanging = move |is_hanging| resource_limits.set_sync_hanging(is_hanging);

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::fitness::{Cluster, Replication, is_working};
 use crate::maintenance::scrub::ScrubCounts;
 use crate::membership_change::ReplicationProgress;
-use crate::monitor::reports::StateComparisons;
+use crate::monitor::state_comparison::StateComparisons;
 use crate::node::Node;
 use crate::peer::contacts::HANDOVER_PERIOD;
 use crate::write::proposer::ProposalCounts;

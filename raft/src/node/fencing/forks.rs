@@ -31,7 +31,7 @@ use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::health::{Alarm, describe_rollback};
 use crate::log_limiter::LogRateLimiter;
-use crate::monitor::reports::{AlarmSource, Reports};
+use crate::monitor::alarms::{AlarmSource, OwnAlarms};
 use crate::node::fencing::quorum_confirmation::{
     leader_known_at, peer_addresses, request_confirmation,
 };
@@ -76,7 +76,7 @@ pub(crate) struct ForkMonitor {
     pub(crate) verifier: Arc<PeerVerifier>,
     pub(crate) view: ClusterView,
     pub(crate) state: Arc<RegistryState>,
-    pub(crate) reports: Arc<Reports>,
+    pub(crate) alarms: Arc<OwnAlarms>,
     /// Since when each conflicting peer has been found not to continue from a copy.
     pub(crate) harmless_since: Mutex<BTreeMap<MemberId, Instant>>,
 }
@@ -106,7 +106,7 @@ impl ForkMonitor {
                     .then_some(Alarm::Forked(conflicts.forked_peers)),
             };
             let has_alarm = alarm.is_some();
-            self.reports.set_alarm(AlarmSource::Forks, alarm);
+            self.alarms.set(AlarmSource::Forks, alarm);
             if !has_alarm && needs_advice && self.state.is_diverged() {
                 let advice = match self.confirm_quorum().await {
                     Some(_) => MAJORITY_AGREES_ADVICE,

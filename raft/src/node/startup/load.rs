@@ -27,7 +27,9 @@ use crate::error::{Error, FatalSender, Result};
 use crate::health::Alarm;
 use crate::maintenance::scrub::ScrubReport;
 use crate::membership::changes::MembershipCoordinator;
-use crate::monitor::reports::{Reports, SettingsComparison, SlowWritesCheck};
+use crate::monitor::alarms::{OwnAlarms, SlowWritesCheck};
+use crate::monitor::reports::Reports;
+use crate::monitor::settings::SettingsComparison;
 use crate::node::Node;
 use crate::node::fencing::forks::ForkMonitor;
 use crate::node::fencing::quorum_confirmation::QuorumConfirmer;
@@ -302,13 +304,14 @@ impl OpenedMember {
     }
 
     fn reports(&self, consensus: &Consensus, writes: &Writes) -> Reports {
-        let reports = Reports::new(
+        let alarms = OwnAlarms::new(
             self.hello.name.clone(),
             self.resource_limits.clone(),
-            SettingsComparison::new(self.config.common_settings.clone()),
             slow_writes_check(writes.leader_client.clone(), consensus.view.clone()),
             self.config.unusable_files.clone(),
         );
+        let settings = SettingsComparison::new(self.config.common_settings.clone());
+        let reports = Reports::new(alarms, settings);
         reports.record_tcp_address(consensus.view.own_id(), self.config.tcp_address.clone());
         reports
     }
@@ -339,7 +342,7 @@ impl OpenedMember {
         }
     }
 
-    fn fork_monitor(&self, consensus: &Consensus, reports: &Arc<Reports>) -> ForkMonitor {
+    fn fork_monitor(&self, consensus: &Consensus, reports: &Reports) -> ForkMonitor {
         ForkMonitor {
             config: self.config.clone(),
             hello: self.hello.clone(),
@@ -347,7 +350,7 @@ impl OpenedMember {
             verifier: self.verifier.clone(),
             view: consensus.view.clone(),
             state: consensus.state.clone(),
-            reports: reports.clone(),
+            alarms: reports.alarms.clone(),
             harmless_since: Default::default(),
         }
     }

@@ -1,0 +1,71 @@
+//! Compares the settings that must be the same at all members. Timeouts, for example, apply at the member that serves a
+//! lookup, so its result would otherwise depend on that member.
+
+use parking_lot::Mutex;
+
+use crate::health::{CommonSetting, SettingMismatch};
+
+/// The settings of this member, and how those of the other members differ.
+#[derive(Debug)]
+pub(crate) struct SettingsComparison {
+    own: Vec<CommonSetting>,
+    /// This member's security settings. A difference in these is no alarm, so the caller of the crate compares them.
+    security: Mutex<Vec<CommonSetting>>,
+}
+
+impl SettingsComparison {
+    pub(crate) fn new(own: Vec<CommonSetting>) -> SettingsComparison {
+        SettingsComparison {
+            own,
+            security: Mutex::default(),
+        }
+    }
+
+    /// All settings of this member. Members of 0.2.0 ignore the security settings, which they do not know.
+    pub(crate) fn for_peers(&self) -> Vec<CommonSetting> {
+        [&self.own[..], &self.security.lock()].concat()
+    }
+
+    pub(crate) fn set_security(&self, settings: Vec<CommonSetting>) {
+        *self.security.lock() = settings;
+    }
+
+    /// Either member may have settings that the other does not know.
+    pub(super) fn differences(&self, peer: &str, theirs: &[CommonSetting]) -> Vec<SettingMismatch> {
+        let mismatch = |own: &CommonSetting| {
+            let their = theirs.iter().find(|their| their.flag == own.flag)?;
+            (own.value != their.value).then(|| SettingMismatch {
+                flag: own.flag.clone(),
+                own_value: own.value.clone(),
+                peer: peer.into(),
+                peer_value: their.value.clone(),
+            })
+        };
+        self.own.iter().filter_map(mismatch).collect()
+    }
+
+    /// Logs the differences that have begun or ended since a peer's previous report.
+    pub(super) fn log_changes(
+        &self,
+        peer: &str,
+        previous: &[CommonSetting],
+        theirs: &[CommonSetting],
+    ) {
+        let before = self.differences(peer, previous);
+        let differing = self.differences(peer, theirs);
+        for mismatch in &differing {
+            if !before.iter().any(|known| known.flag == mismatch.flag) {
+                tracing::warn!(
+                    peer,
+                    flag = mismatch.flag,
+                    own = mismatch.own_value,
+                    its = mismatch.peer_value,
+                    "a setting that must be the same at all members differs: correct it, and restart that member"
+                );
+            }
+        }
+        if differing.is_empty() && !before.is_empty() {
+            tracing::info!(peer, "a peer has the same settings again");
+        }
+    }
+}
