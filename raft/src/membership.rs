@@ -4,6 +4,7 @@
 //! - `changes`: the leader's side. It admits and promotes members, records addresses, and carries out operators'
 //!   changes.
 //! - `reconciler`: the member's side. It requests admission, reports its address, and detects its removal.
+//! - `address`: tells peers this member's address when they cannot learn it from the log.
 //! - `forward`: forwards an operator's change to the leader.
 //!
 //! # Rules
@@ -18,6 +19,7 @@
 //! - A member that has moved may only ask for its new address to be recorded, until the leader has checked that nothing
 //!   responds at the old address. The process may be a copy that was started before its original.
 
+pub(crate) mod address;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod forward;

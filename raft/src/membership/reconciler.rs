@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
-use tokio::task::JoinSet;
 
 use crate::cluster_state::view::ClusterView;
 use crate::fitness::is_running;
+use crate::membership::address::broadcast_address;
 use crate::membership::changes::MembershipCoordinator;
 use crate::monitor::link_probe::report_distances;
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
@@ -32,9 +32,6 @@ const VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval between log lines.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Timeout for reporting this member's address to one peer, which then dials the new and the old address.
-const ADDRESS_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Timeout for a promotion request, which includes a membership change.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -90,7 +87,8 @@ impl VoterReconciler {
             None => self.leader_known_to_others().await,
         };
         let Some((leader, node)) = leader else {
-            self.broadcast_address().await;
+            // The address cannot be recorded in the log, but the members need each other's votes to elect a leader.
+            broadcast_address(&self.peers, &request, &self.view.other_nodes()).await;
             return Err(CallError::NoResponse("no leader is known".into()));
         };
         if !self.view.voters().contains(&self.view.own_id()) {
@@ -128,21 +126,6 @@ impl VoterReconciler {
             }
             result => result,
         }
-    }
-
-    /// Reports this member's address to all other members. Without a leader, the address cannot be recorded in the log,
-    /// but the members need each other's votes to elect one.
-    async fn broadcast_address(&self) {
-        let mut reports = JoinSet::new();
-        for (id, node) in self.view.other_nodes() {
-            let (peers, request) = (self.peers.clone(), self.request.clone());
-            // The responses do not matter: there is no leader to record the address.
-            reports.spawn(async move {
-                let report = peers.call_any_address(id, &node, request, ADDRESS_REPORT_TIMEOUT);
-                drop(report.await);
-            });
-        }
-        reports.join_all().await;
     }
 
     /// The leader as known to another member. No leader can reach a member that has moved, and a

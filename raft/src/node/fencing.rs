@@ -18,23 +18,12 @@ pub(super) mod quorum_confirmation;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-
-use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{FatalError, FatalSender};
 use crate::health::describe_rollback;
-use crate::peer::client::PeerClient;
 use crate::peer::identity::handshake::{FenceReason, LocalIdentity};
-use crate::peer::message::PromoteRequest;
 use crate::peer::verifier::PeerVerifier;
 use crate::runtime::run_blocking;
-
-/// Interval at which this member's address is reported to peers that do not know it.
-const ADDRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Timeout for such a report. The peer dials the new and the old address before it responds.
-const ADDRESS_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// If this member stops before it has stored the watermarks of its peers, it may fail to detect the rollback of a peer
 /// whose copy lacks nothing else.
@@ -53,33 +42,6 @@ pub(crate) async fn stop_when_fenced(
             FenceReason::RolledBack { .. } => FatalError::DataPathOutdated(reason),
             FenceReason::DuplicateNode { .. } => FatalError::Membership(reason),
         }));
-    }
-}
-
-/// Reports this member's address to peers that cannot verify this process. After a move, even the leader has to do
-/// that, because a peer that does not know the new address rejects the connection that would replicate it.
-pub(crate) async fn report_address_periodically(
-    view: ClusterView,
-    peers: PeerClient,
-    own: PromoteRequest,
-) {
-    loop {
-        tokio::time::sleep(ADDRESS_REPORT_INTERVAL).await;
-        let contacts = peers.contacts();
-        let mut reports = JoinSet::new();
-        for (id, node) in view.nodes() {
-            if let Some(contact) = contacts.get(id)
-                && contact.rejects_our_address
-            {
-                let (peers, own) = (peers.clone(), own.clone());
-                // The response does not matter: the peer accepts this process once it has verified the address.
-                reports.spawn(async move {
-                    let report = peers.call_any_address(id, &node, own, ADDRESS_REPORT_TIMEOUT);
-                    drop(report.await);
-                });
-            }
-        }
-        reports.join_all().await;
     }
 }
 

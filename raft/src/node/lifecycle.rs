@@ -21,6 +21,7 @@ use crate::maintenance::compaction::Compaction;
 use crate::maintenance::monitor_store;
 use crate::maintenance::repair::Repair;
 use crate::maintenance::scrub::Scrubber;
+use crate::membership::address::report_address_periodically;
 use crate::membership::reconciler::{
     VoterReconciler, monitor_removal, warn_if_initial_cluster_differs,
 };
@@ -32,9 +33,7 @@ use crate::monitor::self_check::SelfCheck;
 use crate::monitor::startup_comparison::StartupComparison;
 use crate::monitor::transitions::log_transitions;
 use crate::node::Node;
-use crate::node::fencing::{
-    persist_known_peers_periodically, report_address_periodically, stop_when_fenced,
-};
+use crate::node::fencing::{persist_known_peers_periodically, stop_when_fenced};
 use crate::node::startup::rollback::open_and_join;
 use crate::owner::SharedOwner;
 use crate::peer::message::PromoteRequest;
