@@ -42,7 +42,7 @@
 //! | snapshots and log compaction | `maintenance` | 5.1 |
 //! | forwarding to the leader | `write::batcher`, `membership::forward` | 6.2 |
 //! | applying a retried write once | `write::batcher` | 6.3, with one client session for each incarnation of a member |
-//! | ReadIndex | `read::barrier` | 6.4 |
+//! | ReadIndex | `read::barrier`, `read::leader` | 6.4 |
 //! | read leases (optional) | `consensus::read_lease` | 6.4.1 |
 //! | syncing the leader's log in parallel | `consensus::durable_index` | 10.2.1 |
 //! | batching | `write::proposer` | 10.2.2 |

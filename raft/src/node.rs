@@ -49,6 +49,7 @@ use crate::peer::server::DeniedConnections;
 use crate::peer::verifier::PeerVerifier;
 use crate::read::barrier::{Barrier, ReadIndexClient, ReadIndexSource};
 use crate::read::clock::ClusterClock;
+use crate::read::leader::ReadIndexServer;
 use crate::types::Raft;
 use crate::write::batcher::{Batcher, LeaderClient};
 use crate::write::proposer::Proposer;
@@ -120,6 +121,17 @@ impl Node {
             read_index_client: self.read_index_client(),
             peers: self.peers.clone(),
             clock: self.clock.clone(),
+        }
+    }
+
+    fn read_index_server(&self) -> ReadIndexServer<'_> {
+        ReadIndexServer {
+            raft: &self.raft,
+            source: &self.read_index_source,
+            barrier: &self.barrier,
+            read_signals: &self.read_signals,
+            clock: &self.clock,
+            grants_leases: self.config.read_lease,
         }
     }
 

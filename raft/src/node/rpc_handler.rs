@@ -11,7 +11,6 @@ use openraft::raft::{
 use raftlookupd_storage::event::{BatchResult, MemberBatch};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
-use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::StepDown;
 use crate::consensus::durable_index::DurableIndex;
@@ -30,15 +29,13 @@ use crate::peer::identity::handshake::{
 };
 use crate::peer::message::{
     ClusterInfo, CommitProbeRequest, ConfirmQuorumRequest, EarlyVoteRequest, Hello, HelloResponse,
-    HoldVoteRequest, KeepAliveResponse, LeaseRequest, LeaseResponse, LogInfo, MemberReport,
-    ProbeEntryRequest, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemoteError, Request,
-    Response, RpcResult, StateHashResponse, StepDownRequest, SubmitBatchRequest,
-    TimedChangeRequest,
+    HoldVoteRequest, KeepAliveResponse, LeaseRequest, LogInfo, MemberReport, ProbeEntryRequest,
+    PromoteRequest, ReadIndexRequest, RemoteError, Request, Response, RpcResult, StateHashResponse,
+    StepDownRequest, SubmitBatchRequest, TimedChangeRequest,
 };
 use crate::peer::server::RpcService;
 use crate::peer::verifier::PeerVerifier;
-use crate::read::barrier::LEADER_ROUND_TRIPS;
-use crate::types::{LeaderId, PeerNode, Raft, TypeConfig, Vote};
+use crate::types::{PeerNode, Raft, TypeConfig, Vote};
 use crate::write::requests::is_expired;
 use crate::write::resource_limits::SpaceLevel;
 
@@ -201,11 +198,13 @@ impl RpcHandler {
                 Response::ProbeEntry(())
             }
             Request::ReadIndex(ReadIndexRequest { leader }) => {
-                Response::ReadIndex(node.read_index(from, leader).await)
+                Response::ReadIndex(node.read_index_server().read_index(from, leader).await)
             }
-            Request::Lease(LeaseRequest { leader }) => {
-                Response::Lease(node.read_index_with_lease(from, leader).await)
-            }
+            Request::Lease(LeaseRequest { leader }) => Response::Lease(
+                node.read_index_server()
+                    .read_index_with_lease(from, leader)
+                    .await,
+            ),
             Request::ConfirmLeader(_) | Request::HoldVote(_)
                 if node.reports.comparisons.has_different_registry(from)
                     && !node.state.is_diverged() =>
@@ -538,53 +537,6 @@ impl Node {
             self.config.startup.record_progress();
         }
         Ok(response)
-    }
-
-    async fn read_index(&self, from: MemberId, leader: LeaderId) -> Option<ReadIndexResponse> {
-        let source = &self.read_index_source;
-        // Taken before the quorum is checked: members must confirm the leader after this point.
-        let index = source.read_index(leader)?;
-        self.read_signals.for_follower(from).notify_one();
-        if self.view.contacts().take_missed_append(from) {
-            // The follower has probably restarted, and serves nsqds after the next heartbeat.
-            let _ = self.raft.trigger().heartbeat().await;
-        }
-        if !self.barrier.has_registry_matched() {
-            return None;
-        }
-        let is_confirmed = self.read_index_source.is_quorum_with(from)
-            || self
-                .barrier
-                .wait_for_next_round(LEADER_ROUND_TRIPS * self.view.rpc_timeout())
-                .await
-                .is_ok();
-        // The barrier also succeeds if this member has been deposed, and follows the next leader. That says nothing about
-        // the index above. Votes only rise, so a member that still has this one has had it throughout the round.
-        (is_confirmed && source.has_voted_for(leader)).then(|| ReadIndexResponse {
-            index,
-            time: self.clock.now(),
-        })
-    }
-
-    /// Provides a read index, with a lease if a quorum has held its votes since the follower's request.
-    async fn read_index_with_lease(
-        &self,
-        from: MemberId,
-        leader: LeaderId,
-    ) -> Option<LeaseResponse> {
-        let (read_state, received_at) = (&self.read_index_source.read_state, Instant::now());
-        let read_index = self.read_index(from, leader).await?;
-        let is_lease_granted = self.config.read_lease
-            && read_state.hold_vote(leader)
-            && (self.read_index_source.is_quorum_with(from)
-                || read_state.leases().has_lease_requested_since(received_at))
-            && read_state
-                .leases()
-                .grant(from, read_index.index, Instant::now());
-        Some(LeaseResponse {
-            read_index,
-            is_lease_granted,
-        })
     }
 
     /// This member's status as the leader.
