@@ -211,6 +211,7 @@ impl PeerVerifier {
         let is_new = self
             .known_peers()
             .record_process(id, boot_id, name, address);
+        // The record is stored before the process is accepted, or a crash here would hide its later rollback.
         if is_new {
             self.state.lock().is_dirty = true;
             let verifier = self.clone();
@@ -258,6 +259,7 @@ impl PeerVerifier {
         from: &PeerIdentity,
         recorded: Option<String>,
     ) -> Result<(), ConnectionRefusal> {
+        // One dial-back is enough for each boot of the client.
         if self.is_verified(id, from.boot_id) {
             self.record_software(id, from);
             return Ok(());
@@ -280,6 +282,7 @@ impl PeerVerifier {
                 Ok(Err(elsewhere @ ConnectionRefusal::DialBackFailed { .. })) => {
                     first_error.get_or_insert(elsewhere);
                 }
+                // A duplicate or a rollback is final, whatever responds at the other addresses.
                 Ok(Err(refusal)) => return Err(refusal),
                 // The task was cancelled with its runtime.
                 Err(_) => {}
@@ -302,6 +305,7 @@ impl PeerVerifier {
                 && peer.identity.instance == node.instance
         };
         let at_old_address = self.identify(&node.address, None).await;
+        // A member that still responds at its old address has not moved, so the claimant is a copy.
         if at_old_address.as_ref().is_ok_and(is_member) && node.address != address {
             return Err(format!("{} responds at {}", node.name, node.address));
         }
@@ -315,6 +319,7 @@ impl PeerVerifier {
         if !is_member(&peer) {
             return Err(format!("{} responds at {address}", peer.identity.name));
         }
+        // Unless the operator has listed the new address, the original gets time to start at the old one.
         if !self.is_listed_at(node, address)
             && self.move_pending_for(node_id.id, peer.identity.boot_id) < MOVE_ACCEPTANCE_DELAY
         {
@@ -331,6 +336,7 @@ impl PeerVerifier {
         let mut state = self.state.lock();
         let now = Instant::now();
         let (claimant, since) = state.pending_moves.entry(id).or_insert((boot_id, now));
+        // Each process must wait for the whole delay.
         if *claimant != boot_id {
             (*claimant, *since) = (boot_id, now);
         }
@@ -389,14 +395,17 @@ impl PeerVerifier {
         let is_member = peer.identity.cluster_node_id == from.cluster_node_id
             && peer.identity.instance == from.instance;
         match peer.refusal {
+            // A stranger at the address proves nothing about the client, so another address may still decide.
             _ if !is_member => Err(unreachable(format!(
                 "{} responds there",
                 peer.identity.name
             ))),
+            // Of two processes of one member, only the one at the member's address may act for it.
             _ if peer.identity.boot_id != from.boot_id => Err(ConnectionRefusal::DuplicateNode {
                 id,
                 address: address.into(),
             }),
+            // The receiver of the dial-back is the sender of the original handshake.
             Some(refusal) if refusal.is_receiver_rolled_back() => {
                 Err(ConnectionRefusal::SenderRolledBack)
             }

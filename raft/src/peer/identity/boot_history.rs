@@ -135,10 +135,12 @@ impl BootHistory {
     /// Whether the data path has everything that a peer has recorded of it. What one boot has acknowledged must be on
     /// disk when the next boot begins. `acknowledged` is the watermark that this process has reached.
     pub(crate) fn covers(&self, record: &PeerRecord, acknowledged: AckWatermark) -> bool {
+        // A copy that was taken before the recorded boot lacks that boot.
         let Some(position) = self.position_of(record.boot_id) else {
             return false;
         };
         let next_boot = self.boots.get(position + 1);
+        // A copy that was taken during that boot lacks what the process acknowledged afterwards.
         next_boot.map_or(acknowledged, |next| next.on_disk) >= record.watermark
     }
 
@@ -164,6 +166,7 @@ impl BootHistory {
             return vote != record.watermark.vote() || vote.node_id == record.id;
         }
         let restored = self.first_boot_after_restore(record).unwrap_or(current);
+        // A later vote shows that an election has taken place since the restore.
         acknowledged.vote() > restored.on_disk.vote()
     }
 

@@ -118,6 +118,7 @@ impl KnownPeers {
             name: name.into(),
             address: address.into(),
             boot_id,
+            // A watermark belongs to one boot. A new process has already shown that it covers the previous one.
             watermark: same.map(|peer| peer.watermark).unwrap_or_default(),
         };
         self.stored.0.insert(id, peer);

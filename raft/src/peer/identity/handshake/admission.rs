@@ -208,27 +208,34 @@ impl LocalIdentity {
         let theirs = handshake_request.from.cluster_node_id;
         let theirs =
             theirs.filter(|node_id| ours.is_some_and(|ours| ours.cluster == node_id.cluster));
+        // A record counts only within this cluster. It is checked before guests are admitted, because a dial-back
+        // comes as a guest, and must learn of a rollback.
         if theirs.is_some()
             && let Some(known) = &handshake_request.peer_record
             && !self.covers_peer_record(known)
         {
             return Err(ConnectionRefusal::ReceiverRolledBack);
         }
+        // Any process may ask for this member's identity.
         let Some(to) = handshake_request.to else {
             return Ok(RemoteCaller::Guest);
         };
         let ours = ours.ok_or(ConnectionRefusal::NoCluster)?;
         let id = theirs.ok_or(ConnectionRefusal::ForeignCluster)?.id;
+        // An address may have passed to another member, whose vote must not count as the recipient's.
         if to.id != ours.id {
             return Err(ConnectionRefusal::WrongMember { id: ours.id });
         }
+        // No two data paths share a node id: this one lacks the recipient's votes and entries.
         if to.instance != self.instance {
             return Err(ConnectionRefusal::WrongInstance);
         }
         match known(id) {
+            // The same rule applies to the client.
             Some(instance) if instance != handshake_request.from.instance => {
                 Err(ConnectionRefusal::UnknownInstance { id })
             }
+            // An unknown id is accepted, because this member's log may lack the entry that admits the client.
             known => Ok(RemoteCaller::Member {
                 id,
                 boot_id: handshake_request.from.boot_id,
