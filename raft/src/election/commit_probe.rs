@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -38,16 +39,17 @@ impl CommitProbe {
         &self,
         duration: Duration,
     ) -> (u32, Vec<(MemberId, u32)>) {
-        let mut probes = JoinSet::new();
-        for (id, node) in self.view.other_voters() {
-            let peers = self.peers.clone();
-            probes.spawn(async move {
+        let peers = &self.peers;
+        let probes = self
+            .view
+            .other_voters()
+            .into_iter()
+            .map(|(id, node)| async move {
                 let request = CommitProbeRequest { duration };
                 let commits = peers.call(id, &node, request, duration + PROBE_RESULT_TIMEOUT);
                 (id, commits.await.unwrap_or(0))
             });
-        }
-        (self.run(duration).await, probes.join_all().await)
+        tokio::join!(biased; self.run(duration), join_all(probes))
     }
 
     /// Sends dummy entries to all voters for this long, each after a majority has acknowledged the previous one.

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use raftlookupd_storage::registry::values::MemberId;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::StepDownState;
@@ -26,7 +26,7 @@ use crate::fitness::Cluster;
 use crate::fitness::successor::CannotLead;
 use crate::peer::client::{PeerClient, RPC_TIMEOUT};
 use crate::peer::message::StepDownRequest;
-use crate::types::{Raft, RaftMetrics};
+use crate::types::{PeerNode, Raft, RaftMetrics};
 use crate::write::proposer::Proposer;
 use transferee::TransfereeSearch;
 
@@ -239,17 +239,14 @@ impl LeadershipTransfer {
             self.view.contacts().record_transfer(transferee);
         }
         self.step_down.begin();
-        let (mut calls, rpc_timeout) = (JoinSet::new(), self.rpc_timeout());
-        for (id, node) in self.view.other_nodes() {
-            let peers = self.peers.clone();
-            calls.spawn(async move {
-                let result = peers.call(id, &node, StepDownRequest { transferee }, rpc_timeout).await;
-                if let Err(error) = result {
-                    tracing::debug!(peer = node.name, %error, "the step-down announcement was not acknowledged");
-                }
-            });
-        }
-        calls.join_all().await;
+        let rpc_timeout = self.rpc_timeout();
+        let announce = |(id, node): (MemberId, PeerNode)| async move {
+            let request = StepDownRequest { transferee };
+            if let Err(error) = self.peers.call(id, &node, request, rpc_timeout).await {
+                tracing::debug!(peer = node.name, %error, "the step-down announcement was not acknowledged");
+            }
+        };
+        join_all(self.view.other_nodes().into_iter().map(announce)).await;
     }
 }
 

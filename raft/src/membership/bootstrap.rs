@@ -10,6 +10,7 @@ mod rules;
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::cluster_state::identity::OwnMembership;
@@ -111,19 +112,15 @@ pub(crate) async fn bootstrap_or_join(
 }
 
 async fn send_hellos(me: &Hello, peers: &PeerClient) -> HelloResponses {
-    let mut requests = tokio::task::JoinSet::new();
-    for (name, address) in &me.initial_cluster {
-        if *name == me.name {
-            continue;
-        }
-        let (name, address) = (name.clone(), address.clone());
-        let (me, peers) = (me.clone(), peers.clone());
-        requests.spawn(async move {
-            let response = peers.call_address(&address, me, CONNECT_AND_RPC_TIMEOUT);
-            (name, response.await)
-        });
-    }
-    requests.join_all().await.into_iter().collect()
+    let others = me
+        .initial_cluster
+        .iter()
+        .filter(|(name, _)| *name != me.name);
+    let requests = others.map(|(name, address)| async move {
+        let response = peers.call_address(address, me.clone(), CONNECT_AND_RPC_TIMEOUT);
+        (name.clone(), response.await)
+    });
+    join_all(requests).await.into_iter().collect()
 }
 
 /// The outcome of a request to join a cluster.

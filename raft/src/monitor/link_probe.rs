@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -117,22 +118,16 @@ impl LinkProbe {
 /// regular probes have a verdict.
 pub(crate) async fn report_distances(view: &ClusterView, peers: &PeerClient) {
     let own_name = view.name(view.own_id());
-    let mut measurements = JoinSet::new();
+    let mut voters = view.other_voters();
     // A voter with the same name is the dead one that this member replaces.
-    for (id, node) in view
-        .other_voters()
-        .into_iter()
-        .filter(|(_, node)| node.name != own_name)
-    {
-        let (view, peers) = (view.clone(), peers.clone());
-        measurements.spawn(async move {
-            while exchange_reports(&view, &peers, id, &node, CONNECT_AND_RPC_TIMEOUT).await
-                && view.contacts().distance(id).is_suspect(view.rpc_timeout())
-                && !view.is_too_distant(id)
-            {}
-        });
-    }
-    measurements.join_all().await;
+    voters.retain(|(_, node)| node.name != own_name);
+    let measurements = voters.into_iter().map(|(id, node)| async move {
+        while exchange_reports(view, peers, id, &node, CONNECT_AND_RPC_TIMEOUT).await
+            && view.contacts().distance(id).is_suspect(view.rpc_timeout())
+            && !view.is_too_distant(id)
+        {}
+    });
+    join_all(measurements).await;
     if let Some((id, leader)) = view.remote_leader() {
         exchange_reports(view, peers, id, &leader, CONNECT_AND_RPC_TIMEOUT).await;
     }

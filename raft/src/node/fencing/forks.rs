@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use raftlookupd_storage::data_dir::begin_setting_aside;
 use raftlookupd_storage::registry::values::MemberId;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
@@ -134,16 +134,16 @@ impl ForkMonitor {
     /// operator may have replaced the peer since.
     async fn check_conflicts(&self) -> Conflicts {
         let local_identity = self.peers.local_identity();
-        let mut handshakes = JoinSet::new();
-        for (id, address) in local_identity.conflicts() {
-            let verifier = self.verifier.clone();
-            handshakes.spawn(async move {
+        let verifier = &self.verifier;
+        let handshakes = local_identity
+            .conflicts()
+            .into_iter()
+            .map(|(id, address)| async move {
                 let outcome = verifier.identify(&address, verifier.peer_record(id)).await;
                 (id, address, outcome)
             });
-        }
         let mut conflicts = Conflicts::default();
-        for (id, address, outcome) in handshakes.join_all().await {
+        for (id, address, outcome) in join_all(handshakes).await {
             let has_forked = match outcome {
                 Ok(outcome) if outcome.is_caller_rolled_back => {
                     conflicts.witness = Some(outcome.identity.name);

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::registry::values::MemberId;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster_state::identity::{OwnMembership, relearn};
@@ -79,14 +79,14 @@ impl OpenedMember {
         let mut addresses = peer_addresses(&self.hello, &self.verifier);
         addresses.insert(self.config.peer_broadcast_address.clone());
         let known_addresses = self.verifier.known_addresses();
-        let mut handshakes = tokio::task::JoinSet::new();
+        let mut handshakes = Vec::new();
         for address in addresses {
-            let verifier = self.verifier.clone();
+            let verifier = &self.verifier;
             // A peer that does not cover this record says so, before any leader can send this member a snapshot.
             let record = known_addresses
                 .get(&address)
                 .and_then(|id| verifier.peer_record(*id));
-            handshakes.spawn(async move {
+            handshakes.push(async move {
                 // The handshake itself fences this process if the response calls for it.
                 if let Err(error) = verifier.identify(&address, record).await {
                     tracing::debug!(address, %error, "could not ask a peer whether this member is fenced");
@@ -94,7 +94,7 @@ impl OpenedMember {
             });
         }
         // Consumers get no registry meanwhile. The recovery from a rollback has no use for a slower peer either.
-        let responses = tokio::time::timeout(CONNECT_AND_RPC_TIMEOUT, handshakes.join_all());
+        let responses = tokio::time::timeout(CONNECT_AND_RPC_TIMEOUT, join_all(handshakes));
         self.has_silent_peers = responses.await.is_err();
         self.local_identity.fence_reason().borrow().clone()
     }
@@ -222,25 +222,22 @@ async fn collect_evidence_at(
     opened: &OpenedMember,
     addresses: &BTreeSet<String>,
 ) -> BTreeMap<MemberId, PeerEvidence> {
-    let mut requests = JoinSet::new();
-    for address in addresses.clone() {
-        let (peers, verifier) = (opened.peers.clone(), opened.verifier.clone());
-        let own = opened.local_identity.cluster_node_id();
-        requests.spawn(async move {
-            let peer = verifier.identify(&address, None).await.ok()?;
-            let node_id = peer.identity.cluster_node_id?;
-            let is_other_member =
-                own.is_some_and(|own| own.cluster == node_id.cluster && own.id != node_id.id);
-            if !is_other_member {
-                return None;
-            }
-            let log = peers
-                .call_address(&address, LogInfoRequest, CONNECT_AND_RPC_TIMEOUT)
-                .await
-                .ok()?;
-            let record = peer.record;
-            Some((node_id.id, PeerEvidence { record, log }))
-        });
-    }
-    requests.join_all().await.into_iter().flatten().collect()
+    let own = opened.local_identity.cluster_node_id();
+    let requests = addresses.iter().map(|address| async move {
+        let peer = opened.verifier.identify(address, None).await.ok()?;
+        let node_id = peer.identity.cluster_node_id?;
+        let is_other_member =
+            own.is_some_and(|own| own.cluster == node_id.cluster && own.id != node_id.id);
+        if !is_other_member {
+            return None;
+        }
+        let log = opened
+            .peers
+            .call_address(address, LogInfoRequest, CONNECT_AND_RPC_TIMEOUT)
+            .await
+            .ok()?;
+        let record = peer.record;
+        Some((node_id.id, PeerEvidence { record, log }))
+    });
+    join_all(requests).await.into_iter().flatten().collect()
 }
