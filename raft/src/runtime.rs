@@ -5,6 +5,7 @@ use std::num::NonZero;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{Error, Result};
 
@@ -74,8 +75,7 @@ impl RaftRuntime {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T> {
-        let mut task = AbortOnDrop(self.handle.spawn(work));
-        (&mut task.0)
+        AbortOnDropHandle::new(self.handle.spawn(work))
             .await
             .map_err(|error| Error::Fatal(error.to_string()))
     }
@@ -86,14 +86,6 @@ impl Drop for RaftRuntime {
         if let Some(runtime) = self.owned.take() {
             runtime.shutdown_background();
         }
-    }
-}
-
-struct AbortOnDrop<T>(tokio::task::JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }
 
