@@ -14,6 +14,7 @@ use crate::allowlist::Networks;
 use crate::error::{Error, Result};
 use crate::health::{Alarm, CommonSetting};
 use crate::peer::connection::Security;
+use crate::timing::SNAPSHOT_CHUNK_TIMEOUT;
 
 /// A snapshot is taken when the log has grown by this many bytes, however few entries that is.
 pub(crate) const MAX_LOG_GROWTH_BYTES: u64 = 32 * 1024 * 1024;
@@ -21,9 +22,6 @@ pub(crate) const MAX_LOG_GROWTH_BYTES: u64 = 32 * 1024 * 1024;
 /// A follower gets no heartbeats while it receives a snapshot, so the chunks must arrive often enough to replace them.
 /// A link of 1 Mbit/s carries one chunk per second.
 const SNAPSHOT_CHUNK_BYTES: u64 = 128 * 1024;
-
-/// Timeout for sending one chunk of a snapshot. For the last chunk, it includes the installation.
-pub(crate) const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits the entries in one AppendEntries request. The size in bytes is limited as well.
 const MAX_APPEND_ENTRIES: u64 = 64;

@@ -34,11 +34,8 @@ use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
 
+use crate::timing::PEER_SILENCE_TIMEOUT;
 use quorum::{BrokenLink, largest_connected_group, spare};
-
-/// A peer that was not heard from for longer than this is silent. Followers send their leader a keep-alive every second,
-/// and all members request each other's reports every two seconds.
-pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A leader starts a job of its own, such as a backup, only if a quorum has acknowledged it within this time. Otherwise
 /// it may be the member that is cut off. Other purposes tolerate an older quorum: three minimum election timeouts for

@@ -15,7 +15,8 @@ mod link_error;
 mod verdict;
 
 pub use crate::fitness::quorum::BrokenLink;
-pub use crate::fitness::{MAX_QUORUM_AGE, PEER_SILENCE_TIMEOUT, is_running};
+pub use crate::fitness::{MAX_QUORUM_AGE, is_running};
+pub use crate::timing::PEER_SILENCE_TIMEOUT;
 pub use alarm::{Alarm, AlarmKind, CommonSetting, RaisedAlarm, SettingMismatch};
 pub use complaint::{Complaint, LostQuorum};
 pub(crate) use format::describe_rollback;

@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`types`], [`error`], `config`, `environment`, [`health`] | the types that all other modules share |
+//! | `timing` | the durations that depend on each other, and why |
 //! | [`NodeHandle`] | the interface for the rest of the program |
 //! | [`owner`] | the interface to this member's sessions, which the crate `raftlookupd` implements |
 //! | `write` | the path of an event from a member to the leader, and into the log |
@@ -83,6 +84,7 @@ mod peer;
 mod read;
 mod runtime;
 mod tasks;
+mod timing;
 pub mod types;
 mod write;
 

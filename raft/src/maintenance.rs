@@ -10,9 +10,7 @@ use std::time::Duration;
 use raftlookupd_storage::wal::RaftLog;
 
 use crate::error::{FatalError, FatalSender};
-
-/// Interval between checks of the store.
-const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timing::STORE_CHECK_INTERVAL;
 
 /// An fsync that takes longer than this counts as hanging.
 const SYNC_HANG_THRESHOLD: Duration = Duration::from_secs(3);

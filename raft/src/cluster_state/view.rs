@@ -17,6 +17,7 @@ use crate::fitness::MIN_STORE_TIMEOUT;
 use crate::fitness::quorum::{BrokenLink, connected_to, largest_connected_group, spare};
 use crate::peer::contacts::Contacts;
 use crate::peer::message::LinkReport;
+use crate::timing::MAX_LINK_REPORT_AGE;
 use crate::types::{PeerNode, ServerMetrics};
 
 /// A leader counts as lost after this many minimum election timeouts without contact.
@@ -24,9 +25,6 @@ const LEADER_LOSS_TIMEOUT_FACTOR: u32 = 3;
 
 /// The lower bound of [`ClusterView::rpc_timeout`].
 const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// While a link is broken, a running member reports its links at least this often, even if its dials time out.
-const MAX_LINK_REPORT_AGE: Duration = Duration::from_secs(5);
 
 /// One member's view. Clones share it.
 #[derive(Clone)]

@@ -19,16 +19,16 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::StepDownState;
-use crate::config::SNAPSHOT_CHUNK_TIMEOUT;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::read_state::ReadState;
 use crate::consensus::replication::{
     AppendRequest, AppendResponse, ReadSignals, ReplicationStream, SendAppend, last_log_id,
 };
-use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
+use crate::peer::client::{CallError, PeerClient};
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::message::{RaftResponse, Rpc, StateHashRequest};
 use crate::peer::verifier::PeerVerifier;
+use crate::timing::{RPC_TIMEOUT, SNAPSHOT_CHUNK_TIMEOUT};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, Snapshot, TypeConfig, Vote};
 
 /// Pause in the replication to a peer that could not be reached.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use super::PEER_SILENCE_TIMEOUT;
+use crate::timing::PEER_SILENCE_TIMEOUT;
 
 const MIN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 

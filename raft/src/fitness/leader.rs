@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::contact::{ContactSnapshot, ack_timeout, request_timeout};
 use super::quorum::is_quorum;
+use crate::timing::POOR_LINKS_TIMEOUT;
 
 /// A leader whose writes were slow for this long starts a commit probe.
 const SLOW_WRITES_THRESHOLD: Duration = Duration::from_secs(2);
@@ -34,10 +35,6 @@ const MAX_PROBE_BACKOFF: Duration = Duration::from_secs(3);
 /// A voter that could commit no more entries than this in a probe is not worth an election, unless the leader could
 /// commit none.
 const MIN_PROBE_COMMITS: u32 = 4;
-
-/// A leader resigns once the other voters have been better connected for this long. Until each of them has probed its
-/// links again, a fault that affects all members looks like a fault of the leader.
-const POOR_LINKS_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// What a leader knows at one moment.
 #[derive(Debug, Clone)]

@@ -8,13 +8,14 @@ use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
 use crate::fitness::quorum::BrokenLink;
-use crate::fitness::{PEER_SILENCE_TIMEOUT, Replication, is_running};
+use crate::fitness::{Replication, is_running};
 use crate::health::alarm::RaisedAlarm;
 use crate::health::complaint::{
     CONNECTION_ERROR_PREFIX, NO_PROGRESS_PROBLEM, RECOVERY_ADVICE, RESTART_ADVICE,
 };
 use crate::health::format::human_duration;
 use crate::health::link_error::LinkError;
+use crate::timing::PEER_SILENCE_TIMEOUT;
 
 /// The role of a member in its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,6 @@
 //! ended, and names that were released there.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::{RegistrationDb, ReleasedCursor};
@@ -13,14 +12,11 @@ use super::SCAN_PAGE_ROWS;
 use crate::cluster_state::leader_contact::LeaderContact;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::health::PEER_SILENCE_TIMEOUT;
 use crate::monitor::reports::Reports;
 use crate::owner::GracePeriod;
 use crate::read::clock::{ClusterClock, millis};
+use crate::timing::{EXPIRY_INTERVAL, PEER_SILENCE_TIMEOUT};
 use crate::write::proposer::Proposer;
-
-/// Interval between checks for expired producers and names.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const MAX_EVENTS_PER_ENTRY: usize = 256;
 

@@ -9,13 +9,11 @@ use raftlookupd_storage::registry::values::MemberId;
 use crate::cluster_state::view::ClusterView;
 use crate::peer::client::PeerClient;
 use crate::peer::message::PromoteRequest;
+use crate::timing::ADDRESS_REPORT_TIMEOUT;
 use crate::types::PeerNode;
 
 /// Interval at which this member's address is reported to peers that do not know it.
 const ADDRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Timeout for such a report. The peer dials the new and the old address before it responds.
-const ADDRESS_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Reports this member's address to peers that cannot verify this process. After a move, even the leader has to do
 /// that, because a peer that does not know the new address rejects the connection that would replicate it.

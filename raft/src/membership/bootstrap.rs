@@ -20,6 +20,7 @@ use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
 use crate::peer::message::{
     ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, RemoteError,
 };
+use crate::timing::JOIN_TIMEOUT;
 use crate::types::PeerNode;
 use rules::{
     HelloResponses, check_addresses, check_name, describe_missing, describe_next_step, has_port,
@@ -34,9 +35,6 @@ const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Interval between log lines that name the missing members.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Timeout for a join request, which includes a membership change.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Creates the membership of a new cluster of one.
 pub(crate) fn bootstrap_single_member(cluster: u128, me: PeerNode) -> OwnMembership {

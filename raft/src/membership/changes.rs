@@ -21,23 +21,17 @@ use crate::consensus::registry_state::RegistryState;
 use crate::election::transfer::{LeadershipTransfer, TransferError};
 use crate::fitness::quorum::TOO_DISTANT;
 use crate::fitness::{MAX_QUORUM_AGE, Replication};
-use crate::health::LinkError;
-use crate::health::human_duration;
+use crate::health::{LinkError, human_duration};
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::monitor::reports::Reports;
-use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient, RPC_TIMEOUT};
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::message::{
     Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult,
 };
 use crate::read::barrier::ReadIndexClient;
+use crate::timing::{CHANGE_LOCK_TIMEOUT, CHANGE_TIMEOUT, RPC_TIMEOUT};
 use crate::types::{PeerNode, Raft, TypeConfig};
 use crate::write::proposer::Proposer;
-
-/// Timeout for one membership change. The requester then retries.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a change waits for the previous change. The requester then retries.
-const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The leader's side of membership changes.
 pub(crate) struct MembershipCoordinator {

@@ -9,10 +9,11 @@ use crate::cluster_state::view::ClusterView;
 use crate::error::{Error, Result};
 use crate::membership::changes::{MembershipCoordinator, find_member};
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
-use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
+use crate::peer::client::{CallError, PeerClient};
 use crate::peer::message::{ProgressRequest, RemoteError, RpcResult, TimedChangeRequest};
 use crate::read::barrier::{FetchReadIndex, ReadIndexClient};
 use crate::read::clock::ClusterClock;
+use crate::timing::RPC_TIMEOUT;
 use crate::types::PeerNode;
 
 /// Interval between requests, unless another leader becomes known earlier.

@@ -16,6 +16,7 @@ use crate::monitor::link_probe::report_distances;
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
 use crate::peer::identity::handshake::ConnectionRefusal;
 use crate::peer::message::{Hello, PromoteRequest, RemoteError};
+use crate::timing::PROMOTE_TIMEOUT;
 use crate::types::PeerNode;
 
 pub(crate) use initial_cluster::warn_if_initial_cluster_differs;
@@ -32,9 +33,6 @@ const VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval between log lines.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Timeout for a promotion request, which includes a membership change.
-const PROMOTE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Makes this member a voter at its current address.
 pub(crate) struct VoterReconciler {

@@ -9,10 +9,7 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use crate::health::PEER_SILENCE_TIMEOUT;
-
-/// A leader that has made no check for this long was suspended.
-const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(2_500);
+use crate::timing::{PEER_SILENCE_TIMEOUT, SUSPENSION_THRESHOLD};
 
 /// Minimum time between two records of the same member as away.
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(3);

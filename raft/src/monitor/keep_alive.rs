@@ -16,16 +16,14 @@ use tokio::time::Instant;
 use crate::cluster_state::leader_contact::LeaderContact;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::fitness::{MAX_QUORUM_AGE, PEER_SILENCE_TIMEOUT};
+use crate::fitness::MAX_QUORUM_AGE;
 use crate::monitor::failure_detector::{FailureDetector, ObservedMember};
-use crate::peer::client::{PeerClient, RPC_TIMEOUT};
+use crate::peer::client::PeerClient;
 use crate::peer::contacts::Contacts;
 use crate::peer::message::KeepAliveRequest;
 use crate::read::clock::{ClusterClock, millis};
+use crate::timing::{KEEP_ALIVE_INTERVAL, PEER_SILENCE_TIMEOUT, RPC_TIMEOUT};
 use crate::write::proposer::Proposer;
-
-/// Interval between keep-alives.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between checks while no leader is known. The response to the first keep-alive carries the
 /// cluster's time.

@@ -22,13 +22,8 @@ use crate::monitor::alarms::{AlarmSource, OwnAlarms};
 use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::connection::Resolver;
 use crate::peer::message::{LinkReport, ProbeEntryRequest};
+use crate::timing::{LINK_PROBE_INTERVAL, LINK_RETRY_INTERVAL};
 use crate::types::PeerNode;
-
-/// Interval between probes of a link that works.
-const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-
-/// Interval between probes that fail, and between reports while any link is broken.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Probes the links of one member.
 #[derive(Clone)]
@@ -53,7 +48,7 @@ impl LinkProbe {
                 .set(AlarmSource::LinkProbe, self.unresolved_name());
             tokio::select! {
                 Some(Ok(id)) = tasks.join_next() => drop(probed.remove(&id)),
-                () = tokio::time::sleep(RETRY_INTERVAL) => {}
+                () = tokio::time::sleep(LINK_RETRY_INTERVAL) => {}
             }
         }
     }
@@ -79,7 +74,7 @@ impl LinkProbe {
             // The next probe reports a link that fails.
             let _ = self
                 .peers
-                .call(id, node, ProbeEntryRequest(Vec::new()), RETRY_INTERVAL)
+                .call(id, node, ProbeEntryRequest(Vec::new()), LINK_RETRY_INTERVAL)
                 .await;
         }
     }
@@ -92,13 +87,13 @@ impl LinkProbe {
         while let Some(node) = self.view.node(id) {
             let is_due = Instant::now() >= next_probe;
             if is_due && self.peers.connect(id, &node).await {
-                next_probe = Instant::now() + PROBE_INTERVAL;
+                next_probe = Instant::now() + LINK_PROBE_INTERVAL;
             }
             let report = self.view.link_report();
             // After one slow round trip, the next ones follow quickly, so that the verdict takes only a few seconds.
             let is_suspect = contacts.distance(id).is_suspect(self.view.rpc_timeout());
             if (is_due || report != last_report || !report.0.is_empty() || is_suspect)
-                && exchange_reports(&self.view, &self.peers, id, &node, RETRY_INTERVAL).await
+                && exchange_reports(&self.view, &self.peers, id, &node, LINK_RETRY_INTERVAL).await
             {
                 // The call itself may have opened a connection.
                 let error = contacts.get(id).and_then(|contact| contact.link_error());
@@ -107,7 +102,7 @@ impl LinkProbe {
             }
             tokio::join!(
                 self.keep_bulk_connection(id, &node),
-                tokio::time::sleep(RETRY_INTERVAL)
+                tokio::time::sleep(LINK_RETRY_INTERVAL)
             );
         }
         id

@@ -16,17 +16,15 @@ use tokio::time::Instant;
 use crate::cluster_state::feature_levels::FeatureLevels;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::health::{Alarm, CommonSetting, PEER_SILENCE_TIMEOUT, RaisedAlarm, SettingMismatch};
+use crate::health::{Alarm, CommonSetting, RaisedAlarm, SettingMismatch};
 use crate::membership_change::ReplicationProgress;
 use crate::monitor::alarms::OwnAlarms;
 use crate::monitor::settings::SettingsComparison;
 use crate::monitor::state_comparison::{ComparisonTracker, record_comparison};
-use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
+use crate::peer::client::{CallError, PeerClient};
 use crate::peer::message::{ReportRequest, StateHashResponse};
+use crate::timing::{PEER_SILENCE_TIMEOUT, REPORT_INTERVAL, RPC_TIMEOUT};
 use crate::types::PeerNode;
-
-/// Interval between requests to each member.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The shorter interval while the version of a member is unknown, for example after a start. It also applies to a member
 /// with broken links, because a leader then steps down at the first alarm.
@@ -217,7 +215,7 @@ impl ReportCollector {
             let is_settled =
                 self.feature_levels.are_all_known() && !self.view.are_others_better_connected();
             tokio::time::sleep(if is_settled {
-                POLL_INTERVAL
+                REPORT_INTERVAL
             } else {
                 FAST_POLL_INTERVAL
             })

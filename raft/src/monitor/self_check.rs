@@ -17,11 +17,9 @@ use crate::monitor::alarms::{AlarmSource, OwnAlarms};
 use crate::peer::client::PeerClient;
 use crate::peer::message::ProbeEntryRequest;
 use crate::read::barrier::Barrier;
+use crate::timing::SELF_CHECK_INTERVAL;
 use crate::write::batcher::Batcher;
 use crate::write::resource_limits::{ResourceLimits, SpaceLevel};
-
-/// Interval between checks that succeed.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval between checks that fail.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -108,7 +106,9 @@ impl SelfCheck {
             }
             let alarm = failures.as_ref().and_then(Failures::alarm);
             self.alarms.set(AlarmSource::SelfCheck, alarm);
-            let pause = failures.as_ref().map_or(CHECK_INTERVAL, |_| RETRY_INTERVAL);
+            let pause = failures
+                .as_ref()
+                .map_or(SELF_CHECK_INTERVAL, |_| RETRY_INTERVAL);
             // A new leader that this member cannot reach must be noticed early, because the cluster has just had an outage.
             self.view.wait_for_leader_change(pause).await;
         }

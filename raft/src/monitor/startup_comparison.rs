@@ -25,9 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::monitor::reports::ReportCollector;
-use crate::peer::client::RPC_TIMEOUT;
 use crate::peer::message::StateHashRequest;
 use crate::read::barrier::FetchReadIndex;
+use crate::timing::RPC_TIMEOUT;
 
 /// Pause before a peer is asked for the second time. It usually lacks only the announcement of the last commit.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);

@@ -40,13 +40,11 @@ use crate::peer::message::PromoteRequest;
 use crate::read::catch_up::CatchUp;
 use crate::runtime::run_blocking;
 use crate::tasks::Tasks;
+use crate::timing::FAILURE_CAUSE_TIMEOUT;
 use crate::write::low_disk::poll_leader_disk;
 
 /// How long a new Raft node may take to publish the membership that it has loaded.
 const MEMBERSHIP_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long the cause of a failed task may take to be reported. The store is checked once a second.
-const FAILURE_CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a member that has caught up waits for its first batch before it serves reads.
 const FIRST_BATCH_TIMEOUT: Duration = Duration::from_millis(500);

@@ -4,13 +4,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::timing::SUSPENSION_THRESHOLD;
+
 /// How long an nsqd has to reconnect after its last session has ended or its member has restarted. nsqd 1.3.0 notices a
 /// closed connection at its next PING and reconnects at the following PING. That took 29 s when measured, and takes
 /// longer if other lookupds are slow.
 const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(45);
-
-/// A longer gap between two checks means that the process was suspended, and counts as time without a quorum.
-const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(2_500);
 
 /// Computes the start of the reconnect grace period that ends now.
 ///

@@ -26,13 +26,9 @@ use crate::peer::identity::handshake::{ConnectionRefusal, LocalIdentity};
 use crate::peer::message::{ConnectionClass, RemoteError, Response, Rpc};
 use crate::peer::verifier::PeerVerifier;
 use crate::types::PeerNode;
-pub(crate) use pool::MAX_IDLE_CONNECTIONS;
 use pool::Pool;
 
-/// Timeout for a [call](PeerClient::call) to which the peer responds immediately. The connection is usually open, so
-/// the call takes one round trip. A cluster cannot work with round trips this long, because its members could not
-/// connect in time.
-pub(crate) const RPC_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) use pool::MAX_IDLE_CONNECTIONS;
 
 /// Timeout for a [call on a new connection](PeerClient::call_address). Connecting, the handshake and the request take
 /// three round trips, which fit into this time in any supported network. A call to a machine that is down fails sooner.
@@ -341,6 +337,7 @@ mod tests {
     use super::*;
     use crate::peer::message::Request;
     use crate::tests::fixtures::{fake_peers, node, run};
+    use crate::timing::RPC_TIMEOUT;
     use crate::types::Vote;
 
     #[test]

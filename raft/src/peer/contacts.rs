@@ -14,14 +14,11 @@ use raftlookupd_storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use crate::fitness::PEER_SILENCE_TIMEOUT;
 use crate::fitness::contact::{ContactSnapshot, LastContact};
 use crate::fitness::quorum::{BrokenLink, TOO_DISTANT, spare};
 use crate::peer::links::{DialHistory, Distance};
 use crate::peer::message::LinkReport;
-
-/// A peer's report of its broken links is used for this long. Peers repeat their reports more often.
-const LINK_REPORT_TTL: Duration = Duration::from_secs(10);
+use crate::timing::{LINK_REPORT_TTL, PEER_SILENCE_TIMEOUT};
 
 /// A leadership transfer, and the new leader's first heartbeats, take less time than this.
 pub(crate) const HANDOVER_PERIOD: Duration = Duration::from_secs(1);

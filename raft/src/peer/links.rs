@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A link is broken once all attempts to connect have failed for this long. One failure may be a lost packet, or a
-/// restart.
-const MIN_FAILURE_PERIOD: Duration = Duration::from_secs(2);
+use crate::timing::MIN_LINK_FAILURE_PERIOD;
 
 /// A peer is too distant after this many slow round trips in a row. A busy member only delays some of them.
 const MIN_SLOW_ROUND_TRIPS: usize = 4;
@@ -51,7 +49,8 @@ impl DialHistory {
             }
             Err(error) => {
                 let since = *self.failing_since.get_or_insert(now);
-                self.error = (now.duration_since(since) >= MIN_FAILURE_PERIOD).then_some(error);
+                self.error =
+                    (now.duration_since(since) >= MIN_LINK_FAILURE_PERIOD).then_some(error);
             }
         }
     }

@@ -26,13 +26,10 @@ use crate::peer::identity::handshake::{
     HandshakeResponse, PROTOCOL_VERSION, PeerIdentity, RemoteCaller,
 };
 use crate::peer::message::{ConnectionClass, Request, Response};
+use crate::timing::CONNECTION_TIMEOUT;
 use limiter::SlotGroup;
 
 pub(crate) use limiter::{ConnectionLimiter, Slot};
-
-/// Timeout for an idle connection, and for each of receiving a request, handling it and sending the response. It is
-/// longer than the slowest request takes: the last chunk of a snapshot.
-pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Pause after a failed accept, which is most likely caused by a lack of file descriptors.
 const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(200);

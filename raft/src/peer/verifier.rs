@@ -40,11 +40,8 @@ use crate::peer::identity::handshake::{
     ClusterNodeId, ConnectionRefusal, LocalIdentity, PeerIdentity,
 };
 use crate::peer::identity::known_peers::{KnownPeer, KnownPeers, StoredPeers};
+use crate::timing::DIAL_BACK_TIMEOUT;
 use crate::types::PeerNode;
-
-/// Allows for five round trips across half the world, which an authenticated and encrypted connection needs. The client
-/// waits a little longer than this.
-const DIAL_BACK_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// A move to an address that is not in `--initial-cluster` is accepted only after this time, because the process may be
 /// a copy that was started before its original.

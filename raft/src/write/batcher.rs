@@ -29,6 +29,7 @@ use crate::peer::message::{RemoteError, SubmitBatchRequest};
 use crate::read::barrier::Barrier;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
+use crate::timing::MAX_SUBMIT_TIMEOUT;
 use crate::write::latency::{WriteLatency, registration_timeout};
 use crate::write::proposer::Proposer;
 use crate::write::requests::{RequestQueue, SubmittedEvent, WITHDRAWN_EVENT, Waiter, withdraw};
@@ -59,9 +60,6 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the leader's response, in round trips. A batch needs two round trips, and perhaps a third if it waits
 /// behind another entry. After the timeout, the batch is sent again to the leader known at that time.
 const SUBMIT_TIMEOUT_ROUND_TRIPS: u32 = 4;
-
-/// The upper bound of that timeout. The leader drops requests that are a little older than this.
-const MAX_SUBMIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Sends batches to the leader.
 pub(crate) trait BatchSink: Send + Sync + 'static {

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster_state::view::ClusterView;
-use crate::peer::client::{PeerClient, RPC_TIMEOUT};
+use crate::peer::client::PeerClient;
 use crate::peer::message::DiskStateRequest;
+use crate::timing::RPC_TIMEOUT;
 use crate::write::batcher::Batcher;
 use crate::write::resource_limits::ResourceLimits;
 

@@ -25,6 +25,7 @@ use raftlookupd_storage::registry::values::{Requester, UnixMillis};
 use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
+use crate::timing::MAX_REQUEST_AGE;
 
 /// Limits the requests that wait for a leader. Further requests are rejected.
 const MAX_QUEUE_BYTES: usize = 4 * 1024 * 1024;
@@ -213,9 +214,7 @@ pub(super) const WITHDRAWN_EVENT: Event = Event::Sweep;
 /// be told that there is no quorum. A test checks that.
 const WITHDRAWN_REFUSAL: Refusal = Refusal::NotAttached;
 
-/// Older requests are dropped. While a client waits, its member resends the request with a new timestamp before it gets
-/// this old.
-const MAX_REQUEST_AGE_MS: UnixMillis = 5_000;
+const MAX_REQUEST_AGE_MS: UnixMillis = MAX_REQUEST_AGE.as_millis() as UnixMillis;
 
 /// Whether a request was sent so long ago that its client has given up, by the cluster's clock.
 pub(crate) fn is_expired(sent: UnixMillis, now: UnixMillis) -> bool {

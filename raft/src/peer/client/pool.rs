@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
@@ -16,13 +15,9 @@ use crate::peer::contacts::Contacts;
 use crate::peer::identity::handshake::{LocalIdentity, Recipient};
 use crate::peer::links::DialHistory;
 use crate::peer::message::{ConnectionClass, Release, Response};
-use crate::peer::server::CONNECTION_TIMEOUT;
 use crate::peer::verifier::PeerVerifier;
+use crate::timing::{CONNECTION_TIMEOUT, POOL_IDLE_TIMEOUT};
 use crate::types::PeerNode;
-
-/// A connection that was idle for longer may have been dropped by a firewall. It is closed once a new connection to the
-/// peer has worked, but not earlier: if new connections fail, the old ones are all that this member has.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits the idle connections per peer and class.
 pub(crate) const MAX_IDLE_CONNECTIONS: u32 = 4;
@@ -339,7 +334,7 @@ impl Pool {
 
     /// Whether a new connection to the peer has worked after this one had been idle for too long.
     fn has_successor(&self, to: MemberId, connection: &Connection) -> bool {
-        let expired_at = connection.idle_since + IDLE_TIMEOUT;
+        let expired_at = connection.idle_since + POOL_IDLE_TIMEOUT;
         Instant::now() >= expired_at && self.dial_history(to).works_since(expired_at)
     }
 

@@ -5,14 +5,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// A DNS query that takes longer than this continues in the background, and the caller uses the cached addresses. Calls
-/// to peers time out after a few hundred milliseconds.
-const SLOW_QUERY_THRESHOLD: Duration = Duration::from_millis(100);
+use crate::timing::SLOW_QUERY_THRESHOLD;
 
 /// Limits the cached host names, which are those of members and of processes that ask to join.
 const MAX_CACHED_NAMES: usize = 64;
@@ -142,6 +139,7 @@ impl Resolver {
 mod tests {
     use std::collections::VecDeque;
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::time::Duration;
 
     use super::*;
 

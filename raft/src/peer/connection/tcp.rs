@@ -9,9 +9,7 @@ use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-/// How long an attempt runs alone before the next address is tried as well. It is the minimum that RFC 8305 recommends,
-/// because a vote that needs a new connection cannot wait long.
-const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+use crate::timing::CONNECTION_ATTEMPT_DELAY;
 
 /// The TCP payload of a 576-byte packet, which every network carries.
 const REDUCED_MSS_BYTES: u32 = 536;

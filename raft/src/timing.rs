@@ -1,0 +1,207 @@
+//! The durations that depend on durations in other files. PURE.
+//!
+//! To see what else must change with one of them, find its name in the assertions at the end of each group. The build
+//! fails if one does not hold. All other durations stand beside the code that uses them.
+//!
+//! Three kinds of dependencies are kept elsewhere:
+//!
+//! - Timeouts that grow with `--election-timeout` are computed in `cluster_state::view` and `election::rules`.
+//! - Durations that depend only on each other share a file, as do a lease and its guard in `consensus::read_lease`.
+//! - During a rolling upgrade, a member's timeouts must also suit the intervals of the previous release.
+
+use std::time::Duration;
+
+/// Fails the build unless the sum on the left is shorter than the duration on the right.
+macro_rules! assert_shorter {
+    ($first:ident $(+ $more:ident)* < $limit:ident, $reason:literal) => {
+        const _: () = assert!($first.as_nanos() $(+ $more.as_nanos())* < $limit.as_nanos(), $reason);
+    };
+}
+
+// Signs of life.
+
+/// A peer that was not heard from for longer than this is silent.
+pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval between a follower's keep-alives, and between the leader's checks for absent members.
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between requests for each member's report.
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Timeout for a call to which the peer responds immediately. The connection is usually open, so
+/// the call takes one round trip. A cluster cannot work with round trips this long, because its members could not
+/// connect in time.
+pub(crate) const RPC_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Interval between checks for expired producers and names.
+pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A longer gap between two periodic checks means that the process was suspended, and has observed nothing meanwhile.
+pub(crate) const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(2_500);
+
+assert_shorter!(
+    KEEP_ALIVE_INTERVAL + RPC_TIMEOUT < PEER_SILENCE_TIMEOUT,
+    "a follower would seem silent between two keep-alives"
+);
+assert_shorter!(
+    REPORT_INTERVAL + RPC_TIMEOUT < PEER_SILENCE_TIMEOUT,
+    "the leader's report of progress would expire before the next one arrives"
+);
+assert_shorter!(
+    KEEP_ALIVE_INTERVAL < SUSPENSION_THRESHOLD,
+    "the failure detector would take each of its pauses for a suspension"
+);
+assert_shorter!(
+    EXPIRY_INTERVAL < SUSPENSION_THRESHOLD,
+    "each pause would count as time without a quorum, so no grace period would end"
+);
+assert_shorter!(
+    SUSPENSION_THRESHOLD < PEER_SILENCE_TIMEOUT,
+    "a leader would take its own suspension for the silence of its followers"
+);
+
+// Links and idle connections.
+
+/// Interval between probes of a link that works.
+pub(crate) const LINK_PROBE_INTERVAL: Duration = Duration::from_secs(4);
+
+/// Pause in the loop that probes a link, and so the interval between failing probes and between reports of them.
+pub(crate) const LINK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A link is broken once all attempts to connect have failed for this long. One failure may be a lost packet, or a
+/// restart.
+pub(crate) const MIN_LINK_FAILURE_PERIOD: Duration = Duration::from_secs(2);
+
+/// While a link is broken, a running member reports its links at least this often, even if its dials time out.
+pub(crate) const MAX_LINK_REPORT_AGE: Duration = Duration::from_secs(5);
+
+/// A peer's report of its broken links is used for this long.
+pub(crate) const LINK_REPORT_TTL: Duration = Duration::from_secs(10);
+
+/// A leader resigns once the other voters have been better connected for this long.
+pub(crate) const POOR_LINKS_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Interval between self-checks that succeed.
+pub(crate) const SELF_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A connection that was idle for longer may have been dropped by a firewall. It is closed once a new connection to the
+/// peer has worked, but not earlier: if new connections fail, the old ones are all that this member has.
+pub(crate) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+assert_shorter!(
+    LINK_RETRY_INTERVAL < MIN_LINK_FAILURE_PERIOD,
+    "a failed probe must be repeated before its link counts as broken"
+);
+assert_shorter!(
+    LINK_RETRY_INTERVAL + HANDSHAKE_RESPONSE_TIMEOUT < MAX_LINK_REPORT_AGE,
+    "a member whose handshakes time out would seem to have stopped reporting"
+);
+assert_shorter!(
+    LINK_PROBE_INTERVAL + LINK_RETRY_INTERVAL < LINK_REPORT_TTL,
+    "a report of links would expire before it is repeated"
+);
+assert_shorter!(
+    LINK_PROBE_INTERVAL + MIN_LINK_FAILURE_PERIOD < POOR_LINKS_TIMEOUT,
+    "until all voters have probed again, a fault of all members looks like the leader's"
+);
+assert_shorter!(
+    SELF_CHECK_INTERVAL < POOL_IDLE_TIMEOUT,
+    "the self-check keeps the connections for reads and writes open"
+);
+assert_shorter!(
+    LINK_RETRY_INTERVAL < POOL_IDLE_TIMEOUT,
+    "the link probe keeps a connection open for the next leader's heartbeats"
+);
+
+// Calls that wait for other work.
+
+/// A DNS query that takes longer than this continues in the background, and the caller uses the cached addresses. Calls
+/// to peers time out after a few hundred milliseconds.
+pub(crate) const SLOW_QUERY_THRESHOLD: Duration = Duration::from_millis(100);
+
+/// How long an attempt runs alone before the next address is tried as well. It is the minimum that RFC 8305 recommends,
+/// because a vote that needs a new connection cannot wait long.
+pub(crate) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+
+/// Timeout for resolving a name, and for connecting to one of its addresses.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Allows for five round trips across half the world, which an authenticated and encrypted connection needs.
+pub(crate) const DIAL_BACK_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// How long a client waits for the handshake response.
+pub(crate) const HANDSHAKE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for reporting this member's address to one peer.
+pub(crate) const ADDRESS_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Timeout for one membership change. The requester then retries.
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a change waits for the previous change. The requester then retries.
+pub(crate) const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Timeout for a join request.
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Timeout for a promotion request.
+pub(crate) const PROMOTE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Timeout for sending one chunk of a snapshot. For the last chunk, it includes the installation.
+pub(crate) const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The server's timeout for an idle connection, and for each of receiving a request, handling it and responding.
+pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+
+assert_shorter!(
+    SLOW_QUERY_THRESHOLD < CONNECT_TIMEOUT,
+    "resolving a name would time out before its cached addresses are used"
+);
+assert_shorter!(
+    SLOW_QUERY_THRESHOLD + CONNECTION_ATTEMPT_DELAY < RPC_TIMEOUT,
+    "a call that dials must have time to use the cached addresses, and to try a second one"
+);
+assert_shorter!(
+    DIAL_BACK_TIMEOUT < HANDSHAKE_RESPONSE_TIMEOUT,
+    "the server may have to dial back before it responds"
+);
+assert_shorter!(
+    DIAL_BACK_TIMEOUT < ADDRESS_REPORT_TIMEOUT,
+    "the peer dials the old address, which may be silent, before the new one"
+);
+assert_shorter!(
+    CHANGE_LOCK_TIMEOUT + CHANGE_TIMEOUT < JOIN_TIMEOUT,
+    "a join includes a membership change"
+);
+assert_shorter!(
+    CHANGE_LOCK_TIMEOUT + CHANGE_TIMEOUT < PROMOTE_TIMEOUT,
+    "a promotion includes a membership change"
+);
+assert_shorter!(
+    SNAPSHOT_CHUNK_TIMEOUT < CONNECTION_TIMEOUT,
+    "the server must allow for the slowest request, the last chunk of a snapshot"
+);
+
+// Writes and the store.
+
+/// The upper bound of the timeout for sending a batch to the leader.
+pub(crate) const MAX_SUBMIT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The leader drops older requests.
+pub(crate) const MAX_REQUEST_AGE: Duration = Duration::from_secs(5);
+
+/// Interval between checks of the store.
+pub(crate) const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the cause of a failed task may take to be reported.
+pub(crate) const FAILURE_CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+assert_shorter!(
+    MAX_SUBMIT_TIMEOUT < MAX_REQUEST_AGE,
+    "while a client waits, its request must be resent with a new time before it is dropped"
+);
+assert_shorter!(
+    STORE_CHECK_INTERVAL < FAILURE_CAUSE_TIMEOUT,
+    "a failed store must be reported as the cause, and not a task that ended with it"
+);
