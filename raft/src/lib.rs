@@ -20,7 +20,7 @@
 //! | `cluster_state` | what this member knows about itself, its cluster and the leader |
 //! | `peer` | the protocol between members; nothing else crosses machines |
 //! | [`offline`] | backups, restoring them, and recovery after a lost quorum |
-//! | `node` | builds and connects all of the above, and supervises their [`Tasks`] |
+//! | `node` | builds and connects all of the above, and supervises their [`Tasks`], which `node::tasks` lists |
 //!
 //! Imports point one way. `node` uses all other modules; below it come `offline` and `leader_jobs`, then `membership`,
 //! `election`, `monitor`, `write`, `read`, `consensus`, `maintenance`, `cluster_state`, `peer` and `fitness`.

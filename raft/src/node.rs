@@ -3,7 +3,8 @@
 //!
 //! - `handle`: the interface for the rest of the program.
 //! - `startup`: opens the data path, and builds the components.
-//! - `lifecycle`: starts the member's tasks, and stops them.
+//! - `lifecycle`: starts the member, supervises its tasks, and stops it.
+//! - `tasks`: lists everything that the member does in the background.
 //! - `rpc_handler`: handles the requests of peers.
 //! - `fencing`: stops a process whose data was cloned or restored from an older copy, and lets it rejoin. It also
 //!   handles restored members that have continued from their copies.
@@ -16,6 +17,7 @@ mod lifecycle;
 mod rpc_handler;
 mod startup;
 pub(crate) mod status;
+mod tasks;
 pub(crate) mod uncommitted_disconnects;
 
 use std::sync::Arc;
