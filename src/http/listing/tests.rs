@@ -1,14 +1,18 @@
 //! Tests that responses do not depend on the page size, and stay valid while the registry changes.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
+use raftlookupd_raft::storage::registry::db::OwnedProducer;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::json::write_producer;
 use super::*;
-use crate::api::{Channels, Lookup, Nodes, Registrations, Topics};
+use crate::api::{Channels, ListedNsqd, Lookup, Nodes, Producer, Registrations, Topics};
+use crate::nsqd::owner::{Doubt, PendingNsqd};
 
 const QUERY_CONTEXT: QueryContext = QueryContext {
     now: 1_000,

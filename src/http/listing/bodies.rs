@@ -1,0 +1,412 @@
+//! Assembles the body of each endpoint from pages of the registry and from pending registrations.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::storage::registry::db::{OwnedProducer, RegistrationDb};
+use raftlookupd_raft::storage::registry::rows::Pin;
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
+
+use super::json::{write_node, write_producer, write_separator};
+use super::merge::{PendingMerger, write_names};
+use super::paging::{RegistrySource, RegistryView};
+use super::reuse::{PreviousResponse, WrittenPage, split_into_pages};
+use crate::api::{
+    DebugProducer, ExplainedProducer, ExplainedTopic, PinnedName, Producer, RegisteredNsqd,
+    ScrapeTarget,
+};
+use crate::http::error::HttpError;
+use crate::http::explanation::{ExplainContext, topic_summary};
+use crate::http::response_pool::{BodyWriter, BuildError};
+
+impl<S: RegistrySource> RegistryView<'_, S> {
+    /// GET /topics.
+    pub(super) fn write_topics(&self, writer: &mut impl BodyWriter) -> Result<(), BuildError> {
+        writer.write_raw(b"{\"topics\":");
+        let read_page =
+            |last: Option<&str>| self.read(|db| db.topics_after(last, self.names_per_page));
+        write_names(read_page, &self.pending.topics, writer)?;
+        writer.write_raw(b"}");
+        Ok(())
+    }
+
+    /// The field `channels` of GET /channels and GET /lookup.
+    pub(super) fn write_channels_field(
+        &self,
+        topic: &str,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        writer.write_raw(b"\"channels\":");
+        let read_page = |last: Option<&str>| self.channels_after(topic, last);
+        write_names(read_page, &self.pending.channels, writer)
+    }
+
+    /// GET /lookup. Returns the pages that a later response may copy.
+    pub(super) fn write_lookup(
+        &self,
+        topic: &str,
+        previous: Option<&PreviousResponse>,
+        writer: &mut impl BodyWriter,
+    ) -> Result<Vec<WrittenPage>, HttpError> {
+        let listed = |db: &RegistrationDb, cursor| {
+            db.listed_producers_after(topic, cursor, self.query_context, self.names_per_page)
+        };
+        let listed = self.collect_all_pages(listed, writer)?;
+        if listed.is_none() && self.pending.additions() == 0 {
+            return Err(HttpError::TopicNotFound);
+        }
+        writer.write_raw(b"{");
+        self.write_channels_field(topic, writer)?;
+        writer.write_raw(b",\"producers\":[");
+        // Pending registrations must be compared with each producer.
+        let previous = previous.filter(|_| self.pending.is_empty());
+        let mut merger = PendingMerger::new(self.pending);
+        let (mut is_first, mut pages) = (true, Vec::new());
+        // The writer may wait for memory, which it must not do while the registry is locked.
+        let mut json = Vec::new();
+        let numbers = Vec::from_iter(listed.into_iter().flatten().map(|listed| listed.number));
+        for producers in split_into_pages(&numbers, self.producers_per_page) {
+            json.clear();
+            let count = self.read(|db| {
+                if let Some(slices) = previous.and_then(|old| old.unchanged_page(producers, db)) {
+                    slices.for_each(|slice| json.extend_from_slice(slice));
+                    return producers.len();
+                }
+                let views = db.listed_producers_among(topic, producers, self.query_context);
+                merger.write_page(views, &mut json)
+            });
+            if count > 0 {
+                write_separator(&mut is_first, writer);
+            }
+            let start = writer.position();
+            writer.write_raw(&json);
+            writer.end_page()?;
+            if count == producers.len() {
+                pages.push(WrittenPage {
+                    producers: producers.into(),
+                    bytes: start..writer.position(),
+                });
+            }
+        }
+        for nsqd in merger.remaining() {
+            write_separator(&mut is_first, writer);
+            write_producer(nsqd.view(), writer);
+        }
+        writer.write_raw(b"]}");
+        // Absent nsqds come last in the body, whatever their numbers.
+        pages.sort_by(|one, other| one.producers.cmp(&other.producers));
+        Ok(pages)
+    }
+
+    /// GET /nodes. Returns whether the response shows a tombstone, because tombstones expire without an event.
+    pub(super) fn write_nodes(&self, writer: &mut impl BodyWriter) -> Result<bool, BuildError> {
+        writer.write_raw(b"{\"producers\":[");
+        let mut is_first = true;
+        let mut has_tombstones = false;
+        // The pending nsqds that the registry turns out not to have are appended.
+        let mut unlisted = BTreeMap::from_iter(&self.pending.nsqds);
+        let read_page = |db: &RegistrationDb, cursor| {
+            db.nodes_after(cursor, self.query_context, self.producers_per_page)
+        };
+        self.write_all_pages(read_page, writer, |mut node, writer| {
+            self.read_remaining_topics(&mut node, writer)?;
+            let mut topics = node.topics_with_tombstones;
+            has_tombstones |= topics.iter().any(|(_, tombstoned)| *tombstoned);
+            if let Some(hidden) = self.pending.hidden.get(&node.producer.id) {
+                topics.retain(|(topic, _)| !hidden.contains(topic));
+            }
+            if let Some(nsqd) = unlisted.remove(&node.producer.id) {
+                let mut merged = nsqd.topics.clone();
+                merged.extend(topics);
+                topics = merged.into_iter().collect();
+            }
+            write_separator(&mut is_first, writer);
+            write_node(&node.producer, &topics, writer);
+            writer.end_page()
+        })?;
+        for nsqd in unlisted.values() {
+            write_separator(&mut is_first, writer);
+            write_node(&nsqd.producer, &Vec::from_iter(nsqd.topics.clone()), writer);
+        }
+        writer.write_raw(b"]}");
+        Ok(has_tombstones)
+    }
+
+    /// GET /nsqds. `connections` receives each nsqd with whether it is hidden, and returns `None` if it was not
+    /// requested.
+    pub(in crate::http) fn write_nsqds(
+        &self,
+        explain_context: &ExplainContext,
+        connections: impl Fn(&OwnedProducer, bool) -> Option<Vec<String>>,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        writer.write_raw(b"{\"nsqds\":[");
+        let mut is_first = true;
+        let mut write = |nsqd: &OwnedProducer,
+                         mut members: BTreeMap<MemberId, bool>,
+                         is_listed: bool,
+                         writer: &mut _| {
+            let pending = self.pending.nsqds.get(&nsqd.id);
+            let hidden = !is_listed && pending.is_none();
+            let Some(connections) = connections(nsqd, hidden) else {
+                return;
+            };
+            write_separator(&mut is_first, writer);
+            members.extend(pending.map(|_| (explain_context.local_member, true)));
+            let names = |is_present: bool| {
+                let ids = members.iter().filter(|(_, it)| **it == is_present);
+                let names = ids.filter_map(|(id, _)| explain_context.names.get(id));
+                names.map(String::as_str).collect()
+            };
+            let pending_topics = pending.iter().flat_map(|pending| pending.topics.keys());
+            let registered = RegisteredNsqd {
+                producer: Producer::from(nsqd.view()),
+                members: names(true),
+                absent_members: names(false),
+                hidden,
+                connections,
+                pending: pending.is_some(),
+                pending_topics: pending_topics.map(|topic| &**topic).collect(),
+            };
+            BodyWriter::write_json(writer, &registered);
+        };
+        // The pending nsqds that the registry turns out not to have are appended.
+        let mut unlisted = BTreeMap::from_iter(&self.pending.nsqds);
+        let read_page = |db: &RegistrationDb, cursor| {
+            let (nsqds, next) = db.producers_after(cursor, None, self.producers_per_page);
+            let with_state = |nsqd: OwnedProducer| {
+                let mut present = db.members_of(&nsqd.id);
+                present.retain(|id| !explain_context.unreachable.contains_key(id));
+                let ids = explain_context.names.keys().copied();
+                // Each member that has a record of the nsqd, with whether the nsqd is connected to it.
+                let members: BTreeMap<MemberId, bool> = ids
+                    .filter(|id| db.recorded_attachment(*id, &nsqd.id).is_some())
+                    .map(|id| (id, present.contains(&id)))
+                    .collect();
+                (
+                    members,
+                    db.lists_producer(&nsqd.id, self.query_context),
+                    nsqd,
+                )
+            };
+            (nsqds.into_iter().map(with_state).collect(), next)
+        };
+        self.write_all_pages(read_page, writer, |(members, is_listed, nsqd), writer| {
+            // A pending session is newer than a hidden one.
+            let newer = unlisted.remove(&nsqd.id).filter(|_| !is_listed);
+            let nsqd = newer.map_or(&nsqd, |newer| &newer.producer);
+            write(nsqd, members, is_listed, writer);
+            Ok(())
+        })?;
+        for nsqd in unlisted.values() {
+            write(&nsqd.producer, BTreeMap::new(), false, writer);
+        }
+        writer.write_raw(b"]}");
+        Ok(())
+    }
+
+    /// GET /prometheus/targets. `port` is the port of an exporter; without it, each nsqd's HTTP port is used.
+    pub(in crate::http) fn write_scrape_targets(
+        &self,
+        port: Option<u16>,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        writer.write_raw(b"[");
+        let mut is_first = true;
+        let read_page = |db: &RegistrationDb, cursor| {
+            db.producers_after(cursor, Some(self.query_context), self.producers_per_page)
+        };
+        self.write_all_pages(read_page, writer, |nsqd, writer| {
+            if let Some(target) = ScrapeTarget::new(&nsqd, port) {
+                write_separator(&mut is_first, writer);
+                writer.write_json(&target);
+            }
+            Ok(())
+        })?;
+        writer.write_raw(b"]");
+        Ok(())
+    }
+
+    /// GET /pinned. With a `set`, lists only the names that the set declares.
+    pub(in crate::http) fn write_pinned(
+        &self,
+        set: Option<&str>,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        writer.write_raw(b"{\"pinned\":[");
+        let (mut is_first, mut cursor) = (true, None);
+        loop {
+            let pins = self.read(|db| db.pins_after(cursor.as_ref(), self.names_per_page));
+            let is_last = pins.len() < self.names_per_page;
+            cursor = pins.last().map(|(pin, _)| pin.clone());
+            let is_in_set = |pin: &Pin| set.is_none() || pin.set.as_deref() == set;
+            for pin in pins.into_iter().filter(|(pin, _)| is_in_set(pin)) {
+                write_separator(&mut is_first, writer);
+                writer.write_json(&PinnedName::from(pin));
+            }
+            writer.end_page()?;
+            if is_last {
+                break;
+            }
+        }
+        writer.write_raw(b"]}");
+        Ok(())
+    }
+
+    /// GET /explain for all producers of a topic. Returns `None` if the topic is not listed. `since_last_ping` returns
+    /// the time since a producer last sent a PING to this member.
+    pub(in crate::http) fn write_explanation(
+        &self,
+        topic: &str,
+        since_last_ping: impl Fn(&ProducerId) -> Option<Duration>,
+        context: &ExplainContext,
+        writer: &mut impl BodyWriter,
+    ) -> Result<Option<()>, BuildError> {
+        let pending = self.pending;
+        let claims = |db: &RegistrationDb, cursor| {
+            db.claimants_after(topic, None, cursor, self.names_per_page)
+        };
+        let numbers = self.collect_all_pages(claims, writer)?;
+        if numbers.is_none() && pending.topics.is_empty() && pending.nsqds.is_empty() {
+            return Ok(None);
+        }
+        let explanation = self.read(|db| db.explain_topic(topic));
+        let retention = explanation.retention;
+        writer.write_raw(b"{\"topic\":");
+        writer.write_json(&ExplainedTopic::new(topic, explanation, context));
+        writer.write_raw(b",\"producers\":[");
+        let (mut listed, mut registered, mut is_first) = (0, 0, true);
+        let mut write = |explained: ExplainedProducer, writer: &mut _| {
+            listed += usize::from(explained.listed);
+            registered += 1;
+            write_separator(&mut is_first, writer);
+            BodyWriter::write_json(writer, &explained);
+        };
+        for items in numbers.unwrap_or_default().chunks(self.producers_per_page) {
+            for explanation in
+                self.read(|db| db.explain_claimants(topic, items, self.query_context))
+            {
+                if !pending.nsqds.contains_key(&explanation.producer) {
+                    let since_last_ping = since_last_ping(&explanation.producer);
+                    let is_hidden = pending.hidden.contains_key(&explanation.producer);
+                    let explained = ExplainedProducer::new(
+                        topic,
+                        explanation,
+                        since_last_ping,
+                        is_hidden,
+                        context,
+                    );
+                    write(explained, writer);
+                }
+            }
+            writer.end_page()?;
+        }
+        for (id, nsqd) in &pending.nsqds {
+            let explained =
+                ExplainedProducer::pending(topic, &nsqd.producer, since_last_ping(id), context);
+            write(explained, writer);
+        }
+        writer.write_raw(b"],\"summary\":");
+        writer.write_json(&topic_summary(topic, listed, registered, retention));
+        writer.write_raw(b"}");
+        Ok(Some(()))
+    }
+
+    /// GET /debug. Keys are sorted as strings: channels, clients, topics.
+    pub(super) fn write_debug(&self, writer: &mut impl BodyWriter) -> Result<(), BuildError> {
+        let mut topics: Vec<Arc<str>> = Vec::new();
+        loop {
+            let last = topics.last().map(|name| &**name);
+            let items = self.read(|db| db.topics_after(last, self.names_per_page));
+            writer.end_page()?;
+            if items.is_empty() {
+                break;
+            }
+            topics.extend(items);
+        }
+        topics.sort_unstable_by(|a, b| cmp_with_trailing_colon(a, b));
+        let mut is_first = true;
+        writer.write_raw(b"{");
+        for topic in &topics {
+            let mut channels = self.channels_after(topic, None);
+            while let Some(last) = channels.last() {
+                for channel in &channels {
+                    self.write_debug_entry(topic, Some(channel), &mut is_first, writer)?;
+                }
+                channels = self.channels_after(topic, Some(last));
+            }
+        }
+        self.write_debug_clients(&mut is_first, writer)?;
+        for topic in &topics {
+            self.write_debug_entry(topic, None, &mut is_first, writer)?;
+        }
+        writer.write_raw(b"}");
+        Ok(())
+    }
+
+    fn write_debug_clients(
+        &self,
+        is_first: &mut bool,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        let mut is_empty = true;
+        let read_page =
+            |db: &RegistrationDb, cursor| db.producers_after(cursor, None, self.producers_per_page);
+        self.write_all_pages(read_page, writer, |copy, writer| {
+            if is_empty {
+                write_separator(is_first, writer);
+                writer.write_raw(b"\"client::\":[");
+            }
+            write_separator(&mut is_empty, writer);
+            writer.write_json(&DebugProducer::from((copy.view(), None)));
+            Ok(())
+        })?;
+        if !is_empty {
+            writer.write_raw(b"]");
+        }
+        Ok(())
+    }
+
+    fn write_debug_entry(
+        &self,
+        topic: &str,
+        channel: Option<&str>,
+        is_first: &mut bool,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        let claims = |db: &RegistrationDb, cursor| {
+            db.claimants_after(topic, channel, cursor, self.names_per_page)
+        };
+        let numbers = self.collect_all_pages(claims, writer)?.unwrap_or_default();
+        let mut is_empty = true;
+        for items in numbers.chunks(self.producers_per_page) {
+            let copies = |db: &RegistrationDb| db.claimants_with_tombstones(topic, channel, items);
+            for (copy, tombstoned_at) in self.read(copies) {
+                if is_empty {
+                    let key = match channel {
+                        Some(channel) => format!("channel:{topic}:{channel}"),
+                        None => format!("topic:{topic}:"),
+                    };
+                    write_separator(is_first, writer);
+                    writer.write_json(&key);
+                    writer.write_raw(b":[");
+                }
+                write_separator(&mut is_empty, writer);
+                writer.write_json(&DebugProducer::from((copy.view(), tombstoned_at)));
+            }
+            writer.end_page()?;
+        }
+        if !is_empty {
+            writer.write_raw(b"]");
+        }
+        writer.end_page()
+    }
+}
+
+/// Compares names as if followed by a colon: `a-b:` comes before `a:`.
+fn cmp_with_trailing_colon(a: &str, b: &str) -> Ordering {
+    let colon = std::iter::once(b':');
+    a.bytes().chain(colon.clone()).cmp(b.bytes().chain(colon))
+}
