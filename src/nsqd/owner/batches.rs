@@ -14,7 +14,9 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::budget::LatencyTracker;
 use super::orphans::is_listed;
-use super::producer::{EVENT_OVERHEAD_BYTES, ProposedChange, Withdrawal, claim_event};
+use super::producer::{
+    EVENT_OVERHEAD_BYTES, ProposedChange, Withdrawal, claim_event, name_event_size,
+};
 use super::receipts::Receipt;
 use super::reconcile::{ReconcileStep, Reconciler};
 use super::{Effect, Now, Ticket, Verdict};
@@ -273,10 +275,7 @@ fn event_size(event: &Event) -> usize {
             producer,
             topic,
             channel,
-        } => (
-            producer,
-            topic.len() + channel.as_ref().map_or(0, String::len),
-        ),
+        } => return name_event_size(producer, topic, channel.as_deref()),
         Event::Detach { producer, .. }
         | Event::Vacate { producer, .. }
         | Event::SetActive { producer, .. } => (producer, 0),

@@ -373,6 +373,14 @@ impl ProposedChange {
     }
 }
 
+/// The approximate size of a `Claim` or a `Release` of this name.
+pub(super) fn name_event_size(producer: &ProducerId, topic: &str, channel: Option<&str>) -> usize {
+    producer.broadcast_address.len()
+        + topic.len()
+        + channel.map_or(0, str::len)
+        + EVENT_OVERHEAD_BYTES
+}
+
 /// The event that records a name for a producer.
 pub(super) fn claim_event(id: &ProducerId, (topic, channel): &SharedRegistrationKey) -> Event {
     Event::Claim {

@@ -26,7 +26,7 @@ use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistration
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::producer::{
-    EVENT_OVERHEAD_BYTES, ProducerState, ProposedChange, WaitCondition, claim_event, release_event,
+    ProducerState, ProposedChange, WaitCondition, claim_event, name_event_size, release_event,
 };
 use super::{MAX_IN_FLIGHT_BATCHES, MonotonicTime, Now, Owner, SessionId};
 use crate::config::NsqdAck;
@@ -70,8 +70,7 @@ impl Receipt {
     /// The approximate size of its event.
     pub(super) fn bytes(&self) -> usize {
         let (topic, channel) = &self.name;
-        let names = topic.len() + channel.as_deref().map_or(0, str::len);
-        self.producer.broadcast_address.len() + names + EVENT_OVERHEAD_BYTES
+        name_event_size(&self.producer, topic, channel.as_deref())
     }
 
     fn change(&self) -> ProposedChange {
