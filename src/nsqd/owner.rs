@@ -52,7 +52,7 @@
 //!   as soon as there is a quorum.
 //! - A snapshot that replaces the registry of a running member has the effect of a restart: it does not show whether a
 //!   name was deleted or never recorded.
-//! - The first batch of an incarnation may be empty: it fences earlier incarnations, and carries the time.
+//! - The first batch of an incarnation may be empty: it supersedes earlier incarnations, and carries the time.
 //!
 //! # Why sessions are not replicated
 //! If a newer session superseded an older one in the log, a late IDENTIFY of an abandoned connection, a second path to

@@ -23,8 +23,8 @@ pub const BATCH_BUDGET: BatchBudget = BatchBudget {
 pub enum BatcherStage {
     /// Waiting for a barrier, because the first batch carries the cluster's time.
     AwaitingClock,
-    /// Committing the empty first batch, which fences off the batches of earlier incarnations.
-    Fencing,
+    /// Committing the empty first batch, which supersedes the batches of earlier incarnations.
+    FirstBatch,
     /// Waiting for a barrier, to see the changes of earlier incarnations.
     CatchingUp,
     Live,
@@ -123,7 +123,7 @@ impl Member {
     /// Advances to the next stage after a barrier.
     pub fn complete_barrier(&mut self) {
         self.stage = match self.stage {
-            BatcherStage::AwaitingClock => BatcherStage::Fencing,
+            BatcherStage::AwaitingClock => BatcherStage::FirstBatch,
             BatcherStage::CatchingUp => BatcherStage::Live,
             other => other,
         };
@@ -147,7 +147,7 @@ impl Member {
         };
         let mut request_count = 0;
         match self.stage {
-            BatcherStage::Fencing => {}
+            BatcherStage::FirstBatch => {}
             BatcherStage::Live if self.is_woken || self.needs_empty_batch => {
                 let needs_empty_batch = std::mem::take(&mut self.needs_empty_batch);
                 self.is_woken = false;
@@ -200,7 +200,7 @@ impl Member {
             self.stage = BatcherStage::Superseded;
             return;
         };
-        if self.stage == BatcherStage::Fencing {
+        if self.stage == BatcherStage::FirstBatch {
             self.stage = BatcherStage::CatchingUp;
             return;
         }

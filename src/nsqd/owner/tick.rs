@@ -211,8 +211,8 @@ impl Owner {
 
     fn release_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {
         // Before the first batch of this incarnation is applied, the clock may not be the cluster's.
-        let fenced = db.member(local.member);
-        if fenced.is_none_or(|row| row.incarnation != local.incarnation) {
+        let member = db.member(local.member);
+        if member.is_none_or(|row| row.incarnation != local.incarnation) {
             return;
         }
         let timeout = to_millis(self.settings.inactive_producer_timeout);

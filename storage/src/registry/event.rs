@@ -231,7 +231,7 @@ impl Event {
 ///
 /// A member has one batch in flight and resends it, unchanged, until the outcome is known. The
 /// registry uses (incarnation, sequence) to apply it once. The first batch of an incarnation, which
-/// may be empty, fences all earlier incarnations.
+/// may be empty, supersedes all earlier incarnations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberBatch {
     /// The proposing member.

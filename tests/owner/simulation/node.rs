@@ -444,7 +444,7 @@ impl World {
         let node = &mut self.nodes[node_index];
         let can_propose = node.member.in_flight.is_none()
             && match node.member.stage {
-                BatcherStage::Fencing => true,
+                BatcherStage::FirstBatch => true,
                 BatcherStage::Live => node.member.is_woken || node.member.needs_empty_batch,
                 _ => false,
             };

@@ -89,7 +89,7 @@ impl RegistrationDb {
     }
 
     /// Records the start of a batch: its member is no longer away, and the first batch of an
-    /// incarnation fences all earlier ones.
+    /// incarnation supersedes all earlier ones.
     pub(super) fn begin_batch(
         &mut self,
         batch: &MemberBatch,
