@@ -104,6 +104,7 @@ impl RegistrationDb {
         let is_newly_away =
             known.is_some_and(|known| known.row.away.is_none() && !known.row.removed);
         if !is_newly_away {
+            // A repeated event must not restart the timeout after which the member's attachments are hidden.
             return Ok(());
         }
         let since = at;
@@ -127,6 +128,8 @@ impl RegistrationDb {
             .row
             .ended;
         if recorded != Some(ended) {
+            // The leader decided on an older state: since then, the nsqd has attached again or another session has
+            // ended.
             return Ok(());
         }
         for (member, attachment) in self.expirable_attachments(number, ended) {
@@ -153,6 +156,7 @@ impl RegistrationDb {
         ended: UnixMillis,
     ) -> Vec<(MemberId, AttachmentNumber)> {
         let mut found = self.absent_among(number, |_| true);
+        // A member that was alive after that end may have had a newer session, so its attachment stays.
         found.retain(|(_, attachment)| self.last_heard_before(*attachment, ended));
         found
     }
@@ -170,6 +174,7 @@ impl RegistrationDb {
         for (member, attachment) in &producer.attachments {
             if is_selected(*attachment) {
                 if self.is_present(*attachment) {
+                    // A present attachment vouches for the nsqd, which may well be connected to the other members too.
                     return Vec::new();
                 }
                 found.push((*member, *attachment));
@@ -222,6 +227,7 @@ impl RegistrationDb {
         }
         let row = &self.attachments.get(&number)?.row;
         let member = self.members.get(&row.member)?;
+        // Sessions end with their incarnation. That a later incarnation was alive says nothing about them.
         let restarted_at = member.start_after(row.incarnation);
         restarted_at
             .map(|start| start.last_heard)
@@ -377,6 +383,7 @@ impl RegistrationDb {
         };
         let key = (number, channel.map(Arc::from));
         if topic.released.get(&key) != Some(&released) {
+            // The leader decided on a release that has since been dropped or replaced by a newer one.
             return Ok(());
         }
         for (member, attachment) in self.expirable_claims(topic, number, channel, released) {
@@ -400,6 +407,7 @@ impl RegistrationDb {
         released: UnixMillis,
     ) -> Vec<(MemberId, AttachmentNumber)> {
         let mut found = self.absent_among(number, |held| topic.is_claimed_by(held, channel));
+        // A member that was alive after the release may have received a newer REGISTER.
         found.retain(|(_, attachment)| self.last_heard_before(*attachment, released));
         found
     }
@@ -420,6 +428,8 @@ impl RegistrationDb {
             return Ok(());
         };
         if self.is_name_claimed(&name, number, channel) {
+            // The other member normally reports the same UNREGISTER soon. If it has died, this record expires its
+            // claim.
             let topic = topic_mut(&mut self.topics, &name)?;
             topic.set_released(&name, &(number, shared), Some(at), change_set);
             self.topics_with_releases.insert(name);

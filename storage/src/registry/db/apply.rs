@@ -143,6 +143,8 @@ impl<'a> ProposalApplier<'a> {
     fn advance(&mut self, db: &mut RegistrationDb) -> Result<bool> {
         let proposal = self.proposal;
         if let Some(batch) = proposal.batches.get(self.results.len()) {
+            // A member resends a batch until it learns the outcome, so the log may contain the batch twice. Applying
+            // the copy could undo what other members have changed in between.
             if self.position == 0
                 && self.refused.is_empty()
                 && let Some(known) = db.duplicate_result(batch)
@@ -199,6 +201,7 @@ impl<'a> ProposalApplier<'a> {
                 self.refused.last().is_none_or(|(last, _)| *last < position),
                 "refusals are out of order"
             );
+            // A batch carries the changes of unrelated clients, so a refusal does not affect its other events.
             self.refused.push((position, refusal));
         }
         self.position += 1;
@@ -207,6 +210,7 @@ impl<'a> ProposalApplier<'a> {
 
     fn finish_batch(&mut self, batch: &MemberBatch, db: &mut RegistrationDb) -> Result<()> {
         if self.position == 0 {
+            // Even an empty batch starts an incarnation, or shows that its member is no longer away.
             db.begin_batch(batch, &mut self.change_set)?;
         }
         debug_assert!(
@@ -273,6 +277,7 @@ impl RegistrationDb {
             | Event::Detach { .. }
             | Event::Vacate { .. }
             | Event::SetActive { .. } => {
+                // An attachment belongs to the member of the batch, and the leader's own events have no batch.
                 return match source.origin {
                     Some(origin) => self.apply_session_event(source, origin, event, change_set),
                     None => Ok(Err(Refusal::NotAttached)),
@@ -331,6 +336,7 @@ impl RegistrationDb {
                 declared,
             } => {
                 match channel {
+                    // Withdrawing a declaration only unpins the name, which may still be in use.
                     _ if !declared => {}
                     Some(channel) => self.create_channel(topic, channel, change_set)?,
                     None => self.create_topic(topic, change_set)?,
@@ -414,6 +420,7 @@ impl RegistrationDb {
                 channel,
             } => {
                 let Some(number) = self.attachment_of(origin.member, producer) else {
+                    // The attachment may have expired while the batch was in flight. The owner has to attach again.
                     return Ok(Err(Refusal::NotAttached));
                 };
                 let channel = channel.as_deref();

@@ -56,6 +56,7 @@ impl RegistrationDb {
         change_set: &mut ChangeSet,
     ) -> Result<()> {
         let producer_number = self.get_or_create_producer(id, change_set)?;
+        // The nsqd is alive, so the end of an earlier session must no longer expire its absent attachments.
         self.set_ended(producer_number, None, change_set)?;
         let row = row(producer_number);
         debug_assert!(
@@ -65,6 +66,7 @@ impl RegistrationDb {
         let producer = expect_entry_mut(&mut self.producers, &producer_number, "producer")?;
         let known = producer.attachments.get(&member).copied();
         if let Some(number) = known {
+            // The attachment keeps its claims, so the nsqd stays listed while it registers its names again.
             self.set_vacant(number, None, change_set)?;
             let incarnation = row.incarnation;
             let before = self.change_attachment(number, change_set, |known| *known = row)?;
@@ -98,6 +100,7 @@ impl RegistrationDb {
         let Some(number) = self.attachment_of(member, producer) else {
             return Ok(());
         };
+        // Dropping an absent attachment ends no session, and so is no evidence that the nsqd has stopped.
         let was_present = self.is_present(number);
         self.end_attachment(number, change_set)?;
         match self.producers_by_id.get(producer).copied() {
@@ -165,6 +168,7 @@ impl RegistrationDb {
     ) -> Result<()> {
         while let Some(topic) = self.first_topic(number) {
             if !change_set.has_budget() {
+                // The attachment stays in `leaving`, where the next sweep finds it.
                 return Ok(());
             }
             self.release_topic(number, &topic, change_set)?;
@@ -244,6 +248,7 @@ impl RegistrationDb {
         change_set: &mut ChangeSet,
     ) -> Result<()> {
         let producer = expect_entry(&self.producers, &number, "producer")?;
+        // A leaving attachment still refers to the producer's number, which must not be reused yet.
         if !producer.attachments.is_empty() || producer.leaving_count > 0 {
             return Ok(());
         }

@@ -107,6 +107,7 @@ impl Channels {
         match slot.and_then(|slot| self.slots.get_mut(usize::from(slot))) {
             Some(free) => *free = Some(name.clone()),
             None if slot.is_some() => {
+                // Most topics have very few channels, and spare capacity would be wasted in each of them.
                 self.slots.reserve_exact(1);
                 self.slots.push(Some(name.clone()));
             }
@@ -129,6 +130,7 @@ impl Channels {
         };
         let slot = channel.slot.map(usize::from);
         if let Some(taken) = slot.and_then(|slot| self.slots.get_mut(slot)) {
+            // No claim has this bit set any longer, so the next channel in the slot inherits no claims.
             *taken = None;
         }
         true
@@ -238,6 +240,7 @@ impl ClaimedChannels {
         }
         let overflow = self.overflow.get_or_insert_default();
         if is_ephemeral(channel.name) {
+            // Ephemeral channels are released one by one, so they stay out of the sum.
             overflow.ephemeral.insert(channel.name.clone(), ());
         } else {
             overflow.hash_sum = overflow.hash_sum.wrapping_add(hash());
@@ -323,6 +326,7 @@ impl ClaimedChannels {
             .overflow
             .iter()
             .flat_map(|overflow| overflow.ephemeral.keys().next());
+        // Chosen by name, because all members must release channels in the same order, whatever their slots.
         slotted.chain(overflow).min()
     }
 

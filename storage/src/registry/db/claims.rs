@@ -26,6 +26,7 @@ impl RegistrationDb {
         let (name, topic) = find_or_create(&mut self.topics, topic, change_set);
         let claim = topic.claims.get(&number);
         if claim.is_some_and(|claim| claim.releasing) {
+            // Reviving the claim would bring back the channels that no sweep has reached yet. The owner retries.
             return Ok(Err(Refusal::Releasing));
         }
         let attachment = expect_entry(&self.attachments, &number, "attachment")?;
@@ -33,6 +34,7 @@ impl RegistrationDb {
         let claimed_before = topic.claims.contains_key(&number)
             || expect_entry(&self.producers, &producer, "producer")?.has_claim(topic, None);
         if !topic.released.is_empty() {
+            // This REGISTER is newer than the remembered UNREGISTER, which must not expire the name later.
             topic.clear_releases(&name, producer, channel, change_set);
             if topic.released.is_empty() {
                 self.topics_with_releases.remove(&name);
@@ -65,6 +67,7 @@ impl RegistrationDb {
         if let Some(number) = self.attachment_of(origin.member, producer) {
             self.release_claim(number, topic, channel, change_set)?;
         }
+        // An absent attachment has no session that could report this UNREGISTER, and would keep the name listed.
         for (member, number) in self.claims_of_absent_attachments(producer, topic, channel) {
             self.release_claim(number, topic, channel, change_set)?;
             source.notify_member(member, change_set, || Notification::Revoked {
@@ -151,13 +154,16 @@ impl RegistrationDb {
             attachment.topics.remove(name);
             self.releasing.remove(&(name.clone(), number));
         } else if !is_leaving {
+            // Sweeps finish the release. They reach the claims of a leaving attachment through the attachment.
             self.releasing.insert((name.clone(), number));
         }
         if !self.is_name_claimed(name, producer, None) {
+            // A tombstone ends with the producer's last claim of the topic at any member.
             let topic = topic_mut(&mut self.topics, name)?;
             topic.set_tombstone(name, producer, None, change_set);
         }
         self.prune_topic_releases(name, producer, change_set)?;
+        // Other topics outlive their claims, so that a new nsqd can still learn their channels.
         if empty && is_ephemeral(name) {
             self.remove_topic(name, change_set)?;
         }
@@ -240,6 +246,7 @@ impl Topic {
         claim.channels.insert(known, || hash);
         self.add_hash(hash, change_set);
         if is_ephemeral(channel) {
+            // Only an ephemeral channel ends with its last claim, so no other channel needs a count.
             *expect_found(self.channels.claim_count_mut(channel), channel, "channel")? += 1;
         }
         change_set.claim_delta += 1;
@@ -297,6 +304,8 @@ impl Topic {
         number: AttachmentNumber,
         change_set: &mut ChangeSet,
     ) -> Result<bool> {
+        // Each ephemeral channel may end with this claim, and so needs work of its own. The claims of all other
+        // channels are dropped together below.
         while let Some(channel) = self.first_ephemeral(number) {
             if !change_set.has_budget() {
                 self.mark_releasing(name, number, change_set)?;

@@ -106,6 +106,7 @@ impl RegistrationDb {
             before.incarnation,
             before.sequence
         );
+        // The existing attachments become inherited. Their timeout and their expiry depend on when that happened.
         if before.incarnation < batch.incarnation && !member.attachments.is_empty() {
             let last_heard = before.away.map_or(
                 batch.at.saturating_sub(UNNOTICED_RESTART_WINDOW_MS),
@@ -150,6 +151,7 @@ impl RegistrationDb {
                 "a batch ends that did not begin"
             );
             row.sequence = batch.sequence;
+            // A resent batch must get the same result as the original.
             row.refused = refused.to_vec();
         })
     }
@@ -241,6 +243,7 @@ impl RegistrationDb {
         let old = row.clone();
         change(row);
         let new = row.clone();
+        // Every batch changes the sequence. Only these fields affect lookups, and so outdate cached responses.
         change_set.invalidations.members_changed |=
             (old.away, old.removed, old.incarnation) != (new.away, new.removed, new.incarnation);
         // A member without any state has no row.

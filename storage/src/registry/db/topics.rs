@@ -48,6 +48,7 @@ impl RegistrationDb {
         change_set: &mut ChangeSet,
     ) -> Result<()> {
         let holders = self.observed_claimants(source, name, None)?;
+        // The owner is told even if the topic is not listed, because it may serve the topic as pending.
         source.notify(change_set, || Notification::Deleted {
             topic: name.into(),
             channel: None,
@@ -103,6 +104,7 @@ impl RegistrationDb {
             .get_key_value(topic_name)
             .filter(|(_, topic)| topic.channels.find(channel).is_some());
         let Some((name, _)) = found else {
+            // The owner may still serve the channel as pending.
             source.notify(change_set, || Notification::ChannelNotFound {
                 topic: topic_name.into(),
                 channel: channel.into(),
@@ -170,6 +172,7 @@ impl RegistrationDb {
         };
         let name = name.clone();
         let mut producers = BTreeSet::new();
+        // As in nsqlookupd, a tombstone affects only an nsqd that has the topic now.
         for number in topic.claims.keys() {
             let row = &expect_entry(&self.attachments, number, "attachment")?.row;
             if !row.is_leaving && self.matches_node(row.producer, node)? {
@@ -296,8 +299,10 @@ impl DeletedChannels {
             "members that deleted a channel are out of order"
         );
         let Err(position) = row.members.binary_search(&origin.member) else {
+            // A second request to the same member fails, as it would at an nsqlookupd.
             return Ok(false);
         };
+        // The two times come from different members, so either may be the later one.
         if origin.at.abs_diff(row.at) > DELETION_TTL_MS {
             return Ok(false);
         }
