@@ -75,6 +75,7 @@ impl Owner {
             // Any producer may have changes that were held back.
             self.enqueue_all();
         }
+        // Receipts already have their `OK`, and HTTP requests wait for them, so they go first.
         let receipts = self.take_receipts(budget, db);
         let mut builder = BatchBuilder {
             db,
@@ -132,6 +133,7 @@ impl Owner {
         };
         producer.is_queued = false;
         if producer.retry_at.is_some_and(|at| at > self.now.monotonic) {
+            // A tick queues the producer again when the delay is over.
             return;
         }
         let mut reconciler = Reconciler {
@@ -172,6 +174,7 @@ impl Owner {
             }
         }
         if has_more {
+            // The producer goes to the back of the queue, so that a large nsqd cannot starve the others.
             self.enqueue(id);
         } else {
             self.drop_if_idle(id);
@@ -294,6 +297,7 @@ impl Owner {
         };
         let batch = &mut self.in_flight[index];
         if batch.committed_at.is_some() {
+            // Both the leader's result and the applied entry report the commit, in either order.
             return;
         }
         batch.committed_at = Some(now.monotonic);
@@ -323,6 +327,7 @@ impl Owner {
                     sequence,
                     refused,
                 } => {
+                    // Each incarnation numbers its batches from one, so an older batch could be mistaken for ours.
                     if self.is_incarnation(incarnation) {
                         self.on_batch_applied(sequence, &refused, db);
                     }
@@ -452,6 +457,7 @@ impl Owner {
             }
             ProposedChange::Claimed(_, name) => {
                 if is_rejected {
+                    // The attachment or the topic's claim may have been removed, and other names with it.
                     producer.registered.insert(name.clone());
                     producer.start_full_scan();
                     // An obsolete claim was withdrawn, which is no reason to hold up the producer.

@@ -40,6 +40,7 @@ impl Owner {
         self.last_session += 1;
         let session = SessionId(self.last_session);
         let id = self.intern_id(producer);
+        // The nsqd is back, so a disconnect from before this member's restart must not remove its names.
         self.uncommitted_disconnects.remove(&id);
         let started_at = self
             .local
@@ -48,6 +49,7 @@ impl Owner {
         let state = self
             .producers
             .get_or_insert_with(id.clone(), || ProducerState {
+                // An earlier incarnation may have recorded names that the nsqd is about to register again.
                 keep_claims_until: Some(keep_claims_until),
                 is_active: true,
                 ..ProducerState::default()
@@ -99,6 +101,7 @@ impl Owner {
         };
         let is_topic_restored = producer.removed_remotely.remove(&name) && channel.is_none();
         if std::mem::take(&mut producer.all_removed_remotely) || is_topic_restored {
+            // The command proves that the nsqd is alive. More than this name was removed, and has to be restored.
             producer.start_full_scan();
         }
         if self.enforce_undecided_limits(session) {
@@ -194,6 +197,7 @@ impl Owner {
         });
         let mut changed = false;
         if producer.keep_claims_until.take().is_some() {
+            // nsqd registers all its names before its first PING, so the kept names that it has not repeated can go.
             producer.is_reconnecting = false;
             producer.start_full_scan();
             changed = true;
@@ -235,6 +239,7 @@ impl Owner {
             self.enqueue(&id);
         }
         if !reactivates {
+            // PINGs are not replicated. Only a PING that lists the nsqd again has a commit to wait for.
             return CommandReply::Now(Verdict::Done);
         }
         self.wait_for_commit(session, &id, WaitCondition::Active, can_commit)
@@ -370,10 +375,13 @@ impl Owner {
                 newest.and_then(|newest| Some(self.sessions.get(&newest)?.has_pinged));
             let is_reconnecting = newest > Some(session) && newest_pinged == Some(false);
             if is_reconnecting && producer.keep_claims_until.is_none() {
+                // The newer session may not have repeated all names yet. Releasing them now would briefly unlist the
+                // nsqd.
                 producer.keep_claims_until = Some(self.now.monotonic + RECONNECT_GRACE_PERIOD);
                 producer.is_reconnecting = true;
             }
             if producer.is_reconnecting && newest_pinged != Some(false) {
+                // No session is still repeating its names, so there is no reason left to keep the old ones.
                 producer.is_reconnecting = false;
                 producer.keep_claims_until = None;
                 producer.start_full_scan();
@@ -404,6 +412,7 @@ impl Owner {
         if self.undecided_bytes <= self.settings.max_undecided_bytes_total {
             return false;
         }
+        // The session that uses the most memory pays for the limit, whichever session happened to reach it.
         let Some((&largest, _)) = self
             .sessions
             .iter()

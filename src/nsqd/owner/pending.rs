@@ -270,6 +270,7 @@ impl PendingScan {
             (None, _) => Unbounded,
             (Some(id), Some(_)) if producers.contains(&id) => Included(id),
             (Some(id), _) => {
+                // The name cursor is valid only for its own producer, which may have left the set between two steps.
                 self.name_cursor = None;
                 Excluded(id)
             }
@@ -336,8 +337,10 @@ impl PendingScan {
                 .then_some(Doubt::Disconnected)
                 .or(is_absent.then_some(Doubt::Unknown))
         } else {
+            // Without a quorum, what the registry says about sessions at other members may be outdated.
             Some(producer.map_or(Doubt::Unknown, |_| Doubt::Disconnected))
         };
+        // This member believes its own sessions over the registry.
         doubt.filter(|_| owner.wanted(id, db).is_none())
     }
 
@@ -349,6 +352,7 @@ impl PendingScan {
                 if is_served && db.channels(topic).is_none() {
                     self.found.topics.insert(topic.clone());
                 }
+                // An operator's tombstone also hides an nsqd whose registration is pending.
                 is_served
                     && !db.lists_topic(id, topic, context)
                     && !db.is_tombstoned(id, topic, context)

@@ -69,6 +69,7 @@ impl Reconciler<'_> {
 
     fn find_change(&mut self) -> ReconcileStep {
         if self.producer.undecided.attachment {
+            // Every other change depends on the attachment, and the registry does not show its next state yet.
             return ReconcileStep::Idle;
         }
         let recorded = self.db.recorded_attachment(self.member, self.id);
@@ -84,7 +85,10 @@ impl Reconciler<'_> {
                 self.reconcile_activity(known.active)
                     .unwrap_or_else(|| self.next_name_change())
             }
+            // The cluster believes that the nsqd has stopped. The connection may be half-open, so only a command or a
+            // PING proves otherwise.
             (Some(_), _) if self.producer.all_removed_remotely => ReconcileStep::Idle,
+            // A read-only member cannot attach, but must still unlist what the nsqd no longer has.
             (Some(_), known) if self.removals_only => known
                 .and_then(|known| self.reconcile_activity(known.active))
                 .unwrap_or_else(|| self.next_name_change()),
@@ -150,6 +154,7 @@ impl Reconciler<'_> {
         name: SharedRegistrationKey,
     ) -> Option<(Event, ProposedChange)> {
         if self.producer.undecided.contains(&name) {
+            // The registry does not show the outcome yet, so the name is compared once that change is applied.
             self.producer.blocked.registered.insert(name);
             return None;
         }
@@ -222,6 +227,7 @@ impl Reconciler<'_> {
         }
         self.producer.unregistered.remove(&name);
         if self.is_wanted(&name) {
+            // The claims of a producer's sessions add up, and each session withdraws only its own.
             self.complete_waiters(&WaitCondition::Release(name));
             return None;
         }
@@ -234,6 +240,7 @@ impl Reconciler<'_> {
         is_explicit: bool,
     ) -> Option<(Event, ProposedChange)> {
         if !is_explicit && self.keeps_unwanted_claims() {
+            // The nsqd has not unregistered the name, and may be about to register it on a new connection.
             return None;
         }
         let (topic, channel) = &name;
@@ -241,6 +248,7 @@ impl Reconciler<'_> {
             self.db
                 .release_has_effect(self.member, self.id, topic, channel.as_deref())
         };
+        // Even without a claim here, an UNREGISTER may remove an absent attachment's claim or an ephemeral name.
         let matters = self.is_recorded(&name) || (is_explicit && matters_elsewhere());
         if !matters {
             self.complete_waiters(&WaitCondition::Release(name));
@@ -417,8 +425,10 @@ impl Reconciler<'_> {
             return;
         }
         if !self.is_recorded(&name) {
+            // The page is a copy, and may be older than the registry.
             return;
         }
+        // While changes are under way, a difference is expected and does not count as missed.
         if is_audit && self.producer.is_settled() {
             self.audit.record_repair();
         }

@@ -46,6 +46,7 @@ impl Owner {
             .collect();
         self.check_cursor = ids.last().cloned();
         let no_registry = RegistrationDb::new();
+        // Without a quorum, the registry may be outdated about which attachments are absent.
         let with_absent = db.filter(|db| has_quorum && db.has_absent_attachments());
         for id in ids {
             if let Some(db) = with_absent {
@@ -100,6 +101,7 @@ impl Owner {
         };
         let mut should_enqueue = producer.retry_at.take_if(|at| *at <= now).is_some();
         let has_sessions = !producer.sessions.is_empty();
+        // Inherited names do not time out while the nsqd has a session: its first PING decides about them.
         if !has_sessions || producer.is_reconnecting {
             let is_gone =
                 !has_sessions && (1..=self.grace_cutoff).contains(&producer.disconnected_at);
@@ -112,6 +114,7 @@ impl Owner {
             }
         }
         if has_sessions && producer.is_active != is_live && !producer.undecided.activity {
+            // The difference lasts until it can be proposed, but is logged only once.
             if std::mem::replace(&mut producer.logged_inactive, !is_live) == is_live {
                 let active = Effect::ActivityChanged((**id).clone(), is_live);
                 self.effects.push(active);
@@ -200,6 +203,8 @@ impl Owner {
         let is_silent = |session: &Session| self.is_silent(session);
         let is_alive = |session: &Session| session.has_pinged && !is_silent(session);
         if !self.sessions_of(id).any(is_alive) {
+            // An nsqd without a working session may only be suspended. Its sessions stay, so that a PING can list it
+            // again.
             return;
         }
         let mut silent = self.session_ids(id);
@@ -256,6 +261,7 @@ impl Owner {
     fn find_not_reconnected(&mut self, local: LocalMember, db: &RegistrationDb) -> Vec<ProducerId> {
         let age = to_millis(self.now.monotonic.saturating_sub(local.started_at));
         if self.now.cluster.saturating_sub(age) > self.grace_cutoff {
+            // The nsqds have not had a whole grace period to reconnect since the registry was loaded.
             return Vec::new();
         }
         let (until, cursor) = (self.grace_cutoff, self.inherited_cursor);
