@@ -3,9 +3,12 @@
 //! To see what else must change with one of them, find its name in the assertions at the end of each group. The build
 //! fails if one does not hold. All other durations stand beside the code that uses them.
 //!
-//! Three kinds of dependencies are kept elsewhere:
+//! These dependencies are not asserted here:
 //!
 //! - Timeouts that grow with `--election-timeout` are computed in `cluster_state::view` and `election::rules`.
+//! - `FAIL_FAST_THRESHOLD`, `MIN_SLOW_PERIOD` and `MIN_LEADERLESS_PERIOD` must outlast an election, and `HANDOVER_PERIOD`
+//!   and `MIN_FAILURE_PERIOD` a transfer. `JITTER_PERIOD` spans twelve heartbeats.
+//! - `fitness::MIN_STORE_TIMEOUT` equals the time for which a REGISTER waits, `commit_timeout` in `src/nsqd/owner.rs`.
 //! - Durations that depend only on each other share a file, as do a lease and its guard in `consensus::read_lease`.
 //! - During a rolling upgrade, a member's timeouts must also suit the intervals of the previous release.
 
@@ -127,7 +130,17 @@ pub(crate) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(100)
 /// Timeout for resolving a name, and for connecting to one of its addresses.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Allows for five round trips across half the world, which an authenticated and encrypted connection needs.
+/// Timeout for a call on a new connection.
+pub(crate) const CONNECT_AND_RPC_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for authentication and the TLS handshake, which take up to four round trips.
+pub(crate) const SECURITY_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The server's timeout for the handshake, after which the connection is closed.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for dialling a peer back. It allows for five round trips across half the world, which an authenticated and
+/// encrypted connection needs.
 pub(crate) const DIAL_BACK_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// How long a client waits for the handshake response.
@@ -152,7 +165,7 @@ pub(crate) const PROMOTE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The server's timeout for an idle connection, and for each of receiving a request, handling it and responding.
-pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 assert_shorter!(
     SLOW_QUERY_THRESHOLD < CONNECT_TIMEOUT,
@@ -161,6 +174,18 @@ assert_shorter!(
 assert_shorter!(
     SLOW_QUERY_THRESHOLD + CONNECTION_ATTEMPT_DELAY < RPC_TIMEOUT,
     "a call that dials must have time to use the cached addresses, and to try a second one"
+);
+assert_shorter!(
+    CONNECT_TIMEOUT + RPC_TIMEOUT + RPC_TIMEOUT < CONNECT_AND_RPC_TIMEOUT,
+    "after connecting, the handshake and the request take one round trip each"
+);
+assert_shorter!(
+    CONNECT_TIMEOUT + SECURITY_HANDSHAKE_TIMEOUT < DIAL_BACK_TIMEOUT,
+    "dialling back includes connecting and authenticating"
+);
+assert_shorter!(
+    DIAL_BACK_TIMEOUT < HANDSHAKE_TIMEOUT,
+    "the server would close the connection while it dials back"
 );
 assert_shorter!(
     DIAL_BACK_TIMEOUT < HANDSHAKE_RESPONSE_TIMEOUT,

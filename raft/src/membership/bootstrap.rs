@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use crate::cluster_state::identity::OwnMembership;
 use crate::config::StartupStatus;
 use crate::error::{Error, Result};
-use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
+use crate::peer::client::{CallError, PeerClient};
 use crate::peer::message::{
     ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, RemoteError,
 };
-use crate::timing::JOIN_TIMEOUT;
+use crate::timing::{CONNECT_AND_RPC_TIMEOUT, JOIN_TIMEOUT};
 use crate::types::PeerNode;
 use rules::{
     HelloResponses, check_addresses, check_name, describe_missing, describe_next_step, has_port,

@@ -24,12 +24,12 @@ use crate::fitness::{MAX_QUORUM_AGE, Replication};
 use crate::health::{LinkError, human_duration};
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::monitor::reports::Reports;
-use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
+use crate::peer::client::PeerClient;
 use crate::peer::message::{
     Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult,
 };
 use crate::read::barrier::ReadIndexClient;
-use crate::timing::{CHANGE_LOCK_TIMEOUT, CHANGE_TIMEOUT, RPC_TIMEOUT};
+use crate::timing::{CHANGE_LOCK_TIMEOUT, CHANGE_TIMEOUT, CONNECT_AND_RPC_TIMEOUT, RPC_TIMEOUT};
 use crate::types::{PeerNode, Raft, TypeConfig};
 use crate::write::proposer::Proposer;
 

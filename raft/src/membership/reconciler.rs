@@ -13,10 +13,10 @@ use crate::fitness::is_running;
 use crate::membership::address::broadcast_address;
 use crate::membership::changes::MembershipCoordinator;
 use crate::monitor::link_probe::report_distances;
-use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
+use crate::peer::client::{CallError, PeerClient};
 use crate::peer::identity::handshake::ConnectionRefusal;
 use crate::peer::message::{Hello, PromoteRequest, RemoteError};
-use crate::timing::PROMOTE_TIMEOUT;
+use crate::timing::{CONNECT_AND_RPC_TIMEOUT, PROMOTE_TIMEOUT};
 use crate::types::PeerNode;
 
 pub(crate) use initial_cluster::warn_if_initial_cluster_differs;

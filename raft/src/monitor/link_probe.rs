@@ -19,10 +19,10 @@ use crate::cluster_state::view::ClusterView;
 use crate::fitness::is_running;
 use crate::health::{Alarm, LinkError};
 use crate::monitor::alarms::{AlarmSource, OwnAlarms};
-use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
+use crate::peer::client::PeerClient;
 use crate::peer::connection::Resolver;
 use crate::peer::message::{LinkReport, ProbeEntryRequest};
-use crate::timing::{LINK_PROBE_INTERVAL, LINK_RETRY_INTERVAL};
+use crate::timing::{CONNECT_AND_RPC_TIMEOUT, LINK_PROBE_INTERVAL, LINK_RETRY_INTERVAL};
 use crate::types::PeerNode;
 
 /// Probes the links of one member.

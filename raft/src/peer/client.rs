@@ -30,10 +30,6 @@ use pool::Pool;
 
 pub(crate) use pool::MAX_IDLE_CONNECTIONS;
 
-/// Timeout for a [call on a new connection](PeerClient::call_address). Connecting, the handshake and the request take
-/// three round trips, which fit into this time in any supported network. A call to a machine that is down fails sooner.
-pub(crate) const CONNECT_AND_RPC_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The slowest link that is supported, 256 kbit/s. A large request gets the time that such a link takes for it, in
 /// addition to its timeout. Otherwise it would be sent and abandoned forever.
 const MIN_BYTES_PER_SECOND: u64 = 32_000;

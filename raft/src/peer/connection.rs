@@ -31,7 +31,7 @@ use crate::peer::identity::handshake::{
     LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient,
 };
 use crate::peer::message::{ConnectionClass, Release, Response};
-use crate::timing::{CONNECT_TIMEOUT, HANDSHAKE_RESPONSE_TIMEOUT};
+use crate::timing::{CONNECT_TIMEOUT, HANDSHAKE_RESPONSE_TIMEOUT, SECURITY_HANDSHAKE_TIMEOUT};
 
 pub(crate) use resolver::Resolver;
 pub use tcp::{TcpMss, connect_to_any};
@@ -41,9 +41,6 @@ const MAX_OUTSTANDING_REQUESTS: u32 = 64;
 
 /// A peer whose response is outstanding for longer than this may be hanging.
 const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(100);
-
-/// Timeout for authentication and the TLS handshake, which take up to four round trips.
-const SECURITY_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How the connections between members are protected. All members must use the same settings.
 #[derive(Debug, Clone, Default)]

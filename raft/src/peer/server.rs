@@ -22,11 +22,11 @@ use crate::peer::connection::{Listener, Security, Stream};
 use crate::peer::frames::{FramedStream, encode_frame, set_request_id};
 use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{
-    self, ConnectionRefusal, HANDSHAKE_TIMEOUT, HandshakeError, HandshakeRequest,
-    HandshakeResponse, PROTOCOL_VERSION, PeerIdentity, RemoteCaller,
+    self, ConnectionRefusal, HandshakeError, HandshakeRequest, HandshakeResponse, PROTOCOL_VERSION,
+    PeerIdentity, RemoteCaller,
 };
 use crate::peer::message::{ConnectionClass, Request, Response};
-use crate::timing::CONNECTION_TIMEOUT;
+use crate::timing::{CONNECTION_TIMEOUT, HANDSHAKE_TIMEOUT};
 use limiter::SlotGroup;
 
 pub(crate) use limiter::{ConnectionLimiter, Slot};

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use super::RETRY_INTERVAL;
 use crate::cluster_state::view::ClusterView;
-use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
+use crate::peer::client::PeerClient;
 use crate::peer::message::Hello;
+use crate::timing::CONNECT_AND_RPC_TIMEOUT;
 
 /// The new address of a member that has moved is recorded within this time.
 const ADDRESS_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);

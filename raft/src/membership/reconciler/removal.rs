@@ -12,8 +12,9 @@ use crate::cluster_state::leader_contact::LeaderContact;
 use crate::cluster_state::view::ClusterView;
 use crate::error::{FatalError, FatalSender};
 use crate::fitness::quorum::is_quorum;
-use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
+use crate::peer::client::PeerClient;
 use crate::peer::message::Hello;
+use crate::timing::CONNECT_AND_RPC_TIMEOUT;
 
 /// After this long without a leader, this member may have been removed.
 const LEADER_SILENCE_THRESHOLD: Duration = Duration::from_secs(5);

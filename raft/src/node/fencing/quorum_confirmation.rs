@@ -12,12 +12,13 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
+use crate::peer::client::{CallError, PeerClient};
 use crate::peer::message::{
     ConfirmLeaderRequest, ConfirmQuorumRequest, Hello, RemoteError, RpcResult, StateHashRequest,
 };
 use crate::peer::verifier::PeerVerifier;
 use crate::read::barrier::ReadIndexSource;
+use crate::timing::CONNECT_AND_RPC_TIMEOUT;
 use crate::types::{LeaderId, PeerNode};
 
 /// Timeout for the leader's round.

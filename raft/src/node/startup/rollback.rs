@@ -22,11 +22,11 @@ use crate::node::fencing::quorum_confirmation::{
     Unconfirmed, peer_addresses, request_confirmation,
 };
 use crate::node::startup::OpenedMember;
-use crate::peer::client::CONNECT_AND_RPC_TIMEOUT;
 use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::FenceReason;
 use crate::peer::message::{LogInfo, LogInfoRequest};
 use crate::runtime::run_blocking;
+use crate::timing::CONNECT_AND_RPC_TIMEOUT;
 
 /// Interval between attempts to find a cluster with a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -11,8 +11,6 @@
 mod admission;
 mod wire;
 
-use std::time::Duration;
-
 use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
@@ -49,9 +47,6 @@ const MAX_NAME_BYTES: usize = 255;
 const MAX_ADDRESS_BYTES: usize = 300;
 
 const MAX_REASON_BYTES: usize = 200;
-
-/// Timeout for the handshake, after which the connection is closed.
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies a member by its cluster and its node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
