@@ -483,7 +483,7 @@ async fn probe_nsqd(nsqd: &SurveyedNsqd) -> ProbeResult {
                 "another nsqd {version}, which announces {announced}"
             ))
         }
-        Ok(_) => ProbeResult::Verified,
+        Ok(_) => ProbeResult::Identified,
         Err(reason) => ProbeResult::HttpUnreachable(reason),
     }
 }

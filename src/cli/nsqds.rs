@@ -158,7 +158,7 @@ pub(super) fn nsqd_name(nsqd: &RegisteredNsqd) -> String {
 
 /// An nsqd whose identity was verified, with the HTTP address at which it can be changed.
 #[derive(Clone)]
-struct VerifiedNsqd {
+struct IdentifiedNsqd {
     name: String,
     http_address: SocketAddr,
     state: NsqdState,
@@ -255,7 +255,7 @@ fn select_nsqds(
 async fn verify_all(
     nsqds: Vec<RegisteredNsqd>,
     members: &AssignableMembers,
-) -> Result<(Vec<VerifiedNsqd>, Vec<SkippedNsqd>), CliError> {
+) -> Result<(Vec<IdentifiedNsqd>, Vec<SkippedNsqd>), CliError> {
     let (mut verified, mut skipped) = (Vec::new(), Vec::new());
     let addresses = member_addresses(members).await;
     let verify = |nsqd: RegisteredNsqd| {
@@ -281,7 +281,7 @@ async fn verify_all(
 
 /// The problems that changing the lists cannot fix.
 fn unfixable_problems(
-    verified: &[VerifiedNsqd],
+    verified: &[IdentifiedNsqd],
     skipped: &[SkippedNsqd],
     options: PlanOptions,
 ) -> Vec<String> {
@@ -289,7 +289,7 @@ fn unfixable_problems(
     for SkippedNsqd { nsqd, reason } in skipped {
         problems.push(format!("skipping {nsqd}: {reason}"));
     }
-    for VerifiedNsqd { name, state, .. } in verified {
+    for IdentifiedNsqd { name, state, .. } in verified {
         let listed = state.lookupds.iter().flat_map(|entry| &entry.member);
         for member in listed.filter(|member| !state.connected.contains(*member)) {
             problems.push(format!(
@@ -412,7 +412,7 @@ async fn verify_nsqd(
     nsqd: RegisteredNsqd,
     members: &AssignableMembers,
     addresses: &MemberAddresses,
-) -> Result<VerifiedNsqd, NsqdError> {
+) -> Result<IdentifiedNsqd, NsqdError> {
     let producer = &nsqd.producer;
     let port = u16::try_from(producer.http_port).unwrap_or_default();
     let resolved = resolve(&producer.broadcast_address, port, RESOLVE_TIMEOUT).await;
@@ -437,7 +437,7 @@ async fn verify_nsqd(
         };
         lookupds.push(classify_entry(address, target, members).await);
     }
-    Ok(VerifiedNsqd {
+    Ok(IdentifiedNsqd {
         name: nsqd_name(&nsqd),
         http_address,
         state: NsqdState {
@@ -475,7 +475,7 @@ async fn classify_entry(
 /// Changes one nsqd after the other, until a change or a check fails.
 async fn apply_changes(
     client: &Rc<ClusterClient>,
-    changes: &[(&VerifiedNsqd, ListChange)],
+    changes: &[(&IdentifiedNsqd, ListChange)],
     members: &AssignableMembers,
 ) -> Result<(), CliError> {
     let (mut checks, mut failures) = (JoinSet::new(), Vec::new());
@@ -520,7 +520,7 @@ async fn apply_changes(
 /// list that it had before the drop.
 async fn apply_change(
     client: &ClusterClient,
-    nsqd: &VerifiedNsqd,
+    nsqd: &IdentifiedNsqd,
     change: &ListChange,
     members: &AssignableMembers,
 ) -> Result<Vec<String>, CliError> {
@@ -560,7 +560,7 @@ async fn apply_change(
 /// Reports an nsqd as updated, or restores `list` if the nsqd turns out to need a dropped address.
 async fn check_change(
     client: Rc<ClusterClient>,
-    nsqd: VerifiedNsqd,
+    nsqd: IdentifiedNsqd,
     change: ListChange,
     list: Vec<String>,
 ) -> Result<(), CliError> {
@@ -577,7 +577,7 @@ async fn check_change(
 }
 
 /// Gives an nsqd an earlier list. Returns the outcome, as the end of a sentence about the nsqd.
-async fn restore_list(nsqd: &VerifiedNsqd, list: &[String]) -> String {
+async fn restore_list(nsqd: &IdentifiedNsqd, list: &[String]) -> String {
     match set_lookupds(nsqd.http_address, list).await {
         Ok(()) => "its previous list was restored".into(),
         Err(error) => format!("its previous list could not be restored: {error}"),
@@ -587,7 +587,7 @@ async fn restore_list(nsqd: &VerifiedNsqd, list: &[String]) -> String {
 /// Waits until an nsqd is connected to these members. After the timeout, returns a member that is still missing.
 async fn wait_for_registration(
     client: &ClusterClient,
-    nsqd: &VerifiedNsqd,
+    nsqd: &IdentifiedNsqd,
     members: &[String],
 ) -> Option<String> {
     let started = Instant::now();
@@ -605,7 +605,7 @@ async fn wait_for_registration(
 /// lost: the nsqd's resolver may disagree with this machine's.
 async fn find_lost_member(
     client: &ClusterClient,
-    nsqd: &VerifiedNsqd,
+    nsqd: &IdentifiedNsqd,
     change: &ListChange,
 ) -> Option<String> {
     let entries = nsqd.state.lookupds.iter();
@@ -628,7 +628,7 @@ async fn find_lost_member(
 }
 
 /// The members that an nsqd is connected to; none if no quorum confirms them.
-async fn connected_members(client: &ClusterClient, nsqd: &VerifiedNsqd) -> Vec<String> {
+async fn connected_members(client: &ClusterClient, nsqd: &IdentifiedNsqd) -> Vec<String> {
     // Members of version 0.3.0 ignore `producer`, and list all nsqds.
     let params = [("consistency", "linearizable"), ("producer", &nsqd.name)];
     let listed: Result<api::Nsqds, _> = client.get_as("/nsqds", &params, MAX_RESPONSE_BYTES).await;

@@ -282,7 +282,7 @@ impl SnapshotFiles {
     ///
     /// # Errors
     /// [`Error::Encoding`] if it is damaged, [`Error::Io`] if it cannot be read.
-    pub fn open_verified(&self, index: u64) -> Result<(File, SnapshotHeader)> {
+    pub fn open_checked(&self, index: u64) -> Result<(File, SnapshotHeader)> {
         let path = self.path(index);
         let mut file = File::open(&path).map_err(Error::io("open", &path))?;
         let (input, length) = rewind_reader(&mut file, &path)?;
@@ -297,7 +297,7 @@ impl SnapshotFiles {
     pub(crate) fn newest_intact(&self, up_to: u64) -> Result<Option<(u64, SnapshotHeader)>> {
         let indexes = self.newest_first().into_iter();
         first_intact(indexes.take_while(|index| *index >= up_to), |index| {
-            Ok(self.open_verified(index)?.1)
+            Ok(self.open_checked(index)?.1)
         })
     }
 
@@ -468,7 +468,7 @@ mod tests {
         let write = files.write(9, 0, b"mark", |_| files.install_received(&mut received, 5));
         write.unwrap();
         assert_eq!(files.newest_first(), [9, 5]);
-        assert_eq!(files.open_verified(9).unwrap().1.applied_state, b"mark");
+        assert_eq!(files.open_checked(9).unwrap().1.applied_state, b"mark");
         assert_eq!(std::fs::read(files.path(5)).unwrap(), b"received");
     }
 

@@ -122,7 +122,7 @@ impl Scenario {
         }
         driver.snapshot(&ahead);
         let last = driver.applied - 1;
-        let (mut sent, _) = ahead.snapshots().open_verified(last).unwrap();
+        let (mut sent, _) = ahead.snapshots().open_checked(last).unwrap();
 
         let snapshots = self.store.snapshots();
         let mut received = snapshots.create_receive_file().unwrap();

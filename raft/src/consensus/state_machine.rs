@@ -347,7 +347,7 @@ impl StateMachine {
     /// a peer needs a snapshot and there is none.
     fn open_current_snapshot(&self) -> Result<Option<Snapshot>> {
         let opened = match self.snapshots.newest() {
-            Some(newest) => match self.snapshots.open_verified(newest) {
+            Some(newest) => match self.snapshots.open_checked(newest) {
                 Ok(opened) => Ok(opened),
                 Err(error) => {
                     self.discard_snapshot_file(newest, error)?;
@@ -395,7 +395,7 @@ impl StateMachine {
             record_table_damage(&self.scrub_report, error)?;
             write(self.freeze_blocking()?)?;
         }
-        self.snapshots.open_verified(index)
+        self.snapshots.open_checked(index)
     }
 
     /// Freezes the tables, waiting while another snapshot holds them frozen.

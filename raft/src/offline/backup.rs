@@ -131,7 +131,7 @@ fn open_newest(
     let Some(newest) = snapshots.newest().filter(|at| *at >= min_log_id.index) else {
         return Ok(None);
     };
-    let (snapshot, snapshot_header) = snapshots.open_verified(newest)?;
+    let (snapshot, snapshot_header) = snapshots.open_checked(newest)?;
     let applied_state = AppliedState::decode(&snapshot_header.applied_state)?;
     let Some(last) = applied_state.last_applied else {
         return Ok(None);

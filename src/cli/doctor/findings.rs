@@ -136,7 +136,7 @@ pub(super) struct SurveyedNsqd {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ProbeResult {
     /// The expected nsqd responds.
-    Verified,
+    Identified,
     /// Its name does not resolve.
     Unresolved(String),
     /// Its name resolves to this address, which is never dialled.
@@ -487,7 +487,7 @@ fn check_nsqd(
             let problem = format!("this address belongs to {what}");
             add("another-nsqd", problem, broadcast_advice);
         }
-        Some(ProbeResult::Verified) | None => {}
+        Some(ProbeResult::Identified) | None => {}
     }
     // One nsqd has an origin of each family if it reaches some members over IPv4, and others over IPv6.
     let ipv6_count = nsqd
@@ -585,7 +585,7 @@ mod tests {
                 members: Some(["a".into(), "b".into()].into()),
                 remote_members: ["a".into(), "b".into()].into(),
                 origins: ["10.0.0.7".into()].into(),
-                probe: Some(ProbeResult::Verified),
+                probe: Some(ProbeResult::Identified),
             }],
             hidden: BTreeMap::new(),
             pinned: Vec::new(),

@@ -267,7 +267,7 @@ impl Store {
             return true;
         };
         let newest = self.snapshots.newest().filter(|newest| *newest >= purged);
-        newest.is_some_and(|newest| self.snapshots.open_verified(newest).is_ok())
+        newest.is_some_and(|newest| self.snapshots.open_checked(newest).is_ok())
     }
 
     /// Takes a snapshot if no file includes the entries that the log lacks: purged ones at its
