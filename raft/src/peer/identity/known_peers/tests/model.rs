@@ -14,6 +14,8 @@ mod forks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftlookupd_test_kit::random::Random;
+
 use crate::peer::identity::boot_history::{AckWatermark, BootHistory};
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
 use crate::types::{LeaderId, LogId};
@@ -34,18 +36,6 @@ enum Flaw {
     AnyCandidate,
     /// A member that has relearned its history may vote in an earlier term.
     AnyTerm,
-}
-
-/// A small reproducible generator.
-struct TestRng(u64);
-
-impl TestRng {
-    fn below(&mut self, end: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        usize::try_from(self.0 % end as u64).unwrap()
-    }
 }
 
 #[derive(Clone, Default)]
@@ -86,7 +76,7 @@ struct Process {
 
 struct World {
     flaw: Flaw,
-    random: TestRng,
+    random: Random,
     last_value: u64,
     processes: Vec<Process>,
     /// The process that is reached at each address. The recorded address of a node is its number.
@@ -107,7 +97,7 @@ impl World {
     fn new(seed: u64, flaw: Flaw) -> World {
         let mut world = World {
             flaw,
-            random: TestRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1),
+            random: Random::new(seed, 0),
             last_value: 1,
             processes: Vec::new(),
             process_at: BTreeMap::new(),
@@ -330,7 +320,7 @@ impl World {
         let mut followers = Vec::new();
         for node in self.others(leader) {
             // Some messages are late.
-            if self.random.below(4) == 0 {
+            if self.random.index(4) == 0 {
                 continue;
             }
             let Some(follower) = self.connection_to(leader, node) else {
@@ -385,14 +375,14 @@ impl World {
 
     fn step(&mut self) {
         let all = self.alive();
-        let index = all[self.random.below(all.len())];
+        let index = all[self.random.index(all.len())];
         let node = self.processes[index].node;
         let serves = |node| {
             self.member(node)
                 .is_some_and(|target| !self.processes[target].is_fenced)
         };
         let is_healthy = self.cut_off.is_none() && (0..NODES).all(serves);
-        match self.random.below(21) {
+        match self.random.index(21) {
             0..=9 => {
                 if let Some(term) = self.processes[index].leader_term {
                     self.write(index, term);
@@ -418,7 +408,7 @@ impl World {
 
     /// Restores several members at once, each from one of its own copies.
     fn restore_several(&mut self) {
-        let restored: Vec<usize> = (0..NODES).filter(|_| self.random.below(4) > 0).collect();
+        let restored: Vec<usize> = (0..NODES).filter(|_| self.random.index(4) > 0).collect();
         let mut disks = Vec::new();
         for node in 0..NODES {
             let copies = self.copies_of(node);
@@ -427,7 +417,7 @@ impl World {
             disks.push(match (restored, now) {
                 (false, Some(now)) => now,
                 _ if copies.is_empty() => return,
-                _ => copies[self.random.below(copies.len())].clone(),
+                _ => copies[self.random.index(copies.len())].clone(),
             });
         }
         self.alive()
@@ -505,7 +495,7 @@ impl World {
             return;
         }
         let disk = if restored {
-            copies[self.random.below(copies.len())].clone()
+            copies[self.random.index(copies.len())].clone()
         } else {
             self.disk_image(member)
         };

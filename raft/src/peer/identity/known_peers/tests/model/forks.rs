@@ -6,7 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use super::TestRng;
+use raftlookupd_test_kit::random::Random;
+
 use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord, new_boot_id};
 use crate::peer::identity::known_peers::KnownPeers;
 use crate::types::{LeaderId, LogId};
@@ -108,7 +109,7 @@ impl Member {
 
 struct World {
     flaw: Flaw,
-    random: TestRng,
+    random: Random,
     /// Orders starts, and makes each written value unique.
     time: u64,
     members: Vec<Member>,
@@ -124,7 +125,7 @@ impl World {
         let size = if seed.is_multiple_of(2) { 3 } else { 5 };
         let mut world = World {
             flaw,
-            random: TestRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1),
+            random: Random::new(seed, 0),
             time: 0,
             members: (0..size).map(|_| Member::default()).collect(),
             lacking: BTreeSet::new(),
@@ -145,7 +146,7 @@ impl World {
     }
 
     fn random_member(&mut self) -> usize {
-        self.random.below(self.members.len())
+        self.random.index(self.members.len())
     }
 
     fn is_majority(&self, count: usize) -> bool {
@@ -219,7 +220,7 @@ impl World {
     fn start(&mut self, member: usize) {
         self.stop(member);
         let now = self.tick();
-        let id = new_boot_id(now, self.random.below(usize::MAX) as u64);
+        let id = new_boot_id(now, self.random.index(usize::MAX) as u64);
         let started = &mut self.members[member];
         started.acknowledged = AckWatermark::new(started.disk.vote, started.disk.log.len() as u64);
         started
@@ -381,7 +382,7 @@ impl World {
             .iter()
             .map(|peer| self.members[*peer].disk.vote.term);
         let vote = LeaderId::new(terms.max().unwrap() + 1, candidate as u64);
-        voters.retain(|voter| *voter == candidate || self.random.below(8) > 0);
+        voters.retain(|voter| *voter == candidate || self.random.index(8) > 0);
         for &voter in &voters {
             self.members[voter].disk.vote = vote;
             self.members[voter].is_leader = false;
@@ -424,7 +425,7 @@ impl World {
 
     fn random_step(&mut self) -> Checked {
         let member = self.random_member();
-        match self.random.below(8) {
+        match self.random.index(8) {
             0 => self.stop(member),
             1 | 2 => self.start(member),
             3 | 4 => self.campaign(member),
@@ -482,11 +483,11 @@ fn random_restores(seed: u64, flaw: Flaw) -> Result<usize, Violation> {
     for _ in 0..3 * STEPS {
         let member = world.random_member();
         let set_aside_count = world.set_aside_count;
-        match world.random.below(16) {
+        match world.random.index(16) {
             0 => copies.push((member, world.members[member].copy_disk())),
             1 | 2 => copies.push((member, world.members[member].copy_with_memory())),
             3 if !copies.is_empty() => {
-                let (member, copy) = &copies[world.random.below(copies.len())];
+                let (member, copy) = &copies[world.random.index(copies.len())];
                 world.restore(*member, copy);
             }
             4 | 5 => world.recover(member)?,
@@ -506,7 +507,7 @@ fn one_machine_is_reverted(seed: u64, flaw: Flaw) -> Checked {
     let mut world = World::new(seed, flaw)?;
     let member = world.random_member();
     let snapshot = world.members[member].copy_with_memory();
-    if world.random.below(2) == 0 {
+    if world.random.index(2) == 0 {
         let restarted = world.random_member();
         world.start(restarted);
     }
@@ -529,7 +530,7 @@ fn several_disks_are_restored(seed: u64, flaw: Flaw) -> Checked {
         world.all().for_each(|member| world.stop(member));
         (0..STEPS).try_for_each(|_| world.random_step())?;
         world.settle()?;
-        let newer = world.random.below(2 * copies.len());
+        let newer = world.random.index(2 * copies.len());
         if let Some(copy) = copies.get_mut(newer) {
             *copy = world.members[newer].copy_disk();
         }
@@ -539,7 +540,7 @@ fn several_disks_are_restored(seed: u64, flaw: Flaw) -> Checked {
     world.settle()?;
     world.all().for_each(|member| world.stop(member));
     for (member, copy) in copies.iter().enumerate() {
-        if world.random.below(4) > 0 {
+        if world.random.index(4) > 0 {
             world.restore(member, copy);
         }
     }
