@@ -17,7 +17,7 @@ use raftlookupd_test_kit::golden::{GoldenCase, check};
 
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::cluster_state::identity::{Identity, OwnMembership};
-use crate::health::{AlarmKind, CommonSetting, LinkError, RaisedAlarm};
+use crate::health::{AlarmKind, Complaint, CommonSetting, LinkError, RaisedAlarm};
 use crate::consensus::applied_state::AppliedState;
 use crate::node::uncommitted_disconnects;
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
@@ -271,4 +271,16 @@ fn the_labels_of_alarms_are_unchanged() {
     assert_eq!(AlarmKind::decode("writes_fail"), AlarmKind::WritesFail);
     assert_eq!(AlarmKind::decode("name_unresolved"), AlarmKind::NameUnresolved);
     assert_eq!(AlarmKind::decode("overheated"), AlarmKind::Unknown);
+}
+
+#[test]
+fn the_complaints_of_released_members_are_understood() {
+    let decode = Complaint::decode;
+    assert_eq!(decode("the leader did not report the members' progress in time"), Complaint::NoProgress);
+    assert!(matches!(decode("b does not respond to the leader: start b at h2:4162"), Complaint::Silent { name: "b", .. }));
+    assert_eq!(decode("b at h2:4162 refuses the other members: r"), Complaint::Refusal("b"));
+    assert_eq!(decode("a, c cannot open a new connection to b at h2:4162: r"), Complaint::BrokenLinks { from: vec!["a", "c"], to: "b" });
+    assert_eq!(decode("from a to b at h2:4162, round trips take longer than --election-timeout allows for"), Complaint::BrokenLinks { from: vec!["a"], to: "b" });
+    let lost = decode("no quorum: b at h2:4162 does not respond. Restart any member that has stopped, or check the network");
+    assert!(matches!(lost, Complaint::LostQuorum(lost) if lost.silent == ["b"]));
 }
