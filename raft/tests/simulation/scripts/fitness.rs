@@ -118,9 +118,13 @@ fn a_leader_that_is_elected_again_blames_only_the_dead_member() {
         }
         assert_eq!(world.leader().unwrap().0, former);
         problems.dedup();
+        // Once the link counts as broken, the problem also quotes its error.
+        let expected = format!("{} does not respond", name(dying));
         assert!(
-            problems.len() == 1
-                && problems[0].starts_with(&format!("{} does not respond", name(dying))),
+            !problems.is_empty()
+                && problems
+                    .iter()
+                    .all(|problem| problem.starts_with(&expected)),
             "{problems:?}"
         );
     });
