@@ -25,13 +25,13 @@ use crate::cli::cluster::CombinedView;
 use crate::cli::credentials::TlsArgs;
 use crate::cli::dial::resolve;
 use crate::cli::nsqd_client::{
-    NsqdError, STEP_TIMEOUT, check_connect, fetch_info, is_loopback, is_unusable, try_addresses,
+    NsqdError, STEP_TIMEOUT, check_connect, fetch_info, is_unusable, try_addresses,
 };
 use crate::cli::nsqds::{is_stranded, nsqd_name};
 use crate::cli::output::{pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
 use crate::error::{CliError, FailureKind};
-use crate::net::address::{join_host_port, split_host_port};
+use crate::net::address::{is_loopback, join_host_port, split_host_port};
 use crate::text::escape::escape;
 use findings::{
     ChannelsError, Finding, MemberReport, ProbeResult, Survey, SurveyedMember, SurveyedNsqd,

@@ -81,11 +81,6 @@ pub(super) async fn check_connect(address: SocketAddr) -> Result<(), String> {
     }
 }
 
-/// Whether an address means the machine that uses it.
-pub(super) fn is_loopback(ip: IpAddr) -> bool {
-    ip.to_canonical().is_loopback()
-}
-
 /// Whether an address has no meaning on other machines, or serves credentials.
 pub(super) fn is_unusable(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();

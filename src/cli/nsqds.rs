@@ -32,13 +32,13 @@ use crate::cli::client::{
 use crate::cli::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
 use crate::cli::http_client::for_each_concurrent;
 use crate::cli::nsqd_client::{
-    NsqdError, check_connect, fetch_info, fetch_lookupds, is_loopback, set_lookupds, try_addresses,
+    NsqdError, check_connect, fetch_info, fetch_lookupds, set_lookupds, try_addresses,
 };
 use crate::cli::output::{
     OutputFormat, format_table, join_or, pluralize, print_note, print_result,
 };
 use crate::error::{CliError, FailureKind};
-use crate::net::address::{join_host_port, split_host_port};
+use crate::net::address::{is_loopback, join_host_port, split_host_port};
 use crate::text::escape::escape;
 use plan::{AssignableMembers, ListChange, LookupdEntry, NsqdState, PlanOptions, plan_changes};
 use target::{EntryTarget, MemberAddresses, entry_target};

@@ -65,6 +65,17 @@ pub(crate) fn host_defect(host: &str) -> Option<String> {
     }
 }
 
+/// Whether an address means the machine that uses it.
+pub(crate) fn is_loopback(ip: IpAddr) -> bool {
+    ip.to_canonical().is_loopback()
+}
+
+/// Whether a host means the local machine wherever it is resolved. A machine's own name does not, even if it resolves
+/// to a loopback address there.
+pub(crate) fn is_loopback_host(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
+}
+
 /// The reverse of [`split_host_port`]: puts brackets around an IPv6 host. The port can have any type, because an nsqd
 /// can announce any number.
 pub(crate) fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {

@@ -8,8 +8,7 @@ use serde::Serialize;
 
 use crate::api::PinnedName;
 use crate::cli::client::MIXED_CLUSTERS_ADVICE;
-use crate::cli::nsqd_client::is_loopback;
-use crate::net::address::{join_host_port, split_host_port};
+use crate::net::address::{is_loopback_host, join_host_port, split_host_port};
 use crate::text::escape::escape;
 use crate::text::suggestion::closest_match;
 
@@ -106,12 +105,6 @@ pub(super) enum ChannelsError {
     Denied,
     /// The member does not respond at the address that it announces.
     Unreachable(String),
-}
-
-/// Whether a host means the local machine wherever it is resolved. A machine's own name does not, even if it resolves
-/// to a loopback address there.
-fn is_loopback_host(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
 }
 
 /// A listed nsqd.

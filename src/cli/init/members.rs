@@ -6,7 +6,7 @@ use raftlookupd_raft::Networks;
 use rustls::pki_types::DnsName;
 
 use crate::cli::init::file;
-use crate::net::address::{host_defect, join_host_port, split_host_port};
+use crate::net::address::{host_defect, is_loopback_host, join_host_port, split_host_port};
 
 pub(super) const TCP_PORT: u16 = 4160;
 pub(super) const HTTP_PORT: u16 = 4161;
@@ -128,7 +128,7 @@ pub(super) fn check_cluster(members: &[Member], allow: Option<&str>) -> Result<(
                 ));
             }
         }
-        if is_loopback(host) && !members.iter().all(|other| is_loopback(&other.host)) {
+        if is_loopback_host(host) && !members.iter().all(|other| is_loopback_host(&other.host)) {
             return Err(format!(
                 "the other members cannot reach {name} at {host}, which is a loopback address"
             ));
@@ -142,13 +142,6 @@ pub(super) fn check_cluster(members: &[Member], allow: Option<&str>) -> Result<(
         }
     }
     Ok(())
-}
-
-fn is_loopback(host: &str) -> bool {
-    host == "localhost"
-        || host
-            .parse()
-            .is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
 /// The value of `--initial-cluster`.
