@@ -35,6 +35,9 @@ pub(crate) use initial_cluster::{parse_initial_cluster, parse_member_name};
 pub use nsqd_ack::NsqdAck;
 pub use settings::{BackupSchedule, TlsFiles};
 
+/// The port on which a member listens for its peers without `--peer-address`.
+pub(crate) const DEFAULT_PEER_PORT: u16 = 4162;
+
 /// What the command line requests.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Invocation {

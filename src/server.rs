@@ -11,8 +11,8 @@ pub(crate) mod systemd;
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use raftlookupd_raft::health::CommonSetting;
@@ -26,7 +26,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::config::{Config, NsqdAck};
+use crate::config::{Config, DEFAULT_PEER_PORT, NsqdAck};
 use crate::error::{Error, Result};
 use crate::http;
 use crate::http::HttpSockets;
@@ -629,14 +629,15 @@ impl HttpListeners {
     }
 }
 
-const DEFAULT_PEER_ADDRESS: &str = "0.0.0.0:4162";
+static DEFAULT_PEER_ADDRESS: LazyLock<String> =
+    LazyLock::new(|| format!("0.0.0.0:{DEFAULT_PEER_PORT}"));
 
 /// Where the member listens for its peers; `None` if that depends on the membership in its data path.
 fn configured_peer_address(config: &Config) -> Option<&str> {
     let default = config
         .initial_cluster
         .as_ref()
-        .map(|_| DEFAULT_PEER_ADDRESS);
+        .map(|_| DEFAULT_PEER_ADDRESS.as_str());
     config.peer_address.as_deref().or(default)
 }
 
@@ -658,7 +659,7 @@ impl Listeners {
         let peers = match configured_peer_address(config) {
             Some(address) => Some(listen::bind(address)?),
             None if is_alone()? => None,
-            None => Some(listen::bind(DEFAULT_PEER_ADDRESS)?),
+            None => Some(listen::bind(&DEFAULT_PEER_ADDRESS)?),
         };
         Ok(Listeners {
             tcp,

@@ -8,11 +8,9 @@ use raftlookupd_raft::health::{Complaint, MemberHealth, Role, human_duration, is
 use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
 use crate::cli::cluster::CombinedView;
 use crate::cli::output::{format_table, shell_quote};
+use crate::config::DEFAULT_PEER_PORT;
 use crate::net::address::split_host_port;
 use crate::text::escape::escape;
-
-/// The port that members use for each other without --peer-address.
-const DEFAULT_PEER_PORT: &str = "4162";
 
 impl Member {
     /// Whether the member's process responds to the leader, or to the member with this status. The leader's report alone

@@ -6,11 +6,11 @@ use raftlookupd_raft::Networks;
 use rustls::pki_types::DnsName;
 
 use crate::cli::init::file;
+use crate::config::DEFAULT_PEER_PORT;
 use crate::net::address::{host_defect, is_loopback_host, join_host_port, split_host_port};
 
 pub(super) const TCP_PORT: u16 = 4160;
 pub(super) const HTTP_PORT: u16 = 4161;
-const DEFAULT_PEER_PORT: u16 = 4162;
 pub(super) const HTTPS_PORT: u16 = 4163;
 
 /// The limit of a certificate's common name (RFC 5280, appendix A).
