@@ -58,8 +58,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const MIXED_CLUSTERS_ADVICE: &str =
     "Correct --endpoints, or compare --initial-cluster of all members.";
 
-/// Timeout for reading the state before a change. It allows for one endpoint that hangs.
-const EARLIER_STATE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for reading the state before or after a change. It allows for one endpoint that hangs.
+const CURRENT_STATE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Longer than a member takes for a change.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -150,14 +150,14 @@ impl ClusterClient {
 
     /// Reads the current state, so that a command can report whether its change has had an effect. The command should
     /// go on after an error, because a token may allow the change but not this read.
-    pub(super) async fn get_before_change<T: DeserializeOwned>(
+    pub(super) async fn get_current_state<T: DeserializeOwned>(
         &self,
         path: &str,
         params: &[(&str, &str)],
     ) -> Result<T, CliError> {
         let params = [params, &[("consistency", "linearizable")]].concat();
         let read = self.get_as(path, &params, MAX_RESPONSE_BYTES);
-        let read = tokio::time::timeout(EARLIER_STATE_TIMEOUT, read).await;
+        let read = tokio::time::timeout(CURRENT_STATE_TIMEOUT, read).await;
         read.map_err(|error| CliError::new(FailureKind::Unreachable, error.to_string()))?
     }
 

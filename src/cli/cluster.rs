@@ -157,7 +157,7 @@ pub(super) async fn run(cluster: ClusterCommand) -> Result<(), CliError> {
 
 /// The members before a change; empty if they cannot be read. A change that has no effect succeeds like any other.
 async fn members_before_change(client: &ClusterClient) -> Vec<Member> {
-    let members = client.get_before_change("/cluster/members", &[]).await;
+    let members = client.get_current_state("/cluster/members", &[]).await;
     members.map_or(Vec::new(), |members: Members| members.members)
 }
 

@@ -75,7 +75,7 @@ pub(super) async fn run(
         return Err(CliError::new(FailureKind::Refused, reason));
     }
     let pins: Option<PinnedNames> = match verb {
-        Verb::Pin | Verb::Unpin => client.get_before_change("/pinned", &[]).await.ok(),
+        Verb::Pin | Verb::Unpin => client.get_current_state("/pinned", &[]).await.ok(),
         Verb::Create | Verb::Delete => None,
     };
     let was_pinned = pins.as_ref().map(|pins| pins.has_pin(topic, channel));
@@ -114,7 +114,7 @@ pub(super) async fn run(
 /// Warns if a deletion has removed declared names. A failed read is ignored, because the deletion has succeeded, and
 /// its token may lack the read scope.
 async fn warn_if_declared(client: &ClusterClient, topic: &str, channel: Option<&str>) {
-    if let Ok(PinnedNames { mut pinned }) = client.get_before_change("/pinned", &[]).await {
+    if let Ok(PinnedNames { mut pinned }) = client.get_current_state("/pinned", &[]).await {
         pinned.retain(|pin| {
             pin.topic == topic && (channel.is_none() || pin.channel.as_deref() == channel)
         });
@@ -125,7 +125,7 @@ async fn warn_if_declared(client: &ClusterClient, topic: &str, channel: Option<&
 /// Whether the registry has the name; `None` if it cannot be read.
 async fn exists(client: &ClusterClient, topic: &str, channel: Option<&str>) -> Option<bool> {
     let params = [("topic", topic)];
-    match client.get_before_change::<Lookup>("/lookup", &params).await {
+    match client.get_current_state::<Lookup>("/lookup", &params).await {
         Ok(found) => Some(channel.is_none_or(|name| found.channels.iter().any(|one| one == name))),
         Err(error) if error.kind == FailureKind::NotFound => Some(false),
         Err(_) => None,
