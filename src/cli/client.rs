@@ -370,9 +370,8 @@ impl ClusterClient {
     }
 
     async fn warn_of_mixed_clusters(&self) {
-        let timeout = OPTIONAL_RESPONSE_TIMEOUT;
         let statuses: BTreeMap<String, ClusterStatus> = self
-            .get_from_each_within("/cluster/status", &[], timeout, timeout)
+            .get_from_each_within("/cluster/status", &[], STATUS_TIMEOUT, STATUS_TIMEOUT)
             .await;
         let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (endpoint, status) in statuses {
