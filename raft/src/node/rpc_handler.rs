@@ -77,9 +77,13 @@ impl RpcHandler {
         let _ = self.node.set(node);
     }
 
-    /// The address and name of a member; `None` while this one is loading.
+    /// The record against which a caller is verified; `None` while this member is loading, or if its log lacks the entry
+    /// that admits the caller.
     fn peer_node(&self, id: MemberId) -> Option<PeerNode> {
-        self.node.get()?.view.node(id)
+        let recorded = self.node.get()?.view.node(id);
+        // An announcement names no instance. The caller has joined since, and may be the leader, from which alone this
+        // member can learn of that.
+        recorded.filter(|member| !member.is_announced())
     }
 
     /// The refusal for a process that claims to be this member.

@@ -89,6 +89,22 @@ fn a_new_member_does_not_rely_on_an_admission_that_is_rolled_back() {
 }
 
 #[test]
+fn a_member_that_has_seen_only_the_announcement_of_its_leader_follows_it() {
+    play_idle(|world, leader, [absent, _]| {
+        world.change(leader, add(3, 3)).unwrap();
+        world.run_for(SECOND);
+        world.crash(absent);
+        world.start(3);
+        world.voters.insert(3);
+        world.run_until(|world| world.count_voters(leader) == 4);
+        world.transfer_leadership(leader, 3);
+        world.run_until(|world| world.leader().is_some_and(|(host, _)| host == 3));
+        world.require_recovery(HEALTH_DELAY);
+        assert_eq!(world.leader().unwrap().0, 3);
+    });
+}
+
+#[test]
 fn any_member_can_be_removed_and_its_id_is_not_reused() {
     play_idle(|world, leader, [follower, last]| {
         let reason = world.rejection(last, remove(follower, false));
