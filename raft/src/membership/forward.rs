@@ -43,6 +43,8 @@ impl ChangeForwarder {
     ) -> Result<AffectedMember> {
         let started_at = Instant::now();
         let to_remove = self.member_to_remove(&change);
+        let adds_new_member =
+            matches!(change, MembershipChange::Add { .. }) && self.added_member(&change).is_none();
         let quorum_timeout = MIN_QUORUM_TIMEOUT
             .max(4 * self.view.leader_loss_timeout())
             .min(timeout);
@@ -61,6 +63,15 @@ impl ChangeForwarder {
             }
             match self.send_to_leader(change.clone(), remaining).await {
                 Some(Ok(changed)) => return Ok(changed),
+                Some(Err(RemoteError::Rejected(reason))) if is_retry && adds_new_member => {
+                    // An earlier attempt may have announced the member, which has joined since.
+                    if !self.catches_up_by(started_at + timeout).await {
+                        return Err(Error::OutcomeUnknown);
+                    }
+                    return self
+                        .added_member(&change)
+                        .ok_or(Error::ChangeRejected(reason));
+                }
                 Some(Err(RemoteError::Rejected(reason))) => {
                     return Err(Error::ChangeRejected(reason));
                 }
@@ -81,10 +92,35 @@ impl ChangeForwarder {
 
     /// Waits until a leader provides a read index. Unlike a barrier, this does not wait for the entries, so it also
     /// works at a member that cannot store them.
-    async fn wait_for_quorum(&self) {
-        while self.read_index_client.fetch_read_index().await.is_none() {
+    async fn wait_for_quorum(&self) -> u64 {
+        loop {
+            if let Some(index) = self.read_index_client.fetch_read_index().await {
+                return index;
+            }
             self.view.wait_for_leader_change(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Whether this member applies, before the deadline, all entries that are committed now.
+    async fn catches_up_by(&self, deadline: Instant) -> bool {
+        let catch_up = async {
+            let index = self.wait_for_quorum().await;
+            self.membership.state.wait_applied(index).await
+        };
+        tokio::time::timeout_at(deadline, catch_up).await == Ok(true)
+    }
+
+    /// The member with the name and address to be added, if this member knows it.
+    fn added_member(&self, change: &MembershipChange) -> Option<AffectedMember> {
+        let MembershipChange::Add { name, address } = change else {
+            return None;
+        };
+        let mut nodes = self.view.nodes().into_iter();
+        let (id, node) = nodes.find(|(_, node)| node.name == *name && node.address == *address)?;
+        Some(AffectedMember {
+            id,
+            name: node.name,
+        })
     }
 
     /// The member to be removed, if this member knows it.

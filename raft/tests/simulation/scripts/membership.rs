@@ -66,6 +66,22 @@ fn a_change_that_is_in_the_log_but_undecided_has_an_unknown_outcome() {
 }
 
 #[test]
+fn an_addition_whose_response_is_lost_is_not_refused_after_the_member_has_joined() {
+    play(|world, leader, [at, other, ..]: [HostId; 4]| {
+        let added = world.request_change(at, add(5, 5));
+        world.run_until(|world| world.status_of(other).members.len() == 6);
+        world.crash(leader);
+        // The request is repeated only after the next leader has admitted the member.
+        world.pause(at);
+        world.start(5);
+        world.run_until(|world| world.status_of(other).members[5].has_joined);
+        world.repair(at);
+        assert_eq!(world.wait_for(added).unwrap().unwrap().id, 6);
+        assert!(world.rejection(at, add(5, 5)).contains("already a member"));
+    });
+}
+
+#[test]
 fn a_new_member_does_not_rely_on_an_admission_that_is_rolled_back() {
     play_idle(|world, leader, followers| {
         world.change(leader, add(3, 3)).unwrap();
