@@ -44,7 +44,7 @@ impl ChangeForwarder {
         let started_at = Instant::now();
         let to_remove = self.member_to_remove(&change);
         let adds_new_member =
-            matches!(change, MembershipChange::Add { .. }) && self.added_member(&change).is_none();
+            matches!(change, MembershipChange::Add { .. }) && self.member_to_add(&change).is_none();
         let quorum_timeout = MIN_QUORUM_TIMEOUT
             .max(4 * self.view.leader_loss_timeout())
             .min(timeout);
@@ -69,7 +69,7 @@ impl ChangeForwarder {
                         return Err(Error::OutcomeUnknown);
                     }
                     return self
-                        .added_member(&change)
+                        .member_to_add(&change)
                         .ok_or(Error::ChangeRejected(reason));
                 }
                 Some(Err(RemoteError::Rejected(reason))) => {
@@ -90,8 +90,8 @@ impl ChangeForwarder {
         }
     }
 
-    /// Waits until a leader provides a read index. Unlike a barrier, this does not wait for the entries, so it also
-    /// works at a member that cannot store them.
+    /// Waits until a leader provides a read index, and returns it. Unlike a barrier, this does not wait for the entries,
+    /// so it also works at a member that cannot store them.
     async fn wait_for_quorum(&self) -> u64 {
         loop {
             if let Some(index) = self.read_index_client.fetch_read_index().await {
@@ -111,7 +111,7 @@ impl ChangeForwarder {
     }
 
     /// The member with the name and address to be added, if this member knows it.
-    fn added_member(&self, change: &MembershipChange) -> Option<AffectedMember> {
+    fn member_to_add(&self, change: &MembershipChange) -> Option<AffectedMember> {
         let MembershipChange::Add { name, address } = change else {
             return None;
         };

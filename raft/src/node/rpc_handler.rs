@@ -79,16 +79,16 @@ impl RpcHandler {
 
     /// The record against which a caller is verified; `None` while this member is loading, or if its log lacks the entry
     /// that admits the caller.
-    fn peer_node(&self, id: MemberId) -> Option<PeerNode> {
+    fn joined_member(&self, id: MemberId) -> Option<PeerNode> {
         let recorded = self.node.get()?.view.node(id);
-        // An announcement names no instance. The caller has joined since, and may be the leader, from which alone this
-        // member can learn of that.
+        // An announcement has no instance to compare, and its address may be outdated. The caller may have become the
+        // leader, and a member that refuses its leader cannot catch up.
         recorded.filter(|member| !member.is_announced())
     }
 
     /// The refusal for a process that claims to be this member.
     fn duplicate_node_refusal(&self, id: MemberId) -> ConnectionRefusal {
-        let recorded = self.peer_node(id).map(|member| member.address);
+        let recorded = self.joined_member(id).map(|member| member.address);
         let address = recorded.or_else(|| self.hello.listed_addresses().next());
         ConnectionRefusal::DuplicateNode {
             id,
@@ -391,10 +391,10 @@ impl RpcService for RpcHandler {
         {
             return Err(self.duplicate_node_refusal(node_id.id));
         }
-        let known = |id| self.peer_node(id).map(|member| member.instance);
+        let known = |id| self.joined_member(id).map(|member| member.instance);
         let sender = self.local_identity.admit(handshake_request, known)?;
         if let RemoteCaller::Member { id, .. } = sender {
-            let recorded = self.peer_node(id).map(|member| member.address);
+            let recorded = self.joined_member(id).map(|member| member.address);
             self.verifier.verify(id, from, recorded).await?;
         }
         Ok(sender)
@@ -416,7 +416,7 @@ impl RpcService for RpcHandler {
                 is_known,
             } => {
                 self.verifier.is_verified(id, boot_id)
-                    || !(is_known || self.peer_node(id).is_some())
+                    || !(is_known || self.joined_member(id).is_some())
             }
             RemoteCaller::Guest => true,
         }
