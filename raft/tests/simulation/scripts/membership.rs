@@ -115,6 +115,13 @@ fn a_member_that_has_seen_only_the_announcement_of_its_leader_follows_it() {
         world.run_until(|world| world.count_voters(leader) == 4);
         world.transfer_leadership(leader, 3);
         world.run_until(|world| world.leader().is_some_and(|(host, _)| host == 3));
+        // The former leader's last attempt to replicate must not find the member.
+        world.run_for(2 * SECOND);
+        // While it loads, a member does not compare callers with its membership.
+        world.start(absent);
+        world.block(3, absent);
+        world.run_for(SECOND);
+        assert!(!world.status_of(absent).members[3].has_joined);
         world.require_recovery(HEALTH_DELAY);
         assert_eq!(world.leader().unwrap().0, 3);
     });
