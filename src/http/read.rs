@@ -18,7 +18,7 @@ use crate::http::response::{ApiResponse, StaleReason};
 use crate::http::response_pool::{BuiltBody, PoolKind, PooledWriter};
 use crate::metrics::ReadKind;
 use crate::nsqd::handle::read_or_empty;
-use crate::nsqd::owner::{PendingRegistrations, PendingScope};
+use crate::nsqd::owner::{PendingRegistrations, PendingScope, ReceiptScope};
 use crate::nsqd::shared_scans::{RegistryState, SharedPending};
 use crate::text::durations::unix_millis;
 
@@ -85,12 +85,12 @@ pub(super) struct RegistryRead<S = NodeHandle> {
     staleness: Option<Duration>,
 }
 
-/// Begins a read of one topic, or of the whole registry. Unless the client requests a stale read, it waits up to
-/// `timeout` for a read barrier, and for the commands that nsqds have sent to this member. A read that must be
-/// linearizable waits up to [`BARRIER_TIMEOUT`] instead.
+/// Begins a read. Unless the client requests a stale read, it waits up to `timeout` for a read barrier, and for the
+/// commands in the scope that nsqds have sent to this member. A read that must be linearizable waits up to
+/// [`BARRIER_TIMEOUT`] instead.
 pub(super) async fn begin_read(
     state: &AppState,
-    topic: Option<&str>,
+    scope: ReceiptScope<'_>,
     consistency: Consistency,
     timeout: Duration,
 ) -> Result<RegistryRead, HttpError> {
@@ -101,7 +101,7 @@ pub(super) async fn begin_read(
     };
     // Their commits proceed during the barrier, so the two waits do not add up.
     let earlier_commands = (consistency != Consistency::Stale)
-        .then(|| state.owner.wait_for_earlier_commands(topic, deadline));
+        .then(|| state.owner.wait_for_earlier_commands(scope, deadline));
     let read = read_after_barrier(state, consistency, deadline).await?;
     if let Some(earlier_commands) = earlier_commands {
         earlier_commands.await;

@@ -19,7 +19,8 @@ use tokio::sync::{Notify, oneshot, watch};
 use crate::metrics::{Metrics, SessionCounts, SessionEvent};
 use crate::nsqd::owner::{
     CloseReason, CommandReply, Effect, Now, Owner, OwnerSettings, PendingRegistrations,
-    PendingScan, PendingScope, ReceiptId, Register, STALL_TIMEOUT, SessionId, Ticket, Verdict,
+    PendingScan, PendingScope, ReceiptId, ReceiptScope, Register, STALL_TIMEOUT, SessionId, Ticket,
+    Verdict,
 };
 use crate::nsqd::protocol::is_valid_name;
 use crate::nsqd::shared_scans::{
@@ -225,16 +226,16 @@ impl OwnerHandle {
         self.wait(closed).await;
     }
 
-    /// Returns a future that waits until responses show the commands that got `OK` before this call, for one topic or
-    /// for all. Later commands do not prolong the wait, or a busy nsqd would starve the request.
+    /// Returns a future that waits until responses show the commands that got `OK` before this call. Later commands do
+    /// not prolong the wait, or a busy nsqd would starve the request.
     pub(crate) fn wait_for_earlier_commands(
         &self,
-        topic: Option<&str>,
+        scope: ReceiptScope<'_>,
         deadline: Instant,
     ) -> impl Future<Output = ()> + use<'_> {
         let may_wait = self.pending.has_unsettled_receipts.load(Ordering::Acquire);
         let receipt = may_wait
-            .then(|| self.lock().owner.last_unsettled_receipt(topic))
+            .then(|| self.lock().owner.last_unsettled_receipt(scope))
             .flatten();
         async move {
             if let Some(receipt) = receipt {
@@ -662,7 +663,10 @@ impl OwnerState {
             .revision
             .store(self.owner.pending_revision(), Ordering::Release);
         // Set last, so that a request that stops waiting for an expired receipt finds it pending.
-        let has_unsettled = self.owner.last_unsettled_receipt(None).is_some();
+        let has_unsettled = self
+            .owner
+            .last_unsettled_receipt(ReceiptScope::All)
+            .is_some();
         self.pending
             .has_unsettled_receipts
             .store(has_unsettled, Ordering::Release);
@@ -862,7 +866,10 @@ mod tests {
         }
 
         pub(crate) fn has_unsettled_receipt(&self) -> bool {
-            self.lock().owner.last_unsettled_receipt(None).is_some()
+            self.lock()
+                .owner
+                .last_unsettled_receipt(ReceiptScope::All)
+                .is_some()
         }
     }
 

@@ -114,8 +114,8 @@ use budget::{LatencyTracker, SampleStart};
 use outage::OutageState;
 pub use pending::{Doubt, PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::{ProducerState, ProposedChange, WaitCondition};
-pub use receipts::ReceiptId;
 use receipts::{Receipt, ReceiptQueue};
+pub use receipts::{ReceiptId, ReceiptScope};
 use session::{Channels, Session};
 
 /// Limit of batches that are proposed but not applied here yet. A member at the limit is lagging.

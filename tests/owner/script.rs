@@ -25,7 +25,7 @@
 //! | `2 is away`, `2 is not away` | expects this in the registry |
 //! | `limits 1000 2000` | at the start: limits of undecided bytes, per session and in total |
 //! | `answering on receipt` | at the start: `--nsqd-ack=receipt` |
-//! | `1 delays requests for t` | expects HTTP requests about a topic to wait for a receipt; also `serves` |
+//! | `1 delays requests for t` | expects HTTP requests about a topic to wait for a receipt; also `serves`, and `/channels for t` |
 //! | `after 10s` | advances time, and settles each second; the leader records absences |
 //! | `t: h1 h2` | expects lookups to list these nsqds for a topic; also `nobody`, `not listed` |
 //! | `t has c d` | expects these channels; also `nothing` |
@@ -46,8 +46,8 @@ use std::time::Duration;
 
 use raftlookupd::config::NsqdAck;
 use raftlookupd::nsqd::owner::{
-    CloseReason, CommandReply, Doubt, Effect, Now, OwnerSettings, PendingScope, SessionId, Ticket,
-    Verdict,
+    CloseReason, CommandReply, Doubt, Effect, Now, OwnerSettings, PendingScope, ReceiptScope,
+    SessionId, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::{BatchBudget, GracePeriod};
 use raftlookupd_storage::event::{Event, MemberBatch};
@@ -281,8 +281,17 @@ impl Scenario {
                 let counts = self.member(id).owner.counts(None);
                 return expect_equal(&counts.undecided_bytes.to_string(), bytes);
             }
-            ["delays", "requests", "for", topic] | ["serves", "requests", "for", topic] => {
-                let receipt = self.member(id).owner.last_unsettled_receipt(Some(topic));
+            [
+                "delays" | "serves",
+                kind @ ("requests" | "/channels"),
+                "for",
+                topic,
+            ] => {
+                let scope = match *kind {
+                    "requests" => ReceiptScope::Topic(topic),
+                    _ => ReceiptScope::Channels(topic),
+                };
+                let receipt = self.member(id).owner.last_unsettled_receipt(scope);
                 return expect_equal(receipt.map_or("serves", |_| "delays"), words[0]);
             }
             ["gets", "a", "snapshot"] => self.install_snapshot(id),

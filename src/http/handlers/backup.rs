@@ -19,6 +19,7 @@ use crate::http::read::{BARRIER_TIMEOUT, Consistency};
 use crate::http::response::{ApiResponse, StaleReason};
 use crate::http::{AppState, SharedState};
 use crate::metrics::ReadKind;
+use crate::nsqd::owner::ReceiptScope;
 use crate::version;
 
 /// GET /cluster/backup[?consistency=stale]. Without a quorum, a backup may miss acknowledged
@@ -50,7 +51,7 @@ async fn take_backup(
     } else {
         let earlier_commands = state
             .owner
-            .wait_for_earlier_commands(None, Instant::now() + BARRIER_TIMEOUT);
+            .wait_for_earlier_commands(ReceiptScope::All, Instant::now() + BARRIER_TIMEOUT);
         node.barrier(BARRIER_TIMEOUT).await?;
         earlier_commands.await;
         ReadKind::Linearizable

@@ -13,7 +13,7 @@ use crate::http::audit::Requester;
 use crate::http::error::HttpError;
 use crate::http::query::QueryParams;
 use crate::http::response::ApiResponse;
-use crate::nsqd::owner::PendingScope;
+use crate::nsqd::owner::{PendingScope, ReceiptScope};
 use crate::nsqd::protocol::identify::MAX_TOTAL_STRING_BYTES;
 use crate::nsqd::protocol::is_valid_name;
 use crate::nsqd::shared_scans::RegistryState;
@@ -131,7 +131,7 @@ pub(in crate::http) async fn submit_event(
         // A REGISTER that is still undecided counts as later than a deletion, and brings the name back.
         state
             .owner
-            .wait_for_earlier_commands(topic_of(&event), deadline)
+            .wait_for_earlier_commands(ReceiptScope::topic_or_all(topic_of(&event)), deadline)
             .await;
         let timeout = deadline.saturating_duration_since(Instant::now());
         prepare(&node, &mut event, timeout).await?;

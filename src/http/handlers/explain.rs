@@ -22,7 +22,7 @@ use crate::http::read::{BARRIER_TIMEOUT, Consistency, begin_read};
 use crate::http::response::ApiResponse;
 use crate::http::response_pool::{BodyWriter, PoolKind};
 use crate::nsqd::handle::OwnerHandle;
-use crate::nsqd::owner::PendingScope;
+use crate::nsqd::owner::{PendingScope, ReceiptScope};
 use crate::text::durations::{parse_duration_with_days, to_millis};
 
 /// GET /explain?topic=TOPIC[&producer=ADDRESS:PORT]. Without a producer, it explains all producers that have registered
@@ -36,7 +36,7 @@ pub(in crate::http) async fn explain(
     let producer = query.optional("producer", parse_producer)?;
     let read = begin_read(
         &state,
-        Some(&topic),
+        ReceiptScope::Topic(&topic),
         Consistency::from_params(&query)?,
         BARRIER_TIMEOUT,
     )
@@ -164,7 +164,7 @@ pub(in crate::http) async fn events(
     let topic = query.get("topic").map(String::from);
     let read = begin_read(
         &state,
-        topic.as_deref(),
+        ReceiptScope::topic_or_all(topic.as_deref()),
         Consistency::from_params(&query)?,
         BARRIER_TIMEOUT,
     )
@@ -247,7 +247,7 @@ pub(in crate::http) async fn idle(
     let dry_run = query.optional("dry_run", parse_millis)?;
     let read = begin_read(
         &state,
-        None,
+        ReceiptScope::All,
         Consistency::from_params(&query)?,
         BARRIER_TIMEOUT,
     )

@@ -22,7 +22,7 @@ use crate::http::response::{ApiResponse, BodyHash};
 use crate::http::response_pool::PoolKind;
 use crate::http::watching::{EventStream, LongPoll, Watcher};
 use crate::http::{AppState, SharedState};
-use crate::nsqd::owner::PendingScope;
+use crate::nsqd::owner::{PendingScope, ReceiptScope};
 
 /// nsqd requests the channels of a new topic before it accepts the topic's first message, and continues without the
 /// channels if it does not receive them in time.
@@ -43,11 +43,11 @@ async fn serve(
         // Boxed, so that the futures of ordinary reads stay small.
         return Ok(Box::pin(read.serve_listing(state, client, &listing)).await);
     }
-    let barrier_timeout = match listing {
-        Listing::Channels(_) => CHANNELS_BARRIER_TIMEOUT,
-        _ => BARRIER_TIMEOUT,
+    let (scope, timeout) = match &listing {
+        Listing::Channels(topic) => (ReceiptScope::Channels(topic), CHANNELS_BARRIER_TIMEOUT),
+        _ => (ReceiptScope::topic_or_all(listing.topic()), BARRIER_TIMEOUT),
     };
-    let read = begin_read(state, listing.topic(), consistency, barrier_timeout).await?;
+    let read = begin_read(state, scope, consistency, timeout).await?;
     poll.respond(state, client, listing, read).await
 }
 
@@ -123,7 +123,7 @@ pub(in crate::http) async fn nsqds(
         };
         return Ok(serve_nsqds(&state, &client, read, is_requested, context).await);
     }
-    let read = begin_read(&state, None, consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(&state, ReceiptScope::All, consistency, BARRIER_TIMEOUT).await?;
     Ok(serve_nsqds(&state, &client, read, is_requested, explain_context).await)
 }
 
@@ -156,7 +156,7 @@ pub(in crate::http) async fn scrape_targets(
     let port = query.optional("port", |text| text.parse().ok().filter(|port| *port > 0))?;
     let read = begin_read(
         &state,
-        None,
+        ReceiptScope::All,
         Consistency::from_params(&query)?,
         BARRIER_TIMEOUT,
     )
@@ -178,7 +178,7 @@ pub(in crate::http) async fn pinned(
     let set = query.optional_name("set")?;
     let read = begin_read(
         &state,
-        None,
+        ReceiptScope::All,
         Consistency::from_params(&query)?,
         BARRIER_TIMEOUT,
     )
@@ -197,7 +197,7 @@ pub(in crate::http) async fn debug(
     client: ClientSocket,
     consistency: Consistency,
 ) -> Result<ApiResponse, HttpError> {
-    let read = begin_read(&state, None, consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(&state, ReceiptScope::All, consistency, BARRIER_TIMEOUT).await?;
     Ok(read.serve_listing(&state, &client, &Listing::Debug).await)
 }
 
@@ -217,7 +217,13 @@ pub(in crate::http) async fn watch(
         Consistency::Default => Consistency::Linearizable,
         other => other,
     };
-    let read = begin_read(&state, Some(&topic), consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(
+        &state,
+        ReceiptScope::Topic(&topic),
+        consistency,
+        BARRIER_TIMEOUT,
+    )
+    .await?;
     // A browser that reconnects repeats the query, so the header is newer.
     let last_event_id = headers
         .get(LAST_EVENT_ID)

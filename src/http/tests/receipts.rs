@@ -82,6 +82,7 @@ async fn reads_changes_and_backups_wait_for_earlier_receipts() {
         check("GET", "/topics", true),
         check("GET", "/cluster/backup", true),
         check("POST", "/topic/delete?topic=orders", true),
+        check("GET", "/channels?topic=orders", false),
         check("GET", "/lookup?topic=mails", false),
         check("GET", "/topics?consistency=stale", false),
     );

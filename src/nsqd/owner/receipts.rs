@@ -45,6 +45,24 @@ const RECONCILER_SHARE_DIVISOR: usize = 4;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReceiptId(pub u64);
 
+/// The part of the registry on which a request depends.
+#[derive(Debug, Clone, Copy)]
+pub enum ReceiptScope<'a> {
+    /// The whole registry.
+    All,
+    /// One topic, with its channels and nsqds.
+    Topic(&'a str),
+    /// Only the channels of a topic.
+    Channels(&'a str),
+}
+
+impl<'a> ReceiptScope<'a> {
+    /// The scope of a request that may be limited to one topic.
+    pub fn topic_or_all(topic: Option<&'a str>) -> Self {
+        topic.map_or(ReceiptScope::All, ReceiptScope::Topic)
+    }
+}
+
 /// A command that got `OK`, but is not applied here yet.
 #[derive(Debug, Clone)]
 pub(super) struct Receipt {
@@ -95,8 +113,15 @@ pub(super) struct ReceiptQueue {
     bytes: usize,
     last: ReceiptId,
     settled: ReceiptId,
-    /// The last receipt of each topic that has unsettled ones.
-    last_by_topic: BTreeMap<Arc<str>, ReceiptId>,
+    /// The topics that have unsettled receipts.
+    last_by_topic: BTreeMap<Arc<str>, LastReceipts>,
+}
+
+/// The last receipt of a topic, and the last one that can change its channels.
+#[derive(Debug, Default)]
+struct LastReceipts {
+    topic: ReceiptId,
+    channels: ReceiptId,
 }
 
 impl ReceiptQueue {
@@ -111,18 +136,20 @@ impl ReceiptQueue {
     fn settle(&mut self, through: ReceiptId) {
         if through > self.settled {
             self.settled = through;
-            self.last_by_topic.retain(|_, last| *last > through);
+            self.last_by_topic.retain(|_, last| last.topic > through);
         }
     }
 }
 
 impl Owner {
-    /// The receipt that a request about this topic, or about the whole registry, has to wait for if it arrives now.
-    pub fn last_unsettled_receipt(&self, topic: Option<&str>) -> Option<ReceiptId> {
-        match topic {
-            Some(topic) => self.receipts.last_by_topic.get(topic).copied(),
-            None => Some(self.receipts.last).filter(|last| *last > self.receipts.settled),
-        }
+    /// The receipt that a request has to wait for if it arrives now.
+    pub fn last_unsettled_receipt(&self, scope: ReceiptScope<'_>) -> Option<ReceiptId> {
+        let last = match scope {
+            ReceiptScope::All => self.receipts.last,
+            ReceiptScope::Topic(topic) => self.receipts.last_by_topic.get(topic)?.topic,
+            ReceiptScope::Channels(topic) => self.receipts.last_by_topic.get(topic)?.channels,
+        };
+        (last > self.receipts.settled).then_some(last)
     }
 
     /// All receipts up to this one are applied here, or pending.
@@ -213,9 +240,17 @@ impl Owner {
         self.begin_work();
         let producer = self.producers.get_mut(id)?;
         self.receipts.last.0 += 1;
-        self.receipts
+        let last = self
+            .receipts
             .last_by_topic
-            .insert(topic.clone(), self.receipts.last);
+            .entry(topic.clone())
+            .or_default();
+        last.topic = self.receipts.last;
+        // nsqd registers a new topic while it requests the topic's channels, and holds up the publisher meanwhile. The
+        // UNREGISTER of a topic does count, because it removes ephemeral channels.
+        if channel.is_some() || !is_claim {
+            last.channels = self.receipts.last;
+        }
         let receipt = Receipt {
             id: self.receipts.last,
             session,

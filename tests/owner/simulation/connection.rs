@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use raftlookupd::nsqd::owner::{CommandReply, SessionId, Verdict};
+use raftlookupd::nsqd::owner::{CommandReply, ReceiptScope, SessionId, Verdict};
 use raftlookupd_storage::registry::values::PeerInfo;
 
 use crate::member::register;
@@ -215,7 +215,7 @@ impl World {
         };
         let member = &mut self.nodes[node_index].member;
         let (owner, db) = (&mut member.owner, member.db.as_ref());
-        let last_receipt = owner.last_unsettled_receipt(None);
+        let last_receipt = owner.last_unsettled_receipt(ReceiptScope::All);
         let reply = match message.command {
             Command::Identify => return,
             Command::Close => {
@@ -265,7 +265,7 @@ impl World {
                 owner.unregister(now, session, topic, channel, db, can_commit)
             }
         };
-        let is_receipt = owner.last_unsettled_receipt(None) > last_receipt;
+        let is_receipt = owner.last_unsettled_receipt(ReceiptScope::All) > last_receipt;
         self.supersede_lookups(connection, message.command);
         if is_receipt {
             assert_eq!(reply, CommandReply::Now(Verdict::Done));

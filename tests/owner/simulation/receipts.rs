@@ -1,6 +1,6 @@
 //! Models the HTTP requests that wait for receipts, and checks the lookup that follows each `OK` on receipt.
 
-use raftlookupd::nsqd::owner::Verdict;
+use raftlookupd::nsqd::owner::{ReceiptScope, Verdict};
 use raftlookupd_storage::event::Event;
 
 use super::connection::Command;
@@ -36,7 +36,7 @@ impl World {
         let receipt = node
             .member
             .owner
-            .last_unsettled_receipt(Some(name.topic_text()));
+            .last_unsettled_receipt(ReceiptScope::Topic(name.topic_text()));
         node.delayed_requests
             .push((receipt.unwrap_or_default(), request));
     }
