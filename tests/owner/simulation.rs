@@ -15,6 +15,7 @@
 //! - A member that has its data lists every nsqd with a live session there, whether or not it can commit ([`pending`]).
 //! - A name that a member has refused outlives its session, and does not return after its deletion.
 //! - In half of the seeds, commands get `OK` on receipt. The next lookup at the same member shows them ([`receipts`]).
+//! - A command, timeout or tick that changes the pending registrations also changes their [`revision`].
 //! - Ephemeral names are removed with their last claim.
 //! - All registries are equal at the same log index.
 //! - At the end, each nsqd is listed for exactly the names of its open sessions, nothing is
@@ -34,6 +35,7 @@ mod oracle;
 mod pending;
 mod receipts;
 mod replication;
+mod revision;
 mod rogue_client;
 mod shrink;
 mod world;

@@ -38,7 +38,9 @@ impl OutageState {
         } else {
             self.period.get_or_insert(now..now).end = now;
         }
-        self.overdue.revision += u64::from(self.period.is_some() != was_recovering);
+        if self.period.is_some() != was_recovering {
+            self.overdue.raise_revision();
+        }
     }
 
     /// Takes over the sessions that a snapshot has closed.

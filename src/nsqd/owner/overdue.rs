@@ -36,7 +36,7 @@ pub(super) struct OverdueProducers {
     /// The inverse of `by_topic`.
     topics: BTreeMap<Arc<ProducerId>, BTreeSet<Arc<str>>>,
     /// Increases with every change of what the overdue producers want.
-    pub(super) revision: u64,
+    revision: u64,
 }
 
 impl OverdueProducers {
@@ -53,6 +53,11 @@ impl OverdueProducers {
             self.remove_from_index(id);
             self.revision += 1;
         }
+    }
+
+    /// Records a change of the pending registrations that belongs to no producer.
+    pub(super) fn raise_revision(&mut self) {
+        self.revision += 1;
     }
 
     /// Records that the wanted names of a producer have changed.

@@ -163,7 +163,9 @@ impl World {
                 return;
             }
             receiving.inbox.pop_front();
-            self.execute_command(node_index, connection, next);
+            self.with_revision_check(node_index, |world| {
+                world.execute_command(node_index, connection, next);
+            });
         }
     }
 

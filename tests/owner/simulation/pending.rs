@@ -177,7 +177,7 @@ impl World {
         member.pending(scope, self.query_context_at(node_index), quorum)
     }
 
-    fn query_context_at(&self, node_index: usize) -> QueryContext {
+    pub fn query_context_at(&self, node_index: usize) -> QueryContext {
         QueryContext {
             now: self.time_at(node_index).cluster,
             tombstone_lifetime_ms: TOMBSTONE_LIFETIME,

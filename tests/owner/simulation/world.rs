@@ -249,7 +249,9 @@ impl World {
         }
         match event {
             ProcessEvent::Load => self.load(node_index),
-            ProcessEvent::Tick => self.tick(node_index),
+            ProcessEvent::Tick => {
+                self.with_revision_check(node_index, |world| world.tick(node_index))
+            }
             ProcessEvent::BatcherBarrier => self.complete_batcher_barrier(node_index),
             ProcessEvent::Propose => self.propose(node_index),
             ProcessEvent::DeliverBatch => self.deliver_batch(node_index),
@@ -258,7 +260,9 @@ impl World {
             }
             ProcessEvent::Apply(until) => self.apply(node_index, until),
             ProcessEvent::Barrier(ticket) => self.obtain_read_index(node_index, ticket),
-            ProcessEvent::Expire(ticket) => self.expire(node_index, ticket),
+            ProcessEvent::Expire(ticket) => {
+                self.with_revision_check(node_index, |world| world.expire(node_index, ticket));
+            }
             ProcessEvent::Receive(connection) => self.process_inbox(node_index, connection),
         }
     }
