@@ -54,6 +54,7 @@ use crate::read::clock::ClusterClock;
 use crate::read::leader::ReadIndexServer;
 use crate::types::Raft;
 use crate::write::batcher::{Batcher, LeaderClient};
+use crate::write::deletions::DeletionGate;
 use crate::write::proposer::Proposer;
 use crate::write::resource_limits::ResourceLimits;
 use fencing::forks::ForkMonitor;
@@ -88,6 +89,7 @@ pub(crate) struct Node {
 
     // Writes and reads.
     pub(crate) batcher: Arc<Batcher>,
+    pub(crate) deletion_gate: DeletionGate,
     pub(crate) leader_client: LeaderClient,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) barrier: Arc<Barrier>,

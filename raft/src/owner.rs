@@ -72,6 +72,18 @@ pub trait SessionOwner: Send {
         false
     }
 
+    /// Checks whether a REGISTER that has its response is still on its way to the log, and would undo a deletion of this
+    /// name. REGISTERs are numbered, and only those up to `through` count. If there is one, returns the `through` for the
+    /// next call, which leaves out the REGISTERs that arrive from now on.
+    fn undecided_registers(
+        &self,
+        _topic: &str,
+        _channel: Option<&str>,
+        _through: u64,
+    ) -> Option<u64> {
+        None
+    }
+
     /// The batch is committed, and the registry has refused the listed events. The batch may not be applied locally
     /// yet.
     fn on_committed(&mut self, incarnation: u64, sequence: u64, refused: &[(u32, Refusal)]);

@@ -1,5 +1,6 @@
 //! Gets events into the log.
 //!
+//! - `deletions`: holds a deletion back until the earlier REGISTERs of its name are committed.
 //! - `requests`: queues single events, as requested over HTTP, and withdraws those that no client waits for.
 //! - `batcher`: keeps one ordered batch of this member in flight to the leader, local or remote.
 //! - `latency`: tracks whether this member's batches are committed in time; pure.
@@ -8,6 +9,7 @@
 //! - `low_disk`: tells a follower whether the leader's disk is almost full.
 
 pub(crate) mod batcher;
+pub(crate) mod deletions;
 pub(crate) mod latency;
 pub(crate) mod low_disk;
 pub(crate) mod proposer;

@@ -809,6 +809,10 @@ impl SessionOwner for OwnerState {
         self.owner.is_obsolete(self.now(), event)
     }
 
+    fn undecided_registers(&self, topic: &str, channel: Option<&str>, through: u64) -> Option<u64> {
+        self.owner.undecided_registers(topic, channel, through)
+    }
+
     fn on_committed(&mut self, incarnation: u64, sequence: u64, rejected: &[(u32, Refusal)]) {
         if self.owner.is_incarnation(incarnation) {
             self.owner.committed(self.now(), sequence, rejected);

@@ -69,8 +69,8 @@
 //! # Reading order
 //! - `session` and `producer`: the state, which [`Owner`] holds.
 //! - `commands` handles the commands of clients, and `replies` completes them. `waiting` decides how long they wait, with
-//!   the help of `budget` and `start`. `receipts` queues the commands that do not wait, and `wait_share` reports
-//!   the nsqds that wait too much.
+//!   the help of `budget` and `start`. `receipts` queues the commands that do not wait, `deletions` keeps them ahead
+//!   of deletions, and `wait_share` reports the nsqds that wait too much.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
 //! - `tick`: timeouts and periodic checks. `audit` looks for differences that the owner has missed.
 //! - `outage` holds what the owner remembers while the member cannot commit. `overdue` tracks the affected producers,
@@ -81,6 +81,7 @@ mod audit;
 mod batches;
 mod budget;
 mod commands;
+mod deletions;
 mod orphans;
 mod outage;
 mod overdue;

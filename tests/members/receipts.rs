@@ -1,6 +1,10 @@
 //! Tests that HTTP requests and a graceful stop wait for the commands that got `OK` on receipt.
 
+use std::time::Duration;
+
 use crate::support::cluster::Cluster;
+use crate::support::faults::FaultyCluster;
+use crate::support::proxy::LinkState;
 use crate::support::{assert_contains, wait_for, wait_until};
 
 const FLAGS: [&str; 1] = ["--nsqd-ack=receipt"];
@@ -46,4 +50,30 @@ fn a_graceful_stop_commits_what_got_ok() {
         let response = cluster.members[0].get_with_retry("/channels?topic=orders");
         response.json()["channels"].as_array().unwrap().len() == CHANNELS
     });
+}
+
+#[test]
+fn a_deletion_waits_for_a_register_at_another_member_unless_that_member_is_down() {
+    let members = FaultyCluster::start(&FLAGS);
+    let leader = members.cluster.leader();
+    let follower = (leader + 1) % 3;
+    let [near, distant] = [leader, follower].map(|index| &members.cluster.members[index]);
+    let mut nsqd = distant.register_nsqd("h1", "orders", "");
+    near.wait_until_lists("orders", &["h1"]);
+    members.links.set_link(
+        follower,
+        leader,
+        LinkState::Slow(Duration::from_millis(300)),
+    );
+
+    assert_eq!(nsqd.register("job", "worker").unwrap(), "OK");
+    near.post_with_retry("/topic/delete?topic=job");
+    members.links.heal();
+    // Commands are committed in order, so the first one has arrived once this one is listed.
+    nsqd.register("later", "").unwrap();
+    near.wait_until_lists("later", &["h1"]);
+    assert_eq!(near.wait_for_topics(), ["later", "orders"]);
+
+    distant.pause();
+    near.post_ok("/topic/delete?topic=later");
 }

@@ -26,6 +26,7 @@
 //! | `limits 1000 2000` | at the start: limits of undecided bytes, per session and in total |
 //! | `answering on receipt` | at the start: `--nsqd-ack=receipt` |
 //! | `1 delays requests for t` | expects HTTP requests about a topic to wait for a receipt; also `serves`, and `/channels for t` |
+//! | `1 delays deleting t/c` | expects a deletion at any member to wait for member 1; also `allows` |
 //! | `after 10s` | advances time, and settles each second; the leader records absences |
 //! | `t: h1 h2` | expects lookups to list these nsqds for a topic; also `nobody`, `not listed` |
 //! | `t has c d` | expects these channels; also `nothing` |
@@ -293,6 +294,16 @@ impl Scenario {
                 };
                 let receipt = self.member(id).owner.last_unsettled_receipt(scope);
                 return expect_equal(receipt.map_or("serves", |_| "delays"), words[0]);
+            }
+            ["delays" | "allows", "deleting", name] => {
+                let (topic, channel) = name
+                    .split_once('/')
+                    .map_or((*name, None), |(topic, channel)| (topic, Some(channel)));
+                let awaited = self
+                    .member(id)
+                    .owner
+                    .undecided_registers(topic, channel, u64::MAX);
+                return expect_equal(awaited.map_or("allows", |_| "delays"), words[0]);
             }
             ["gets", "a", "snapshot"] => self.install_snapshot(id),
             ["applies"] => self.apply(id),

@@ -15,6 +15,7 @@
 //! - A member that has its data lists every nsqd with a live session there, whether or not it can commit ([`pending`]).
 //! - A name that a member has refused outlives its session, and does not return after its deletion.
 //! - In half of the seeds, commands get `OK` on receipt. The next lookup at the same member shows them ([`receipts`]).
+//! - With receipts and healthy members, no earlier REGISTER undoes a deletion at any member ([`deletions`]).
 //! - A command, timeout or tick that changes the pending registrations also changes their [`revision`].
 //! - Ephemeral names are removed with their last claim.
 //! - All registries are equal at the same log index.
@@ -28,6 +29,7 @@
 mod actions;
 mod checks;
 mod connection;
+mod deletions;
 mod names;
 mod node;
 mod nsqd;

@@ -146,7 +146,8 @@ impl NodeHandle {
         self.node.batcher.submit_detached(event, client)
     }
 
-    /// Submits an event and waits for its outcome. `client` is as for [`submit`](Self::submit).
+    /// Submits an event and waits for its outcome. `client` is as for [`submit`](Self::submit). A deletion first waits
+    /// for the earlier REGISTERs of its name, at all members.
     ///
     /// # Errors
     /// [`Error::DiskFull`] or [`Error::NoQuorum`] if the event was not proposed, [`Error::OutcomeUnknown`] after the
@@ -161,8 +162,12 @@ impl NodeHandle {
         if !self.node.resource_limits.admits(&event) {
             return Err(Error::DiskFull);
         }
-        // Fails early if there is no quorum.
-        self.barrier(timeout).await?;
+        let earlier_registers = async {
+            let committed = tokio::time::timeout(timeout, self.node.deletion_gate.wait(&event));
+            committed.await.map_err(|_| Error::NoQuorum)
+        };
+        // The barrier fails early if there is no quorum.
+        tokio::try_join!(self.barrier(timeout), earlier_registers)?;
         let mut submitted = self.submit(event, client)?;
         let remaining = timeout.saturating_sub(started.elapsed());
         match tokio::time::timeout(remaining, &mut submitted).await {

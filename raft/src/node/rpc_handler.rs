@@ -261,6 +261,9 @@ impl RpcHandler {
                 }
                 Response::Links(node.view.link_report())
             }
+            Request::UndecidedRegisters(request) => {
+                Response::UndecidedRegisters(node.deletion_gate.respond(&request))
+            }
             Request::Removed(_) => {
                 node.leader_contact.record_removal();
                 Response::Removed(())

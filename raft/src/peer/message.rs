@@ -50,6 +50,7 @@ pub(crate) struct Release {
 }
 
 const RELEASE_0_4: Release = Release { major: 0, minor: 4 };
+const RELEASE_0_7: Release = Release { major: 0, minor: 7 };
 
 /// A request, with the type of its response.
 pub(crate) trait Rpc: Send {
@@ -157,6 +158,8 @@ rpcs! {
     ConfirmQuorum(ConfirmQuorumRequest) -> (), Small since RELEASE_0_4;
     /// Two members tell each other to which members they have a broken link.
     Links(LinkReport) -> LinkReport, Small since RELEASE_0_4;
+    /// A member that is about to delete a name asks whether the receiver still has to commit a REGISTER of it.
+    UndecidedRegisters(UndecidedRegistersRequest) -> Option<u64>, Small since RELEASE_0_7;
 }
 
 /// A response of openraft, which is never an error. openraft's errors can be nested to any depth, so decoding one could
@@ -301,6 +304,14 @@ pub(crate) struct ConfirmQuorumRequest {
 /// The members to which the sender has a broken link, each with the last error.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LinkReport(pub(crate) BTreeMap<MemberId, String>);
+
+/// The arguments of [`SessionOwner::undecided_registers`](crate::owner::SessionOwner::undecided_registers).
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct UndecidedRegistersRequest {
+    pub(crate) topic: String,
+    pub(crate) channel: Option<String>,
+    pub(crate) through: u64,
+}
 
 /// Reports that the sender and its sessions are alive.
 #[derive(Debug, Serialize, Deserialize)]

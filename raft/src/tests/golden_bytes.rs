@@ -23,7 +23,7 @@ use crate::node::uncommitted_disconnects;
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
 use crate::peer::identity::handshake::{ConnectionRefusal, HandshakeRequest, PeerIdentity, ClusterNodeId, Recipient, HandshakeResponse, send};
 use crate::peer::identity::boot_history::{PeerRecord, BootHistory, AckWatermark};
-use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, ConnectionClass, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ConfirmQuorumRequest, LinkReport, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest};
+use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, ConnectionClass, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ConfirmQuorumRequest, LinkReport, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest, UndecidedRegistersRequest};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
 raftlookupd_test_kit::define_golden_helpers!(encode, decode);
@@ -180,6 +180,7 @@ fn requests_are_unchanged() {
         line(Request::HoldVote(HoldVoteRequest { leader: log_id().leader_id }), b"\x02\x1a\x02\x01"),
         line(Request::ConfirmQuorum(ConfirmQuorumRequest { cluster: 8, without: 2 }), b"\x02\x1b\x08\x02"),
         line(Request::Links(LinkReport([(2, "e".into())].into())), b"\x02\x1c\x01\x02\x01e"),
+        line(Request::UndecidedRegisters(UndecidedRegistersRequest { topic: "t".into(), channel: Some("c".into()), through: 7 }), b"\x02\x1d\x01t\x01\x01c\x07"),
     ]);
     check_all_variants::<MembershipChange>(&[
         line(MembershipChange::Add { name: "b".into(), address: "h2:4162".into() }, b"\x02\x00\x01b\x07h2:4162"),
@@ -232,6 +233,7 @@ fn responses_are_unchanged() {
         line(Response::HoldVote(true), b"\x02\x1b\x01"),
         line(Response::ConfirmQuorum(()), b"\x02\x1c"),
         line(Response::Links(LinkReport::default()), b"\x02\x1d\x00"),
+        line(Response::UndecidedRegisters(Some(7)), b"\x02\x1e\x01\x07"),
     ]);
     check_all_variants::<RemoteError>(&[
         line(RemoteError::Loading, b"\x02\x00"),

@@ -182,6 +182,11 @@ impl Batcher {
             .await;
     }
 
+    /// Whether [`wait_for_first_batch`](Self::wait_for_first_batch) has ended.
+    pub(crate) fn is_first_batch_applied(&self) -> bool {
+        *self.is_first_batch_applied.borrow()
+    }
+
     /// Accepts no more requests and sends no more batches.
     pub(crate) fn close(&self) {
         self.requests.close();

@@ -128,7 +128,7 @@ pub(in crate::http) async fn submit_event(
     let changed: Result<(), HttpError> = async {
         let node = state.node().await?;
         let deadline = Instant::now() + state.write_timeout;
-        // A REGISTER that is still undecided counts as later than a deletion, and brings the name back.
+        // As at one nsqlookupd, a change follows the commands that already have their response.
         state
             .owner
             .wait_for_earlier_commands(ReceiptScope::topic_or_all(topic_of(&event)), deadline)

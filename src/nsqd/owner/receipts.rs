@@ -381,6 +381,19 @@ impl Owner {
         now >= receipt.received_at + self.max_wait(receipt.received_at)
     }
 
+    /// The names and numbers of the REGISTERs among the receipts that are not known to be committed.
+    pub(super) fn uncommitted_registers(
+        &self,
+    ) -> impl Iterator<Item = (&SharedRegistrationKey, u64)> {
+        self.in_flight
+            .iter()
+            .filter(|batch| batch.committed_at.is_none())
+            .flat_map(|batch| &batch.receipts)
+            .chain(&self.receipts.queue)
+            .filter(|receipt| receipt.is_claim)
+            .map(|receipt| (&receipt.name, receipt.last_register))
+    }
+
     /// The receipts in batches and in the queue, the oldest first.
     fn unapplied_receipts(&self) -> impl Iterator<Item = &Receipt> {
         let proposed = self.in_flight.iter().flat_map(|batch| &batch.receipts);

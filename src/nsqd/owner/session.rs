@@ -346,12 +346,20 @@ impl Session {
         &self,
         topic: &Arc<str>,
     ) -> Vec<SharedRegistrationKey> {
+        self.unconfirmed_registers(topic)
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// The same names, each with the number of its REGISTER.
+    pub(super) fn unconfirmed_registers<'a>(
+        &'a self,
+        topic: &'a Arc<str>,
+    ) -> impl Iterator<Item = (&'a SharedRegistrationKey, u64)> {
         self.unconfirmed
             .range((topic.clone(), None)..)
-            .map(|(name, _)| name)
-            .take_while(|(name, _)| name == topic)
-            .cloned()
-            .collect()
+            .take_while(move |((other, _), _)| other == topic)
+            .map(|(name, unconfirmed)| (name, unconfirmed.number))
     }
 }
 

@@ -50,6 +50,8 @@ pub struct CheckerState {
     incarnation_starts: BTreeMap<MemberId, Vec<(u64, Time)>>,
     /// When a request to delete each name was last committed, whether or not the name was listed.
     pub delete_requested_at: [Time; NAME_COUNT],
+    /// When a member last received a REGISTER of each name, or its creation was committed.
+    pub created_at: [Time; NAME_COUNT],
     /// Ephemeral names with claims.
     claimed_ephemeral: [bool; NAME_COUNT],
     /// Producers whose attachments an entry expires, with their members.
@@ -244,6 +246,10 @@ impl World {
             Event::Vacate { producer, at } => {
                 self.checker.detached_at[producer_index(producer)] =
                     Some(at.saturating_sub(START_CLOCK_MS));
+            }
+            Event::CreateTopic { topic } => self.record_creation(Name::find(topic, None)),
+            Event::CreateChannel { topic, channel } => {
+                self.record_creation(Name::find(topic, Some(channel)));
             }
             Event::DeleteTopic { topic } => {
                 let name = Name::find(topic, None);
@@ -521,7 +527,7 @@ impl World {
         }
     }
 
-    fn is_listed(&self, name: Name) -> bool {
+    pub fn is_listed(&self, name: Name) -> bool {
         let channels = self.log.registry.channels(name.topic_text());
         channels.is_some_and(|mut channels| {
             let channel = name.channel_text();

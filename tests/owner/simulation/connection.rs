@@ -268,6 +268,9 @@ impl World {
             }
         };
         let is_receipt = owner.last_unsettled_receipt(ReceiptScope::All) > last_receipt;
+        if let Command::Register(name) = message.command {
+            self.record_creation(name);
+        }
         self.supersede_lookups(connection, message.command);
         if is_receipt {
             assert_eq!(reply, CommandReply::Now(Verdict::Done));

@@ -15,7 +15,7 @@ const COMMIT_TIMEOUT: Time = 500;
 const MAX_DELAY: Time = 1_800;
 
 pub enum DelayedRequest {
-    Change(Event),
+    Change(Name, Event),
     Lookup(Lookup),
 }
 
@@ -80,7 +80,11 @@ impl World {
             .extract_if(.., |(receipt, _)| *receipt <= settled);
         for (_, request) in Vec::from_iter(due) {
             match request {
-                DelayedRequest::Change(event) => {
+                DelayedRequest::Change(
+                    name,
+                    event @ (Event::DeleteTopic { .. } | Event::DeleteChannel { .. }),
+                ) => self.begin_deletion(node_index, name, event),
+                DelayedRequest::Change(_, event) => {
                     self.nodes[node_index].member.enqueue_request(event);
                 }
                 DelayedRequest::Lookup(lookup) => self.check_lookup(node_index, &lookup),

@@ -339,7 +339,7 @@ impl World {
                 at: self.time_at(node_index).cluster,
             },
         };
-        self.delay_request(node_index, name, DelayedRequest::Change(event));
+        self.delay_request(node_index, name, DelayedRequest::Change(name, event));
         self.apply_effects(node_index);
         if http == HttpRequest::DeleteEverywhere {
             for nsqd in 0..self.nsqds.len() {

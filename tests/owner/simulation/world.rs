@@ -14,6 +14,8 @@ use raftlookupd_test_kit::random::Random;
 use super::actions::{Action, Conditions, MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT, TimedAction};
 use super::checks::CheckerState;
 use super::connection::{Connection, Message};
+use super::deletions::Deletion;
+use super::names::Name;
 use super::node::Node;
 use super::nsqd::Nsqd;
 use super::rogue_client::RogueClient;
@@ -42,6 +44,8 @@ pub enum SimEvent {
     RunAction(Action),
     Heal,
     Check,
+    /// Checks the deletion of a name that began at this time.
+    CheckDeletion(Name, Time),
     // One member.
     StartMember(usize),
     EndIsolation(usize),
@@ -77,6 +81,7 @@ pub enum ProcessEvent {
     Barrier(Ticket),
     Expire(Ticket),
     Receive(ConnectionId),
+    PollForDeletion(Deletion),
 }
 
 pub struct Violation {
@@ -248,6 +253,7 @@ impl World {
             return;
         }
         match event {
+            ProcessEvent::PollForDeletion(deletion) => self.poll_for_deletion(node_index, deletion),
             ProcessEvent::Load => self.load(node_index),
             ProcessEvent::Tick => {
                 self.with_revision_check(node_index, |world| world.tick(node_index))
@@ -275,6 +281,7 @@ impl World {
                 self.check_periodically();
                 self.schedule(1_000, SimEvent::Check);
             }
+            SimEvent::CheckDeletion(name, started_at) => self.check_deletion(name, started_at),
             SimEvent::StartMember(node_index) => self.start(node_index),
             SimEvent::EndIsolation(node_index) => self.end_isolation(node_index),
             SimEvent::Resume(node_index) => self.resume(node_index),

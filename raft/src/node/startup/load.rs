@@ -8,7 +8,7 @@ use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::OpenedMember;
 use crate::cluster_state::feature_levels::FeatureLevels;
@@ -41,6 +41,7 @@ use crate::runtime::run_blocking;
 use crate::tasks::Tasks;
 use crate::types::Raft;
 use crate::write::batcher::{Batcher, BatcherDeps, LeaderClient};
+use crate::write::deletions::{DeletionGate, MAX_CONCURRENT_POLLS};
 use crate::write::proposer::{Proposer, RaftEntryWriter};
 
 /// The running Raft node and its data, on which all other components depend.
@@ -70,6 +71,7 @@ struct Writes {
     proposer: Arc<Proposer>,
     leader_client: LeaderClient,
     batcher: Arc<Batcher>,
+    deletion_gate: DeletionGate,
 }
 
 impl OpenedMember {
@@ -208,7 +210,7 @@ impl OpenedMember {
         let batcher = BatcherDeps {
             member: view.own_id(),
             incarnation,
-            owner,
+            owner: owner.clone(),
             state: consensus.state.clone(),
             view: view.clone(),
             sink: leader_client.clone(),
@@ -217,10 +219,21 @@ impl OpenedMember {
             fatal_sender: consensus.fatal_sender.clone(),
             resource_limits: self.resource_limits.clone(),
         };
+        let batcher = Batcher::start(batcher, &mut self.tasks);
+        let deletion_gate = DeletionGate {
+            owner,
+            batcher: batcher.clone(),
+            resource_limits: self.resource_limits.clone(),
+            state: consensus.state.clone(),
+            view: view.clone(),
+            peers: self.peers.clone(),
+            polls: Semaphore::new(MAX_CONCURRENT_POLLS),
+        };
         Writes {
             proposer,
             leader_client,
-            batcher: Batcher::start(batcher, &mut self.tasks),
+            batcher,
+            deletion_gate,
         }
     }
 
@@ -271,6 +284,7 @@ impl OpenedMember {
             was_rebuilt: consensus.was_rebuilt,
             scrub_report: consensus.scrub_report,
             batcher: writes.batcher,
+            deletion_gate: writes.deletion_gate,
             leader_client: writes.leader_client,
             proposer: writes.proposer,
             barrier: reads.barrier,

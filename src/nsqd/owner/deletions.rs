@@ -1,0 +1,66 @@
+//! Decides whether a deletion has to wait for this member, with `--nsqd-ack=receipt`. PURE.
+//!
+//! A REGISTER that is committed after a deletion brings the name back for good. So a deletion at any member waits for
+//! the REGISTERs of its name that already have their response here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
+
+use super::Owner;
+use crate::config::NsqdAck;
+
+/// A member whose changes have not advanced for this long holds up no deletion. The cluster replaces a leader whose disk
+/// hangs in less time, so the fault is this member's own.
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Owner {
+    /// See [`SessionOwner::undecided_registers`](raftlookupd_raft::owner::SessionOwner::undecided_registers).
+    pub fn undecided_registers(
+        &self,
+        topic: &str,
+        channel: Option<&str>,
+        through: u64,
+    ) -> Option<u64> {
+        let is_stuck =
+            self.is_busy() && self.now.monotonic >= self.progress_at + NO_PROGRESS_TIMEOUT;
+        if self.settings.nsqd_ack != NsqdAck::Receipt || is_stuck {
+            return None;
+        }
+        let topic = Arc::from(topic);
+        let would_return = |(other_topic, other_channel): &SharedRegistrationKey| {
+            *other_topic == topic && (channel.is_none() || other_channel.as_deref() == channel)
+        };
+        self.uncommitted_registers()
+            .chain(self.pending_registers(&topic))
+            .any(|(name, number)| number <= through && would_return(name))
+            .then_some(through.min(self.last_register))
+    }
+
+    /// The names of a topic that are pending and still have to be committed, each with the number of its REGISTER.
+    fn pending_registers<'a>(
+        &'a self,
+        topic: &'a Arc<str>,
+    ) -> impl Iterator<Item = (&'a SharedRegistrationKey, u64)> {
+        // If only this member's disk hangs, names stay pending although they are committed, and ahead of the deletion.
+        let is_applying = self.in_flight.front().is_none_or(|batch| !batch.is_overdue);
+        let producers = self
+            .outage
+            .overdue
+            .by_topic
+            .get(topic)
+            .into_iter()
+            .flatten();
+        let wanted = producers
+            .flat_map(|id| self.sessions_of(id))
+            .flat_map(|session| session.unconfirmed_registers(topic));
+        // An orphan has lost its number, and counts as early.
+        let orphans = self
+            .outage
+            .orphans
+            .after(None, Some(topic))
+            .map(|name| (name, 0));
+        wanted.chain(orphans).take_while(move |_| is_applying)
+    }
+}
