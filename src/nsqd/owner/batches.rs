@@ -81,7 +81,7 @@ impl Owner {
             db,
             budget,
             local,
-            events: receipts.iter().map(Receipt::event).collect(),
+            events: receipts.iter().filter_map(Receipt::event).collect(),
             changes: Vec::new(),
             bytes: receipts.iter().map(Receipt::bytes).sum(),
             comparisons_left: MAX_COMPARISONS_PER_BATCH,
@@ -89,6 +89,7 @@ impl Owner {
             need_barrier: Vec::new(),
             names_to_confirm: Vec::new(),
         };
+        let first_position = budget.first_position + builder.events.len();
         while self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
             && builder.has_room()
             && builder.comparisons_left > 0
@@ -112,7 +113,7 @@ impl Owner {
         if !builder.events.is_empty() {
             self.in_flight.push_back(InFlightBatch {
                 sequence,
-                first_position: budget.first_position + receipts.len(),
+                first_position,
                 receipts,
                 changes: builder.changes,
                 last_register: self.last_register,
@@ -234,6 +235,17 @@ impl Owner {
     pub(super) fn is_wanted(&self, id: &ProducerId, topic: &str, channel: Option<&str>) -> bool {
         self.sessions_of(id)
             .any(|session| session.claims.contains(topic, channel))
+    }
+
+    /// Whether the registry has this member's claim of the name.
+    pub(super) fn is_recorded(
+        &self,
+        id: &ProducerId,
+        (topic, channel): &SharedRegistrationKey,
+        db: &RegistrationDb,
+    ) -> bool {
+        self.local
+            .is_some_and(|local| db.is_claim_recorded(local.member, id, topic, channel.as_deref()))
     }
 
     /// Records one name again, so that there is a batch that can confirm its REGISTER.
@@ -399,13 +411,10 @@ impl Owner {
         last_register: u64,
         db: &RegistrationDb,
     ) {
-        let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
+        let Some(producer) = self.producers.get(id) else {
             return;
         };
-        let (topic, channel) = &name;
-        if db.is_claim_recorded(local.member, id, topic, channel.as_deref())
-            && !producer.undecided.contains(&name)
-        {
+        if self.is_recorded(id, &name, db) && !producer.undecided.contains(&name) {
             self.confirm_registers(id, name, last_register);
         } else {
             self.requeue_if_unconfirmed(id, name);

@@ -87,9 +87,7 @@ impl Owner {
         self.last_register += 1;
         let number = self.last_register;
         // A fleet that reconnects to a member without a quorum repeats all its names, and must not exceed the limits.
-        let is_recorded = !can_commit
-            && (self.local.zip(db))
-                .is_some_and(|(local, db)| db.is_claim_recorded(local.member, &id, topic, channel));
+        let is_recorded = !can_commit && db.is_some_and(|db| self.is_recorded(&id, &name, db));
         self.update_session(session, |session| {
             session.last_heard = now.cluster;
             session.register(&name, number, is_recorded);

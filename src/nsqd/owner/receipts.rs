@@ -16,6 +16,10 @@
 //! still creates its name, and an UNREGISTER that is undone still ends a tombstone. So receipts are proposed in order,
 //! many in one batch, and count as undecided changes, which keeps the reconciler away from their names. Even a recorded
 //! name is claimed again, because this member may not have applied its deletion yet.
+//!
+//! The exception is an nsqd that reconnects and *repeats* its recorded names, because a whole fleet does that after each
+//! restart of a member. Such a receipt travels with a batch, but has no event. Once the batch is applied, so is every
+//! earlier deletion, and a name that is no longer recorded counts as a refused claim.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,6 +44,9 @@ const TOTAL_THROTTLE_BYTES: usize = 192 << 10;
 
 /// Receipts leave one part in this many of each batch to the reconciler, or a flood would keep new nsqds out.
 const RECONCILER_SHARE_DIVISOR: usize = 4;
+
+/// What a repetition counts towards the limits. It has no event, but its check is part of the work of applying a batch.
+const REPETITION_BYTES: usize = 16;
 
 /// Identifies a receipt. Receipts are numbered in order of arrival, from one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,22 +78,29 @@ pub(super) struct Receipt {
     producer: Arc<ProducerId>,
     name: SharedRegistrationKey,
     is_claim: bool,
+    /// Whether it repeats a recorded name, and has no event.
+    is_repetition: bool,
     /// The last REGISTER up to this command.
     last_register: u64,
     received_at: MonotonicTime,
 }
 
 impl Receipt {
-    pub(super) fn event(&self) -> Event {
-        if self.is_claim {
-            claim_event(&self.producer, &self.name)
+    pub(super) fn event(&self) -> Option<Event> {
+        if self.is_repetition {
+            None
+        } else if self.is_claim {
+            Some(claim_event(&self.producer, &self.name))
         } else {
-            release_event(&self.producer, &self.name)
+            Some(release_event(&self.producer, &self.name))
         }
     }
 
     /// The approximate size of its event.
     pub(super) fn bytes(&self) -> usize {
+        if self.is_repetition {
+            return REPETITION_BYTES;
+        }
         let (topic, channel) = &self.name;
         name_event_size(&self.producer, topic, channel.as_deref())
     }
@@ -227,6 +241,7 @@ impl Owner {
         session: SessionId,
         id: &Arc<ProducerId>,
         condition: WaitCondition,
+        db: Option<&RegistrationDb>,
     ) -> Option<ReceiptId> {
         let is_claim = matches!(condition, WaitCondition::Claim(_));
         let (WaitCondition::Claim(name) | WaitCondition::Release(name)) = condition else {
@@ -237,6 +252,7 @@ impl Owner {
         if !is_claim && self.is_wanted(id, topic, channel.as_deref()) {
             return None;
         }
+        let is_repetition = is_claim && db.is_some_and(|db| self.is_repetition(id, &name, db));
         self.begin_work();
         let producer = self.producers.get_mut(id)?;
         self.receipts.last.0 += 1;
@@ -257,6 +273,7 @@ impl Owner {
             producer: id.clone(),
             name,
             is_claim,
+            is_repetition,
             last_register: self.last_register,
             received_at: self.now.monotonic,
         };
@@ -265,6 +282,18 @@ impl Owner {
         self.receipts.bytes += receipt.bytes();
         self.receipts.queue.push_back(receipt);
         Some(self.receipts.last)
+    }
+
+    /// Whether a REGISTER repeats a name that was kept for a reconnecting nsqd.
+    fn is_repetition(
+        &self,
+        id: &ProducerId,
+        name: &SharedRegistrationKey,
+        db: &RegistrationDb,
+    ) -> bool {
+        self.producers.get(id).is_some_and(|producer| {
+            producer.keep_claims_until.is_some() && !producer.undecided.contains(name)
+        }) && self.is_recorded(id, name, db)
     }
 
     /// Takes the receipts for the next batch off the queue.
@@ -282,11 +311,11 @@ impl Owner {
         }
         let share = |limit: usize| limit - limit / RECONCILER_SHARE_DIVISOR;
         let mut taken = Vec::new();
-        let mut bytes = 0;
+        let (mut events, mut bytes) = (0, 0);
         while self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
-            && taken.len() < share(budget.max_events)
+            && events < share(budget.max_events)
             && bytes < share(budget.max_bytes)
-            && let Some(receipt) = self.receipts.queue.pop_front()
+            && let Some(mut receipt) = self.receipts.queue.pop_front()
         {
             bytes += receipt.bytes();
             self.receipts.bytes -= receipt.bytes();
@@ -301,6 +330,9 @@ impl Owner {
                 self.on_change_applied(receipt.change(), true, receipt.last_register, db);
                 self.on_producer_changes_applied(Some(receipt.producer));
             } else {
+                // A batch without events would not be sent.
+                receipt.is_repetition &= events > 0;
+                events += usize::from(!receipt.is_repetition);
                 taken.push(receipt);
             }
         }
@@ -327,11 +359,20 @@ impl Owner {
     ) {
         let batch = &mut self.in_flight[index];
         let receipts = std::mem::take(&mut batch.receipts);
-        let first_position = batch.first_position - receipts.len();
-        for (position, receipt) in (first_position..).zip(&receipts) {
-            let is_rejected = rejected
-                .binary_search_by_key(&position, |(at, _)| *at as usize)
-                .is_ok();
+        let events = receipts
+            .iter()
+            .filter(|receipt| !receipt.is_repetition)
+            .count();
+        let mut positions = batch.first_position - events..;
+        for receipt in &receipts {
+            let is_rejected = if receipt.is_repetition {
+                !self.is_recorded(&receipt.producer, &receipt.name, db)
+            } else {
+                let position = positions.next();
+                rejected
+                    .binary_search_by_key(&position, |(at, _)| Some(*at as usize))
+                    .is_ok()
+            };
             if is_rejected && receipt.id > self.receipts.settled {
                 self.make_pending(receipt, Some(db));
             }

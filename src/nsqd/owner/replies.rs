@@ -28,7 +28,7 @@ impl Owner {
                 CommandReply::Now(condition.verdict_if_uncommitted())
             }
             Wait::Receipt { is_throttled } => {
-                let receipt = self.queue_receipt(session, id, condition);
+                let receipt = self.queue_receipt(session, id, condition, db);
                 match receipt.filter(|_| is_throttled) {
                     Some(receipt) => CommandReply::Throttle(receipt, BACKLOG_TIMEOUT),
                     None => CommandReply::Now(Verdict::Done),
@@ -270,12 +270,11 @@ impl Owner {
         name: &SharedRegistrationKey,
         db: &RegistrationDb,
     ) -> bool {
-        let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
+        let Some(producer) = self.producers.get(id) else {
             return false;
         };
-        let (topic, channel) = name;
         !producer.undecided.attachment
-            && db.is_claim_recorded(local.member, id, topic, channel.as_deref())
+            && self.is_recorded(id, name, db)
             && !producer.undecided.contains(name)
             && self.is_attachment_current(id, db)
     }
