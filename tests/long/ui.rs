@@ -225,3 +225,23 @@ fn the_ui_prompts_for_a_token() {
 fn ui_url(member: &Member, view: &str) -> String {
     format!("http://127.0.0.1:{}/ui{view}", member.http_port)
 }
+
+#[test]
+fn the_ui_shows_an_unregistration_once() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let cluster = Cluster::start(3, &[]);
+    cluster.register_and_unregister("orders");
+    for (page, heading) in [
+        ("#/events", "Topic or nsqd"),
+        ("#/topics/orders", "Recent events"),
+    ] {
+        browser.open(&ui_url(&cluster.members[0], page));
+        browser.wait_for_texts(&[heading, "was unregistered"]);
+        assert_eq!(
+            browser.evaluate("document.body.innerText.match(/was unregistered/g).length"),
+            1
+        );
+    }
+}

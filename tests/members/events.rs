@@ -129,3 +129,17 @@ fn the_command_reports_the_gaps_of_the_history() {
         .expect_stderr(0, "most recently at 1970-01-01T00:00:02Z")
         .expect_stderr(0, "events before 1970-01-01T00:00:01Z");
 }
+
+#[test]
+fn the_table_shows_an_unregistration_once_and_json_for_each_member() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.register_and_unregister("orders");
+    for (format, expected) in [("--output=table", 1), ("--output=json", 3)] {
+        let output = run_cli(&[cluster.members[0].http_port], &["events", format]).expect_code(0);
+        assert_eq!(
+            output.stdout.matches("was unregistered").count(),
+            expected,
+            "{output:?}"
+        );
+    }
+}

@@ -142,6 +142,23 @@ impl Cluster {
         })
     }
 
+    /// Connects the nsqd h1 to every member, and has each member commit its REGISTER and UNREGISTER of a topic.
+    pub fn register_and_unregister(&self, topic: &str) {
+        self.members[0].wait_for_history();
+        let mut sessions = Vec::from_iter(
+            self.members
+                .iter()
+                .map(|member| member.register_nsqd("h1", topic, "")),
+        );
+        for session in &mut sessions {
+            session.command(&format!("UNREGISTER {topic}")).unwrap();
+        }
+        wait_until("all members have recorded the UNREGISTER", || {
+            let events = self.members[0].get_with_retry("/events").body;
+            events.matches(r#""event":"unregistered""#).count() == self.members.len()
+        });
+    }
+
     /// Requests a transfer of leadership until this member leads.
     pub fn transfer_leadership_to(&self, member: usize) {
         let target = format!("/cluster/transfer-leader?to={}", self.members[member].name);

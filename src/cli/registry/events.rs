@@ -39,7 +39,7 @@ async fn print_page(
     args: &EventsArgs,
     since: Option<&str>,
 ) -> Result<Option<u64>, CliError> {
-    let response = fetch_page(client, args, since, args.limit.into()).await?;
+    let response = fetch_page(client, output, args, since, args.limit.into()).await?;
     let page: History = parse_response(&response)?;
     let events = &page.events;
     if events.is_empty() && args.producer.is_some() && since == args.since.as_deref() {
@@ -65,7 +65,7 @@ async fn print_page(
     if pipe == PipeState::Closed {
         return Ok(None);
     }
-    if let Some(note) = limit_note(client, args, since, &page).await {
+    if let Some(note) = limit_note(client, output, args, since, &page).await {
         print_note(&note);
     }
     if let Some(time) = page.omitted_at_ms.map(format_utc) {
@@ -83,6 +83,7 @@ async fn print_page(
 
 async fn fetch_page(
     client: &ClusterClient,
+    output: OutputFormat,
     args: &EventsArgs,
     since: Option<&str>,
     limit: usize,
@@ -92,12 +93,17 @@ async fn fetch_page(
     params.extend(args.topic.as_deref().map(|topic| ("topic", topic)));
     params.extend(args.producer.as_deref().map(|nsqd| ("producer", nsqd)));
     params.extend(since.map(|since| ("since", since)));
+    // The table does not show the member, which is all that the repetitions differ in.
+    if output == OutputFormat::Table {
+        params.push(("distinct", "true"));
+    }
     client.get("/events", &params).await
 }
 
 /// Says how to see the events that `--limit` has left out, if there are any.
 async fn limit_note(
     client: &ClusterClient,
+    output: OutputFormat,
     args: &EventsArgs,
     since: Option<&str>,
     page: &History,
@@ -111,7 +117,7 @@ async fn limit_note(
     // A full page may also be complete, which a request for one more event shows.
     let mut verb = "may be";
     if limit < MAX_EVENTS_LIMIT
-        && let Ok(longer) = fetch_page(client, args, since, limit + 1).await
+        && let Ok(longer) = fetch_page(client, output, args, since, limit + 1).await
     {
         longer["events"].get(limit)?;
         verb = "are";

@@ -150,8 +150,8 @@ pub(super) fn parse_producer(text: &str) -> Option<ProducerId> {
 
 const DEFAULT_EVENTS_LIMIT: usize = 100;
 
-/// GET /events[?topic=TOPIC][&producer=ADDRESS:PORT][&since=ID or DURATION][&limit=N], oldest first. Returns the first
-/// events after the given id or, without an id, the newest events.
+/// GET /events[?topic=TOPIC][&producer=ADDRESS:PORT][&since=ID or DURATION][&limit=N][&distinct=true], oldest first.
+/// Returns the first events after the given id or, without an id, the newest events.
 pub(in crate::http) async fn events(
     State(state): State<SharedState>,
     query: QueryParams,
@@ -161,6 +161,7 @@ pub(in crate::http) async fn events(
     let limit = query
         .optional("limit", parse_limit)?
         .unwrap_or(DEFAULT_EVENTS_LIMIT);
+    let is_distinct = query.switch("distinct")?;
     let topic = query.get("topic").map(String::from);
     let read = begin_read(
         &state,
@@ -179,6 +180,7 @@ pub(in crate::http) async fn events(
             });
             let mut filter = HistoryFilter {
                 topic,
+                is_distinct,
                 producer: known.cloned().or(producer.clone()),
                 since: match since {
                     Some(Since::Ago(ago)) => Some(query_context.now.saturating_sub(ago)),

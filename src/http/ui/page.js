@@ -142,7 +142,7 @@ const gapsOf = (json, earlier = {}) => ({
 const pollRecentEvents = (signal, parameters) => poll(signal, "events", (json) => {
   state.events = json?.events.reverse() ?? state.events;
   state.eventGaps = json ? gapsOf(json) : state.eventGaps;
-}, () => ({ ...parameters, limit: RECENT_EVENTS }));
+}, () => ({ ...parameters, limit: RECENT_EVENTS, distinct: true }));
 
 async function pollBackupTime(signal) {
   while (!signal.aborted) {
@@ -234,7 +234,7 @@ const routes = {
         state.events = [...json.events.reverse(), ...state.events ?? []].slice(0, MAX_EVENTS);
         state.eventGaps = { ...gapsOf(json, state.eventGaps), isFull: state.events.length === MAX_EVENTS };
       }
-    }, () => ({ limit: MAX_EVENTS, ...(cursor !== undefined && { since: cursor }) }));
+    }, () => ({ limit: MAX_EVENTS, distinct: true, ...(cursor !== undefined && { since: cursor }) }));
     return views.events;
   },
   explain(signal, topicName, nsqdAddress) {

@@ -59,6 +59,7 @@ mod member_queries;
 mod members;
 mod pages;
 mod queries;
+mod repetitions;
 mod retention;
 mod revisions;
 mod topic;

@@ -162,6 +162,8 @@ arguments! {
     "The nsqd to hide, given as its broadcast address and HTTP port."
     SINCE "since" false (ID_OR_DURATION) "1h" ["noon"]
     "Return only events newer than this duration, such as `24h`, or events after the one with this ID."
+    DISTINCT "distinct" false (Boolean) "true" ["maybe"]
+    "Set to `true` to list an unregistration once, instead of once for each member that the nsqd has told."
     LIMIT "limit" false (UpTo(1000)) "10" ["0"]
     "The maximum number of events, from 1 to 1000. The default is 100."
     DRY_RUN "dry_run" false (DURATION_WITH_DAYS) "168h" ["soon"]
@@ -320,7 +322,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Lists the connected nsqds for Prometheus's HTTP service discovery (`http_sd_configs`)."
             "GET /explain" (TOPIC, PRODUCER, CONSISTENCY) json::<Explained>() => [TopicNotFound, Busy, ResponseTooLarge]
             "Explains why lookups of a topic list or hide an nsqd."
-            "GET /events" (ONE_TOPIC, PRODUCER, SINCE, LIMIT, CONSISTENCY) json::<History>() => []
+            "GET /events" (ONE_TOPIC, PRODUCER, SINCE, LIMIT, DISTINCT, CONSISTENCY) json::<History>() => []
             "Returns the event history: what changed, when, and who caused it."
             "GET /idle" (DRY_RUN, CONSISTENCY) json::<IdleNames>() => []
             "Lists the topics and channels that have no nsqd, and when they expire."

@@ -37,6 +37,8 @@ pub struct HistoryFilter {
     pub since: Option<UnixMillis>,
     /// Entries after the one with this number.
     pub after: Option<u64>,
+    /// Only the first entry for an unregistration that several members have recorded.
+    pub is_distinct: bool,
 }
 
 /// Where the history may lack entries that a filter would select.
@@ -145,6 +147,10 @@ impl RegistrationDb {
         let mut found: Vec<&(u64, HistoryEntry)> = entries
             .filter(|(number, entry)| filter.matches(*number, entry))
             .collect();
+        if filter.is_distinct {
+            let repetitions = self.history.repetitions();
+            found.retain(|(number, _)| !repetitions.contains(number));
+        }
         found.sort_unstable_by_key(|(number, _)| *number);
         let skipped = match filter.after {
             Some(_) => 0,
