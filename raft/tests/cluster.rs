@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::support::{
-    ApplyBlocker, MemberSpec, WAIT_TIMEOUT, barrier, create_topic, leader_and_followers, run,
-    start_three, topics, wait_until, wait_until_settled, write,
+    ApplyBlocker, MAX_PEER_CONNECTIONS, MemberSpec, WAIT_TIMEOUT, barrier, create_topic,
+    leader_and_followers, run, start_three, topics, wait_until, wait_until_settled, write,
 };
 use raftlookupd_raft::Error;
 use raftlookupd_storage::event::{Event, Refusal};
@@ -143,7 +143,7 @@ fn unknown_clients_on_the_peer_ports_do_not_lock_out_a_member() {
         write(&members[0].1, create_topic("before")).await.unwrap();
         let mut unknown_clients: Vec<TcpStream> = Vec::new();
         for (spec, _) in &members {
-            unknown_clients.extend((0..200).map(|_| spec.connect()));
+            unknown_clients.extend((0..2 * MAX_PEER_CONNECTIONS).map(|_| spec.connect()));
         }
         for stranger in &mut unknown_clients {
             // The connection may already be closed.
@@ -153,7 +153,7 @@ fn unknown_clients_on_the_peer_ports_do_not_lock_out_a_member() {
         stopped.shutdown().await;
         drop(stopped);
         let back = spec.start().await;
-        unknown_clients.extend((0..200).map(|_| spec.connect()));
+        unknown_clients.extend((0..2 * MAX_PEER_CONNECTIONS).map(|_| spec.connect()));
         write(&back, create_topic("after")).await.unwrap();
         for (_, member) in &members {
             barrier(member).await;

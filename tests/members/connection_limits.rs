@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
+use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
 use crate::support::cluster::Cluster;
@@ -11,6 +12,9 @@ use crate::support::{wait_for, wait_until};
 
 /// The source address of floods. All other connections in these tests come from 127.0.0.1.
 const FLOOD_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
+
+/// The floods take turns, because together they would exceed the 1,024 open files that most logins allow.
+static FLOOD_TURN: Mutex<()> = Mutex::new(());
 
 fn connect_from(address: Ipv4Addr, port: u16) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
@@ -45,6 +49,7 @@ fn other_clients_are_served_during_a_flood_from_one_address() {
     let (flooded, other) = (cluster.leader(), (cluster.leader() + 1) % 3);
     let member = &cluster.members[flooded];
     let mut early = member.register_nsqd("early", "orders", "");
+    let _turn = FLOOD_TURN.lock();
     let flood = [member.http_port, member.tcp_port, member.peer_port].map(|port| {
         let connections = (0..200).map(|_| connect_from(FLOOD_SOURCE, port));
         connections.collect::<Vec<TcpStream>>()
@@ -90,6 +95,7 @@ fn other_clients_are_served_despite_idle_connections_from_many_addresses() {
     let addresses = (1..=250).map(|last| Ipv4Addr::new(127, 0, 1, last));
     let connect =
         |address| [member.http_port, member.tcp_port].map(|port| connect_from(address, port));
+    let _turn = FLOOD_TURN.lock();
     let flood: Vec<_> = addresses.map(connect).collect();
     for number in 0..20 {
         // A client that already has a connection only displaces connections that have been idle for a while.
@@ -114,6 +120,7 @@ fn the_client_with_the_most_connections_is_refused_at_the_limit() {
     let limit = member.metric("nsqlookup_connections_limit{interface=\"tcp\"}");
     assert!((1..80).contains(&limit), "{limit}");
     let connect = || TcpStream::connect(("127.0.0.1", member.tcp_port)).unwrap();
+    let _turn = FLOOD_TURN.lock();
     let connections: Vec<TcpStream> = (0..100).map(|_| connect()).collect();
     // No connection may remain in the backlog, where it would later compete with the nsqd.
     wait_until("all connections beyond the limit are denied", || {

@@ -18,6 +18,9 @@ use tempfile::TempDir;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+/// Both ends of each connection are in this process, and most logins allow only 1,024 open files.
+pub const MAX_PEER_CONNECTIONS: usize = 16;
+
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// No test takes this long unless it hangs.
@@ -172,7 +175,7 @@ impl MemberSpec {
             peer_broadcast_address: self.address.clone(),
             security: Security::default(),
             bootstrap_mode: self.bootstrap_mode.clone(),
-            max_peer_connections: 64,
+            max_peer_connections: MAX_PEER_CONNECTIONS,
             peer_allow: None,
             heartbeat_interval: Duration::from_millis(100),
             // Unoptimized members on a busy machine miss the default timeout.
