@@ -216,6 +216,7 @@ fn a_crash_at_any_point_of_a_rebuild_loses_nothing() {
 }
 
 #[test]
+#[ignore = "needs root, so it runs in the second tier"]
 fn a_disk_that_runs_full_during_a_rebuild_loses_nothing() {
     let _turn = TURN.lock();
     let Some(disk) = SmallDisk::mount() else {

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Write;
 
 /// Reports that the current test, or a part of it, is skipped. The advice says what to install or set, such as
-/// "install strace". It is also appended to the file that `SKIP_LOG` names, which `.ci/run` prints at its end.
+/// "install strace". It is also appended to the file that `SKIP_LOG` names, which `tests/run` prints at its end.
 pub fn skip(advice: &str) {
     // The test harness names each thread after its test.
     let thread = std::thread::current();
