@@ -339,8 +339,8 @@ fn find_violations(
 }
 
 /// Plays a history, and checks the rules after each step.
-fn play(mut next_step: impl FnMut(&Model) -> Option<Step>) {
-    let mut members = FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG]);
+fn play(ack_flag: &str, mut next_step: impl FnMut(&Model) -> Option<Step>) {
+    let mut members = FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG, ack_flag]);
     let (mut model, mut sessions) = (Model::default(), Sessions::default());
     let mut reference = find_program("nsqlookupd").map(|program| Nsqlookupds {
         program,
@@ -382,56 +382,70 @@ fn play(mut next_step: impl FnMut(&Model) -> Option<Step>) {
     }
 }
 
-#[test]
-fn consumers_are_never_worse_off_than_with_nsqlookupd() {
+fn consumers_are_never_worse_off_than_with_nsqlookupd(ack_flag: &str) {
     let seeds = std::env::var("COMPARISON_SEEDS").map_or(1, |count| count.parse().unwrap());
     for seed in 1..=seeds {
         println!("seed {seed}");
         let (mut rng, mut steps) = (StdRng::seed_from_u64(seed), 0..STEP_COUNT);
-        play(|model| steps.next().map(|_| model.random_step(&mut rng)));
+        play(ack_flag, |model| {
+            steps.next().map(|_| model.random_step(&mut rng))
+        });
     }
 }
 
-fn play_steps<const N: usize>(steps: [Step; N]) {
+fn play_steps<const N: usize>(ack_flag: &str, steps: [Step; N]) {
     let mut steps = steps.into_iter();
-    play(|_| steps.next());
+    play(ack_flag, |_| steps.next());
 }
 
-#[test]
-fn a_member_without_a_quorum_follows_the_rules() {
-    play_steps([
-        Step::StartNsqd("h1", vec![0], "orders"),
-        Step::StartNsqd("h2", vec![0], "orders"),
-        Step::LoseQuorum(0),
-        Step::StopNsqd("h1"),
-        Step::Register("h2", "orders", "audit"),
-        Step::Unregister("h2", "orders"),
-        Step::StartNsqd("h3", vec![0], "orders"),
-        Step::Register("h3", "orders", "billing"),
-        Step::StopNsqd("h3"),
-        Step::StartNsqd("h1", vec![0], "live#ephemeral"),
-        Step::Heal,
-    ]);
+fn a_member_without_a_quorum_follows_the_rules(ack_flag: &str) {
+    play_steps(
+        ack_flag,
+        [
+            Step::StartNsqd("h1", vec![0], "orders"),
+            Step::StartNsqd("h2", vec![0], "orders"),
+            Step::LoseQuorum(0),
+            Step::StopNsqd("h1"),
+            Step::Register("h2", "orders", "audit"),
+            Step::Unregister("h2", "orders"),
+            Step::StartNsqd("h3", vec![0], "orders"),
+            Step::Register("h3", "orders", "billing"),
+            Step::StopNsqd("h3"),
+            Step::StartNsqd("h1", vec![0], "live#ephemeral"),
+            Step::Heal,
+        ],
+    );
 }
 
-#[test]
-fn members_follow_the_rules_while_another_one_is_away() {
-    play_steps([
-        Step::StartNsqd("h1", vec![0, 2], "orders"),
-        Step::Kill(2),
-        Step::StopNsqd("h1"),
-        Step::StartNsqd("h2", vec![0], "orders"),
-        Step::StartNsqd("h1", vec![1], "live#ephemeral"),
-    ]);
+fn members_follow_the_rules_while_another_one_is_away(ack_flag: &str) {
+    play_steps(
+        ack_flag,
+        [
+            Step::StartNsqd("h1", vec![0, 2], "orders"),
+            Step::Kill(2),
+            Step::StopNsqd("h1"),
+            Step::StartNsqd("h2", vec![0], "orders"),
+            Step::StartNsqd("h1", vec![1], "live#ephemeral"),
+        ],
+    );
 }
 
-#[test]
-fn a_member_without_a_registry_follows_the_rules() {
-    play_steps([
-        Step::Kill(2),
-        Step::Wipe(1),
-        Step::Start(1),
-        Step::StartNsqd("h1", vec![0, 1], "orders"),
-        Step::Register("h1", "orders", "audit"),
-    ]);
+fn a_member_without_a_registry_follows_the_rules(ack_flag: &str) {
+    play_steps(
+        ack_flag,
+        [
+            Step::Kill(2),
+            Step::Wipe(1),
+            Step::Start(1),
+            Step::StartNsqd("h1", vec![0, 1], "orders"),
+            Step::Register("h1", "orders", "audit"),
+        ],
+    );
 }
+
+test_in_both_modes!(
+    consumers_are_never_worse_off_than_with_nsqlookupd,
+    a_member_without_a_quorum_follows_the_rules,
+    members_follow_the_rules_while_another_one_is_away,
+    a_member_without_a_registry_follows_the_rules
+);

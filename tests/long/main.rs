@@ -2,6 +2,18 @@
 //! with `tests/run long`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
+/// Defines the tests `commit::NAME` and `receipt::NAME` for each function, which takes the flag that sets the mode.
+macro_rules! test_in_both_modes {
+    ($($name:ident),+ $(,)?) => {
+        mod commit {
+            $(#[test] fn $name() { super::$name("--nsqd-ack=commit"); })+
+        }
+        mod receipt {
+            $(#[test] fn $name() { super::$name("--nsqd-ack=receipt"); })+
+        }
+    };
+}
+
 mod backup;
 mod catch_up;
 mod certificates;

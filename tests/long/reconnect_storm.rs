@@ -17,11 +17,12 @@ const PIPELINE_DEPTH: usize = 25;
 /// Pause before unacknowledged registrations are repeated.
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// Raft's term, and the last log index.
+/// Raft's term, the last log index, and the number of events that the running members have committed.
 #[derive(Debug)]
 struct LogPosition {
     term: u64,
     index: u64,
+    events: u64,
 }
 
 fn log_position(cluster: &Cluster, member: usize) -> LogPosition {
@@ -30,11 +31,17 @@ fn log_position(cluster: &Cluster, member: usize) -> LogPosition {
         .members
         .iter()
         .for_each(Member::wait_until_nothing_is_pending);
-    cluster.members[member].wait_ready();
+    // A read also waits for the commands that got `OK` on receipt.
+    cluster.wait_ready();
     let status = cluster.members[member].status().unwrap();
     LogPosition {
         term: status["term"].as_u64().unwrap(),
         index: status["last_log_index"].as_u64().unwrap(),
+        events: cluster
+            .members
+            .iter()
+            .map(|member| member.status_field("committed_events").as_u64().unwrap())
+            .sum(),
     }
 }
 
@@ -82,10 +89,9 @@ fn register(nsqds: &mut [FakeNsqd], topics: usize) -> u64 {
     retries.into_inner()
 }
 
-#[test]
-fn repeated_claims_add_no_log_entries() {
+fn repeated_claims_are_not_logged(ack_flag: &str) {
     let topics = std::env::var("STORM_TOPICS").map_or(10, |topics| topics.parse().unwrap());
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &[ack_flag]);
     let restarted = (cluster.leader() + 1) % 3;
     let present = (restarted + 1) % 3;
     let mut nsqds = connect(cluster.members[restarted].tcp_port);
@@ -116,9 +122,16 @@ fn repeated_claims_add_no_log_entries() {
     // recorded again.
     let elections = repeated.term - attached.term;
     let entries = repeated.index - attached.index;
+    let events = repeated.events - attached.events;
+    let is_small = if ack_flag.ends_with("receipt") {
+        // Each batch has one claim, which confirms the others.
+        events <= entries + retries
+    } else {
+        entries <= elections + retries
+    };
     assert!(
-        entries <= elections + retries,
-        "claims were logged: {entries} entries, {retries} repetitions"
+        is_small,
+        "claims were logged: {entries} entries, {events} events, {retries} repetitions"
     );
     let last = format!("h{}-t{}", NSQD_COUNT - 1, topics - 1);
     for member in &cluster.members {
@@ -126,3 +139,5 @@ fn repeated_claims_add_no_log_entries() {
         assert_eq!(hosts, [format!("h{}", NSQD_COUNT - 1)]);
     }
 }
+
+test_in_both_modes!(repeated_claims_are_not_logged);
