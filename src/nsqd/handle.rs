@@ -74,7 +74,8 @@ struct PendingSignals {
     is_recovering: AtomicBool,
     /// See [`Owner::pending_revision`].
     revision: AtomicU64,
-    /// The revision as of the last tick. Watchers are notified only once a tick, because a change wakes all of them.
+    /// The revision as of the last tick, or 0 if nothing could be pending. Watchers are notified only once a tick,
+    /// because a change wakes all of them.
     changed: watch::Sender<u64>,
     scans: SharedScans,
     /// Whether any receipt is not settled.
@@ -153,11 +154,21 @@ impl OwnerHandle {
                 discarded
             };
             drop(discarded);
-            let revision = self.pending.revision.load(Ordering::Acquire);
-            let update = |known: &mut u64| std::mem::replace(known, revision) != revision;
-            self.pending.changed.send_if_modified(update);
+            self.notify_watchers(node.as_ref());
             self.pending.scans.remove_unused(Instant::now());
         }
+    }
+
+    /// Wakes the watchers if the pending registrations may have changed. In a healthy cluster, no command does that.
+    fn notify_watchers(&self, node: Option<&NodeHandle>) {
+        let staleness = node.map_or(Duration::MAX, NodeHandle::staleness);
+        let revision = if self.may_have_pending(RegistryState::with_staleness(staleness)) {
+            self.pending.revision.load(Ordering::Acquire)
+        } else {
+            0
+        };
+        let update = |known: &mut u64| std::mem::replace(known, revision) != revision;
+        self.pending.changed.send_if_modified(update);
     }
 
     /// Handles IDENTIFY. Waits briefly for the attachment.

@@ -62,6 +62,7 @@ impl Owner {
         state.sessions.push(session);
         let opened = Session::new(id.clone(), remote_address, info, now.cluster, now.monotonic);
         self.sessions.insert(session, opened);
+        self.outage.overdue.mark_changed();
         self.report_duplicate(&id);
         self.enforce_session_limit(&id);
         self.enqueue(&id);
@@ -94,6 +95,7 @@ impl Owner {
         });
         let (topic, _) = &name;
         self.outage.overdue.add_topic(&id, topic);
+        self.outage.overdue.mark_changed();
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
@@ -177,6 +179,10 @@ impl Owner {
     /// Handles PING: the nsqd is alive, and has registered all its topics and channels.
     pub fn ping(&mut self, now: Now, session: SessionId, can_commit: bool) -> CommandReply {
         let can_commit = self.begin_command(now, can_commit);
+        let was_silent = self
+            .sessions
+            .get(&session)
+            .is_some_and(|state| self.is_silent(state));
         let Some(state) = self.sessions.get_mut(&session) else {
             return CommandReply::Now(Verdict::Done);
         };
@@ -230,8 +236,8 @@ impl Owner {
             // The nsqd has registered everything again.
             self.forget_closed_sessions(&id);
         }
-        if is_first || changed || reactivates {
-            self.outage.overdue.mark_changed(&id);
+        if is_first || was_silent || changed || reactivates {
+            self.outage.overdue.mark_changed();
         }
         if changed || reactivates {
             self.enqueue(&id);
@@ -395,6 +401,7 @@ impl Owner {
             }
         }
         self.reindex_overdue(&id);
+        self.outage.overdue.mark_changed();
         self.enqueue(&id);
         Some(id)
     }

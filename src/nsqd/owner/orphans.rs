@@ -127,7 +127,7 @@ impl Owner {
                 !is_ephemeral(topic) && !channel.as_deref().is_some_and(is_ephemeral);
             if is_persistent && !db.is_some_and(|db| is_listed(&name, db)) {
                 self.outage.orphans.insert(self.now.monotonic, name);
-                self.outage.overdue.raise_revision();
+                self.outage.overdue.mark_changed();
             }
         }
         self.drop_excess_orphans();
@@ -140,7 +140,7 @@ impl Owner {
             && let Some(name) = self.outage.orphans.pop()
         {
             self.outage.orphans.names.remove(&name);
-            self.outage.overdue.raise_revision();
+            self.outage.overdue.mark_changed();
         }
     }
 }

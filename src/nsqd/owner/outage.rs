@@ -39,7 +39,7 @@ impl OutageState {
             self.period.get_or_insert(now..now).end = now;
         }
         if self.period.is_some() != was_recovering {
-            self.overdue.raise_revision();
+            self.overdue.mark_changed();
         }
     }
 

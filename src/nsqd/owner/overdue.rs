@@ -35,7 +35,7 @@ pub(super) struct OverdueProducers {
     pub(super) by_topic: BTreeMap<Arc<str>, ProducerSet>,
     /// The inverse of `by_topic`.
     topics: BTreeMap<Arc<ProducerId>, BTreeSet<Arc<str>>>,
-    /// Increases with every change of what the overdue producers want.
+    /// See [`Owner::pending_revision`].
     revision: u64,
 }
 
@@ -55,14 +55,10 @@ impl OverdueProducers {
         }
     }
 
-    /// Records a change of the pending registrations that belongs to no producer.
-    pub(super) fn raise_revision(&mut self) {
+    /// Records a change of a session or an orphan. The session's producer need not be overdue: during and after an outage,
+    /// any session can decide whether and in which order lookups list its nsqd.
+    pub(super) fn mark_changed(&mut self) {
         self.revision += 1;
-    }
-
-    /// Records that the wanted names of a producer have changed.
-    pub(super) fn mark_changed(&mut self, id: &ProducerId) {
-        self.revision += u64::from(self.all.contains(id));
     }
 
     /// Records that a producer wants a topic.
@@ -187,7 +183,7 @@ impl Owner {
         if !self.served_sessions_of(id).any(wants_topic) {
             self.outage.overdue.remove_topic(id, topic);
         }
-        self.outage.overdue.mark_changed(id);
+        self.outage.overdue.mark_changed();
     }
 
     /// Stops serving a name that was deleted over HTTP. Otherwise, nsqds would create a deleted channel again.

@@ -150,6 +150,7 @@ impl Owner {
             !self.is_wanted(id, topic, None) && db.release_has_effect(local.member, id, topic, None)
         });
         if !topics.is_empty() {
+            self.outage.overdue.mark_changed();
             self.enqueue(id);
         }
         let Some(producer) = self.producers.get_mut(id) else {

@@ -255,6 +255,8 @@ impl World {
         match event {
             ProcessEvent::PollForDeletion(deletion) => self.poll_for_deletion(node_index, deletion),
             ProcessEvent::Load => self.load(node_index),
+            // Without a quorum, a tick prolongs the outage, which is an effect of the time.
+            ProcessEvent::Tick if !self.reaches_leader(node_index) => self.tick(node_index),
             ProcessEvent::Tick => {
                 self.with_revision_check(node_index, |world| world.tick(node_index))
             }
