@@ -204,25 +204,23 @@ mod tests {
         assert_eq!(load_value(&path).unwrap().unwrap(), b"19");
     }
 
-    /// Interrupts each change after each of its bytes, with the previous change's unsynced second
-    /// copy absent, partial, or complete.
+    /// Interrupts each change after each of its bytes. No unsynced second copy has reached the disk.
     #[test]
     fn an_interrupted_change_leaves_the_old_or_the_new_value() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mark");
         let mut file = SlotFile::create(&path, b"before").unwrap();
+        let mut durable = std::fs::read(&path).unwrap();
         for (old, new) in [
             ("before", "first"),
             ("first", "second"),
             ("second", "third"),
         ] {
-            let synced = file.next_slot;
-            let before = std::fs::read(&path).unwrap();
+            let at = file.next_slot * SLOT_BYTES;
             file.save(new.as_bytes()).unwrap();
             let after = std::fs::read(&path).unwrap();
             for cut in 0..64 {
-                let mut left = before.clone();
-                let at = synced * SLOT_BYTES;
+                let mut left = durable.clone();
                 left[at..at + cut].copy_from_slice(&after[at..at + cut]);
                 std::fs::write(&path, &left).unwrap();
                 let (mut again, found) = SlotFile::load(&path).unwrap().unwrap();
@@ -243,7 +241,26 @@ mod tests {
                     "{cut}"
                 );
             }
+            durable[at..at + SLOT_BYTES].copy_from_slice(&after[at..at + SLOT_BYTES]);
             std::fs::write(&path, &after).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_slot_that_missed_a_change_is_repaired_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("mark");
+        for outdated in 0..2 {
+            let mut file = SlotFile::create(&path, b"old").unwrap();
+            file.save(b"new").unwrap();
+            file.write(outdated, &encode_slot(1, b"old").unwrap())
+                .unwrap();
+            let (file, value) = SlotFile::load(&path).unwrap().unwrap();
+            assert_eq!(value, b"new");
+            // A change begins with the slot that the previous one wrote last.
+            assert_eq!(file.next_slot, 1 - outdated);
+            file.write(file.next_slot, b"torn").unwrap();
+            assert_eq!(load_value(&path).unwrap().unwrap(), b"new");
         }
     }
 
