@@ -332,4 +332,20 @@ mod tests {
         let missing = list_backups(&dir.path().join("missing"), prefix, 0).unwrap_err();
         assert!(missing.ends_with("missing does not exist: create it, or correct --backup-folder"));
     }
+
+    #[test]
+    fn files_with_similar_names_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = [
+            "raftlookupd-01234567-20270115T080000Z-1.backup.gz".into(),
+            "raftlookupd-01234567-before-upgrade.backup".into(),
+            "old-raftlookupd-01234567-20270115T080000Z-1.backup".into(),
+            format!("raftlookupd-01234568-20270115T080000Z-1.backup{TEMP_SUFFIX}"),
+        ];
+        for name in &names {
+            std::fs::write(dir.path().join(name), "x").unwrap();
+        }
+        prune(dir.path(), "raftlookupd-01234567-", 0, u64::MAX).unwrap();
+        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), names.len());
+    }
 }

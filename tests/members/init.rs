@@ -1,13 +1,18 @@
 //! Tests the files that `raftlookupd init` writes. The stories of the manual run clusters from such files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 
 use raftlookupd_test_kit::skip::skip;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use sha2::{Digest, Sha256};
 use tempfile::TempDir;
+use webpki::{EndEntityCert, KeyUsage};
 
 use crate::support::cli::{CommandOutput, new_token, program_command, run_command};
 
@@ -52,6 +57,241 @@ fn overwritten_by(dir: &TempDir, args: &str) -> String {
     let after = private_files(&cluster);
     before.retain(|name, content| after[name] != *content);
     Vec::from_iter(before.into_keys()).join(" ")
+}
+
+fn read(dir: &TempDir, name: &str) -> String {
+    fs::read_to_string(dir.path().join("cluster").join(name)).unwrap()
+}
+
+fn write(dir: &TempDir, name: &str, content: &str) {
+    fs::write(dir.path().join("cluster").join(name), content).unwrap();
+}
+
+fn read_config(dir: &TempDir, member: &str) -> toml::Table {
+    read(dir, &format!("{member}/raftlookupd.toml"))
+        .parse()
+        .unwrap()
+}
+
+fn read_certificate(dir: &TempDir, name: &str) -> CertificateDer<'static> {
+    CertificateDer::from_pem_slice(read(dir, name).as_bytes()).unwrap()
+}
+
+/// Returns the first and the last day on which a certificate is valid, counted from today.
+fn valid_days(dir: &TempDir, name: &str) -> [i64; 2] {
+    let certificate = read_certificate(dir, name);
+    let certificate = EndEntityCert::try_from(&certificate).unwrap();
+    // webpki reveals these times only in its errors.
+    [Duration::ZERO, Duration::MAX].map(|time| {
+        let time = UnixTime::since_unix_epoch(time);
+        let usage = KeyUsage::server_auth();
+        let limit = match certificate
+            .verify_for_usage(&[], &[], &[], time, usage, None, None)
+            .err()
+        {
+            Some(webpki::Error::CertNotValidYet { not_before, .. }) => not_before,
+            Some(webpki::Error::CertExpired { not_after, .. }) => not_after,
+            other => panic!("{other:?}"),
+        };
+        let seconds = limit.as_secs() as f64 - UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+        (seconds / 86_400.0).round() as i64
+    })
+}
+
+#[test]
+fn members_get_neither_the_key_of_the_ca_nor_a_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = init(&dir, "cluster a=host1").expect_stdout(0, "needs three members");
+    let second = init(&dir, "cluster --add b=host2").expect_stdout(0, "cluster add b host2:4162");
+    let files = private_files(&dir.path().join("cluster"));
+    assert_eq!(
+        Vec::from_iter(files.keys().cloned()).join(" "),
+        "a/auth.toml a/ca.crt a/cluster.secret a/install.sh a/member.crt a/member.key a/raftlookupd.toml \
+         admin.env admin.token \
+         b/auth.toml b/ca.crt b/cluster.secret b/install.sh b/member.crt b/member.key b/raftlookupd.toml \
+         ca.crt ca.key nsqadmin.token"
+    );
+    let everything = String::from_iter(files.values().cloned()) + &first.stdout + &second.stdout;
+    for (name, copies) in [
+        ("ca.key", 1),
+        ("admin.token", 1),
+        ("nsqadmin.token", 1),
+        ("a/member.key", 1),
+        ("a/cluster.secret", 2),
+        ("ca.crt", 3),
+    ] {
+        assert_eq!(
+            everything.matches(files[name].trim()).count(),
+            copies,
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn every_secret_is_long_and_new() {
+    let mut secrets = BTreeSet::new();
+    for dir in [new_cluster(), new_cluster()] {
+        for name in [
+            "ca.key",
+            "admin.token",
+            "nsqadmin.token",
+            "a/cluster.secret",
+            "a/member.key",
+            "b/member.key",
+        ] {
+            let secret = read(&dir, name);
+            assert!(secret.len() > 64, "{name}");
+            assert!(BTreeSet::from_iter(secret.chars()).len() > 8, "{name}");
+            assert!(secrets.insert(secret), "{name}");
+        }
+    }
+}
+
+#[test]
+fn each_client_gets_only_the_scopes_that_it_needs() {
+    let dir = new_cluster();
+    let [admin, nsqadmin] = ["admin.token", "nsqadmin.token"]
+        .map(|name| format!("sha256:{:x}", Sha256::digest(read(&dir, name).trim())));
+    let expected = toml::toml! {
+        anonymous = ["read"]
+        [tokens.admin]
+        hash = admin
+        scopes = ["read", "write", "cluster", "debug"]
+        [tokens.nsqadmin]
+        hash = nsqadmin
+        scopes = ["read", "write"]
+    };
+    assert_eq!(read(&dir, "c/auth.toml").parse(), Ok(expected));
+}
+
+#[test]
+fn first_and_later_members_get_the_whole_secure_configuration() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = init(&dir, "cluster a=host1:5162 b=host2 --allow=10.1.0.0/16").expect_code(0);
+    assert!(!output.stdout.contains("Any machine"), "{output:?}");
+    init(&dir, "cluster --add c=10.2.0.3").expect_stderr(2, "not in the allowed networks");
+    init(&dir, "cluster --add c=10.1.0.3").expect_code(0);
+    init(&dir, "cluster --replace b=host5:6162").expect_stdout(0, "cluster replace b b host5:6162");
+    for (name, host, peer_address) in [
+        ("a", "host1", "0.0.0.0:5162"),
+        ("b", "host5", "0.0.0.0:6162"),
+        ("c", "10.1.0.3", "0.0.0.0:4162"),
+    ] {
+        let expected = toml::toml! {
+            name = name
+            broadcast_address = host
+            initial_cluster = "a=host1:5162,b=host5:6162,c=10.1.0.3:4162"
+            data_path = "/var/lib/raftlookupd"
+            nsqd_ack = "receipt"
+            peer_address = peer_address
+            cluster_secret_file = "/etc/raftlookupd/cluster.secret"
+            peer_tls_cert = "/etc/raftlookupd/member.crt"
+            peer_tls_key = "/etc/raftlookupd/member.key"
+            peer_tls_root_ca_file = "/etc/raftlookupd/ca.crt"
+            https_address = "0.0.0.0:4163"
+            tls_cert = "/etc/raftlookupd/member.crt"
+            tls_key = "/etc/raftlookupd/member.key"
+            auth_file = "/etc/raftlookupd/auth.toml"
+            tcp_allow = "10.1.0.0/16,127.0.0.0/8,::1"
+            http_allow = "10.1.0.0/16,127.0.0.0/8,::1"
+            peer_allow = "10.1.0.0/16,127.0.0.0/8,::1"
+            backup_folder = "/var/backups/raftlookupd"
+            backup_interval = "24h"
+            backup_keep = 7
+        };
+        assert_eq!(read_config(&dir, name), expected);
+    }
+}
+
+#[test]
+fn without_networks_there_is_a_warning_instead_of_allow_lists() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("cluster")).unwrap();
+    init(&dir, "cluster a=host1").expect_stdout(0, "Any machine that reaches port 4160");
+    assert!(
+        !read_config(&dir, "a")
+            .keys()
+            .any(|key| key.ends_with("_allow"))
+    );
+}
+
+#[test]
+fn a_replacement_keeps_the_edits_of_the_operator() {
+    let dir = new_cluster();
+    for (name, line) in [
+        ("b/raftlookupd.toml", "log_level = 'warn'\n"),
+        ("admin.env", "export OWN=1\n"),
+    ] {
+        write(&dir, name, &(read(&dir, name) + line));
+    }
+    init(&dir, "cluster --replace b=host5").expect_code(0);
+    let is_edited = |member| read_config(&dir, member).contains_key("log_level");
+    assert_eq!(["a", "b", "c"].map(is_edited), [false, true, false]);
+    let cluster = dir.path().join("cluster").canonicalize().unwrap();
+    assert_eq!(
+        Vec::from_iter(read(&dir, "admin.env").replace('\'', "").lines().skip(1)),
+        [
+            "export RAFTLOOKUPD_ENDPOINTS=https://host1:4163,https://host5:4163,https://[fd00::3]:4163",
+            &format!("export RAFTLOOKUPD_CA_FILE={}/ca.crt", cluster.display()),
+            &format!(
+                "export RAFTLOOKUPD_TOKEN_FILE={}/admin.token",
+                cluster.display()
+            ),
+            "export OWN=1",
+        ]
+    );
+}
+
+#[test]
+fn every_form_issues_certificates_with_the_requested_host_and_lifetime() {
+    let dir = tempfile::tempdir().unwrap();
+    for (args, member, host, days) in [
+        ("a=host1 b=host2 --expires=30d", "b", "host2", 30),
+        ("--add c=host3 --expires=40d", "c", "host3", 40),
+        ("--replace b=host4 --expires=48h", "b", "host4", 2),
+        ("--renew --expires=3650d", "c", "host3", 3650),
+        ("--renew", "b", "host4", 365),
+    ] {
+        init(&dir, &format!("cluster {args}")).expect_code(0);
+        let name = format!("{member}/member.crt");
+        assert_eq!(valid_days(&dir, &name), [-1, days], "{args}");
+        let certificate = read_certificate(&dir, &name);
+        let certificate = EndEntityCert::try_from(&certificate).unwrap();
+        let hosts = Vec::from_iter(certificate.valid_dns_names());
+        assert_eq!(hosts, [host, "raftlookupd.internal"], "{args}");
+    }
+    assert_eq!(valid_days(&dir, "ca.crt"), [-1, 3650]);
+}
+
+#[test]
+fn a_renewal_hands_out_both_cas_while_one_replaces_the_other() {
+    let (dir, next) = (new_cluster(), new_cluster());
+    let both = read(&dir, "ca.crt") + &read(&next, "ca.crt");
+    write(&dir, "ca.crt", &both);
+    write(&dir, "ca.key", &read(&next, "ca.key"));
+    init(&dir, "cluster --renew").expect_code(0);
+    assert_eq!(read(&dir, "c/ca.crt"), both);
+}
+
+#[test]
+fn flags_that_cannot_take_effect_are_refused() {
+    let dir = new_cluster();
+    for (args, cause) in [
+        ("cluster --renew --expires=0s", "more than 0"),
+        ("cluster --renew --expires=3651d", "at most 3650d"),
+        ("cluster --renew --add d=host4", "cannot be used with"),
+        ("cluster --replace b=host4 d=host5", "cannot be used with"),
+        ("cluster --renew --allow=::/0", "cannot be used with"),
+        ("cluster --add d=host4 --allow=::/0", "cannot be used with"),
+        (
+            "cluster --replace b=host4 --allow=::/0",
+            "cannot be used with",
+        ),
+        ("new a=host1 --allow=10.0.0.0/33", "--allow"),
+    ] {
+        init(&dir, args).expect_stderr(2, cause);
+    }
 }
 
 #[test]
@@ -126,6 +366,27 @@ fn a_refusal_is_one_line_and_changes_nothing() {
     refuses("cluster --add d=host1", 2, "the same host");
     refuses("cluster --replace d=host4", 5, "has no member d");
     refuses("cluster/a --renew", 1, "contains no members");
+    refuses("cluster --replace b=host1", 2, "the same host");
+    refuses("new a=10.2.0.1 --allow=10.1.0.0/16", 2, "allowed networks");
+    refuses("~/new a=host1", 2, "invalid directory");
+
+    let config_of_a = read(&dir, "a/raftlookupd.toml");
+    for (name, content, cause) in [
+        ("c/cluster.secret", "rotated", "c/cluster.secret differ"),
+        (
+            "c/raftlookupd.toml",
+            &config_of_a,
+            "configures the member a",
+        ),
+        ("c/raftlookupd.toml", "", "name must be set"),
+        ("ca.key", "", "cluster/ca.key"),
+    ] {
+        let original = read(&dir, name);
+        write(&dir, name, content);
+        refuses("cluster --add d=host4", 1, cause);
+        refuses("cluster --replace c=host4", 1, cause);
+        write(&dir, name, &original);
+    }
 
     new_token(&dir.path().join("cluster/b/auth.toml"), "deploy", "write");
     refuses("cluster --add d=host4", 1, "cluster/b/auth.toml differ");

@@ -1,0 +1,221 @@
+//! Tests `raftlookupd check-config` with files and variables. The conversations test it with flags alone.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+use std::time::Duration;
+
+use clap::CommandFactory;
+use raftlookupd::config::Config;
+use tempfile::TempDir;
+
+use crate::support::certificates::CertificateAuthority;
+use crate::support::cli::{CommandOutput, program_command, run_command};
+
+/// Each protection by its name in the summary, with its flags.
+const PROTECTIONS: [(&str, &str); 5] = [
+    ("cluster secret", "--cluster-secret-file=secret"),
+    (
+        "peer TLS",
+        "--peer-tls-cert=a.crt --peer-tls-key=a.key --peer-tls-root-ca-file=ca.pem",
+    ),
+    (
+        "HTTPS",
+        "--https-address=127.0.0.1:0 --tls-cert=a.crt --tls-key=a.key \
+         --tls-client-auth-policy=require-verify --tls-root-ca-file=ca.pem",
+    ),
+    ("tokens", "--auth-file=auth.toml"),
+    ("backups", "--backup-folder=."),
+];
+
+/// The files that [`PROTECTIONS`] names.
+struct Files {
+    dir: TempDir,
+    ca: CertificateAuthority,
+}
+
+impl Files {
+    fn new() -> Files {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = CertificateAuthority::new(dir.path(), "ca");
+        ca.issue("a");
+        let files = Files { dir, ca };
+        files.write("secret", &"0123456789abcdef".repeat(4));
+        files.write("auth.toml", "anonymous = ['read']");
+        files
+    }
+
+    fn write(&self, name: &str, content: &str) {
+        fs::write(self.dir.path().join(name), content).unwrap();
+    }
+
+    fn command(&self, flags: &str) -> Command {
+        let mut command = program_command(&["check-config", "--broadcast-address=127.0.0.1"]);
+        command
+            .args(flags.split_whitespace())
+            .current_dir(&self.dir);
+        command
+    }
+
+    /// Checks a configuration with all protections, which these flags override.
+    fn check(&self, flags: &str) -> CommandOutput {
+        let all = PROTECTIONS.map(|(_, flags)| flags).join(" ");
+        run_command(&mut self.command(&format!("{all} {flags}")))
+    }
+}
+
+#[test]
+fn the_summary_shows_exactly_the_protections_that_are_on() {
+    let files = Files::new();
+    let without_https = ("", "--tls-cert=a.crt --tls-key=a.key");
+    for (name, flags) in PROTECTIONS.into_iter().chain([without_https]) {
+        let output = run_command(&mut files.command(flags)).expect_code(0);
+        let on = output
+            .stdout
+            .lines()
+            .filter_map(|line| line.strip_suffix(" on"));
+        assert_eq!(String::from_iter(on).trim(), name);
+        assert_eq!(output.stderr, "");
+    }
+}
+
+#[test]
+fn every_file_is_read_and_parsed() {
+    let files = Files::new();
+    files.write("garbage", "?");
+    let command = Config::command();
+    let names_file = |flag: &&str| {
+        ["-file", "-cert", "-key"]
+            .iter()
+            .any(|end| flag.ends_with(end))
+    };
+    let flags = Vec::from_iter(
+        command
+            .get_arguments()
+            .filter_map(clap::Arg::get_long)
+            .filter(names_file),
+    );
+    assert!(flags.len() >= 8, "{flags:?}");
+    for flag in flags {
+        let error = format!("cannot use missing, the value of --{flag}:");
+        files
+            .check(&format!("--{flag}=missing"))
+            .expect_stderr(1, &error);
+        let output = files.check(&format!("--{flag}=garbage"));
+        assert_eq!(output.expect_stderr(1, "cannot use").stdout, "");
+    }
+}
+
+#[test]
+fn files_that_do_not_belong_together_fail() {
+    let files = Files::new();
+    CertificateAuthority::new(files.dir.path(), "other").issue("b");
+    for flag in [
+        "--tls-key=b.key",
+        "--peer-tls-key=b.key",
+        "--peer-tls-root-ca-file=other.pem",
+    ] {
+        files.check(flag).expect_stderr(1, "cannot use a.crt");
+    }
+}
+
+#[test]
+fn no_two_listeners_can_share_a_port() {
+    let files = Files::new();
+    let flags = ["tcp", "http", "https", "peer"].map(|name| format!("--{name}-address"));
+    for (index, second) in flags.iter().enumerate() {
+        for first in &flags[..index] {
+            files
+                .check(&format!("{first}=127.0.0.1:5000 {second}=127.0.0.1:5000"))
+                .expect_stderr(1, &format!("{first} and {second} have the same port"));
+        }
+    }
+    for (flags, code) in [
+        (
+            "--tcp-address=127.0.0.1:5000 --http-address=127.0.0.2:5000",
+            0,
+        ),
+        (
+            "--tcp-address=0.0.0.0:5000 --http-address=127.0.0.2:5000",
+            1,
+        ),
+        // Only a member with peers listens on the default peer port.
+        ("--tcp-address=:4162", 0),
+        (
+            "--tcp-address=:4162 --name=a --initial-cluster=a=127.0.0.1:4162,b=127.0.0.2:4162",
+            1,
+        ),
+    ] {
+        files.check(flags).expect_code(code);
+    }
+}
+
+#[test]
+fn variables_are_checked_like_flags() {
+    let files = Files::new();
+    files.write("member.toml", "auth_flie = 'auth.toml'");
+    for (variable, value, code, text) in [
+        ("RAFTLOOKUPD_AUTH_FLIE", "auth.toml", 1, "unknown variable"),
+        ("RAFTLOOKUPD_AUTH_FILE", "missing", 1, "cannot use missing"),
+        ("RAFTLOOKUPD_AUTH_FILE", "", 0, "it is empty"),
+        ("RAFTLOOKUPD_CONFIG", "member.toml", 1, "unknown config key"),
+        ("RAFTLOOKUPD_BACKUP_KEEP", "0", 2, "invalid value"),
+    ] {
+        let output = run_command(files.command("").env(variable, value)).expect_code(code);
+        assert_eq!(output.stderr.matches(text).count(), 1, "{output:?}");
+    }
+}
+
+#[test]
+fn the_version_flag_does_not_skip_the_check() {
+    Files::new()
+        .check("--version")
+        .expect_stderr(2, "no member would start");
+}
+
+#[test]
+fn certificates_cause_a_warning_from_two_weeks_before_their_expiry() {
+    let files = Files::new();
+    let check = |hours: u64| {
+        files
+            .ca
+            .issue_short_lived("a", Duration::from_secs(hours * 3600));
+        files.check("--name=a").expect_code(0)
+    };
+    assert_eq!(check(14 * 24 + 1).stderr, "");
+    check(14 * 24 - 1)
+        .expect_stderr(0, "--tls-cert of a expires in 13 days")
+        .expect_stderr(0, "--peer-tls-cert of a expires in 13 days");
+}
+
+#[test]
+fn what_a_member_would_warn_of_is_a_warning() {
+    let files = Files::new();
+    files.write("closed.toml", "anonymous = []");
+    for (flags, warning) in [
+        ("--auth-file=closed.toml", "nsqds send no token"),
+        (
+            "--broadcast-address=127.0.0.2",
+            "would refuse this certificate",
+        ),
+        ("--backup-folder=secret", "cannot write backups to secret"),
+        (
+            "--name=a --peer-address=127.0.0.1:4162 --initial-cluster=a=127.0.0.1:4162,b=192.0.2.1:4162",
+            "listens for its peers on the loopback address",
+        ),
+        (
+            "--peer-address=:4162 --peer-broadcast-address=0.0.0.0:4162",
+            "cannot reach this member",
+        ),
+    ] {
+        files.check(flags).expect_stderr(0, warning);
+    }
+
+    let read_only = files.dir.path().join("read-only");
+    fs::create_dir(&read_only).unwrap();
+    fs::set_permissions(&read_only, fs::Permissions::from_mode(0o500)).unwrap();
+    // Root can write anyway.
+    let is_writable = tempfile::tempfile_in(&read_only).is_ok();
+    let output = files.check("--backup-folder=read-only").expect_code(0);
+    assert_eq!(output.stderr.is_empty(), is_writable, "{output:?}");
+}
