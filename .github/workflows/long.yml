@@ -67,3 +67,18 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: tests/planted-bugs/run
+
+  coverage:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component llvm-tools
+      - run: tests/coverage
+      - name: Lines that never ran
+        if: ${{ !cancelled() }}
+        run: |
+          sed 's/^/    /' target/coverage/summary.txt >>"$GITHUB_STEP_SUMMARY"
+          cat target/coverage/uncovered.txt
