@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    PURGE_POINT, RegistryDriver, append, attach, changed_copy, claim, copy_dir, entry, modify_file,
-    number, open_with_repair, repetitions, vote,
+    PURGE_POINT, RegistryDriver, append, attach, changed_copy, claim, copy_dir, entry, load,
+    modify_file, number, open_with_repair, remove, repetitions, vote,
 };
 use raftlookupd_storage::Result;
 use raftlookupd_storage::data_dir::Store;
@@ -118,6 +118,26 @@ fn count_refused(name: &str, damage: impl Fn(&Path, &mut Random)) -> usize {
         "{name}: {refused} of {seeds} refused, {repaired} of these opened behind the snapshot"
     );
     refused
+}
+
+#[test]
+fn a_snapshot_that_ends_before_the_log_does_not_replace_a_damaged_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let mut driver = RegistryDriver::default();
+    for index in 0..2 {
+        append(&store.log(), vec![entry(index, 8)]);
+        driver.apply(&store.checkpoint(), vec![attach()]);
+        driver.snapshot(&store);
+    }
+    store.log().purge(1, PURGE_POINT).unwrap();
+    store.close().unwrap();
+    remove(&dir.path().join("sled"));
+    let [_, newest] = files(&dir.path().join("snapshots")).try_into().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    modify_file(&newest, |bytes| *bytes.last_mut().unwrap() ^= 1);
+    let error = load(&store).map(drop).unwrap_err().to_string();
+    assert!(error.contains("no intact snapshot file"), "{error}");
 }
 
 /// Changes bytes of sled's main file, or of one of the log's files.

@@ -803,6 +803,60 @@ fn the_channels_of_a_topic_are_removed_at_once() {
 }
 
 #[test]
+fn a_restart_in_the_middle_of_a_removal_continues_it() {
+    for removal in [release("h1", ("large", None)), detach("h1", 0)] {
+        for next in [Event::Sweep, delete("large", None)] {
+            let mut fixture = large_nsqd_fixture(channel_claims(3_000, "#ephemeral"));
+            fixture.apply_accepted(1, removal.clone());
+            fixture.db = assert_reloads(&fixture.db);
+            assert!(fixture.db.needs_sweep(), "{removal:?}");
+            assert_eq!(fixture.producers("large"), Some(vec![]));
+            fixture.apply_leader_event(next);
+            fixture.sweep();
+            assert_eq!(fixture.db.totals().claims, 0);
+        }
+    }
+}
+
+/// Collects the results of a search in several steps, each of which continues at the cursor of the previous one.
+fn search_in_steps<T, C>(step: impl Fn(Option<C>) -> (Vec<T>, Option<C>)) -> Vec<T> {
+    let (mut all, mut cursor) = step(None);
+    assert!(cursor.is_some(), "the limit was ignored");
+    while cursor.is_some() && all.len() < 100 {
+        let (found, next) = step(cursor);
+        all.extend(found);
+        cursor = next;
+    }
+    all
+}
+
+#[test]
+fn searches_in_steps_find_everything_once() {
+    let hosts = ["h1", "h2", "h3"];
+    let names = [("mails", None), ORDERS];
+    let mut fixture = Fixture::new();
+    for host in hosts {
+        for name in names {
+            fixture.register(&[1, 2], host, name);
+            fixture.release(1, host, name);
+        }
+        fixture.detach(1, host);
+    }
+    fixture.restart(2);
+    let found = search_in_steps(|cursor| fixture.db.expirable_names(cursor.as_ref(), 1));
+    assert_eq!(found.len(), hosts.len() * names.len());
+    let db = &fixture.db;
+    assert_eq!(
+        search_in_steps(|cursor| db.expirable_producers(u64::MAX, cursor, 1)),
+        hosts.map(|host| (producer(host), fixture.now))
+    );
+    assert_eq!(
+        search_in_steps(|cursor| db.producers_without_session(2, 2, u64::MAX, cursor, 1)),
+        hosts.map(producer)
+    );
+}
+
+#[test]
 fn many_ephemeral_channels_are_removed_step_by_step() {
     let mut fixture = large_nsqd_fixture(channel_claims(20_000, "#ephemeral"));
     fixture.release(1, "h1", ("large", None));

@@ -283,3 +283,15 @@ fn only_the_owner_can_read_the_tables() {
     let mode = dir.path().join(DIR).metadata().unwrap().mode();
     assert_eq!(mode & 0o777, 0o700);
 }
+
+#[test]
+fn changes_are_not_written_while_a_snapshot_reads_the_tables() {
+    let (_dir, _data_dir, store) = open();
+    let mut db = install(&store, 1);
+    let frozen = store.freeze(&db, &applied_state(&db)).unwrap();
+    record(&store, &mut db, vec![create_topic("later")]);
+    assert!(store.begin_write(&db).unwrap().is_none());
+    drop(frozen);
+    write(&store, &db).unwrap();
+    assert_holds(&store, &db);
+}

@@ -119,3 +119,28 @@ fn read_intact(path: &Path) -> Result<Option<Vec<u8>>> {
         Err(error) => Err(Error::io("read", path)(error)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_that_may_belong_to_another_process_is_not_taken_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let [lock, identity] = ["LOCK", "identity"].map(|name| dir.path().join(name));
+        let gate = WriteGate::for_tests(dir.path());
+        let copies = RecordCopies::new(&gate, "LOCK", &[("identity", 1)]);
+        let check = || copies.check_directory(|path| panic!("{path:?} was restored"));
+        std::fs::remove_file(&lock).unwrap();
+
+        // An identity that cannot be read may become readable again.
+        std::fs::create_dir(&identity).unwrap();
+        check().unwrap_err();
+        gate.check_open().unwrap();
+
+        std::fs::remove_dir(&identity).unwrap();
+        let _other = crate::fs::write_gate::open_locked(&lock).unwrap();
+        assert!(matches!(check(), Err(Error::Locked { .. })));
+        gate.check_open().unwrap_err();
+    }
+}

@@ -286,4 +286,18 @@ mod tests {
             assert!(matches!(error, Error::Corrupt { .. }), "{error}");
         }
     }
+
+    /// The other slot may hold an older value.
+    #[test]
+    fn one_slot_of_a_newer_version_is_enough_to_refuse_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("mark");
+        let mut newer = encode_slot(2, b"new").unwrap();
+        newer[HEADER_BYTES] += 1;
+        for slot in 0..2 {
+            let file = SlotFile::create(&path, b"old").unwrap();
+            file.write(slot, &newer).unwrap();
+            load_value(&path).unwrap_err();
+        }
+    }
 }

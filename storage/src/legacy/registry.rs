@@ -433,3 +433,23 @@ fn invalid(reason: impl Into<String>) -> Error {
         reason: reason.into(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damaged_rows_are_not_converted() {
+        assert!(LegacyRegistry::from_rows(&[], 0).is_ok());
+        let row = |key: &[u8]| vec![(key.to_vec(), vec![9])];
+        for (rows, cause) in [
+            (Vec::new(), "rows are missing or changed"),
+            (row(b"?"), "it has a row ?"),
+            (row(b"p0001"), "version 1"),
+            (row(b"torders"), "pieces of topic orders are missing"),
+        ] {
+            let error = LegacyRegistry::from_rows(&rows, 1).err().unwrap();
+            assert!(error.to_string().contains(cause), "{error}");
+        }
+    }
+}

@@ -213,6 +213,8 @@ fn checksum(position: Position, body: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wal::replay::replay;
+    use crate::wal::state::LogState;
 
     const POSITION: Position = Position {
         segment: 3,
@@ -336,5 +338,15 @@ mod tests {
             let decoded = Record::decode(POSITION, &data);
             assert_eq!(decoded, Err(DecodeError::UnknownKind));
         }
+    }
+
+    #[test]
+    fn replay_does_not_cut_off_an_unknown_record() {
+        let (mut data, body) = (Vec::new(), [9; 9]);
+        Record::Header { number: 1 }.encode(Position::new(1, 0), &mut data);
+        let checksum = checksum(Position::new(1, data.len()), &body);
+        data.extend([&9_u32.to_be_bytes()[..], &checksum.to_be_bytes(), &body].concat());
+        let error = replay(&mut LogState::default(), 1, &data).unwrap_err();
+        assert!(error.contains("unknown kind"), "{error}");
     }
 }

@@ -434,3 +434,12 @@ fn a_zeroed_end_is_damage() {
     overwrite(&log, 1, end - 500, &[0; 500]);
     assert!(scrub(&log).is_some());
 }
+
+/// The sync thread would never write the entry.
+#[test]
+fn a_log_that_is_shutting_down_refuses_appends() {
+    let (_dir, _store, log) = open();
+    log.shut_down();
+    log.append(vec![(0, vec![1])], drop).unwrap_err();
+    assert_eq!(log.last_index(), None);
+}
