@@ -177,4 +177,12 @@ mod tests {
             assert_eq!(is_unusable(ip.parse().unwrap()), expected, "{ip}");
         }
     }
+
+    #[tokio::test]
+    async fn an_unusable_address_is_not_tried() {
+        let addresses = ["0.0.0.0:1", "127.0.0.1:1"].map(|text| text.parse().unwrap());
+        let echo = async |address| Ok::<_, String>(address);
+        assert_eq!(try_addresses(&addresses, echo).await, Ok(addresses[1]));
+        try_addresses(&addresses[..1], echo).await.unwrap_err();
+    }
 }

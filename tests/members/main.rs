@@ -9,6 +9,7 @@ mod backup_limits;
 mod bootstrap;
 mod check_config;
 mod command_failures;
+mod command_guards;
 mod connection_limits;
 mod crash_recovery;
 mod damaged_data;

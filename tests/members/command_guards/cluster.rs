@@ -1,0 +1,78 @@
+//! Tests which changes of the membership `raftlookupd cluster` requests.
+
+use std::sync::mpsc;
+
+use axum::http::StatusCode;
+use serde_json::{Value, json};
+
+use super::{STATUS, member, serve};
+use crate::support::cli::{CommandOutput, run_cluster_command};
+
+const ADD: &str = "/cluster/add?name=c&address=127.0.0.1%3A3";
+const REMOVE: &str = "/cluster/remove?name=2&force=false";
+
+/// Runs a command against the leader `a` and these other members, and asserts that it requests exactly these changes.
+#[track_caller]
+fn run(args: &str, others: &[Value], changes: &[&str]) -> CommandOutput {
+    let members = [&[member(1, "a", "voter")], others].concat();
+    let (status, (sender, requested)) = (&*STATUS, mpsc::channel());
+    let port = serve(move |request, _| {
+        if let Some(change) = request.strip_prefix("POST ") {
+            sender.send(change.to_string()).unwrap();
+        }
+        match request {
+            "GET /cluster/members" => json!({"leader": 1, "feature_level": 3, "members": members}),
+            "GET /cluster/status" => status.clone(),
+            _ => json!({"id": 3, "name": "c", "nsqds": []}),
+        }
+        .to_string()
+    });
+    let output = run_cluster_command(&[port], &Vec::from_iter(args.split(' ')));
+    assert_eq!(Vec::from_iter(requested.try_iter()), changes, "{output:?}");
+    output
+}
+
+#[test]
+fn a_member_is_removed_only_when_its_replacement_votes() {
+    let replace = "replace b c 127.0.0.1:3 --timeout=1ns";
+    let others = |role| [member(2, "b", "voter"), member(3, "c", role)];
+    run(replace, &[], &[]).expect_stderr(5, "there is no member b");
+    run(replace, &others("announced"), &[ADD]).expect_stderr(1, "stopped waiting");
+    run(replace, &others("learner"), &[]).expect_stderr(1, "stopped waiting");
+    run(replace, &others("voter"), &[REMOVE]).expect_code(0);
+}
+
+#[test]
+fn a_member_is_not_its_own_replacement() {
+    let replace = "replace b b 127.0.0.1:3 --timeout=1ns";
+    let mut others = [member(2, "b", "voter")];
+    run(replace, &others, &[]).expect_stderr(6, "is still running");
+    others[0]["heard_ms"] = json!(60_000);
+    run(replace, &others, &[]).expect_stderr(1, "b has not joined yet");
+}
+
+#[test]
+fn a_removal_is_forced_only_on_request() {
+    run("remove 2", &[], &[REMOVE]).expect_code(0);
+    run(
+        "remove 2 --force",
+        &[],
+        &["/cluster/remove?name=2&force=true"],
+    )
+    .expect_code(0);
+}
+
+#[test]
+fn a_change_that_a_proxy_may_have_passed_on_is_not_repeated() {
+    let (status, (sender, requests)) = (&*STATUS, mpsc::channel());
+    let proxy = move |request: &str, _: &str| {
+        if request.starts_with("GET") {
+            return (StatusCode::OK, status.to_string());
+        }
+        sender.send(()).unwrap();
+        (StatusCode::BAD_GATEWAY, "<html>".into())
+    };
+    run_cluster_command(&[serve(proxy.clone()), serve(proxy)], &["transfer-leader"])
+        .expect_stderr(1, "502");
+    assert_eq!(requests.try_iter().count(), 1);
+}
