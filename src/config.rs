@@ -275,6 +275,16 @@ mod tests {
             "-" for http-address: requires https-address
             $ --tls-cert=c
             "c" for tls-cert: requires tls-key
+            $ --tls-key=k
+            "k" for tls-key: requires tls-cert
+            $ --tls-cert=c --tls-key=k --tls-client-auth-policy=require-verify
+            "require-verify" for tls-client-auth-policy: requires tls-root-ca-file
+            $ --tls-client-auth-policy=require
+            "require" for flag -tls-client-auth-policy: must be require-verify, or empty
+            $ --auth-file=
+            "" for flag -auth-file: must name a file
+            $ --nsqd-ack=comit
+            "comit" for flag -nsqd-ack: must be commit or receipt
             $ --tls-client-auth-policy=require-verify
             "require-verify" for tls-client-auth-policy: requires tls-cert, tls-key and tls-root-ca-file
             $ --tls-cert=c --tls-key=k --tls-root-ca-file=a

@@ -246,4 +246,15 @@ mod tests {
             assert!(!error.contains("7c") && !error.contains('\n'), "{error}");
         }
     }
+
+    #[test]
+    fn the_number_of_tokens_is_limited() {
+        let entry = |n| format!("[tokens.t{n}]\nhash = 'sha256:{n:064}'\nscopes = ['read']\n");
+        let parse = |count| AccessRules::parse(&String::from_iter((0..count).map(entry))).err();
+        assert_eq!(parse(MAX_TOKENS), None);
+        assert_eq!(
+            parse(MAX_TOKENS + 1).unwrap(),
+            "it has more than 256 tokens"
+        );
+    }
 }

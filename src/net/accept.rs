@@ -479,4 +479,22 @@ mod tests {
         assert!(limiter.acquire(CLIENT).await.is_some());
         assert_eq!(limiter.denied_counts()[1], ("refused", 1));
     }
+
+    #[test]
+    fn a_client_that_cannot_wait_gets_only_its_share() {
+        let limiter = ConnectionLimiter::new("watchers", 3);
+        let acquire = |client| {
+            let slot = limiter.try_acquire([127, 0, 0, client].into());
+            slot.inspect(Slot::mark_used)
+        };
+        let slots = [1, 1, 1, 1, 2, 3, 4].map(acquire);
+        assert_eq!(
+            slots.each_ref().map(Option::is_some),
+            [true, true, true, false, true, true, false]
+        );
+        assert_eq!(
+            limiter.denied_counts()[..2],
+            [("displaced", 2), ("refused", 1)]
+        );
+    }
 }

@@ -207,4 +207,19 @@ mod tests {
         let other = explained(ErrorKind::InvalidData);
         assert!(matches!(other, Error::Start(_)));
     }
+
+    #[test]
+    fn a_member_of_a_cluster_never_falls_back_to_another_directory() {
+        let fallback = |flag: &str| match crate::config::load([flag.into()], [], "a").unwrap() {
+            crate::config::Invocation::Member { config, .. } => {
+                DataPathCandidates::choose(&config, 1).fallback
+            }
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(
+            fallback("--initial-cluster=a=127.0.0.1:1,b=127.0.0.1:2"),
+            None
+        );
+        assert_eq!(fallback("--data-path=data"), None);
+    }
 }

@@ -4,12 +4,13 @@ use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
+use crate::support::certificates::{CertificateAuthority, connect_tls};
 use crate::support::cli::{CommandOutput, new_token, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
+use crate::support::{WAIT_TIMEOUT, free_port, wait_for, wait_until};
 
 /// Runs a command with a token from a file.
 fn run_with_token(member: &Member, token: &str, args: &[&str]) -> CommandOutput {
@@ -164,6 +165,51 @@ fn the_peer_allowlist_refuses_other_networks() {
     cluster.start_all();
     let message = "the address is not in --peer-allow";
     cluster.members[2].wait_for_log(message);
+}
+
+#[test]
+fn members_with_different_secrets_refuse_each_other() {
+    let mut cluster = Cluster::prepare(2, &[]);
+    for member in &mut cluster.members {
+        let file = member.data_path.with_extension("secret");
+        fs::write(
+            &file,
+            format!("the secret of member {}, which is long enough", member.name),
+        )
+        .unwrap();
+        member.add_flag(&format!("--cluster-secret-file={}", file.display()));
+        member.start();
+    }
+    cluster.members[0].wait_for_log("different cluster secrets");
+}
+
+#[test]
+fn both_tls_ports_require_a_client_certificate_of_the_ca() {
+    let dir = tempfile::tempdir().unwrap();
+    let [ca, other] = ["ca", "other"].map(|name| CertificateAuthority::new(dir.path(), name));
+    let https_port = free_port();
+    let mut member = Member::single(&[
+        &format!("--https-address=127.0.0.1:{https_port}"),
+        &format!("--tls-root-ca-file={}", ca.file.display()),
+        "--tls-client-auth-policy=require-verify",
+    ]);
+    member.args.extend(ca.issue("a").client_tls_flags());
+    member.start_and_wait();
+    for (port, request) in [
+        (https_port, "GET /ping HTTP/1.0\r\n\r\n"),
+        (member.tcp_port, "  V1PING\n"),
+    ] {
+        let is_served = |issuer: Option<&CertificateAuthority>| {
+            let identity = issuer.map(|issuer| issuer.issue("client"));
+            let mut stream = connect_tls(port, &ca.client_config(identity.as_ref()));
+            stream.write_all(request.as_bytes()).is_ok() && stream.read_exact(&mut [0]).is_ok()
+        };
+        assert_eq!(
+            [None, Some(&other), Some(&ca)].map(is_served),
+            [false, false, true],
+            "{request}"
+        );
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType,
     date_time_ymd,
 };
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::*;
@@ -356,4 +357,35 @@ async fn only_a_local_client_may_present_the_members_own_certificate() {
         "not trusted here",
     );
     assert_says(probe(None, &local).await, "has no client certificate");
+}
+
+#[tokio::test]
+async fn a_certificate_is_useless_without_its_key_in_every_tls_version() {
+    let (ca, provider) = (ca(2200), crypto_provider());
+    let own = issue(Some(&ca), GOOD);
+    let parse = || Identity::parse(&own.0, &own.1, &provider).unwrap();
+    let (genuine, mut copied) = (parse(), parse());
+    let other_key = KeyPair::generate()
+        .unwrap()
+        .serialize_der()
+        .try_into()
+        .unwrap();
+    let other_key = provider.key_provider.load_private_key(other_key).unwrap();
+    let mismatched = CertifiedKey::new(vec![copied.certificate.clone()], other_key);
+    copied.resolver = Arc::new(SingleCertAndKey::from(mismatched));
+    let verifier = Arc::new(LocalClientVerifier {
+        own: genuine.certificate.clone(),
+        others: client_verifier(&Authorities::parse(ca.pem().as_bytes()).unwrap()).unwrap(),
+    });
+    for version in DEFAULT_VERSIONS {
+        let connect = async |client: &Identity, server| {
+            let server = build_server(server, Some(verifier.clone()), &[version]).unwrap();
+            let mut config = cli_client_config(Some(ca.pem().as_bytes()), None).unwrap();
+            config.client_auth_cert_resolver = client.resolver.clone();
+            refusal(Ok(config), &server).await
+        };
+        assert_eq!(connect(&genuine, &genuine).await, None);
+        assert!(connect(&copied, &genuine).await.is_some(), "{version:?}");
+        assert!(connect(&genuine, &copied).await.is_some(), "{version:?}");
+    }
 }
