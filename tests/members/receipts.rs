@@ -77,3 +77,19 @@ fn a_deletion_waits_for_a_register_at_another_member_unless_that_member_is_down(
     distant.pause();
     near.post_ok("/topic/delete?topic=later");
 }
+
+#[test]
+fn a_client_that_runs_ahead_of_the_cluster_is_not_read_from() {
+    let cluster = Cluster::start(2, &FLAGS);
+    let mut nsqd = cluster.members[0].register_nsqd("h1", "orders", "");
+    cluster.members[1].pause();
+    let lines = (0..2_000).map(|number| format!("REGISTER orders {number:064}"));
+    let responses = nsqd.pipeline(lines).unwrap();
+    // The throttled command expires, and the later ones find a member that cannot commit.
+    let accepted = responses
+        .iter()
+        .filter(|response| *response == "OK")
+        .count();
+    assert!(accepted < responses.len());
+    assert_eq!(nsqd.command("PING").unwrap(), "OK");
+}

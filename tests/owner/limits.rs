@@ -136,3 +136,22 @@ fn many_pending_registrations_are_found_in_short_steps() {
     assert_eq!(pending.nsqds.len(), 1_500);
     assert_eq!(pending.channels.len(), 3 * (1_300 + 512 + 498));
 }
+
+#[test]
+fn a_session_is_closed_if_too_many_of_its_unregisters_wait() {
+    let mut member = new_member();
+    let session = member.identify(at_second(0), "h1");
+    let closed = Effect::Close(session, CloseReason::SessionUndecidedLimit);
+    let last = (1..60_000).find(|number| {
+        member.owner.unregister(
+            at_second(0),
+            session,
+            &format!("t{number}"),
+            None,
+            None,
+            false,
+        );
+        member.owner.take_effects().contains(&closed)
+    });
+    assert_eq!(last, Some(50_001));
+}

@@ -172,6 +172,7 @@ impl Owner {
             && std::mem::take(&mut producer.all_removed_remotely)
         {
             producer.start_full_scan();
+            self.enqueue(&id);
         }
         self.withdraw(session, &id, name, withdrawn, db, can_commit)
     }
