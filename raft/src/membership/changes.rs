@@ -512,7 +512,7 @@ fn to_rpc_result(written: Result<WriteResult, Elapsed>) -> RpcResult<()> {
     }
 }
 
-type Members = BTreeMap<MemberId, PeerNode>;
+pub(super) type Members = BTreeMap<MemberId, PeerNode>;
 
 /// Finds a member by name or node id.
 pub(super) fn find_member(members: &Members, name_or_id: &str) -> RpcResult<(MemberId, PeerNode)> {

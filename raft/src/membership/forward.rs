@@ -1,20 +1,26 @@
 //! Forwards an operator's change to the leader, which may be this member.
+//!
+//! An attempt without a response may have taken effect. The change is then repeated only while this member does not see
+//! its effect, and the refusal of a later attempt is reported only if nothing has changed since the first attempt.
+
+mod effect;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
 use crate::error::{Error, Result};
-use crate::membership::changes::{MembershipCoordinator, find_member};
+use crate::membership::changes::MembershipCoordinator;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::message::{ProgressRequest, RemoteError, RpcResult, TimedChangeRequest};
 use crate::read::barrier::{FetchReadIndex, ReadIndexClient};
 use crate::read::clock::ClusterClock;
 use crate::timing::RPC_TIMEOUT;
-use crate::types::PeerNode;
+use effect::{AppliedMembers, Observation};
 
 /// Interval between requests, unless another leader becomes known earlier.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,7 +38,7 @@ pub(crate) struct ChangeForwarder {
 }
 
 impl ChangeForwarder {
-    /// Retries the change until a leader reports its outcome. The change is sent only after a leader has confirmed its
+    /// Retries the change until its outcome is known. The change is sent only after a leader has confirmed its
     /// quorum, so [`Error::NoQuorum`] means that it was never sent. Once sent, the change may be in the log whatever
     /// the response was, because a leader that responds with [`RemoteError::NotLeader`] may have lost its quorum
     /// halfway.
@@ -41,52 +47,79 @@ impl ChangeForwarder {
         change: MembershipChange,
         timeout: Duration,
     ) -> Result<AffectedMember> {
-        let started_at = Instant::now();
-        let to_remove = self.member_to_remove(&change);
-        let adds_new_member =
-            matches!(change, MembershipChange::Add { .. }) && self.member_to_add(&change).is_none();
+        let deadline = Instant::now() + timeout;
         let quorum_timeout = MIN_QUORUM_TIMEOUT
             .max(4 * self.view.leader_loss_timeout())
             .min(timeout);
-        tokio::time::timeout(quorum_timeout, self.wait_for_quorum())
+        let (index, before) = tokio::time::timeout(quorum_timeout, self.observe_with_leader())
             .await
             .map_err(|_| Error::NoQuorum)?;
         let is_transfer = matches!(change, MembershipChange::TransferLeader { .. });
         let leader_changes = self.view.leader_changes();
-        let mut is_retry = false;
+        let (mut leader, mut is_retry) = (before.leader_id(), false);
         loop {
-            let remaining = timeout.saturating_sub(started_at.elapsed());
+            let remaining = deadline.saturating_duration_since(Instant::now());
             // Each election pauses writes, so a transferee that keeps losing gets only a second chance.
             let has_lost_twice = is_transfer && self.view.leader_changes() >= leader_changes + 2;
             if remaining.is_zero() || has_lost_twice {
                 return Err(Error::OutcomeUnknown);
             }
-            match self.send_to_leader(change.clone(), remaining).await {
-                Some(Ok(changed)) => return Ok(changed),
-                Some(Err(RemoteError::Rejected(reason))) if is_retry && adds_new_member => {
-                    // An earlier attempt may have announced the member, which has joined since.
-                    if !self.catches_up_by(started_at + timeout).await {
-                        return Err(Error::OutcomeUnknown);
-                    }
+            match self.attempt(leader, change.clone(), remaining).await {
+                Some(Err(refusal)) if is_retry => {
                     return self
-                        .member_to_add(&change)
-                        .ok_or(Error::ChangeRejected(reason));
+                        .check_refusal(&change, &before, refusal, deadline)
+                        .await;
                 }
-                Some(Err(RemoteError::Rejected(reason))) => {
-                    return Err(Error::ChangeRejected(reason));
-                }
-                Some(Err(RemoteError::UnknownMember(reason))) => {
-                    // An earlier attempt removed it, but the response was lost, or another leader
-                    // completed the removal.
-                    let removed = to_remove.filter(|_| is_retry);
-                    return removed.ok_or(Error::UnknownMember(reason));
-                }
-                Some(Err(_)) | None => {}
+                Some(outcome) => return outcome,
+                None => is_retry = true,
             }
-            is_retry = true;
             self.view
                 .wait_for_leader_change(RETRY_INTERVAL.min(remaining))
                 .await;
+            let now = self.observe(index);
+            if let Some(affected) = now.effect_since(&before, &change) {
+                return Ok(affected);
+            }
+            leader = now.leader_id();
+        }
+    }
+
+    /// Waits for a leader with a quorum. Returns its read index, and the state before the first attempt.
+    async fn observe_with_leader(&self) -> (u64, Observation) {
+        let index = self.wait_for_quorum().await;
+        // A member that cannot catch up forwards the change too, but will not recognize its effect on the members.
+        let _ = tokio::time::timeout(self.view.rpc_timeout(), self.wait_applied(index)).await;
+        self.view.wait_for_other_leader(None).await;
+        (index, self.observe(index))
+    }
+
+    /// The outcome of a change whose retry was refused, possibly because an earlier attempt has made the change.
+    async fn check_refusal(
+        &self,
+        change: &MembershipChange,
+        before: &Observation,
+        refusal: Error,
+        deadline: Instant,
+    ) -> Result<AffectedMember> {
+        // This needs no entries, which a member that has removed itself no longer receives.
+        if let (MembershipChange::Remove { member, .. }, Error::UnknownMember(_)) =
+            (change, &refusal)
+            && let Some(removed) = before.member(member)
+        {
+            return Ok(removed);
+        }
+        let catch_up = async {
+            let index = self.wait_for_quorum().await;
+            self.wait_applied(index).await;
+            self.observe(index)
+        };
+        let now = tokio::time::timeout_at(deadline, catch_up)
+            .await
+            .map_err(|_| Error::OutcomeUnknown)?;
+        match now.effect_since(before, change) {
+            Some(affected) => Ok(affected),
+            None if now.rules_out_effect_since(before, change) => Err(refusal),
+            None => Err(Error::OutcomeUnknown),
         }
     }
 
@@ -101,51 +134,57 @@ impl ChangeForwarder {
         }
     }
 
-    /// Whether this member applies, before the deadline, all entries that are committed now.
-    async fn catches_up_by(&self, deadline: Instant) -> bool {
-        let catch_up = async {
-            let index = self.wait_for_quorum().await;
-            self.membership.state.wait_applied(index).await
-        };
-        tokio::time::timeout_at(deadline, catch_up).await == Ok(true)
+    /// Waits until this member has applied the read index and its newest membership, or stops.
+    async fn wait_applied(&self, read_index: u64) {
+        let index = read_index.max(self.view.membership_index());
+        self.membership.state.wait_applied(index).await;
     }
 
-    /// The member with the name and address to be added, if this member knows it.
-    fn member_to_add(&self, change: &MembershipChange) -> Option<AffectedMember> {
-        let MembershipChange::Add { name, address } = change else {
-            return None;
-        };
-        let mut nodes = self.view.nodes().into_iter();
-        let (id, node) = nodes.find(|(_, node)| node.name == *name && node.address == *address)?;
-        Some(AffectedMember {
-            id,
-            name: node.name,
-        })
+    fn observe(&self, read_index: u64) -> Observation {
+        let (nodes, index) = (self.view.nodes(), self.view.membership_index());
+        let is_applied = self.membership.state.applied_index() >= read_index.max(index);
+        let leader = self.view.leader();
+        Observation {
+            leader: leader.map(|id| AffectedMember {
+                id,
+                name: self.view.name(id),
+            }),
+            term: self.view.term(),
+            members: is_applied.then_some(AppliedMembers { index, nodes }),
+        }
     }
 
-    /// The member to be removed, if this member knows it.
-    fn member_to_remove(&self, change: &MembershipChange) -> Option<AffectedMember> {
-        let MembershipChange::Remove { member, .. } = change else {
-            return None;
-        };
-        let (id, PeerNode { name, .. }) = find_member(&self.view.nodes(), member).ok()?;
-        Some(AffectedMember { id, name })
+    /// Makes one attempt. `None` if its outcome is unknown.
+    async fn attempt(
+        &self,
+        leader: Option<MemberId>,
+        change: MembershipChange,
+        timeout: Duration,
+    ) -> Option<Result<AffectedMember>> {
+        match self.send_to_leader(leader?, change, timeout).await? {
+            Ok(affected) => Some(Ok(affected)),
+            Err(RemoteError::Rejected(reason)) => Some(Err(Error::ChangeRejected(reason))),
+            Err(RemoteError::UnknownMember(reason)) => Some(Err(Error::UnknownMember(reason))),
+            Err(_) => None,
+        }
     }
 
     /// Sends the change to the leader. `None` if it does not respond.
     async fn send_to_leader(
         &self,
+        id: MemberId,
         change: MembershipChange,
         timeout: Duration,
     ) -> Option<RpcResult<AffectedMember>> {
-        if self.view.is_leader() {
+        if id == self.view.own_id() {
             let changed = self.membership.apply_operator_change(change);
             return tokio::time::timeout(timeout, changed).await.ok();
         }
-        let (id, leader) = self.view.remote_leader()?;
+        let leader = self.view.node(id)?;
         let sent_at = self.clock.now();
         let change = TimedChangeRequest { change, sent_at };
-        match self.peers.call(id, &leader, change, timeout).await {
+        let peers = self.peers.without_resending();
+        match peers.call(id, &leader, change, timeout).await {
             Ok(changed) => Some(Ok(changed)),
             Err(CallError::Remote(remote_error)) => Some(Err(remote_error)),
             Err(error) => {

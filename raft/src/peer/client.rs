@@ -115,6 +115,14 @@ impl PeerClient {
         }
     }
 
+    /// Returns a client that reports a broken connection instead of sending the request again, for callers that must know
+    /// whether a response belongs to the first attempt.
+    pub(crate) fn without_resending(&self) -> Self {
+        let mut client = self.clone();
+        client.pool.resends = false;
+        client
+    }
+
     /// A client that stores nothing about the peers it reaches.
     #[cfg(test)]
     pub(crate) fn without_storage(local: Arc<LocalIdentity>, connector: Arc<Connector>) -> Self {

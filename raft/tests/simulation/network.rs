@@ -88,6 +88,9 @@ struct Pipe {
     reader: Option<Waker>,
     is_writer_closed: bool,
     is_at_end: bool,
+    last_sent_at: Time,
+    /// Whether everything that is sent from now on is lost.
+    is_silenced: bool,
 }
 
 impl Network {
@@ -106,6 +109,25 @@ impl Network {
         let distances = &mut self.0.lock().distances;
         distances[a][b] = round_trip / 2;
         distances[b][a] = round_trip / 2;
+    }
+
+    /// Loses the responses that a server owes to a client now. Other connections between the two keep working.
+    pub fn lose_responses(&self, client: HostId, server: HostId) {
+        for [there, back] in self.0.lock().pipes.as_chunks_mut().0 {
+            back.is_silenced |= (there.from, there.to) == (client, server)
+                && there.last_sent_at > back.last_sent_at;
+        }
+    }
+
+    /// Ends the connections that have lost a response.
+    pub fn reset_silenced_connections(&self) {
+        let mut state = self.0.lock();
+        for pipe in 0..state.pipes.len() {
+            if state.pipes[pipe].is_silenced {
+                state.pipes[pipe].in_flight.push_back((now(), Vec::new()));
+                state.busy_pipes.insert(pipe);
+            }
+        }
     }
 
     /// A hash of all traffic so far.
@@ -223,6 +245,10 @@ impl State {
     }
 
     fn send(&mut self, pipe: usize, bytes: &[u8]) {
+        if self.pipes[pipe].is_silenced {
+            return;
+        }
+        self.pipes[pipe].last_sent_at = now();
         (now(), pipe, bytes.len()).hash(&mut self.hasher);
         // An alarm about a disk names the data path, which differs between runs.
         if !String::from_utf8_lossy(bytes).contains(DIRECTORY_PREFIX) {
@@ -255,6 +281,8 @@ impl Pipe {
             reader: None,
             is_writer_closed: false,
             is_at_end: false,
+            last_sent_at: 0,
+            is_silenced: false,
         }
     }
 

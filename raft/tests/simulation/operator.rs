@@ -14,7 +14,7 @@ const CHANGE_TIMEOUT: Time = 5 * SECOND;
 
 pub const REMOVED_ERROR: &str = "this member was removed from the cluster";
 
-type Response = Receiver<Result<AffectedMember, Error>>;
+pub type Response = Receiver<Result<AffectedMember, Error>>;
 
 /// A change of the voters whose outcome is not known yet.
 pub struct PendingChange {

@@ -7,6 +7,7 @@ mod disks;
 mod fitness;
 mod forks;
 mod links;
+mod lost_responses;
 mod membership;
 mod regions;
 mod safety;

@@ -46,6 +46,8 @@ pub(super) struct Pool {
     pub(super) connector: Arc<Connector>,
     pub(super) verifier: Arc<PeerVerifier>,
     pub(super) contacts: Arc<Contacts>,
+    /// Whether a request is sent again, once, if its pooled connection turns out to be broken.
+    pub(super) resends: bool,
     state: Arc<Mutex<PoolState>>,
     /// Wakes the calls that wait for a connection.
     checked_in: Arc<Notify>,
@@ -153,6 +155,7 @@ impl Pool {
             connector,
             verifier,
             contacts: Arc::default(),
+            resends: true,
             state: Arc::default(),
             checked_in: Arc::default(),
         }
@@ -170,8 +173,7 @@ impl Pool {
     /// Sends a request to a member, and waits until the deadline, plus the time that it has waited for a
     /// connection. `min_release` is the first release that knows the request.
     ///
-    /// All requests are safe to retry, so a connection that turns out to be broken is replaced once. After an error,
-    /// the request may have had an effect, unless the peer refused the connection.
+    /// After an error, the request may have had an effect, unless the peer refused the connection.
     pub(super) async fn send(
         &self,
         id: MemberId,
@@ -186,7 +188,8 @@ impl Pool {
             match tokio::time::timeout_at(deadline, pooled.send(frame, deadline)).await {
                 Ok(Ok(response)) => return Ok(response),
                 // The connection was closed or broke just now: retry on a new one.
-                Ok(Err(_)) => {}
+                Ok(Err(_)) if self.resends => {}
+                Ok(Err(error)) => return Err(error.into()),
                 Err(elapsed) => {
                     pooled.discard();
                     return Err(elapsed.into());

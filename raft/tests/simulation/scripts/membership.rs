@@ -11,12 +11,17 @@ use crate::properties::HEALTH_DELAY;
 use crate::repairs::Replacement;
 
 /// Announces the member of one host at the address of the same or another host.
-fn add(member: HostId, at: HostId) -> MembershipChange {
+pub fn add(member: HostId, at: HostId) -> MembershipChange {
     let (name, address) = (name(member), address(at).to_string());
     MembershipChange::Add { name, address }
 }
 
-fn remove(host: HostId, force: bool) -> MembershipChange {
+pub fn move_to(member: HostId, to: HostId) -> MembershipChange {
+    let (member, address) = (name(member), address(to).to_string());
+    MembershipChange::Move { member, address }
+}
+
+pub fn remove(host: HostId, force: bool) -> MembershipChange {
     let member = name(host);
     MembershipChange::Remove { member, force }
 }
