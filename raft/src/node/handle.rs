@@ -253,9 +253,8 @@ impl NodeHandle {
     /// Changes the membership. The request is forwarded to the leader.
     ///
     /// # Errors
-    /// [`Error::UnknownMember`] or [`Error::ChangeRejected`], with the reason, if the leader refused the last attempt,
-    /// although an earlier attempt whose response was lost may have taken effect; [`Error::NoQuorum`] if no leader was
-    /// found in time; [`Error::OutcomeUnknown`] if the leader did not respond.
+    /// [`Error::UnknownMember`] or [`Error::ChangeRejected`], with the reason, if the leader refused the change;
+    /// [`Error::NoQuorum`] if no leader was found in time; [`Error::OutcomeUnknown`] if the change may have taken effect.
     pub async fn change_membership(
         &self,
         change: MembershipChange,
