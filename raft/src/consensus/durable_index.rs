@@ -4,7 +4,7 @@
 //! take the leader's fsync plus a follower's. Instead, entries are reported to openraft as flushed as soon as they can
 //! be read, and everything that depends on the disk waits here:
 //!
-//! - a follower's acknowledgement of entries (`RpcHandler`),
+//! - a follower's acknowledgement of entries or of a snapshot (`RpcHandler`),
 //! - a leader's announcement that entries are committed (`network`),
 //! - the application of entries, and with it every acknowledgement to clients (`state_machine`).
 //!

@@ -527,7 +527,7 @@ impl Node {
         from: MemberId,
         request: InstallSnapshotRequest<TypeConfig>,
     ) -> RpcResult<InstallSnapshotResponse<MemberId>> {
-        let vote = request.vote;
+        let (vote, end) = (request.vote, request.meta.last_log_id);
         let (offset, bytes, last) = (request.offset, request.data.len(), request.done);
         if offset == 0 {
             let peer = self.view.name(from);
@@ -542,6 +542,13 @@ impl Node {
         if response.vote == vote {
             self.view.contacts().record_leader_contact();
             self.config.startup.record_progress();
+            // openraft skips a snapshot whose entries it knows to be committed, even if they are not synced here yet. The
+            // leader takes the response as an acknowledgement of those entries.
+            if last && let Some(end) = end {
+                let durable = self.log_store.durable_index();
+                let synced = durable.wait_until_durable(end.index).await;
+                synced.map_err(|error| RemoteError::Rejected(error.to_string()))?;
+            }
         }
         Ok(response)
     }

@@ -2,6 +2,7 @@
 //! it has no network, and does not campaign or monitor its peers.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -152,6 +153,13 @@ impl Member {
         assert!(covers_watermark(&self.node.local_identity, watermark));
         let record = self.node.verifier.peer_record(2).unwrap();
         assert_eq!(record.watermark, watermark);
+    }
+}
+
+/// The test's own timeout ends the wait.
+async fn wait_until(condition: impl Fn() -> bool) {
+    while !condition() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
@@ -363,13 +371,27 @@ fn the_log_of_a_member_is_not_purged_without_a_snapshot() {
         let member = Member::start_as_follower().await;
         let mut log = member.node.log_store.clone();
         log.purge(log_id(1, 2, 1)).await.unwrap();
-        let failed = async {
-            while member.node.wal.write_failure().is_none() {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
+        wait_until(|| member.node.wal.write_failure().is_some()).await;
+    });
+}
+
+#[test]
+fn a_skipped_snapshot_is_acknowledged_when_its_entries_are_durable() {
+    run_in_real_time(async {
+        let member = Member::start().await;
+        assert!(!member.rejects(2, snapshot_chunk(1, 2, 1)).await);
+        let (Request::AppendEntries(entry), Request::InstallSnapshot(mut chunk)) =
+            (commit_first_entry(1, 2), snapshot_chunk(1, 2, 1))
+        else {
+            unreachable!()
         };
-        tokio::time::timeout(Duration::from_secs(20), failed)
-            .await
-            .expect("the purge was accepted");
+        let hold = member.node.wal.hold_writes();
+        member.node.raft.append_entries(entry).await.unwrap();
+        (chunk.offset, chunk.done) = (1, true);
+        let mut response = pin!(member.handle(2, Request::InstallSnapshot(chunk)));
+        let early = tokio::time::timeout(Duration::from_millis(200), response.as_mut()).await;
+        assert!(early.is_err(), "answered before the sync: {early:?}");
+        hold.release();
+        assert!(matches!(response.await, Response::InstallSnapshot(_)));
     });
 }
