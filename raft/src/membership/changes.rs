@@ -265,8 +265,7 @@ impl MembershipCoordinator {
     }
 
     pub(super) async fn change(&self, change: ChangeMembers<MemberId, PeerNode>) -> RpcResult<()> {
-        let changed = self.raft.change_membership(change, false);
-        to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, changed).await)
+        self.write_change(change, false).await
     }
 
     /// Like [`change`](Self::change), but removed voters stay as learners.
@@ -274,7 +273,20 @@ impl MembershipCoordinator {
         &self,
         change: ChangeMembers<MemberId, PeerNode>,
     ) -> RpcResult<()> {
-        let changed = self.raft.change_membership(change, true);
+        self.write_change(change, true).await
+    }
+
+    async fn write_change(
+        &self,
+        change: ChangeMembers<MemberId, PeerNode>,
+        retains_learners: bool,
+    ) -> RpcResult<()> {
+        // Until this leader has committed an entry, a change of an earlier leader that it has never seen can still win,
+        // and the quorums of the two changes need not overlap. openraft 0.9 does not check this.
+        if !self.read_index_client.has_committed_as_leader() {
+            return Err(RemoteError::NotLeader);
+        }
+        let changed = self.raft.change_membership(change, retains_learners);
         to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, changed).await)
     }
 

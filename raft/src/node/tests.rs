@@ -27,8 +27,8 @@ use crate::peer::connection::ConnectFuture;
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::identity::handshake::RemoteCaller;
 use crate::peer::message::{
-    ConfirmLeaderRequest, EarlyVoteRequest, HoldVoteRequest, LogInfo, ReadIndexRequest,
-    RemoteError, Request, Response,
+    ConfirmLeaderRequest, EarlyVoteRequest, HoldVoteRequest, LogInfo, PromoteRequest,
+    ReadIndexRequest, RemoteError, Request, Response,
 };
 use crate::peer::server::{RpcService, Server};
 use crate::tasks::Tasks;
@@ -393,5 +393,25 @@ fn a_skipped_snapshot_is_acknowledged_when_its_entries_are_durable() {
         assert!(early.is_err(), "answered before the sync: {early:?}");
         hold.release();
         assert!(matches!(response.await, Response::InstallSnapshot(_)));
+    });
+}
+
+#[test]
+fn a_leader_changes_no_membership_before_its_first_commit() {
+    run_in_real_time(async {
+        let member = Member::start_in(tempdir().unwrap(), 1).await;
+        let node = &member.node;
+        let hold = node.wal.hold_writes();
+        node.raft.trigger().elect().await.unwrap();
+        wait_until(|| node.view.is_leader()).await;
+        let report_move = || {
+            let address = "moved".into();
+            node.membership.promote(PromoteRequest { id: 1, address })
+        };
+        assert_eq!(report_move().await, Err(RemoteError::NotLeader));
+        assert_eq!(node.view.membership_index(), 0);
+        hold.release();
+        assert!(node.state.wait_applied(1).await);
+        assert_eq!(report_move().await, Ok(()));
     });
 }

@@ -107,6 +107,12 @@ impl ReadIndexClient {
         ReadIndexClient { use_leases, ..self }
     }
 
+    /// Whether this member leads, and has committed an entry since its election.
+    pub(crate) fn has_committed_as_leader(&self) -> bool {
+        let leader = self.source.committed_leader();
+        leader.is_some_and(|leader| self.source.read_index(leader).is_some())
+    }
+
     /// Whether this member leads, and a quorum has confirmed that after this call. openraft can check this too, but
     /// gives the followers only one heartbeat interval to respond, which may be shorter than a round trip.
     pub(crate) async fn confirm_leadership(&self) -> bool {
