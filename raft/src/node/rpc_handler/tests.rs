@@ -179,3 +179,23 @@ fn a_vote_is_granted_when_it_is_durable() {
         blocked.await.unwrap();
     });
 }
+
+/// The WAL writes votes and entries separately, so a stored vote does not imply that earlier entries are durable.
+#[test]
+fn a_new_leader_gets_no_acknowledgement_of_entries_that_are_not_durable() {
+    run_in_real_time(async {
+        let (fixture, disk) = Fixture::new().await;
+        fixture.raft.append_entries(entries(1, 3)).await.unwrap();
+        let heartbeat = || AppendEntriesRequest {
+            vote: Vote::new_committed(2, 3),
+            ..entries(3, 3)
+        };
+        // Storing the vote must not be what delays the response.
+        fixture.raft.append_entries(heartbeat()).await.unwrap();
+        let mut response = pin!(fixture.append(heartbeat()));
+        let early = tokio::time::timeout(SHORT_TIMEOUT, response.as_mut()).await;
+        assert!(early.is_err(), "answered before the sync: {early:?}");
+        drop(disk);
+        assert_eq!(response.await, Ok(AppendEntriesResponse::Success));
+    });
+}

@@ -183,3 +183,23 @@ fn a_new_machine_is_not_blamed_for_the_disk_of_its_namesake() {
         world.require_replacement(old, Replacement::Machine);
     });
 }
+
+/// After the guard's measurement, a removal writes the joint configuration, the new voters, the registry's record and
+/// the new members. Only the first and the third of these entries show that a removal is in progress.
+#[test]
+fn the_next_leader_completes_a_removal_that_its_log_shows() {
+    for entries in [1, 3] {
+        play(|world, leader, [leaving, other, _]| {
+            world.is_idle = true;
+            world.run_for(100);
+            let index = world.last_log_index(leader) + 1 + entries;
+            world.remove(leader, leaving);
+            world.run_until(|world| world.last_log_index(other) >= index);
+            world.crash(leader);
+            world.start(leader);
+            world.run_until(|world| world.status_of(other).members.len() == 3);
+            world.require_recovery(HEALTH_DELAY);
+            assert!(!world.voters.contains(&leaving));
+        });
+    }
+}

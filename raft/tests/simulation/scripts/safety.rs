@@ -1,7 +1,7 @@
 //! Plays histories in which a single check stands between a member and the loss of acknowledged writes.
 
 use super::play;
-use crate::context::SECOND;
+use crate::context::{FOREVER, SECOND};
 use crate::properties::HEALTH_DELAY;
 
 /// Only the leader's stored watermark shows the rollback, and the missing voter may know a vote that the copy lacks.
@@ -21,5 +21,19 @@ fn a_restored_member_does_not_start_while_a_voter_is_missing() {
         }
         world.require_recovery(HEALTH_DELAY);
         world.require_same_state();
+    });
+}
+
+/// Peers take an announced commit as proof that the leader has the entry on disk, and its loss as a rollback.
+#[test]
+fn a_leader_that_loses_power_during_a_stall_keeps_its_data() {
+    play(|world, leader, [_, _]| {
+        let id = world.status_of(leader).id;
+        world.slow_disk(leader, FOREVER);
+        world.run_for(SECOND);
+        world.cut_power(leader);
+        world.run_for(2 * SECOND);
+        world.require_recovery(HEALTH_DELAY);
+        assert_eq!(world.status_of(leader).id, id);
     });
 }
