@@ -4,30 +4,31 @@
 //! nsqlookupd ignores arguments that are not flags, and starts. Here an unknown first argument is rejected: a user who
 //! types `raftlookupd stats` does not want a new server that listens on every interface. When the program is invoked as
 //! `nsqlookupd`, for example from that program's service file, it ignores such arguments too.
+//!
+//! Each module runs the command of its name, or a group of commands (`registry`, `migrate`, `generate`), except for these:
+//!
+//! - `client` sends requests to members and nsqds.
+//! - `output` and `progress` print.
+//! - `authority` and `private_files` write certificates and secrets.
 
-mod address;
 mod apply;
 mod authority;
 mod backup;
 mod check_config;
 mod client;
 mod cluster;
-mod credentials;
 mod dev;
-mod dial;
 mod doctor;
 mod generate;
 mod health;
-mod http_client;
 mod init;
 mod migrate;
-mod nsqd_client;
 mod nsqds;
 mod output;
 mod private_files;
+mod progress;
 mod recover;
 mod registry;
-mod retry;
 mod token;
 
 use std::ffi::{OsStr, OsString};

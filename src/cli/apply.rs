@@ -15,10 +15,10 @@ use raftlookupd_raft::storage::registry::values::RegistrationKey;
 use serde_json::{Value, json};
 
 use crate::api::{PinnedName, PinnedNames};
+use crate::cli::client::http::for_each_concurrent;
+use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
-use crate::cli::http_client::for_each_concurrent;
 use crate::cli::output::{print_note, print_result};
-use crate::cli::retry::{RETRY_TIMEOUT, retry};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;

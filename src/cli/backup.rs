@@ -20,10 +20,10 @@ use raftlookupd_raft::storage::backup::{BackupReader, MAX_HEADER_BYTES};
 use raftlookupd_raft::storage::fs::durable::AtomicFile;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 
-use crate::cli::address::Address;
 use crate::cli::client::DEFAULT_ENDPOINTS;
-use crate::cli::credentials::{TlsArgs, authorization};
-use crate::cli::http_client::StreamingResponse;
+use crate::cli::client::address::Address;
+use crate::cli::client::credentials::{TlsArgs, authorization};
+use crate::cli::client::http::StreamingResponse;
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
 use crate::cli::recover::{chown_to_owner, warn_of_original_nsqds};
 use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};

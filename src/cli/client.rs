@@ -9,8 +9,16 @@
 //! | the response is lost | next endpoint | the outcome is unknown; next endpoint only if it is safe to repeat |
 //!
 //! - `response` interprets what an endpoint has sent. PURE.
+//! - `nsqd` is the client of one nsqd.
+//! - `http`, `dial`, `address`, `credentials` and `retry` are the transport below both clients.
 
+pub(super) mod address;
+pub(super) mod credentials;
+pub(super) mod dial;
+pub(super) mod http;
+pub(super) mod nsqd;
 mod response;
+pub(super) mod retry;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,11 +35,11 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
 use crate::api::{ClusterHealth, ClusterStatus};
-use crate::cli::address::Address;
-use crate::cli::credentials::{TlsArgs, authorization};
-use crate::cli::http_client::{BufferedResponse, HttpClient, StreamingResponse};
+use crate::cli::client::address::Address;
+use crate::cli::client::credentials::{TlsArgs, authorization};
+use crate::cli::client::http::{BufferedResponse, HttpClient, StreamingResponse};
+use crate::cli::client::retry::{Throttle, rate_limit_delay};
 use crate::cli::output::{OutputFormat, print_note};
-use crate::cli::retry::{Throttle, rate_limit_delay};
 use crate::config::ENDPOINTS_VAR;
 use crate::error::{CliError, FailureKind};
 pub(super) use response::combine_failures;

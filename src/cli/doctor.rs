@@ -19,14 +19,14 @@ use crate::api::{
     Channels, ClusterHealth, ClusterStatus, Explained, ListedNsqd, Nodes, Nsqds, PinnedName,
     PinnedNames, Producer, Topics,
 };
-use crate::cli::address::Address;
-use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
-use crate::cli::cluster::CombinedView;
-use crate::cli::credentials::TlsArgs;
-use crate::cli::dial::resolve;
-use crate::cli::nsqd_client::{
+use crate::cli::client::address::Address;
+use crate::cli::client::credentials::TlsArgs;
+use crate::cli::client::dial::resolve;
+use crate::cli::client::nsqd::{
     NsqdError, STEP_TIMEOUT, check_connect, fetch_info, is_unusable, try_addresses,
 };
+use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
+use crate::cli::cluster::CombinedView;
 use crate::cli::nsqds::{is_stranded, nsqd_name};
 use crate::cli::output::{pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;

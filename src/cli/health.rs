@@ -14,10 +14,10 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 use rustls::ClientConfig;
 
-use crate::cli::address::Address;
+use crate::cli::client::address::Address;
+use crate::cli::client::credentials::{TlsArgs, read_flag_file};
 use crate::cli::client::endpoints_from_environment;
-use crate::cli::credentials::{TlsArgs, read_flag_file};
-use crate::cli::http_client::HttpClient;
+use crate::cli::client::http::HttpClient;
 use crate::cli::output::{print_note, print_text};
 use crate::cli::{CliAction, parse_args};
 use crate::config;

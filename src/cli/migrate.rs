@@ -16,7 +16,6 @@ mod diff;
 mod fetch;
 mod import;
 mod inventory;
-mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -25,9 +24,9 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 
-use crate::cli::address::Address;
+use crate::cli::client::address::Address;
+use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::{ClientArgs, endpoints_from_environment};
-use crate::cli::credentials::TlsArgs;
 use crate::cli::parse_topic_or_channel;
 use crate::config::ENDPOINTS_VAR;
 use crate::error::{CliError, Error, FailureKind};

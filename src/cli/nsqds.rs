@@ -25,14 +25,14 @@ use serde_json::json;
 use tokio::task::{JoinSet, LocalSet};
 
 use crate::api::{self, RegisteredNsqd};
-use crate::cli::address::parse_nsqd_address;
+use crate::cli::client::address::parse_nsqd_address;
+use crate::cli::client::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
+use crate::cli::client::http::for_each_concurrent;
+use crate::cli::client::nsqd::{
+    NsqdError, check_connect, fetch_info, fetch_lookupds, set_lookupds, try_addresses,
+};
 use crate::cli::client::{
     ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, combine_failures, parse_response,
-};
-use crate::cli::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
-use crate::cli::http_client::for_each_concurrent;
-use crate::cli::nsqd_client::{
-    NsqdError, check_connect, fetch_info, fetch_lookupds, set_lookupds, try_addresses,
 };
 use crate::cli::output::{
     OutputFormat, format_table, join_or, pluralize, print_note, print_result,

@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, PinnedNames, Topics};
-use crate::cli::address::{Address, parse_nsqd_address};
+use crate::cli::client::address::{Address, parse_nsqd_address};
 use crate::cli::client::{ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, parse_response};
 use crate::cli::output::{OutputFormat, print_note, print_result, print_text};
 use crate::cli::{apply, cluster, migrate, parse_topic_or_channel};

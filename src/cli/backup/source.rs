@@ -18,10 +18,10 @@ use raftlookupd_raft::health::AlarmKind;
 use tokio::time::{sleep, timeout};
 
 use crate::api::{ClusterHealth, ClusterStatus};
-use crate::cli::address::Address;
+use crate::cli::client::address::Address;
+use crate::cli::client::credentials::TlsArgs;
+use crate::cli::client::http::StreamingResponse;
 use crate::cli::client::{ClusterClient, combine_failures};
-use crate::cli::credentials::TlsArgs;
-use crate::cli::http_client::StreamingResponse;
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::cli::authority::{Authority, CA_LIFETIME};
-use crate::cli::credentials::authorization;
+use crate::cli::client::credentials::authorization;
 use crate::cli::dev::HOST;
 use crate::cli::output::shell_quote;
 use crate::cli::{private_files, token};

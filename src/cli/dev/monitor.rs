@@ -10,8 +10,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::api::ClusterStatus;
+use crate::cli::client::http::HttpClient;
 use crate::cli::dev::plan::ClusterPlan;
-use crate::cli::http_client::HttpClient;
 use crate::security::tls;
 
 /// Rounds without a leader before it is reported; an election takes fewer.

@@ -6,10 +6,10 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use serde::de::DeserializeOwned;
 
-use crate::cli::address::Address;
 use crate::cli::client::ClusterClient;
-use crate::cli::credentials::TlsArgs;
-use crate::cli::retry::{RETRY_TIMEOUT, retry};
+use crate::cli::client::address::Address;
+use crate::cli::client::credentials::TlsArgs;
+use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::error::{CliError, FailureKind};
 
 /// Timeout for one response, including its body. /nodes of a large nsqlookupd is slow.

@@ -6,18 +6,18 @@ use std::path::Path;
 use hyper::header::HeaderValue;
 
 use crate::api::{Channels, Nodes, Topics};
-use crate::cli::address::Address;
 use crate::cli::backup::load_registry;
+use crate::cli::client::address::Address;
+use crate::cli::client::credentials::{TOKEN_ADVICE, TlsArgs, authorization};
+use crate::cli::client::http::for_each_concurrent;
 use crate::cli::client::{
     ClientArgs, LOCAL_ENDPOINT, MAX_RESPONSE_BYTES, endpoints_from_environment,
 };
-use crate::cli::credentials::{TOKEN_ADVICE, TlsArgs, authorization};
-use crate::cli::http_client::for_each_concurrent;
 use crate::cli::migrate::RegistryArgs;
 use crate::cli::migrate::client::{LookupdClient, Role};
 use crate::cli::migrate::inventory::Inventory;
-use crate::cli::migrate::progress::Progress;
 use crate::cli::output::print_note;
+use crate::cli::progress::Progress;
 use crate::error::{CliError, FailureKind};
 use crate::nsqd::protocol::is_valid_name;
 

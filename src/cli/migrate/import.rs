@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use crate::cli::http_client::for_each_concurrent;
+use crate::cli::client::http::for_each_concurrent;
 use crate::cli::migrate::ImportArgs;
 use crate::cli::migrate::client::LookupdClient;
 use crate::cli::migrate::diff::{Difference, Item, Side, compare};
 use crate::cli::migrate::fetch::{Inventories, read_backup};
 use crate::cli::migrate::inventory::Inventory;
-use crate::cli::migrate::progress::Progress;
 use crate::cli::output::{print_note, print_text};
+use crate::cli::progress::Progress;
 use crate::error::CliError;
 
 /// Reads both sides and creates what is missing; a dry run only prints it. After an error, the items that were already

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::cli::nsqd_client::is_unusable;
+use crate::cli::client::nsqd::is_unusable;
 use crate::net::address::is_loopback;
 
 /// What the address of each member resolves to on this machine, by the member's name.

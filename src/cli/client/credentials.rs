@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use hyper::header::HeaderValue;
 use rustls::ClientConfig;
 
-use crate::cli::address::Address;
+use crate::cli::client::address::Address;
 use crate::cli::output::print_note;
 use crate::config::{CA_FILE_VAR, CERT_FILE_VAR, KEY_FILE_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
 use crate::error::CliError;
@@ -14,10 +14,11 @@ use crate::security::tls::{self, IdentityFiles};
 use crate::text::user_file;
 
 /// How to give a token, for the errors of commands.
-pub(super) const TOKEN_ADVICE: &str = "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
+pub(in crate::cli) const TOKEN_ADVICE: &str =
+    "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
 
 /// The value of `Authorization`; `None` without a token.
-pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, CliError> {
+pub(in crate::cli) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, CliError> {
     let (token, source) = match file {
         Some(file) => {
             let token = user_file::read(file).map_err(|error| {
@@ -60,7 +61,7 @@ const SYSTEM_CA_BUNDLES: [&str; 2] = [
 
 /// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(super) struct TlsArgs {
+pub(in crate::cli) struct TlsArgs {
     /// CA certificate file for verifying members at https:// addresses [default: RAFTLOOKUPD_CA_FILE, or the system's
     /// CAs and SSL_CERT_FILE]
     #[arg(long, global = true, value_name = "FILE")]
@@ -76,7 +77,10 @@ pub(super) struct TlsArgs {
 
 impl TlsArgs {
     /// Returns the TLS settings for requests to these addresses.
-    pub(super) fn client_config(&self, addresses: &[Address]) -> Result<ClientConfig, String> {
+    pub(in crate::cli) fn client_config(
+        &self,
+        addresses: &[Address],
+    ) -> Result<ClientConfig, String> {
         if !addresses.iter().any(Address::is_https) {
             return tls::cli_client_config(None, None);
         }
@@ -93,7 +97,7 @@ impl TlsArgs {
     }
 
     /// Reads the client certificate and its key; `None` without `--cert-file`.
-    pub(super) fn identity(&self) -> Result<Option<IdentityFiles>, String> {
+    pub(in crate::cli) fn identity(&self) -> Result<Option<IdentityFiles>, String> {
         let Some(certificate) =
             read_named_file("--cert-file", self.cert_file.as_deref(), CERT_FILE_VAR)?
         else {
@@ -141,7 +145,7 @@ fn default_cas() -> Result<Vec<u8>, String> {
     Ok(bundles.join(&b'\n'))
 }
 
-pub(super) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
+pub(in crate::cli) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
     user_file::read(file)
         .map_err(|error| format!("{flag}: cannot read {}: {error}", file.display()))
 }

@@ -20,7 +20,7 @@ use tower::timeout::Timeout;
 use tower::timeout::error::Elapsed as NotConnected;
 use tower::util::BoxCloneSyncService;
 
-use crate::cli::dial::Dialer;
+use crate::cli::client::dial::Dialer;
 use crate::error::CliError;
 use crate::security::describe::describe_tls_error;
 use crate::text::durations::format_duration;
@@ -34,7 +34,7 @@ type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, 
 /// A client for `http://` and `https://`. Clones share the connection pool. It follows no redirects and ignores proxy
 /// settings, which are meant for the Internet and not for members.
 #[derive(Debug, Clone)]
-pub(super) struct HttpClient {
+pub(in crate::cli) struct HttpClient {
     inner: Client<Connector, Full<Bytes>>,
     dialer: Dialer,
     headers: HeaderMap,
@@ -42,18 +42,18 @@ pub(super) struct HttpClient {
 }
 
 /// A response whose body is still arriving.
-pub(super) struct StreamingResponse(Response<Incoming>);
+pub(in crate::cli) struct StreamingResponse(Response<Incoming>);
 
 /// A response whose body has been read completely.
-pub(super) struct BufferedResponse {
-    pub(super) status: StatusCode,
-    pub(super) headers: HeaderMap,
-    pub(super) body: Vec<u8>,
+pub(in crate::cli) struct BufferedResponse {
+    pub(in crate::cli) status: StatusCode,
+    pub(in crate::cli) headers: HeaderMap,
+    pub(in crate::cli) body: Vec<u8>,
 }
 
 /// Why a response is missing or incomplete.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum RequestError {
+pub(in crate::cli) enum RequestError {
     /// The request was not sent, so it had no effect.
     #[error("{0}")]
     NotSent(String),
@@ -67,7 +67,11 @@ pub(super) enum RequestError {
 impl HttpClient {
     /// Creates a client that sends these headers with each request. `connect_timeout` covers connecting and the TLS
     /// handshake.
-    pub(super) fn new(tls: ClientConfig, connect_timeout: Duration, headers: HeaderMap) -> Self {
+    pub(in crate::cli) fn new(
+        tls: ClientConfig,
+        connect_timeout: Duration,
+        headers: HeaderMap,
+    ) -> Self {
         let dialer = Dialer::default();
         let shared_dialer = dialer.clone();
         let tcp = tower::service_fn(move |url: Uri| {
@@ -89,7 +93,7 @@ impl HttpClient {
     }
 
     /// Sends a request, and reads a response of up to `max_bytes`. The timeout covers both steps.
-    pub(super) async fn request(
+    pub(in crate::cli) async fn request(
         &self,
         method: &Method,
         url: &str,
@@ -101,7 +105,7 @@ impl HttpClient {
     }
 
     /// Like [`request`](Self::request), with a body.
-    pub(super) async fn request_with_body(
+    pub(in crate::cli) async fn request_with_body(
         &self,
         method: &Method,
         url: &str,
@@ -117,7 +121,7 @@ impl HttpClient {
     }
 
     /// Sends a GET request, and returns as soon as the response's headers have arrived.
-    pub(super) async fn get_streaming(
+    pub(in crate::cli) async fn get_streaming(
         &self,
         url: &str,
         timeout: Duration,
@@ -167,26 +171,26 @@ impl HttpClient {
 }
 
 impl StreamingResponse {
-    pub(super) fn status(&self) -> StatusCode {
+    pub(in crate::cli) fn status(&self) -> StatusCode {
         self.0.status()
     }
 
-    pub(super) fn headers(&self) -> &HeaderMap {
+    pub(in crate::cli) fn headers(&self) -> &HeaderMap {
         self.0.headers()
     }
 
     /// The length of the body, if known.
-    pub(super) fn content_length(&self) -> Option<u64> {
+    pub(in crate::cli) fn content_length(&self) -> Option<u64> {
         self.0.body().size_hint().exact()
     }
 
     /// Returns the next chunk; `None` at the end.
-    pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, RequestError> {
+    pub(in crate::cli) async fn next_chunk(&mut self) -> Result<Option<Bytes>, RequestError> {
         with_timeout(CHUNK_TIMEOUT, self.read_chunk()).await
     }
 
     /// Reads the rest of the body, up to `max_bytes`.
-    pub(super) async fn read_to_end(
+    pub(in crate::cli) async fn read_to_end(
         self,
         max_bytes: usize,
         timeout: Duration,
@@ -302,7 +306,7 @@ const MAX_IN_FLIGHT_REQUESTS: usize = 32;
 
 /// Runs `work` for every item concurrently, and passes each result to `on_result` as it arrives. After an error, no new
 /// work is started, but the requests in flight are awaited.
-pub(super) async fn for_each_concurrent<I, T, W>(
+pub(in crate::cli) async fn for_each_concurrent<I, T, W>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> W,
     mut on_result: impl FnMut(T) -> Result<(), CliError>,

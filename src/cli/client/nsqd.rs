@@ -14,11 +14,11 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::api::ErrorMessage;
-use crate::cli::http_client::{BufferedResponse, HttpClient};
+use crate::cli::client::http::{BufferedResponse, HttpClient};
 use crate::security::tls;
 
 /// Timeout for each step: resolving the name, connecting, and the response. Consumers wait about as long.
-pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+pub(in crate::cli) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
@@ -37,16 +37,16 @@ const CLOUD_METADATA_ADDRESSES: [IpAddr; 3] = [
 
 /// The response of nsqd's /info.
 #[derive(Deserialize)]
-pub(super) struct NsqdInfo {
-    pub(super) version: String,
-    pub(super) broadcast_address: String,
+pub(in crate::cli) struct NsqdInfo {
+    pub(in crate::cli) version: String,
+    pub(in crate::cli) broadcast_address: String,
     /// The port that it announces.
-    pub(super) tcp_port: u16,
+    pub(in crate::cli) tcp_port: u16,
 }
 
 /// Why an nsqd did not serve a request.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum NsqdError {
+pub(in crate::cli) enum NsqdError {
     #[error("it runs with --tls-required, and refuses plain HTTP")]
     TlsRequired,
     #[error("{0}")]
@@ -54,7 +54,7 @@ pub(super) enum NsqdError {
 }
 
 /// Tries the usable addresses in order, as Go's clients do. Returns the first success, or else the first error.
-pub(super) async fn try_addresses<T, E: From<String>, F: Future<Output = Result<T, E>>>(
+pub(in crate::cli) async fn try_addresses<T, E: From<String>, F: Future<Output = Result<T, E>>>(
     addresses: &[SocketAddr],
     attempt: impl Fn(SocketAddr) -> F,
 ) -> Result<T, E> {
@@ -73,7 +73,7 @@ pub(super) async fn try_addresses<T, E: From<String>, F: Future<Output = Result<
 }
 
 /// Checks that an address accepts connections.
-pub(super) async fn check_connect(address: SocketAddr) -> Result<(), String> {
+pub(in crate::cli) async fn check_connect(address: SocketAddr) -> Result<(), String> {
     match timeout(STEP_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
@@ -82,7 +82,7 @@ pub(super) async fn check_connect(address: SocketAddr) -> Result<(), String> {
 }
 
 /// Whether an address has no meaning on other machines, or serves credentials.
-pub(super) fn is_unusable(ip: IpAddr) -> bool {
+pub(in crate::cli) fn is_unusable(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let is_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
@@ -92,7 +92,7 @@ pub(super) fn is_unusable(ip: IpAddr) -> bool {
 }
 
 /// Requests an nsqd's identity. Takes the address that was checked, since the name might resolve differently now.
-pub(super) async fn fetch_info(address: SocketAddr) -> Result<NsqdInfo, NsqdError> {
+pub(in crate::cli) async fn fetch_info(address: SocketAddr) -> Result<NsqdInfo, NsqdError> {
     let mut info: NsqdInfo = get(address, "/info").await?;
     // /info has the port that nsqd listens on. Versions before 1.2.1 cannot announce another one.
     if let Ok(announced @ 1..) = get(address, BROADCAST_TCP_PORT_PATH).await {
@@ -102,13 +102,16 @@ pub(super) async fn fetch_info(address: SocketAddr) -> Result<NsqdInfo, NsqdErro
 }
 
 /// The lookupds of a verified nsqd, as `host:port`.
-pub(super) async fn fetch_lookupds(address: SocketAddr) -> Result<Vec<String>, NsqdError> {
+pub(in crate::cli) async fn fetch_lookupds(address: SocketAddr) -> Result<Vec<String>, NsqdError> {
     let list: Option<Vec<String>> = get(address, LOOKUPDS_PATH).await?;
     Ok(list.unwrap_or_default())
 }
 
 /// Replaces an nsqd's list of lookupds. The change lasts until the nsqd restarts.
-pub(super) async fn set_lookupds(address: SocketAddr, list: &[String]) -> Result<(), NsqdError> {
+pub(in crate::cli) async fn set_lookupds(
+    address: SocketAddr,
+    list: &[String],
+) -> Result<(), NsqdError> {
     let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
     let url = format!("http://{address}{LOOKUPDS_PATH}");
     let http = http_client()?;

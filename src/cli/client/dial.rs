@@ -18,14 +18,14 @@ use tokio::net::{TcpStream, lookup_host};
 use crate::text::durations::format_duration;
 
 /// Long enough for the system's resolver to reach the last of its three name servers.
-pub(super) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(in crate::cli) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How many addresses of one name are tried.
 const MAX_ADDRESSES: usize = 8;
 
 /// Why a name has no addresses.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ResolveError {
+pub(in crate::cli) enum ResolveError {
     #[error("the resolver did not respond within {}", format_duration(*.0))]
     Timeout(Duration),
     #[error(transparent)]
@@ -33,7 +33,7 @@ pub(super) enum ResolveError {
 }
 
 /// Returns the distinct addresses of a host, in the resolver's order.
-pub(super) async fn resolve(
+pub(in crate::cli) async fn resolve(
     host: &str,
     port: u16,
     timeout: Duration,
@@ -52,7 +52,7 @@ pub(super) async fn resolve(
 
 /// Connects to the hosts of URLs, and keeps their addresses until it is told to forget them. Clones share the addresses.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Dialer {
+pub(in crate::cli) struct Dialer {
     addresses: Arc<Mutex<HashMap<HostPort, Vec<SocketAddr>>>>,
 }
 
@@ -60,7 +60,7 @@ type HostPort = (String, u16);
 
 impl Dialer {
     /// Returns the addresses of a URL's host.
-    pub(super) async fn resolve(&self, url: &Uri) -> io::Result<Vec<SocketAddr>> {
+    pub(in crate::cli) async fn resolve(&self, url: &Uri) -> io::Result<Vec<SocketAddr>> {
         let key = host_port(url);
         if let Some(addresses) = self.addresses.lock().get(&key) {
             return Ok(addresses.clone());
@@ -74,14 +74,14 @@ impl Dialer {
     }
 
     /// Connects to any address of a URL's host.
-    pub(super) async fn connect(&self, url: &Uri) -> io::Result<TcpStream> {
+    pub(in crate::cli) async fn connect(&self, url: &Uri) -> io::Result<TcpStream> {
         let stream = connect_to_any(&self.resolve(url).await?, TcpStream::connect).await?;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
 
     /// Makes the next request resolve the URL's host again, because the server may have moved.
-    pub(super) fn forget(&self, url: &Uri) {
+    pub(in crate::cli) fn forget(&self, url: &Uri) {
         self.addresses.lock().remove(&host_port(url));
     }
 }
