@@ -6,6 +6,8 @@ use std::path::PathBuf;
 
 use raftlookupd_raft as raft;
 
+use crate::api::code;
+
 /// An error of this crate. Its message is one line, with nsqlookupd's wording if nsqlookupd has the
 /// same error.
 #[derive(Debug, thiserror::Error)]
@@ -201,15 +203,15 @@ impl FailureKind {
     /// Returns the kind of an HTTP error response.
     pub(crate) fn from_response(status: u16, message: &str) -> FailureKind {
         match (status, message) {
-            (503, "NO_QUORUM") => FailureKind::NoQuorum,
-            (404, "MEMBER_NOT_FOUND" | "TOPIC_NOT_FOUND" | "CHANNEL_NOT_FOUND") => {
+            (503, code::NO_QUORUM) => FailureKind::NoQuorum,
+            (404, code::MEMBER_NOT_FOUND | code::TOPIC_NOT_FOUND | code::CHANNEL_NOT_FOUND) => {
                 FailureKind::NotFound
             }
-            (409, "CHANGE_REFUSED") => FailureKind::Refused,
+            (409, code::CHANGE_REFUSED) => FailureKind::Refused,
             (401 | 403, _) => FailureKind::AccessDenied,
             (429, _) => FailureKind::RateLimited,
-            (_, "DISK_FULL") => FailureKind::NoSpace,
-            (_, "OUTCOME_UNKNOWN") => FailureKind::OutcomeUnknown,
+            (_, code::DISK_FULL) => FailureKind::NoSpace,
+            (_, code::OUTCOME_UNKNOWN) => FailureKind::OutcomeUnknown,
             _ => FailureKind::Other,
         }
     }

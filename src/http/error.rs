@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use raftlookupd_raft::Error;
 use raftlookupd_raft::storage::event::Refusal;
 
+use crate::api::code;
 use crate::auth::AuthError;
 
 /// An error response: `{"message":"..."}`.
@@ -110,15 +111,15 @@ impl HttpError {
             HttpError::MissingArg(name) => (400, format!("MISSING_ARG_{}", name.to_uppercase())),
             HttpError::InvalidArg(name) => (400, format!("INVALID_ARG_{}", name.to_uppercase())),
             HttpError::TopicNotFound | HttpError::TopicDeleted(_) => {
-                (404, "TOPIC_NOT_FOUND".into())
+                (404, code::TOPIC_NOT_FOUND.into())
             }
-            HttpError::ChannelNotFound => (404, "CHANNEL_NOT_FOUND".into()),
-            HttpError::Auth(AuthError::Unauthorized(..)) => (401, "UNAUTHORIZED".into()),
+            HttpError::ChannelNotFound => (404, code::CHANNEL_NOT_FOUND.into()),
+            HttpError::Auth(AuthError::Unauthorized(..)) => (401, code::UNAUTHORIZED.into()),
             HttpError::Auth(AuthError::Forbidden(..)) => (403, "FORBIDDEN".into()),
             HttpError::CrossOrigin => (403, "CROSS_ORIGIN".into()),
-            HttpError::NotFound => (404, "NOT_FOUND".into()),
-            HttpError::UnknownMember(_) => (404, "MEMBER_NOT_FOUND".into()),
-            HttpError::ChangeRefused(_) => (409, "CHANGE_REFUSED".into()),
+            HttpError::NotFound => (404, code::NOT_FOUND.into()),
+            HttpError::UnknownMember(_) => (404, code::MEMBER_NOT_FOUND.into()),
+            HttpError::ChangeRefused(_) => (409, code::CHANGE_REFUSED.into()),
             HttpError::MethodNotAllowed(_) => (405, "METHOD_NOT_ALLOWED".into()),
             HttpError::InvalidValue => (400, "INVALID_VALUE".into()),
             HttpError::InvalidValueSize => (413, "INVALID_VALUE".into()),
@@ -130,10 +131,10 @@ impl HttpError {
             HttpError::ResponseTooLarge => (500, "ANSWER_TOO_LARGE".into()),
             HttpError::Busy => (503, "BUSY".into()),
             HttpError::TooManyWatchers => (503, "TOO_MANY_WATCHERS".into()),
-            HttpError::Loading(_) => (503, "LOADING".into()),
-            HttpError::NoQuorum => (503, "NO_QUORUM".into()),
-            HttpError::DiskFull => (503, "DISK_FULL".into()),
-            HttpError::OutcomeUnknown => (504, "OUTCOME_UNKNOWN".into()),
+            HttpError::Loading(_) => (503, code::LOADING.into()),
+            HttpError::NoQuorum => (503, code::NO_QUORUM.into()),
+            HttpError::DiskFull => (503, code::DISK_FULL.into()),
+            HttpError::OutcomeUnknown => (504, code::OUTCOME_UNKNOWN.into()),
         }
     }
 }

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
-use crate::api::ErrorMessage;
+use crate::api::{ErrorMessage, code};
 use crate::cli::client::credentials::TOKEN_ADVICE;
 use crate::cli::client::http::{BufferedResponse, RequestError};
 use crate::error::{CliError, FailureKind};
@@ -94,10 +94,10 @@ pub(super) fn interpret_error<T>(
     let text = escape(&reason);
     let kind = FailureKind::from_response(status, &message);
     let error = match &*message {
-        "LOADING" => return Err(CliError::new(FailureKind::Unreachable, text)),
+        code::LOADING => return Err(CliError::new(FailureKind::Unreachable, text)),
         // nsqlookupd's response to every path under /cluster.
-        "NOT_FOUND" => return Err(CliError::new(FailureKind::WrongServer, text)),
-        "UNAUTHORIZED" => {
+        code::NOT_FOUND => return Err(CliError::new(FailureKind::WrongServer, text)),
+        code::UNAUTHORIZED => {
             CliError::new(FailureKind::AccessDenied, format!("{text}; {TOKEN_ADVICE}"))
         }
         // Members use these statuses only with error codes that map to a kind. Some gateways use the same JSON.
@@ -195,14 +195,14 @@ fn is_health_report(response: &BufferedResponse) -> bool {
 /// Translates an error code into a message for the user.
 fn describe_error_code<'a>(method: &Method, message: &'a str) -> &'a str {
     match message {
-        "NO_QUORUM" if method.is_safe() => "there is no quorum",
-        "NO_QUORUM" => "nothing was changed, since there is no quorum",
-        "OUTCOME_UNKNOWN" => {
+        code::NO_QUORUM if method.is_safe() => "there is no quorum",
+        code::NO_QUORUM => "nothing was changed, since there is no quorum",
+        code::OUTCOME_UNKNOWN => {
             "the leader did not respond in time, so the change may have been made; check, then retry"
         }
-        "DISK_FULL" => "nothing was changed, since a member's disk or memory is almost full",
-        "TOPIC_NOT_FOUND" => "there is no such topic; see raftlookupd topics",
-        "CHANNEL_NOT_FOUND" => "there is no such channel; see raftlookupd channels TOPIC",
+        code::DISK_FULL => "nothing was changed, since a member's disk or memory is almost full",
+        code::TOPIC_NOT_FOUND => "there is no such topic; see raftlookupd topics",
+        code::CHANNEL_NOT_FOUND => "there is no such channel; see raftlookupd channels TOPIC",
         "INVALID_ARG_SINCE" => "--since must be a duration, such as 24h, or the id of an event",
         "INVALID_ARG_LIMIT" => "the limit must be a number from 1 to 1000",
         "INVALID_ARG_DRY_RUN" => "--dry-run must be a duration, such as 168h",
@@ -212,8 +212,8 @@ fn describe_error_code<'a>(method: &Method, message: &'a str) -> &'a str {
             "the member keeps refusing requests because of --max-request-rate-per-client"
         }
         "BUSY" => "the member is busy with other large responses; try again",
-        "LOADING" => "still loading",
-        "NOT_FOUND" => "not a raftlookupd",
+        code::LOADING => "still loading",
+        code::NOT_FOUND => "not a raftlookupd",
         other => other,
     }
 }
