@@ -15,6 +15,8 @@ use raftlookupd_raft::health::{Role, is_running};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::net::address::join_host_port;
+
 /// The values of [`ErrorMessage::message`] that commands act on.
 pub(crate) mod code {
     pub(crate) const TOPIC_NOT_FOUND: &str = "TOPIC_NOT_FOUND";
@@ -99,6 +101,13 @@ pub struct Producer<S: Default = String> {
     /// The nsqd's topology region, or an empty string.
     #[serde(default)]
     pub topology_region: S,
+}
+
+impl Producer {
+    /// The address by which clients know the nsqd.
+    pub fn address(&self) -> String {
+        join_host_port(&self.broadcast_address, self.tcp_port)
+    }
 }
 
 /// The response of `/nodes`.

@@ -14,10 +14,10 @@ use clap::Args;
 use raftlookupd_raft::storage::registry::values::RegistrationKey;
 use serde_json::{Value, json};
 
-use crate::api::{PinnedName, PinnedNames};
+use crate::api::PinnedName;
 use crate::cli::client::http::for_each_concurrent;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
-use crate::cli::client::{ClientArgs, ClusterClient, parse_response};
+use crate::cli::client::{ClientArgs, ClusterClient};
 use crate::cli::output::{print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
@@ -108,9 +108,7 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     let Declaration { set, names } = read_declaration(&apply.file)?;
     let client = Rc::new(apply.client_args.client()?);
     let retry_timeout = apply.wait.unwrap_or_default();
-    // A stale response could suggest that nothing is left to do.
-    let params = [("set", &*set), ("consistency", "linearizable")];
-    let read = async || client.get("/pinned", &params).await;
+    let read = async || client.declared_by(&set).await;
     let pinned = match read().await {
         Err(error) if error.kind.is_retryable() && !retry_timeout.is_zero() => {
             print_note(&format!("waiting for the cluster: {}", error.reason));
@@ -118,13 +116,12 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
         }
         pinned => pinned?,
     };
-    let pinned: PinnedNames = parse_response(&pinned)?;
-    let restores_channel = pinned.pinned.iter().any(|pin| {
+    let restores_channel = pinned.iter().any(|pin| {
         pin.is_missing()
             && pin.channel.is_some()
             && names.contains(&(pin.topic.clone(), pin.channel.clone()))
     });
-    let mut difference = compare(&names, pinned.pinned);
+    let mut difference = compare(&names, pinned);
     let kept = if apply.prune {
         Vec::new()
     } else {

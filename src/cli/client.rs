@@ -8,6 +8,7 @@
 //! | 429 | retried there | retried there |
 //! | the response is lost | next endpoint | the outcome is unknown; next endpoint only if it is safe to repeat |
 //!
+//! - `routes` has a typed method for the routes that commands use.
 //! - `response` interprets what an endpoint has sent. PURE.
 //! - `nsqd` is the client of one nsqd.
 //! - `http`, `dial`, `address`, `credentials` and `retry` are the transport below both clients.
@@ -19,6 +20,7 @@ pub(super) mod http;
 pub(super) mod nsqd;
 mod response;
 pub(super) mod retry;
+mod routes;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +36,6 @@ use serde_json::Value;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
-use crate::api::{ClusterHealth, ClusterStatus};
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{TlsArgs, authorization};
 use crate::cli::client::http::{BufferedResponse, HttpClient, StreamingResponse};
@@ -47,6 +48,7 @@ use response::{
     EndpointResponse, Freshness, classify_request_error, decode_change, decode_json, interpret,
     interpret_error, unknown_if_lost,
 };
+pub(super) use routes::WithJson;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -140,12 +142,15 @@ impl ClusterClient {
 
     /// Sends a GET request to the first endpoint that responds and has a quorum. If none has a quorum, returns the
     /// least stale response and prints a warning.
-    pub(super) async fn get(&self, path: &str, params: &[(&str, &str)]) -> Result<Value, CliError> {
+    async fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<T, CliError> {
         self.get_as(path, params, MAX_RESPONSE_BYTES).await
     }
 
-    /// Like [`get`](Self::get), for a response that is not printed as JSON. A struct takes a fraction of the memory
-    /// of a [`Value`].
+    /// Like [`get`](Self::get), with another limit for the size of the response.
     pub(super) async fn get_as<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -163,7 +168,7 @@ impl ClusterClient {
         path: &str,
         params: &[(&str, &str)],
     ) -> Result<T, CliError> {
-        let params = [params, &[("consistency", "linearizable")]].concat();
+        let params = [params, &[routes::LINEARIZABLE]].concat();
         let read = self.get_as(path, &params, MAX_RESPONSE_BYTES);
         let read = tokio::time::timeout(CURRENT_STATE_TIMEOUT, read).await;
         read.map_err(|error| CliError::new(FailureKind::Unreachable, error.to_string()))?
@@ -312,7 +317,7 @@ impl ClusterClient {
         if self.has_warned_stale.replace(true) {
             return;
         }
-        let health = self.fetch_health(endpoint).await;
+        let health = self.health_of(endpoint).await.unwrap_or_default();
         let (time, problems) = (human_duration(time), health.complaints.join("; "));
         let note = if problems.is_empty() {
             format!("stale: changes of the last {time} may be missing")
@@ -331,7 +336,11 @@ impl ClusterClient {
         if !matches!(error.kind, NoQuorum | NoSpace | OutcomeUnknown) {
             return error;
         }
-        let mut lines = self.fetch_health(endpoint).await.complaints;
+        let mut lines = self
+            .health_of(endpoint)
+            .await
+            .unwrap_or_default()
+            .complaints;
         lines.insert(0, error.reason);
         CliError::new(error.kind, lines.join("\n"))
     }
@@ -367,20 +376,12 @@ impl ClusterClient {
         requests.join_all().await.into_iter().flatten().collect()
     }
 
-    /// The status of each endpoint that responds, if there are several endpoints.
-    pub(super) async fn statuses(&self) -> BTreeMap<String, ClusterStatus> {
-        self.get_from_each_within("/cluster/status", &[], STATUS_TIMEOUT, Duration::MAX)
-            .await
-    }
-
     pub(super) fn endpoint_count(&self) -> usize {
         self.endpoints.len()
     }
 
     async fn warn_of_mixed_clusters(&self) {
-        let statuses: BTreeMap<String, ClusterStatus> = self
-            .get_from_each_within("/cluster/status", &[], STATUS_TIMEOUT, STATUS_TIMEOUT)
-            .await;
+        let statuses = self.statuses_within(STATUS_TIMEOUT).await;
         let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (endpoint, status) in statuses {
             clusters
@@ -396,13 +397,6 @@ impl ClusterClient {
             ));
             print_note(&format!("  {MIXED_CLUSTERS_ADVICE}"));
         }
-    }
-
-    /// A member's report on the cluster's health; the default value if the request fails.
-    async fn fetch_health(&self, endpoint: &Address) -> ClusterHealth {
-        self.get_from(endpoint, "/cluster/health", &[])
-            .await
-            .unwrap_or_default()
     }
 
     /// The endpoints, with those that have failed earlier at the end.
@@ -483,12 +477,6 @@ impl ClusterClient {
         let response = streaming.read_to_end(MAX_RESPONSE_BYTES, self.response_timeout);
         interpret_error(&Method::GET, &response.await.map_err(classify)?)
     }
-}
-
-/// Deserializes a response.
-pub(super) fn parse_response<T: DeserializeOwned>(response: &Value) -> Result<T, CliError> {
-    T::deserialize(response)
-        .map_err(|error| CliError::other(format!("cannot parse the response: {error}")))
 }
 
 /// Where a member listens by default.

@@ -15,11 +15,10 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use raftlookupd_raft::health::{PEER_SILENCE_TIMEOUT, Role};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::api::{Member, Members, RegisteredNsqd};
-use crate::cli::client::{ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, parse_response};
-use crate::cli::nsqds::{fetch_all_nsqds, nsqd_name};
+use crate::api::{ChangedMember, Member, Members, RegisteredNsqd};
+use crate::cli::client::{ClientArgs, ClusterClient, WithJson};
 use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
@@ -157,13 +156,12 @@ pub(super) async fn run(cluster: ClusterCommand) -> Result<(), CliError> {
 
 /// The members before a change; empty if they cannot be read. A change that has no effect succeeds like any other.
 async fn members_before_change(client: &ClusterClient) -> Vec<Member> {
-    let members = client.get_current_state("/cluster/members", &[]).await;
-    members.map_or(Vec::new(), |members: Members| members.members)
+    let members = client.current_members().await;
+    members.map_or(Vec::new(), |members| members.members)
 }
 
-/// Whether the member in the response to a change already had this address.
-fn had_address(before: &[Member], response: &Value, address: &str) -> bool {
-    let id = member_id(response);
+/// Whether the member already had this address.
+fn had_address(before: &[Member], id: u64, address: &str) -> bool {
     before
         .iter()
         .any(|member| member.id == id && member.peer_address == address)
@@ -176,17 +174,16 @@ async fn move_member(
     address: &str,
 ) -> Result<(), CliError> {
     let before = members_before_change(client).await;
-    let params = [("name", member), ("address", address)];
-    let response = client.post_idempotent("/cluster/move", &params).await?;
-    let label = member_label(&response);
-    if had_address(&before, &response, address) {
+    let response = client.move_member(member, address).await?;
+    let label = member_label(&response.body);
+    if had_address(&before, response.body.id, address) {
         print_note(&format!(
             "{label} already has the address {address}, so nothing has changed"
         ));
-        return print_result(output, &response, "");
+        return print_result(output, &response.json, "");
     }
     let text = format!("{label}: new address {address}\n");
-    print_result(output, &response, &text)?;
+    print_result(output, &response.json, &text)?;
     suggest_nsqds_update(client, "update --replace").await;
     Ok(())
 }
@@ -197,30 +194,27 @@ async fn transfer_leader(
     to: Option<&str>,
 ) -> Result<(), CliError> {
     let before = members_before_change(client).await;
-    let params = to.map(|to| ("to", to));
-    let response = client
-        .post("/cluster/transfer-leader", params.as_slice())
-        .await?;
-    let (id, label) = (member_id(&response), member_label(&response));
+    let response = client.transfer_leader(to).await?;
+    let (id, label) = (response.body.id, member_label(&response.body));
     if before.iter().any(|member| member.id == id && member.leader) {
         print_note(&format!(
             "{label} was already the leader, so nothing has changed"
         ));
     }
-    print_result(output, &response, &format!("{label} is the leader\n"))
+    print_result(output, &response.json, &format!("{label} is the leader\n"))
 }
 
 async fn add(client: &ClusterClient, output: OutputFormat, args: &AddArgs) -> Result<(), CliError> {
     let (response, instructions) = announce(client, &args.name, &args.address).await?;
-    let label = member_label(&response);
+    let label = member_label(&response.body);
     let mut text = format!("{label} may join: {instructions}\n");
     if args.wait {
         print_note(text.trim_end());
-        let expected = ExpectedMember::Announced(member_id(&response));
+        let expected = ExpectedMember::Announced(response.body.id);
         wait_for_voter(client, &args.name, expected, args.timeout).await?;
         text = format!("{label} is a voter\n");
     }
-    print_result(output, &response, &text)?;
+    print_result(output, &response.json, &text)?;
     suggest_nsqds_update(client, "update").await;
     Ok(())
 }
@@ -230,16 +224,17 @@ async fn announce(
     client: &ClusterClient,
     name: &str,
     address: &str,
-) -> Result<(Value, String), CliError> {
+) -> Result<(WithJson<ChangedMember>, String), CliError> {
     let before = members_before_change(client).await;
-    let params = [("name", name), ("address", address)];
-    let response = client.post_idempotent("/cluster/add", &params).await?;
-    if had_address(&before, &response, address) {
+    let response = client.add_member(name, address).await?;
+    if had_address(&before, response.body.id, address) {
         print_note(&format!("{name} was already announced with this address"));
     }
     match start_instructions(client, name, address).await {
         Ok(instructions) => Ok((response, instructions)),
-        Err(error) => Err(error.after_change(format!("{} was announced", member_label(&response)))),
+        Err(error) => {
+            Err(error.after_change(format!("{} was announced", member_label(&response.body))))
+        }
     }
 }
 
@@ -272,12 +267,12 @@ async fn replace(
         ExpectedMember::Announced(existing.id)
     } else {
         let (result, instructions) = announce(client, name, address).await?;
-        let label = member_label(&result);
+        let label = member_label(&result.body);
         print_note(&format!("{label} may join: {instructions}"));
-        ExpectedMember::Announced(member_id(&result))
+        ExpectedMember::Announced(result.body.id)
     };
     // With the same name, the old member's nsqds are forgotten as soon as the new member is a voter.
-    let nsqds = fetch_all_nsqds(client).await;
+    let nsqds = client.all_nsqds().await;
     let new_id = wait_for_voter(client, name, expected, args.timeout).await?;
     let result = json!({
         "id": new_id, "name": name, "replaced": { "id": old.id, "name": old.name },
@@ -288,8 +283,10 @@ async fn replace(
     {
         return Err(error.context(format!("{name} is a voter; removing {}", old.name)));
     }
-    let (new_label, old_label) = (member_label(&result), member_label(&result["replaced"]));
-    let text = format!("{new_label} is a voter and replaces {old_label}\n");
+    let text = format!(
+        "{name} (id {new_id}) is a voter and replaces {} (id {})\n",
+        old.name, old.id
+    );
     print_result(output, &result, &text)?;
     if old.name == name && old.peer_address == address {
         print_note(&format!(
@@ -302,15 +299,11 @@ async fn replace(
     Ok(())
 }
 
-async fn fetch_members(client: &ClusterClient) -> Result<Members, CliError> {
-    parse_response(&client.get("/cluster/members", &[]).await?)
-}
-
 /// Waits briefly for a leader, and returns the members. No member can join without a leader.
 async fn members_with_leader(client: &ClusterClient) -> Result<Members, CliError> {
     let started = Instant::now();
     loop {
-        let members = fetch_members(client).await?;
+        let members = client.members().await?.body;
         if members.leader.is_some() {
             return Ok(members);
         }
@@ -330,7 +323,7 @@ async fn start_instructions(
 ) -> Result<String, CliError> {
     let started = Instant::now();
     loop {
-        let members = fetch_members(client).await?;
+        let members = client.members().await?.body;
         let has_address = |member: &Member| member.dialable_address().is_some();
         if members.members.iter().all(has_address) || started.elapsed() > PEER_ADDRESS_TIMEOUT {
             return Ok(members.start_instructions(name, address));
@@ -344,9 +337,9 @@ async fn start_instructions(
 async fn stops_responding(client: &ClusterClient, id: u64) -> Result<bool, CliError> {
     let started = Instant::now();
     loop {
-        let members = fetch_members(client).await?;
+        let members = client.members().await?.body;
         let member = members.members.iter().find(|member| member.id == id);
-        let status = parse_response(&client.get("/cluster/status", &[]).await?)?;
+        let status = client.status().await?;
         if !member.is_some_and(|member| member.is_running(&status)) {
             return Ok(true);
         }
@@ -378,9 +371,8 @@ async fn wait_for_voter(
     let mut last_listed = Instant::now();
     let (mut obstacles, mut obstacles_checked) = (String::new(), Instant::now());
     loop {
-        let state = match client.get("/cluster/members", &[]).await {
-            Ok(response) => {
-                let members: Members = parse_response(&response)?;
+        let state = match client.members().await {
+            Ok(WithJson { body: members, .. }) => {
                 let has_leader = members.leader.is_some();
                 let (min_id, is_announced) = match expected {
                     ExpectedMember::Announced(id) => (id, true),
@@ -421,9 +413,7 @@ async fn wait_for_voter(
 
 /// What keeps a member from becoming a voter, as lines to append to its progress.
 async fn fetch_obstacles(client: &ClusterClient, member: &Member) -> String {
-    let health = client
-        .get_as("/cluster/health", &[], MAX_RESPONSE_BYTES)
-        .await;
+    let health = client.health().await;
     let mut lines = String::new();
     for obstacle in member.obstacles(&health.unwrap_or_default()) {
         lines += &format!("\n  {}", escape(obstacle));
@@ -448,15 +438,15 @@ async fn remove(
     force: bool,
 ) -> Result<(), CliError> {
     let response = request_removal(client, member, force).await?;
-    let text = format!("{} was removed\n", member_label(&response));
-    print_result(output, &response, &text)?;
+    let text = format!("{} was removed\n", member_label(&response.body));
+    print_result(output, &response.json, &text)?;
     suggest_nsqds_update(client, "update --replace").await;
     Ok(())
 }
 
 /// Tells the user how nsqds learn of a membership change, if there are nsqds. Each nsqd has its own list of members.
 async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
-    let nsqds = fetch_all_nsqds(client).await;
+    let nsqds = client.all_nsqds().await;
     if nsqds.is_ok_and(|all| !all.is_empty()) {
         print_note(&format!(
             "to update the lookupd addresses of running nsqds, run raftlookupd nsqds {command}"
@@ -478,7 +468,7 @@ fn report_stranded_nsqds(before: &Result<Vec<RegisteredNsqd>, CliError>, member:
         print_note(&format!(
             "the nsqd {} was connected only to {member}, and is no longer listed: give that nsqd another \
              --lookupd-tcp-address",
-            escape(&nsqd_name(nsqd))
+            escape(&nsqd.producer.address())
         ));
     }
 }
@@ -487,31 +477,30 @@ async fn request_removal(
     client: &ClusterClient,
     member: &str,
     force: bool,
-) -> Result<Value, CliError> {
-    let existing = fetch_members(client).await?.find(member).cloned();
-    let force = if force { "true" } else { "false" };
-    let params = [("name", member), ("force", force)];
-    let nsqds = fetch_all_nsqds(client).await;
-    let removed = client.post_idempotent("/cluster/remove", &params).await;
+) -> Result<WithJson<ChangedMember>, CliError> {
+    let existing = client.members().await?.body.find(member).cloned();
+    let nsqds = client.all_nsqds().await;
+    let removed = client.remove_member(member, force).await;
     let response = match (removed, existing) {
         // The endpoint itself was removed, and exited before it responded; another endpoint
         // confirms the removal.
         (Err(error), Some(existing)) if error.kind == FailureKind::NotFound => {
-            Ok(json!({ "id": existing.id, "name": existing.name }))
+            let body = ChangedMember {
+                id: existing.id,
+                name: existing.name,
+            };
+            Ok(WithJson {
+                json: json!(body),
+                body,
+            })
         }
         (response, _) => response,
     }?;
-    report_stranded_nsqds(&nsqds, response["name"].as_str().unwrap_or_default());
+    report_stranded_nsqds(&nsqds, &response.body.name);
     Ok(response)
 }
 
-/// Returns the node id in the response to a change.
-fn member_id(response: &Value) -> u64 {
-    response["id"].as_u64().unwrap_or_default()
-}
-
 /// Formats a member as `d (id 4)`.
-fn member_label(response: &Value) -> String {
-    let name = response["name"].as_str().unwrap_or("?");
-    format!("{name} (id {})", response["id"])
+fn member_label(member: &ChangedMember) -> String {
+    format!("{} (id {})", member.name, member.id)
 }

@@ -27,7 +27,7 @@ use crate::cli::client::nsqd::{
 };
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::cluster::CombinedView;
-use crate::cli::nsqds::{is_stranded, nsqd_name};
+use crate::cli::nsqds::is_stranded;
 use crate::cli::output::{pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
 use crate::error::{CliError, FailureKind};
@@ -163,11 +163,7 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
     let mut failures = Vec::new();
     let mut statuses = Vec::new();
     for endpoint in &client_args.endpoints {
-        statuses.push(
-            client
-                .get_from::<ClusterStatus>(endpoint, "/cluster/status", &[])
-                .await,
-        );
+        statuses.push(client.status_of(endpoint).await);
     }
     for (endpoint, status) in client_args.endpoints.iter().zip(&statuses) {
         let report = match status {
@@ -234,7 +230,7 @@ async fn fetch_member_report(
     topic: Option<&str>,
 ) -> Result<MemberReport, CliError> {
     let status = view.status;
-    let health: ClusterHealth = client.get_from(endpoint, "/cluster/health", &[]).await?;
+    let health: ClusterHealth = client.health_of(endpoint).await?;
     let topic = topic.unwrap_or("doctor");
     let channels = match &status.http_address {
         Some(address) => fetch_channels_at(address, topic, &status.cluster_id).await,
@@ -290,7 +286,7 @@ async fn fetch_channels(
     let _: Channels = client
         .get_from(address, "/channels", &[("topic", topic)])
         .await?;
-    let status = client.get_from::<ClusterStatus>(address, "/cluster/status", &[]);
+    let status = client.status_of(address);
     match status.await {
         Ok(status) if status.cluster_id != cluster_id => {
             Err(format!("{} of another cluster responds there", status.name).into())
@@ -351,7 +347,7 @@ async fn fetch_hidden(
         .await?;
     let stranded = all.nsqds.into_iter().filter(is_stranded);
     let mut hidden: BTreeMap<_, _> = stranded
-        .map(|nsqd| (nsqd_name(&nsqd), nsqd.absent_members))
+        .map(|nsqd| (nsqd.producer.address(), nsqd.absent_members))
         .collect();
     if let Some(topic) = topic.filter(|_| !hidden.is_empty()) {
         // Only an explanation has the topics of hidden nsqds.

@@ -31,9 +31,7 @@ use crate::cli::client::http::for_each_concurrent;
 use crate::cli::client::nsqd::{
     NsqdError, check_connect, fetch_info, fetch_lookupds, set_lookupds, try_addresses,
 };
-use crate::cli::client::{
-    ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, combine_failures, parse_response,
-};
+use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::output::{
     OutputFormat, format_table, join_or, pluralize, print_note, print_result,
 };
@@ -116,8 +114,8 @@ pub(super) async fn run(nsqds: NsqdsCommand) -> Result<(), CliError> {
     let output = nsqds.client_args.output;
     match nsqds.subcommand {
         None => {
-            let response = client.get("/nsqds", &[]).await?;
-            print_result(output, &response, &nsqd_table(parse_response(&response)?))
+            let response = client.listed_nsqds().await?;
+            print_result(output, &response.json, &nsqd_table(response.body))
         }
         Some(NsqdsSubcommand::Update(update)) => run_update(&client, output, update).await,
     }
@@ -130,30 +128,19 @@ fn nsqd_table(mut response: api::Nsqds) -> String {
     let mut rows = vec![["NSQD", "VERSION", "MEMBERS"].map(String::from)];
     rows.extend(response.nsqds.iter().map(|nsqd| {
         let members = join_or(&nsqd.members, ", ", "none at the moment");
-        [nsqd_name(nsqd), nsqd.producer.version.clone(), members]
+        [
+            nsqd.producer.address(),
+            nsqd.producer.version.clone(),
+            members,
+        ]
     }));
     format_table(&rows)
-}
-
-/// Fetches all nsqds that the registry has, including the hidden ones. Members up to version 0.4.0 omit those.
-pub(super) async fn fetch_all_nsqds(
-    client: &ClusterClient,
-) -> Result<Vec<RegisteredNsqd>, CliError> {
-    let all: api::Nsqds = client
-        .get_as("/nsqds", &[("hidden", "true")], MAX_RESPONSE_BYTES)
-        .await?;
-    Ok(all.nsqds)
 }
 
 /// Whether lookups omit an nsqd because none of its members is left. It may be running, with messages that no consumer
 /// finds.
 pub(super) fn is_stranded(nsqd: &RegisteredNsqd) -> bool {
     nsqd.hidden && nsqd.members.is_empty()
-}
-
-/// The address by which clients know an nsqd.
-pub(super) fn nsqd_name(nsqd: &RegisteredNsqd) -> String {
-    join_host_port(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port)
 }
 
 /// An nsqd whose identity was verified, with the HTTP address at which it can be changed.
@@ -177,12 +164,16 @@ async fn run_update(
     update: UpdateArgs,
 ) -> Result<(), CliError> {
     let members = usable_members(client, update.replace || update.members.is_some()).await?;
-    let mut all = fetch_all_nsqds(client).await?;
+    let mut all = client.all_nsqds().await?;
     all.retain(|nsqd| !nsqd.hidden || is_stranded(nsqd));
     let (selected, others) = select_nsqds(all, &update.nsqds)?;
     // A hidden nsqd may have stopped long ago. The update fails for it only if it was named.
     let is_optional = |nsqd: &&RegisteredNsqd| nsqd.hidden && update.nsqds.is_empty();
-    let optional: BTreeSet<String> = selected.iter().filter(is_optional).map(nsqd_name).collect();
+    let optional: BTreeSet<String> = selected
+        .iter()
+        .filter(is_optional)
+        .map(|nsqd| nsqd.producer.address())
+        .collect();
     let (verified, skipped) = verify_all(selected, &members).await?;
     let options = PlanOptions {
         members_per_nsqd: update.members.map(usize::from),
@@ -260,7 +251,7 @@ async fn verify_all(
     let addresses = member_addresses(members).await;
     let verify = |nsqd: RegisteredNsqd| {
         let (members, addresses) = (members.clone(), addresses.clone());
-        let name = nsqd_name(&nsqd);
+        let name = nsqd.producer.address();
         async move { Ok((name, verify_nsqd(nsqd, &members, &addresses).await)) }
     };
     for_each_concurrent(nsqds, verify, |(nsqd, outcome)| {
@@ -330,9 +321,8 @@ async fn usable_members(
 ) -> Result<AssignableMembers, CliError> {
     let started = Instant::now();
     let (response, status) = loop {
-        let status = parse_response(&client.get("/cluster/status", &[]).await?)?;
-        let mut response: api::Members =
-            parse_response(&client.get("/cluster/members", &[]).await?)?;
+        let status = client.status().await?;
+        let mut response = client.members().await?.body;
         response
             .members
             .retain(|member| member.role != Role::Announced);
@@ -438,7 +428,7 @@ async fn verify_nsqd(
         lookupds.push(classify_entry(address, target, members).await);
     }
     Ok(IdentifiedNsqd {
-        name: nsqd_name(&nsqd),
+        name: nsqd.producer.address(),
         http_address,
         state: NsqdState {
             connected: nsqd.members.into_iter().collect(),
@@ -629,10 +619,6 @@ async fn find_lost_member(
 
 /// The members that an nsqd is connected to; none if no quorum confirms them.
 async fn connected_members(client: &ClusterClient, nsqd: &IdentifiedNsqd) -> Vec<String> {
-    // Members of version 0.3.0 ignore `producer`, and list all nsqds.
-    let params = [("consistency", "linearizable"), ("producer", &nsqd.name)];
-    let listed: Result<api::Nsqds, _> = client.get_as("/nsqds", &params, MAX_RESPONSE_BYTES).await;
-    let mut listed = listed.into_iter().flat_map(|listed| listed.nsqds);
-    let found = listed.find(|candidate| nsqd_name(candidate) == nsqd.name);
+    let found = client.nsqd(&nsqd.name).await.ok().flatten();
     found.map_or(Vec::new(), |candidate| candidate.members)
 }

@@ -18,12 +18,10 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 
-use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, PinnedNames, Topics};
+use crate::api::{Channels, Explained, Lookup, Nodes, Topics};
 use crate::cli::client::address::{Address, parse_nsqd_address};
-use crate::cli::client::{ClientArgs, ClusterClient, MAX_RESPONSE_BYTES, parse_response};
+use crate::cli::client::{ClientArgs, ClusterClient, WithJson};
 use crate::cli::output::{OutputFormat, print_note, print_result, print_text};
 use crate::cli::{apply, cluster, migrate, parse_topic_or_channel};
 use crate::error::{CliError, FailureKind};
@@ -292,8 +290,8 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
     match command.subcommand {
         RegistrySubcommand::Status => cluster::status(&client, output).await,
         RegistrySubcommand::Lookup { topic } => {
-            let response = client.get("/lookup", &[("topic", &topic)]).await?;
-            print_response(output, &response, |body: Lookup| body.into_text(&topic))
+            let response = client.lookup(&topic).await?;
+            print_response(output, response, |body: Lookup| body.into_text(&topic))
         }
         RegistrySubcommand::Watch { topic } => watch(&client, output, &topic).await,
         RegistrySubcommand::Topics {
@@ -304,36 +302,36 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             print_text(&apply::format_declaration(&topics))
         }
         RegistrySubcommand::Topics { .. } => {
-            let response = client.get("/topics", &[]).await?;
-            print_response(output, &response, |body: Topics| format_names(&body.topics))
+            let response = client.topics().await?;
+            print_response(output, response, |body: Topics| format_names(&body.topics))
         }
         RegistrySubcommand::Channels { topic } => {
-            let response = client.get("/channels", &[("topic", &topic)]).await?;
-            print_response(output, &response, |body: Channels| {
+            let response = client.channels(&topic).await?;
+            print_response(output, response, |body: Channels| {
                 format_names(&body.channels)
             })
         }
         RegistrySubcommand::Nodes => {
-            let response = client.get("/nodes", &[]).await?;
-            print_response(output, &response, Nodes::<String>::into_text)
+            let response = client.nodes().await?;
+            print_response(output, response, Nodes::<String>::into_text)
         }
         RegistrySubcommand::Explain {
             topic,
             producer: None,
         } => {
-            let response = client.get("/explain", &[("topic", &topic)]).await?;
-            print_response(output, &response, Explained::into_topic_text)
+            let response = client.explain(&topic, None).await?;
+            print_response(output, response, Explained::into_topic_text)
         }
         RegistrySubcommand::Explain {
             topic,
             producer: Some(producer),
         } => {
-            let response = fetch_explanation(&client, &topic, &producer).await?;
+            let response = client.explain(&topic, Some(&producer)).await?;
             let params = [("topic", &*topic), ("producer", &producer)];
             let all = client.get_from_each("/explain", &params).await;
             let all: Vec<Explained> = all.into_values().collect();
             let text = |body: Explained| body.producer_text(&all);
-            print_response(output, &response, text)
+            print_response(output, response, text)
         }
         RegistrySubcommand::Events(args) => events::run(&client, output, &args).await,
         RegistrySubcommand::Idle { dry_run } => idle(&client, output, dry_run).await,
@@ -362,12 +360,12 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
     }
 }
 
-fn print_response<T: DeserializeOwned>(
+fn print_response<T>(
     output: OutputFormat,
-    response: &Value,
+    response: WithJson<T>,
     text: impl FnOnce(T) -> String,
 ) -> Result<(), CliError> {
-    print_result(output, response, &text(parse_response(response)?))
+    print_result(output, &response.json, &text(response.body))
 }
 
 async fn idle(
@@ -376,28 +374,20 @@ async fn idle(
     dry_run: Option<Duration>,
 ) -> Result<(), CliError> {
     let dry_run = dry_run.map(format_duration);
-    let params = dry_run.as_deref().map(|retention| ("dry_run", retention));
-    let response = client.get("/idle", params.as_slice()).await?;
-    let mut names: IdleNames = parse_response(&response)?;
-    print_result(output, &response, &names.to_text())?;
+    let WithJson {
+        body: mut names,
+        json,
+    } = client.idle(dry_run.as_deref()).await?;
+    print_result(output, &json, &names.to_text())?;
     // A truncated list could hide a missing channel.
     if names.more && dry_run.is_none() {
-        match client.get_as("/pinned", &[], MAX_RESPONSE_BYTES).await {
-            Ok(PinnedNames { pinned }) => names.pinned = pinned,
+        match client.pins().await {
+            Ok(pinned) => names.pinned = pinned,
             Err(error) => print_note(&format!("cannot check all declared names: {error}")),
         }
     }
     apply::warn_of_missing(&names.pinned);
     Ok(())
-}
-
-async fn fetch_explanation(
-    client: &ClusterClient,
-    topic: &str,
-    producer: &str,
-) -> Result<Value, CliError> {
-    let params = [("topic", topic), ("producer", producer)];
-    client.get("/explain", &params).await
 }
 
 /// nsqlookupd accepts any node, and reports no error if the tombstone hides nothing. Here the node is looked up first,
@@ -408,7 +398,7 @@ async fn tombstone(
     topic: &str,
     node: &str,
 ) -> Result<(), CliError> {
-    let explained: Explained = parse_response(&fetch_explanation(client, topic, node).await?)?;
+    let explained = client.explain(topic, Some(node)).await?.body;
     let registered = explained.producers.first().filter(|it| it.is_registered());
     let found = registered.and_then(|nsqd| Some((&nsqd.broadcast_address, nsqd.http_port?)));
     let Some((address, port)) = found else {
@@ -417,8 +407,9 @@ async fn tombstone(
     let by_http_port = format!("{address}:{port}");
     let params = [("topic", topic), ("node", &*by_http_port)];
     client.post_idempotent("/topic/tombstone", &params).await?;
-    let response = fetch_explanation(client, topic, node)
+    let response = client
+        .explain(topic, Some(node))
         .await
         .map_err(|error| error.after_change("the tombstone was set"))?;
-    print_response(output, &response, |found: Explained| found.summary + "\n")
+    print_response(output, response, |found: Explained| found.summary + "\n")
 }

@@ -131,14 +131,11 @@ impl Source<'_> {
             endpoint, client, ..
         } = self;
         let status = client
-            .get_from::<ClusterStatus>(endpoint, "/cluster/status", &[])
+            .status_of(endpoint)
             .await
             .ok()
             .filter(|status| status.read_only)?;
-        let health: ClusterHealth = client
-            .get_from(endpoint, "/cluster/health", &[])
-            .await
-            .ok()?;
+        let health: ClusterHealth = client.health_of(endpoint).await.ok()?;
         let alarm = health.alarms.iter().find(|alarm| {
             alarm.member == status.name && AlarmKind::decode(&alarm.kind) == AlarmKind::NoSpace
         })?;

@@ -6,7 +6,7 @@ use raftlookupd_raft::health::Complaint;
 use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Members};
-use crate::cli::client::{ClusterClient, MIXED_CLUSTERS_ADVICE, parse_response};
+use crate::cli::client::{ClusterClient, MIXED_CLUSTERS_ADVICE, WithJson};
 use crate::cli::cluster::CombinedView;
 use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
@@ -27,81 +27,21 @@ pub(in crate::cli) async fn status(
     client: &ClusterClient,
     output: OutputFormat,
 ) -> Result<(), CliError> {
-    let mut response = client.get("/cluster/members", &[]).await?;
-    let members: Members = parse_response(&response)?;
-    let (status, health) = fetch_status_and_health(client).await?;
-    let statuses = client.statuses().await;
-    let view = CombinedView::new(&status, statuses.values());
-    let table = members.to_table(&view, &health.alarms);
-    let mut problems = health.complaints;
-    // A distant leader does not respond within the timeout of a probe.
-    if let Some(position) = problems
-        .iter()
-        .position(|text| Complaint::decode(text) == Complaint::NoProgress)
-    {
-        problems.splice(position..=position, members.problems());
-    }
-    for problem in &mut problems {
-        *problem = view.correct(problem);
-    }
-    // Each of the clusters may be healthy by itself.
-    for (endpoint, other) in &statuses {
-        if other.cluster_id != status.cluster_id {
-            problems.push(format!(
-                "{endpoint} belongs to another cluster: {MIXED_CLUSTERS_ADVICE}"
-            ));
-        }
-    }
-    let is_healthy = problems.is_empty();
-    let warnings = [health.warnings, health.notices].concat();
-    // Each member knows only its own pending registrations.
-    let pending: BTreeMap<String, usize> = statuses
-        .values()
-        .chain([&status])
-        .filter(|status| status.pending_registrations > 0)
-        .map(|status| (status.name.clone(), status.pending_registrations))
-        .collect();
-    if let Value::Object(fields) = &mut response {
-        fields.insert("healthy".into(), is_healthy.into());
-        fields.insert("complaints".into(), json!(problems));
-        fields.insert("pending_registrations".into(), json!(pending));
-        fields.insert("warnings".into(), json!(warnings));
-        fields.insert("failure_tolerance".into(), json!(health.failure_tolerance));
-        let totals = json!({
-            "topics": status.topics,
-            "channels": status.channels,
-            "producers": status.producers,
-        });
-        fields.insert("registry".into(), totals);
-    }
-    let size = format_registry_size(status.topics, status.channels, status.producers);
-    let tolerance = health.failure_tolerance.map(|count| count.to_string());
-    let tolerance = tolerance.as_deref().unwrap_or("-");
-    let mut text = format!("{table}\nregistry: {size}\nfailure tolerance: {tolerance}\n");
-    text.extend(members.feature_level_line());
-    for warning in &warnings {
-        text += &format!("warning: {}\n", escape(warning));
-    }
-    for (name, count) in &pending {
-        let count = pluralize(*count, "registration");
-        text += &format!("pending at {name}: {count}, listed there but not committed\n");
-    }
-    for problem in &problems {
-        // The reason for a problem, or what to do about it, gets a line of its own.
-        text += &format!("{}\n", escape(problem).replacen(": ", "\n  ", 1));
-    }
-    if is_healthy {
-        text += "healthy\n";
-    }
-    print_result(output, &response, &text)?;
-    if !health.quorum && client.endpoint_count() < status.members.len() {
+    let report = Report::fetch(client).await?;
+    let problems = report.problems();
+    print_result(
+        output,
+        &report.to_json(&problems),
+        &report.to_text(&problems),
+    )?;
+    if !report.health.quorum && client.endpoint_count() < report.status.members.len() {
         print_note(
             "to tell stopped members from those that are cut off, list all members in --endpoints",
         );
     }
     // The problems are on standard output.
     let unhealthy = |kind| Err(CliError::new(kind, "the cluster is not healthy"));
-    match (is_healthy, health.quorum) {
+    match (problems.is_empty(), report.health.quorum) {
         (true, _) => Ok(()),
         (false, true) => unhealthy(FailureKind::Other),
         (false, false) => unhealthy(FailureKind::NoQuorum),
@@ -113,22 +53,128 @@ pub(super) async fn list_members(
     client: &ClusterClient,
     output: OutputFormat,
 ) -> Result<(), CliError> {
-    let response = client.get("/cluster/members", &[]).await?;
-    let members: Members = parse_response(&response)?;
-    if members.leader.is_none() {
+    let report = Report::fetch(client).await?;
+    if report.members.body.leader.is_none() {
         print_note("there is no leader with a quorum: showing one member's local view");
     }
-    let (status, health) = fetch_status_and_health(client).await?;
-    let statuses = client.statuses().await;
-    let view = CombinedView::new(&status, statuses.values());
-    let table = members.to_table(&view, &health.alarms);
-    print_result(output, &response, &table)
+    print_result(output, &report.members.json, &report.member_table())
 }
 
-async fn fetch_status_and_health(
-    client: &ClusterClient,
-) -> Result<(ClusterStatus, ClusterHealth), CliError> {
-    let health = parse_response(&client.get("/cluster/health", &[]).await?)?;
-    let status = parse_response(&client.get("/cluster/status", &[]).await?)?;
-    Ok((status, health))
+/// What the endpoints say about their cluster.
+struct Report {
+    members: WithJson<Members>,
+    health: ClusterHealth,
+    status: ClusterStatus,
+    /// By endpoint.
+    statuses: BTreeMap<String, ClusterStatus>,
+}
+
+impl Report {
+    async fn fetch(client: &ClusterClient) -> Result<Report, CliError> {
+        Ok(Report {
+            members: client.members().await?,
+            health: client.health().await?,
+            status: client.status().await?,
+            statuses: client.statuses().await,
+        })
+    }
+
+    fn view(&self) -> CombinedView<'_> {
+        CombinedView::new(&self.status, self.statuses.values())
+    }
+
+    fn member_table(&self) -> String {
+        self.members
+            .body
+            .to_table(&self.view(), &self.health.alarms)
+    }
+
+    /// The cluster is healthy if there are none.
+    fn problems(&self) -> Vec<String> {
+        let mut reported = self.health.complaints.clone();
+        // A distant leader does not respond within the timeout of a probe.
+        if let Some(position) = reported
+            .iter()
+            .position(|problem| Complaint::decode(problem) == Complaint::NoProgress)
+        {
+            reported.splice(position..=position, self.members.body.problems());
+        }
+        let view = self.view();
+        let mut problems = Vec::from_iter(reported.iter().map(|problem| view.correct(problem)));
+        // Each of the clusters may be healthy by itself.
+        for (endpoint, other) in &self.statuses {
+            if other.cluster_id != self.status.cluster_id {
+                problems.push(format!(
+                    "{endpoint} belongs to another cluster: {MIXED_CLUSTERS_ADVICE}"
+                ));
+            }
+        }
+        problems
+    }
+
+    fn warnings(&self) -> Vec<&String> {
+        self.health
+            .warnings
+            .iter()
+            .chain(&self.health.notices)
+            .collect()
+    }
+
+    /// Each member knows only its own pending registrations.
+    fn pending_by_member(&self) -> BTreeMap<&str, usize> {
+        self.statuses
+            .values()
+            .chain([&self.status])
+            .filter(|status| status.pending_registrations > 0)
+            .map(|status| (&*status.name, status.pending_registrations))
+            .collect()
+    }
+
+    fn to_json(&self, problems: &[String]) -> Value {
+        let mut result = self.members.json.clone();
+        if let Value::Object(fields) = &mut result {
+            fields.insert("healthy".into(), problems.is_empty().into());
+            fields.insert("complaints".into(), json!(problems));
+            fields.insert(
+                "pending_registrations".into(),
+                json!(self.pending_by_member()),
+            );
+            fields.insert("warnings".into(), json!(self.warnings()));
+            fields.insert(
+                "failure_tolerance".into(),
+                json!(self.health.failure_tolerance),
+            );
+            let totals = json!({
+                "topics": self.status.topics,
+                "channels": self.status.channels,
+                "producers": self.status.producers,
+            });
+            fields.insert("registry".into(), totals);
+        }
+        result
+    }
+
+    fn to_text(&self, problems: &[String]) -> String {
+        let (status, table) = (&self.status, self.member_table());
+        let size = format_registry_size(status.topics, status.channels, status.producers);
+        let tolerance = self.health.failure_tolerance.map(|count| count.to_string());
+        let tolerance = tolerance.as_deref().unwrap_or("-");
+        let mut text = format!("{table}\nregistry: {size}\nfailure tolerance: {tolerance}\n");
+        text.extend(self.members.body.feature_level_line());
+        for warning in self.warnings() {
+            text += &format!("warning: {}\n", escape(warning));
+        }
+        for (name, count) in self.pending_by_member() {
+            let count = pluralize(count, "registration");
+            text += &format!("pending at {name}: {count}, listed there but not committed\n");
+        }
+        for problem in problems {
+            // The reason for a problem, or what to do about it, gets a line of its own.
+            text += &format!("{}\n", escape(problem).replacen(": ", "\n  ", 1));
+        }
+        if problems.is_empty() {
+            text += "healthy\n";
+        }
+        text
+    }
 }

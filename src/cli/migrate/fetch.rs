@@ -120,7 +120,7 @@ async fn cluster_client(
     let local = Address::parse(LOCAL_ENDPOINT).map_err(CliError::other)?;
     let cluster = LookupdClient::new(Role::Target, vec![local], tls_args, token)?;
     // Only a raftlookupd has a cluster status.
-    match cluster.client.get("/cluster/status", &[]).await {
+    match cluster.client.status().await {
         Err(error) if error.kind == FailureKind::WrongServer => Err(CliError::other(format!(
             "{error}; specify a member with --to"
         ))),

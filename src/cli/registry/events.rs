@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
 use crate::api::{History, MAX_EVENTS_LIMIT};
-use crate::cli::client::{ClusterClient, parse_response};
+use crate::cli::client::{ClusterClient, WithJson};
 use crate::cli::output::{
     OutputFormat, PipeState, format_utc, pretty_json, print_note, write_stdout,
 };
@@ -39,8 +37,10 @@ async fn print_page(
     args: &EventsArgs,
     since: Option<&str>,
 ) -> Result<Option<u64>, CliError> {
-    let response = fetch_page(client, output, args, since, args.limit.into()).await?;
-    let page: History = parse_response(&response)?;
+    let WithJson {
+        body: page,
+        json: response,
+    } = fetch_page(client, output, args, since, args.limit.into()).await?;
     let events = &page.events;
     if events.is_empty() && args.producer.is_some() && since == args.since.as_deref() {
         print_note(
@@ -87,7 +87,7 @@ async fn fetch_page(
     args: &EventsArgs,
     since: Option<&str>,
     limit: usize,
-) -> Result<Value, CliError> {
+) -> Result<WithJson<History>, CliError> {
     let limit = limit.to_string();
     let mut params = vec![("limit", &*limit)];
     params.extend(args.topic.as_deref().map(|topic| ("topic", topic)));
@@ -97,7 +97,7 @@ async fn fetch_page(
     if output == OutputFormat::Table {
         params.push(("distinct", "true"));
     }
-    client.get("/events", &params).await
+    client.events(&params).await
 }
 
 /// Says how to see the events that `--limit` has left out, if there are any.
@@ -119,7 +119,7 @@ async fn limit_note(
     if limit < MAX_EVENTS_LIMIT
         && let Ok(longer) = fetch_page(client, output, args, since, limit + 1).await
     {
-        longer["events"].get(limit)?;
+        longer.body.events.get(limit)?;
         verb = "are";
     }
     let (which, advice) = if is_after_id {

@@ -134,7 +134,7 @@ impl Producer {
 
     fn table_cells(&self) -> [String; 4] {
         [
-            join_host_port(&self.broadcast_address, self.tcp_port),
+            self.address(),
             self.http_port.to_string(),
             self.hostname.clone(),
             self.version.clone(),

@@ -1,0 +1,208 @@
+//! Gives the routes of a member their paths, parameters and response types, and says which changes are safe to repeat.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use super::address::Address;
+use super::{ClusterClient, STATUS_TIMEOUT};
+use crate::api::{
+    ChangedMember, Channels, ClusterHealth, ClusterStatus, Explained, History, IdleNames, Lookup,
+    Members, Nodes, Nsqds, PinnedName, PinnedNames, RegisteredNsqd, Topics,
+};
+use crate::error::CliError;
+
+const STATUS_PATH: &str = "/cluster/status";
+const HEALTH_PATH: &str = "/cluster/health";
+const MEMBERS_PATH: &str = "/cluster/members";
+
+/// The parameter of a read that fails without a quorum.
+pub(super) const LINEARIZABLE: (&str, &str) = ("consistency", "linearizable");
+
+type Result<T> = std::result::Result<T, CliError>;
+
+/// A response together with its JSON, so that `--output=json` also prints the fields of newer members.
+pub(in crate::cli) struct WithJson<T> {
+    pub(in crate::cli) body: T,
+    pub(in crate::cli) json: Value,
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
+        let json = Value::deserialize(deserializer)?;
+        let body = T::deserialize(&json).map_err(D::Error::custom)?;
+        Ok(WithJson { body, json })
+    }
+}
+
+/// The cluster.
+impl ClusterClient {
+    pub(in crate::cli) async fn status(&self) -> Result<ClusterStatus> {
+        self.get(STATUS_PATH, &[]).await
+    }
+
+    pub(in crate::cli) async fn status_of(&self, endpoint: &Address) -> Result<ClusterStatus> {
+        self.get_from(endpoint, STATUS_PATH, &[]).await
+    }
+
+    /// The status of each endpoint that responds, if there are several endpoints.
+    pub(in crate::cli) async fn statuses(&self) -> BTreeMap<String, ClusterStatus> {
+        self.statuses_within(Duration::MAX).await
+    }
+
+    /// As [`statuses`](Self::statuses), with a timeout that includes the resolution of names.
+    pub(super) async fn statuses_within(
+        &self,
+        timeout: Duration,
+    ) -> BTreeMap<String, ClusterStatus> {
+        self.get_from_each_within(STATUS_PATH, &[], STATUS_TIMEOUT, timeout)
+            .await
+    }
+
+    pub(in crate::cli) async fn health(&self) -> Result<ClusterHealth> {
+        self.get(HEALTH_PATH, &[]).await
+    }
+
+    pub(in crate::cli) async fn health_of(&self, endpoint: &Address) -> Result<ClusterHealth> {
+        self.get_from(endpoint, HEALTH_PATH, &[]).await
+    }
+
+    pub(in crate::cli) async fn members(&self) -> Result<WithJson<Members>> {
+        self.get(MEMBERS_PATH, &[]).await
+    }
+
+    /// See [`get_current_state`](Self::get_current_state).
+    pub(in crate::cli) async fn current_members(&self) -> Result<Members> {
+        self.get_current_state(MEMBERS_PATH, &[]).await
+    }
+
+    pub(in crate::cli) async fn add_member(
+        &self,
+        name: &str,
+        address: &str,
+    ) -> Result<WithJson<ChangedMember>> {
+        let params = [("name", name), ("address", address)];
+        changed_member(self.post_idempotent("/cluster/add", &params).await?)
+    }
+
+    pub(in crate::cli) async fn move_member(
+        &self,
+        name: &str,
+        address: &str,
+    ) -> Result<WithJson<ChangedMember>> {
+        let params = [("name", name), ("address", address)];
+        changed_member(self.post_idempotent("/cluster/move", &params).await?)
+    }
+
+    pub(in crate::cli) async fn remove_member(
+        &self,
+        name: &str,
+        force: bool,
+    ) -> Result<WithJson<ChangedMember>> {
+        let params = [
+            ("name", name),
+            ("force", if force { "true" } else { "false" }),
+        ];
+        changed_member(self.post_idempotent("/cluster/remove", &params).await?)
+    }
+
+    pub(in crate::cli) async fn transfer_leader(
+        &self,
+        to: Option<&str>,
+    ) -> Result<WithJson<ChangedMember>> {
+        let params = to.map(|to| ("to", to));
+        changed_member(
+            self.post("/cluster/transfer-leader", params.as_slice())
+                .await?,
+        )
+    }
+}
+
+/// The registry.
+impl ClusterClient {
+    pub(in crate::cli) async fn lookup(&self, topic: &str) -> Result<WithJson<Lookup>> {
+        self.get("/lookup", &[("topic", topic)]).await
+    }
+
+    pub(in crate::cli) async fn topics(&self) -> Result<WithJson<Topics>> {
+        self.get("/topics", &[]).await
+    }
+
+    pub(in crate::cli) async fn channels(&self, topic: &str) -> Result<WithJson<Channels>> {
+        self.get("/channels", &[("topic", topic)]).await
+    }
+
+    pub(in crate::cli) async fn nodes(&self) -> Result<WithJson<Nodes>> {
+        self.get("/nodes", &[]).await
+    }
+
+    pub(in crate::cli) async fn listed_nsqds(&self) -> Result<WithJson<Nsqds>> {
+        self.get("/nsqds", &[]).await
+    }
+
+    /// All nsqds that the registry has, including the hidden ones. Members up to version 0.4.0 omit those.
+    pub(in crate::cli) async fn all_nsqds(&self) -> Result<Vec<RegisteredNsqd>> {
+        let all: Nsqds = self.get("/nsqds", &[("hidden", "true")]).await?;
+        Ok(all.nsqds)
+    }
+
+    /// The listed nsqd with this address. Fails without a quorum.
+    pub(in crate::cli) async fn nsqd(&self, address: &str) -> Result<Option<RegisteredNsqd>> {
+        let listed: Nsqds = self
+            .get("/nsqds", &[LINEARIZABLE, ("producer", address)])
+            .await?;
+        // Members of version 0.3.0 ignore `producer`, and list all nsqds.
+        Ok(listed
+            .nsqds
+            .into_iter()
+            .find(|nsqd| nsqd.producer.address() == address))
+    }
+
+    pub(in crate::cli) async fn explain(
+        &self,
+        topic: &str,
+        producer: Option<&str>,
+    ) -> Result<WithJson<Explained>> {
+        let mut params = vec![("topic", topic)];
+        params.extend(producer.map(|producer| ("producer", producer)));
+        self.get("/explain", &params).await
+    }
+
+    pub(in crate::cli) async fn events(
+        &self,
+        filters: &[(&str, &str)],
+    ) -> Result<WithJson<History>> {
+        self.get("/events", filters).await
+    }
+
+    pub(in crate::cli) async fn idle(
+        &self,
+        retention: Option<&str>,
+    ) -> Result<WithJson<IdleNames>> {
+        let params = retention.map(|retention| ("dry_run", retention));
+        self.get("/idle", params.as_slice()).await
+    }
+
+    /// All pinned and declared names.
+    pub(in crate::cli) async fn pins(&self) -> Result<Vec<PinnedName>> {
+        let all: PinnedNames = self.get("/pinned", &[]).await?;
+        Ok(all.pinned)
+    }
+
+    /// The names that a set declares. Fails without a quorum, because a stale list could suggest that nothing is missing.
+    pub(in crate::cli) async fn declared_by(&self, set: &str) -> Result<Vec<PinnedName>> {
+        let all: PinnedNames = self.get("/pinned", &[("set", set), LINEARIZABLE]).await?;
+        Ok(all.pinned)
+    }
+}
+
+fn changed_member(response: Value) -> Result<WithJson<ChangedMember>> {
+    WithJson::deserialize(response).map_err(|error| {
+        CliError::other(format!(
+            "the change was accepted, but its response is invalid: {error}"
+        ))
+    })
+}
