@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_raft::health::{Role, is_running};
+use raftlookupd_raft::health::{Problem, Role, is_running};
 #[cfg(test)]
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -482,6 +482,11 @@ pub struct ClusterHealth {
     pub writes_slow: bool,
     /// The cluster's problems, one sentence each.
     pub complaints: Vec<String>,
+    /// The same problems for programs, in the same order. Each has a `type`: `no_quorum` (with the names of the `silent`
+    /// voters), `no_progress`, `silent` or `refusal` (with a `member`), `broken_links` (with `from` and `to`), or `other`.
+    /// Later releases may add types.
+    #[serde(default)]
+    pub problems: Vec<serde_json::Value>,
     /// Differences between the members' security settings, one sentence each. Warnings do not affect `healthy`.
     #[serde(default)]
     pub warnings: Vec<String>,
@@ -493,6 +498,19 @@ pub struct ClusterHealth {
     pub alarms: Vec<MemberAlarm>,
     /// All members of the cluster.
     pub members: Vec<HealthMember>,
+}
+
+impl ClusterHealth {
+    /// The problems, also if the member runs an older or a newer version.
+    pub fn typed_problems(&self) -> Vec<Problem> {
+        let parse = |(index, sentence): (usize, &String)| match self.problems.get(index) {
+            Some(typed) => Problem::deserialize(typed).unwrap_or_else(|_| Problem::Other {
+                summary: sentence.clone(),
+            }),
+            None => Problem::from_legacy_sentence(sentence),
+        };
+        self.complaints.iter().enumerate().map(parse).collect()
+    }
 }
 
 /// A change of voters in progress.
@@ -698,5 +716,26 @@ impl StatusMember {
     /// Whether the member has replied to the responding member recently. A member does not reply to itself.
     pub fn has_replied_recently(&self) -> bool {
         is_running(self.last_contact_ms.map(Duration::from_millis))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_typed_problem_counts_instead_of_its_sentence_unless_its_type_is_unknown() {
+        let health = ClusterHealth {
+            complaints: vec!["reworded".into(), "b is new: start over".into()],
+            problems: vec![json!({"type": "no_progress"}), json!({"type": "new"})],
+            ..ClusterHealth::default()
+        };
+        let summary = "b is new: start over".into();
+        assert_eq!(
+            health.typed_problems(),
+            [Problem::NoProgress, Problem::Other { summary }]
+        );
     }
 }

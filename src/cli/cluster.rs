@@ -416,7 +416,7 @@ async fn fetch_obstacles(client: &ClusterClient, member: &Member) -> String {
     let health = client.health().await;
     let mut lines = String::new();
     for obstacle in member.obstacles(&health.unwrap_or_default()) {
-        lines += &format!("\n  {}", escape(obstacle));
+        lines += &format!("\n  {}", escape(&obstacle));
     }
     lines
 }

@@ -248,7 +248,7 @@ async fn fetch_member_report(
         applied_index: status.applied_index,
         state_hash: status.state_hash.clone(),
         problems: health
-            .complaints
+            .typed_problems()
             .iter()
             .map(|problem| view.correct(problem))
             .collect(),

@@ -108,6 +108,10 @@ impl OpenApiDocument {
 
     /// Returns why a value does not match this schema. Undocumented fields are errors, too.
     fn schema_mismatch(&self, schema: &Value, value: &Value) -> Option<String> {
+        // This schema allows any value.
+        if *schema == true {
+            return None;
+        }
         let schema = self.resolve(schema);
         if let Some(any) = schema["anyOf"].as_array() {
             let reasons: Option<Vec<String>> = any

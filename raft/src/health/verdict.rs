@@ -10,11 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::fitness::quorum::BrokenLink;
 use crate::fitness::{Replication, is_running};
 use crate::health::alarm::RaisedAlarm;
-use crate::health::complaint::{
-    CONNECTION_ERROR_PREFIX, NO_PROGRESS_PROBLEM, RECOVERY_ADVICE, RESTART_ADVICE,
-};
 use crate::health::format::human_duration;
 use crate::health::link_error::LinkError;
+use crate::health::problem::{NoQuorum, Problem, SilentMember};
 use crate::timing::PEER_SILENCE_TIMEOUT;
 
 /// The role of a member in its cluster.
@@ -180,12 +178,16 @@ impl Health {
         self.problems().is_empty()
     }
 
-    /// The problems, one sentence each, with the next step where there is one. Commands of other versions decode
-    /// them as a [`Complaint`](super::Complaint), which limits how they can be reworded.
-    pub fn problems(&self) -> Vec<String> {
+    /// The problems, one sentence each, with the next step where there is one.
+    pub fn complaints(&self) -> Vec<String> {
+        self.problems().iter().map(Problem::to_string).collect()
+    }
+
+    /// Why the cluster is not healthy.
+    pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         match (self.leader, self.has_progress) {
-            (None, _) => problems.push(self.describe_no_leader()),
+            (None, _) => problems.push(self.no_quorum_problem()),
             // The new leader has not heard from all members yet, so only what this member knows itself counts.
             (Some(_), _) if self.is_handing_over => {
                 let members = self.members.iter();
@@ -193,7 +195,7 @@ impl Health {
                     members.filter(|member| !member.is_running() || member.role != Role::Voter);
                 problems.extend(members.filter_map(|member| self.member_problem(member)));
             }
-            (Some(_), false) => problems.push(NO_PROGRESS_PROBLEM.into()),
+            (Some(_), false) => problems.push(Problem::NoProgress),
             (Some(_), true) => {
                 // A member whose disk is full responds, but accepts no entries. Its own alarm explains that.
                 let has_own_alarm = |member: &MemberHealth| {
@@ -207,14 +209,24 @@ impl Health {
             }
         }
         problems.extend(self.link_problems());
-        problems.extend(self.voter_change.iter().map(VoterChange::problem));
-        problems.extend(self.alarms.iter().map(|alarm| alarm.summary.clone()));
+        problems.extend(
+            self.voter_change
+                .iter()
+                .map(|change| Problem::other(change.problem())),
+        );
+        problems.extend(
+            self.alarms
+                .iter()
+                .map(|alarm| Problem::other(alarm.summary.clone())),
+        );
         problems
     }
 
-    fn member_problem(&self, member: &MemberHealth) -> Option<String> {
+    fn member_problem(&self, member: &MemberHealth) -> Option<Problem> {
         let mut problem = member.problem()?;
-        problem.extend(self.connection_error(member));
+        if let Problem::Silent(silent) = &mut problem {
+            silent.connection_error = self.connection_error(member);
+        }
         Some(problem)
     }
 
@@ -226,32 +238,37 @@ impl Health {
         let mut links = self.broken_links.iter();
         let link = links.find(|link| link.from == self.id && link.to == member.id)?;
         Some(format!(
-            "{CONNECTION_ERROR_PREFIX}{} fail: {}",
+            "Connections to {} fail: {}",
             member.name, link.error
         ))
     }
 
     /// One problem for each running member and error with which links to that member are broken. A member that is
     /// down is reported as such.
-    fn link_problems(&self) -> Vec<String> {
+    fn link_problems(&self) -> Vec<Problem> {
         let running = |id| {
             let member = self.members.iter().find(|member| member.id == id)?;
             (member.is_running() || member.has_recent_ack()).then_some(member)
         };
-        let mut dialling: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+        let mut dialling: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for link in &self.broken_links {
             if let (Some(from), Some(to)) = (running(link.from), running(link.to)) {
-                let key = (to.name_and_address(), &link.error);
-                dialling.entry(key).or_default().push(&from.name);
+                let key = (to.name_and_address(), &to.name, &link.error);
+                dialling.entry(key).or_default().push(from.name.clone());
             }
         }
-        let problems = dialling.into_iter().map(|((to, error), from)| {
-            let from = from.join(", ");
-            match LinkError::decode(error) {
-                LinkError::TooDistant => format!("from {from} to {to}, {error}"),
+        let problems = dialling.into_iter().map(|((target, to, error), from)| {
+            let names = from.join(", ");
+            let summary = match LinkError::decode(error) {
+                LinkError::TooDistant => format!("from {names} to {target}, {error}"),
                 LinkError::Other(error) => {
-                    format!("{from} cannot open a new connection to {to}: {error}")
+                    format!("{names} cannot open a new connection to {target}: {error}")
                 }
+            };
+            Problem::BrokenLinks {
+                from,
+                to: to.clone(),
+                summary,
             }
         });
         problems.collect()
@@ -259,39 +276,42 @@ impl Health {
 
     /// Why there is no leader with a quorum; `None` if there is one.
     pub fn quorum_problem(&self) -> Option<String> {
-        self.leader.is_none().then(|| self.describe_no_leader())
+        self.leader
+            .is_none()
+            .then(|| self.no_quorum_problem().to_string())
     }
 
-    fn describe_no_leader(&self) -> String {
-        let mut problem = String::from("there is no leader with a quorum");
+    fn no_quorum_problem(&self) -> Problem {
+        let mut symptom = String::from("there is no leader with a quorum");
         if self.staleness >= Duration::from_secs(1) {
             let stale = human_duration(self.staleness);
-            problem += &format!(", and changes of the last {stale} may be missing");
+            symptom += &format!(", and changes of the last {stale} may be missing");
         }
-        let (mut silent, mut reasons) = (Vec::new(), Vec::new());
+        let (mut silent, mut refusals) = (Vec::new(), Vec::new());
         for member in &self.members {
             if member.role != Role::Voter || member.is_running() || member.id == self.id {
                 continue;
             }
             let name = member.name_and_address();
             match &member.refusal {
-                Some(reason) => reasons.push(format!("{name} refuses this member: {reason}")),
-                None => silent.push(name),
+                Some(reason) => refusals.push(format!("{name} refuses this member: {reason}")),
+                None => silent.push(member),
             }
         }
         if !silent.is_empty() {
-            let silent = silent.join(", ");
-            reasons.insert(0, format!("no response from {silent}. {RESTART_ADVICE}"));
+            let names = Vec::from_iter(silent.iter().map(|member| member.name_and_address()));
+            symptom += &format!(": no response from {}", names.join(", "));
         }
-        if !reasons.is_empty() {
-            problem += &format!(": {}{RECOVERY_ADVICE}", reasons.join(". "));
-            problem.extend(
-                self.members
-                    .iter()
-                    .filter_map(|member| self.connection_error(member)),
-            );
-        }
-        problem
+        let errors = self
+            .members
+            .iter()
+            .filter_map(|member| self.connection_error(member));
+        Problem::NoQuorum(NoQuorum {
+            symptom,
+            silent: silent.iter().map(|member| member.name.clone()).collect(),
+            refusals,
+            connection_errors: errors.collect(),
+        })
     }
 }
 
@@ -301,19 +321,20 @@ impl MemberHealth {
     }
 
     /// The problem of a member, as seen by the leader.
-    pub fn problem(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<Problem> {
         let (name, name_and_address) = (&self.name, self.name_and_address());
         match (&self.role, Replication::new(self.since_last_ack, self.lag)) {
-            (Role::Announced, _) => Some(format!(
-                "{name} has not joined yet: start {name_and_address} with an empty data path"
+            (Role::Announced, _) => Some(self.silence(
+                "has not joined yet",
+                format!("start {name_and_address} with an empty data path"),
             )),
-            (_, Replication::Stalled) => Some(self.describe_stall()),
-            (Role::Learner, _) => Some(format!(
+            (_, Replication::Stalled) => Some(self.stall_problem()),
+            (Role::Learner, _) => Some(Problem::other(format!(
                 "{name} does not vote yet: it lacks {} entries",
                 self.lag.unwrap_or_default()
-            )),
+            ))),
             (Role::Voter, Replication::Behind(lag)) => {
-                Some(format!("{name} is {lag} entries behind"))
+                Some(Problem::other(format!("{name} is {lag} entries behind")))
             }
             (Role::Voter, Replication::KeepsUp) => None,
             // This version cannot tell how far such a member may lag.
@@ -321,7 +342,16 @@ impl MemberHealth {
         }
     }
 
-    fn describe_stall(&self) -> String {
+    fn silence(&self, symptom: &str, advice: String) -> Problem {
+        Problem::Silent(SilentMember {
+            member: self.name.clone(),
+            symptom: format!("{} {symptom}", self.name),
+            advice,
+            connection_error: None,
+        })
+    }
+
+    fn stall_problem(&self) -> Problem {
         let (name, name_and_address) = (&self.name, self.name_and_address());
         let stalled_for = self
             .since_last_ack
@@ -332,17 +362,18 @@ impl MemberHealth {
             let period =
                 stalled_for.map_or("from this leader".into(), |time| format!("for {time}"));
             let responded = human_duration(responded);
-            return format!(
+            return Problem::other(format!(
                 "{name} has not accepted log entries {period}, but responded {responded} ago"
-            );
+            ));
         }
         let advice = silent_member_advice(name, &self.address);
         match (&self.refusal, stalled_for) {
-            (Some(refusal), _) => {
-                format!("{name_and_address} refuses the other members: {refusal}")
-            }
-            (None, None) => format!("{name} does not respond to the leader: {advice}"),
-            (None, Some(time)) => format!("{name} has not responded for {time}: {advice}"),
+            (Some(refusal), _) => Problem::Refusal {
+                member: name.clone(),
+                summary: format!("{name_and_address} refuses the other members: {refusal}"),
+            },
+            (None, None) => self.silence("does not respond to the leader", advice),
+            (None, Some(time)) => self.silence(&format!("has not responded for {time}"), advice),
         }
     }
 }
@@ -351,7 +382,7 @@ impl MemberHealth {
 mod tests {
     use super::*;
     use crate::fitness::MAX_HEALTHY_LAG_ENTRIES;
-    use crate::health::{Alarm, Complaint, LostQuorum, SettingMismatch};
+    use crate::health::{Alarm, SettingMismatch};
 
     fn member(id: MemberId, role: Role, heard_secs: Option<u64>, lag: u64) -> MemberHealth {
         MemberHealth {
@@ -388,7 +419,7 @@ mod tests {
     fn a_healthy_cluster_has_no_problems() {
         let voters = (1..=3).map(|id| member(id, Role::Voter, Some(0), 7));
         let health = health(voters.collect());
-        assert!(health.is_healthy(), "{:?}", health.problems());
+        assert!(health.is_healthy(), "{:?}", health.complaints());
     }
 
     #[test]
@@ -402,7 +433,7 @@ mod tests {
             member(6, Role::Voter, Some(0), MAX_HEALTHY_LAG_ENTRIES + 1),
         ];
         assert_eq!(
-            health(members).problems(),
+            health(members).complaints(),
             [
                 "m2 has not responded for 12 s: start m2 at host2:4162 if it has stopped, or check the network",
                 "m3 has not joined yet: start m3 at host3:4162 with an empty data path",
@@ -419,11 +450,11 @@ mod tests {
         let mut health = health(vec![silent]);
         health.has_progress = false;
         let no_progress_problems = ["the leader did not report the members' progress in time"];
-        assert_eq!(health.problems(), no_progress_problems);
+        assert_eq!(health.complaints(), no_progress_problems);
         health.leader = None;
         health.staleness = Duration::from_secs(40);
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             [
                 "there is no leader with a quorum, and changes of the last 40 s may be missing: no response from \
                  m2 at host2:4162. Restart any member that has stopped, or check the network. If the data of too \
@@ -432,7 +463,7 @@ mod tests {
         );
         health.members[0].since_last_response = Some(Duration::ZERO);
         health.staleness = Duration::ZERO;
-        assert_eq!(health.problems(), ["there is no leader with a quorum"]);
+        assert_eq!(health.complaints(), ["there is no leader with a quorum"]);
     }
 
     #[test]
@@ -441,12 +472,12 @@ mod tests {
         full.since_last_response = Some(Duration::ZERO);
         let mut health = health(vec![full]);
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             ["m2 has not accepted log entries for 12 s, but responded 0 ms ago"]
         );
         health.alarms = vec![Alarm::DiskHangs.raised_by("m2")];
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             ["a disk sync at m2 hangs: check its disk"]
         );
     }
@@ -460,7 +491,7 @@ mod tests {
         health.members[1].since_last_response = None;
         let start = "start m3 at host3:4162 if it has stopped, or check the network";
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             [
                 "m2 at host2:4162 refuses the other members: they differ. Mend it".into(),
                 format!("m3 has not responded for 12 s: {start}")
@@ -468,7 +499,7 @@ mod tests {
         );
         health.leader = None;
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             [
                 "there is no leader with a quorum: no response from m3 at host3:4162. Restart any member that has \
                  stopped, or check the network. m2 at host2:4162 refuses this member: they differ. Mend it. If the \
@@ -488,7 +519,7 @@ mod tests {
         });
         health.broken_links = links.into();
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             [
                 "m1, m2 cannot open a new connection to m3 at host3:4162: the certificate has expired"
             ]
@@ -499,11 +530,11 @@ mod tests {
             link.error = too_distant.into();
         }
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             [format!("from m1, m2 to m3 at host3:4162, {too_distant}")]
         );
         health.members[2] = member(3, Role::Voter, Some(12), 0);
-        let problems = health.problems();
+        let problems = health.complaints();
         assert!(problems.len() == 1 && problems[0].starts_with("m3 has not responded"));
     }
 
@@ -514,10 +545,10 @@ mod tests {
         for member in &mut health.members {
             member.since_last_response = Some(Duration::ZERO);
         }
-        assert!(health.is_healthy(), "{:?}", health.problems());
+        assert!(health.is_healthy(), "{:?}", health.complaints());
         health.members[2].since_last_response = None;
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             [
                 "m3 does not respond to the leader: start m3 at host3:4162 if it has stopped, or check the network"
             ]
@@ -533,7 +564,7 @@ mod tests {
             leaving: names(&["a", "b"]),
         });
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             [
                 "a change of the voters is not complete (joining: c; leaving: a, b): the leader completes \
               it once enough members respond"
@@ -579,7 +610,7 @@ mod tests {
         let mut kinds = health.alarms.iter().map(|alarm| &*alarm.kind);
         assert!(kinds.all(|kind| Alarm::KINDS.contains(&kind)));
         assert_eq!(
-            health.problems(),
+            health.complaints(),
             [
                 "--tombstone-lifetime is 45s at a, but 1m0s at b, c",
                 "the disk of a is almost full: /data has 2 KiB free, and needs 64 MiB. Registrations are refused \
@@ -603,7 +634,7 @@ mod tests {
         }];
         for leader in [Some(1), None] {
             health.leader = leader;
-            let problem = health.problems().remove(0);
+            let problem = health.complaints().remove(0);
             assert!(
                 problem.ends_with(". Connections to m2 fail: timed out"),
                 "{problem}"
@@ -628,10 +659,13 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_decodes(health: &Health, expected: &[Complaint<'_>]) {
+    /// Asserts the types of the problems, and that older commands read the same facts from their sentences.
+    fn assert_decodes(health: &Health, are_expected: impl Fn(&[Problem]) -> bool) {
         let problems = health.problems();
-        let decoded = Vec::from_iter(problems.iter().map(|text| Complaint::decode(text)));
-        assert_eq!(decoded, expected);
+        assert!(are_expected(&problems), "{problems:?}");
+        for problem in problems {
+            assert_eq!(Problem::from_legacy_sentence(&problem.to_string()), problem);
+        }
     }
 
     #[test]
@@ -641,40 +675,29 @@ mod tests {
             member(4, Role::Announced, None, 0),
             member(5, Role::Learner, Some(0), 0),
         ]);
-        assert_decodes(
-            &health,
-            &[
-                Complaint::Silent {
-                    name: "m2",
-                    symptom: "m2 has not responded for 12 s",
-                    errors: ". Connections to m2 fail: timed out",
-                },
-                Complaint::Refusal("m3"),
-                Complaint::Silent {
-                    name: "m4",
-                    symptom: "m4 has not joined yet",
-                    errors: "",
-                },
-                Complaint::Other,
-            ],
-        );
+        assert_decodes(&health, |problems| {
+            matches!(
+                problems,
+                [
+                    Problem::Silent(_),
+                    Problem::Refusal { .. },
+                    Problem::Silent(_),
+                    Problem::Other { .. }
+                ]
+            )
+        });
         health.has_progress = false;
-        assert_decodes(&health, &[Complaint::NoProgress]);
+        assert_decodes(&health, |problems| problems == [Problem::NoProgress]);
     }
 
     #[test]
     fn a_lost_quorum_is_decoded() {
         let mut health = isolated();
         health.leader = None;
-        let expected = LostQuorum {
-            silent: vec!["m2"],
-            symptom: "there is no leader with a quorum: no response from m2 at host2:4162. ",
-            restart_advice: RESTART_ADVICE,
-            refusals: ". m3 at host3:4162 refuses this member: wrong secret: start it again",
-            recovery_advice: RECOVERY_ADVICE,
-            errors: ". Connections to m2 fail: timed out",
-        };
-        assert_decodes(&health, &[Complaint::LostQuorum(expected)]);
+        assert_decodes(
+            &health,
+            |problems| matches!(problems, [Problem::NoQuorum(lost)] if lost.silent == ["m2"]),
+        );
     }
 
     #[test]
@@ -691,8 +714,10 @@ mod tests {
                 error: error.into(),
             });
             health.broken_links = links.into();
-            let from = vec!["m1", "m2"];
-            assert_decodes(&health, &[Complaint::BrokenLinks { from, to: "m3" }]);
+            assert_decodes(
+                &health,
+                |problems| matches!(problems, [Problem::BrokenLinks { to, .. }] if to == "m3"),
+            );
         }
     }
 }

@@ -86,7 +86,7 @@ impl World {
             let Some(health) = self.health(host) else {
                 return Some(format!("{} does not respond", name(host)));
             };
-            if let Some(problem) = health.problems().pop() {
+            if let Some(problem) = health.complaints().pop() {
                 return Some(format!("{} reports: {problem}", name(host)));
             }
             if health.failure_tolerance != Some((self.voters.len() - 1) / 2) {

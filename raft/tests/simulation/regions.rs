@@ -84,7 +84,7 @@ impl World {
             );
         }
         for report in reports {
-            let problems = self.wait_for(report).unwrap().problems();
+            let problems = self.wait_for(report).unwrap().complaints();
             assert!(
                 problems.is_empty(),
                 "unhealthy without a fault: {problems:?}"

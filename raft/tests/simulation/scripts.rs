@@ -396,7 +396,7 @@ fn of_two_followers_that_are_too_distant_only_one_counts_towards_the_failure_tol
         world.run_for(HEALTH_DELAY);
         let health = world.health(leader).unwrap();
         assert_eq!(health.failure_tolerance, Some(0));
-        assert!(health.problems()[0].contains("round trips take longer"));
+        assert!(health.complaints()[0].contains("round trips take longer"));
         let peers = world.inspect(a, |node| node.metrics().peers).unwrap();
         assert_eq!(peers.iter().filter(|peer| peer.is_link_broken).count(), 1);
         assert_eq!(world.leader().unwrap().0, leader);

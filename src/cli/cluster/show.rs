@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_raft::health::{Complaint, MemberHealth, Role, human_duration, is_running};
+use raftlookupd_raft::health::{MemberHealth, Problem, Role, human_duration, is_running};
 
 use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
 use crate::cli::cluster::CombinedView;
@@ -44,22 +44,25 @@ impl Member {
     }
 
     /// The problems that keep this member from becoming a voter: those of its links, and its alarms.
-    pub(super) fn obstacles<'a>(&self, health: &'a ClusterHealth) -> Vec<&'a String> {
+    pub(super) fn obstacles(&self, health: &ClusterHealth) -> Vec<String> {
         let name = self.name.as_str();
         let links = health
-            .complaints
-            .iter()
-            .filter(|problem| match Complaint::decode(problem) {
-                Complaint::BrokenLinks { from, to } => to == name || from == [name],
-                Complaint::Refusal(member) => member == name,
+            .typed_problems()
+            .into_iter()
+            .filter(|problem| match problem {
+                Problem::BrokenLinks { from, to, .. } => to == name || *from == [name],
+                Problem::Refusal { member, .. } => member == name,
                 _ => false,
-            });
+            })
+            .map(|problem| problem.to_string());
         let alarms = health.alarms.iter().filter(|alarm| alarm.member == name);
-        links.chain(alarms.map(|alarm| &alarm.summary)).collect()
+        links
+            .chain(alarms.map(|alarm| alarm.summary.clone()))
+            .collect()
     }
 
     /// The problem of the member, as seen by the leader.
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         let health = MemberHealth {
             id: self.id,
             name: self.name.clone(),
@@ -149,7 +152,7 @@ impl Members {
     }
 
     /// Lists the problems that the leader knows of.
-    pub(super) fn problems(&self) -> Vec<String> {
+    pub(super) fn problems(&self) -> Vec<Problem> {
         self.members.iter().filter_map(Member::problem).collect()
     }
 
@@ -353,7 +356,7 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
         assert!(members("a leader 0, b voter 12").problems().is_empty());
         let unhealthy = members("a leader 0, b voter 12000, c announced, d learner 1, e learner");
         assert_eq!(
-            unhealthy.problems(),
+            Vec::from_iter(unhealthy.problems().iter().map(Problem::to_string)),
             [
                 "b has not responded for 12 s: start b at b:4162 if it has stopped, or check the network",
                 "c has not joined yet: start c at c:4162 with an empty data path",

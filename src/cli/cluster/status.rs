@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raftlookupd_raft::health::Complaint;
+use raftlookupd_raft::health::Problem;
 use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Members};
@@ -91,11 +91,11 @@ impl Report {
 
     /// The cluster is healthy if there are none.
     fn problems(&self) -> Vec<String> {
-        let mut reported = self.health.complaints.clone();
+        let mut reported = self.health.typed_problems();
         // A distant leader does not respond within the timeout of a probe.
         if let Some(position) = reported
             .iter()
-            .position(|problem| Complaint::decode(problem) == Complaint::NoProgress)
+            .position(|problem| *problem == Problem::NoProgress)
         {
             reported.splice(position..=position, self.members.body.problems());
         }

@@ -1,12 +1,11 @@
 //! Corrects one member's view of its cluster with what the other endpoints say. PURE.
 //!
 //! To a member, a peer behind a firewall looks like a peer that has stopped. A command that gets a response from that
-//! peer knows better. Problems arrive as sentences, also from members of the previous release, so their advice is
-//! replaced in the text.
+//! peer knows better.
 
 use std::collections::BTreeSet;
 
-use raftlookupd_raft::health::{Complaint, LostQuorum, silent_member_advice};
+use raftlookupd_raft::health::{NoQuorum, Problem, silent_member_advice};
 
 use crate::api::{ClusterStatus, StatusMember};
 
@@ -36,23 +35,18 @@ impl<'a> CombinedView<'a> {
         self.responding.contains(&id)
     }
 
-    /// Replaces the advice of a problem where it concerns members that are known to run.
-    pub(in crate::cli) fn correct(&self, problem: &str) -> String {
-        let corrected = match Complaint::decode(problem) {
-            Complaint::Silent {
-                name,
-                symptom,
-                errors,
-            } => self
-                .correct_silence(name, symptom)
-                .map(|text| text + errors),
-            Complaint::LostQuorum(lost) => Some(self.correct_lost_quorum(&lost)),
-            _ => None,
-        };
-        corrected.unwrap_or_else(|| problem.into())
+    /// Words a problem, with better advice where it concerns members that are known to run.
+    pub(in crate::cli) fn correct(&self, problem: &Problem) -> String {
+        match problem {
+            Problem::Silent(silent) => {
+                silent.describe(self.advice_about(&silent.member).as_deref())
+            }
+            Problem::NoQuorum(lost) => self.correct_lost_quorum(lost),
+            _ => problem.to_string(),
+        }
     }
 
-    fn correct_silence(&self, name: &str, symptom: &str) -> Option<String> {
+    fn advice_about(&self, name: &str) -> Option<String> {
         // During a replacement, the lost member has the same name as the new one.
         let named = self
             .status
@@ -60,32 +54,24 @@ impl<'a> CombinedView<'a> {
             .iter()
             .filter(|member| member.name == name);
         let member = named.min_by_key(|member| self.responds(member.id))?;
-        let advice = if self.responds(member.id) {
-            network_advice(&[member])
-        } else if member.joined {
-            // Members of version 0.5.0 take for granted that it has stopped.
-            silent_member_advice(name, &member.peer_address)
-        } else {
-            return None;
-        };
-        Some(format!("{symptom}: {advice}"))
+        if self.responds(member.id) {
+            return Some(network_advice(&[member]));
+        }
+        // Members of version 0.5.0 take for granted that it has stopped.
+        member
+            .joined
+            .then(|| silent_member_advice(name, &member.peer_address))
     }
 
-    fn correct_lost_quorum(&self, lost: &LostQuorum<'_>) -> String {
+    fn correct_lost_quorum(&self, lost: &NoQuorum) -> String {
         let voters = self.status.members.iter().filter(|member| member.voter);
         let (mut running, mut unknown): (Vec<_>, Vec<_>) =
             voters.partition(|member| self.responds(member.id));
-        let recovery = if running.len() > unknown.len() {
-            ""
-        } else {
-            lost.recovery_advice
-        };
-        let is_silent = |member: &&StatusMember| lost.silent.contains(&member.name.as_str());
+        let may_need_recovery = running.len() <= unknown.len();
+        let is_silent = |member: &&StatusMember| lost.silent.contains(&member.name);
         running.retain(is_silent);
         unknown.retain(is_silent);
-        let advice = if running.is_empty() {
-            lost.restart_advice.to_string()
-        } else {
+        let advice = (!running.is_empty()).then(|| {
             let mut advice = vec![network_advice(&running)];
             advice.extend(
                 unknown
@@ -93,15 +79,8 @@ impl<'a> CombinedView<'a> {
                     .map(|member| silent_member_advice(&member.name, &member.peer_address)),
             );
             advice.join("; ")
-        };
-        [
-            lost.symptom,
-            advice.as_str(),
-            lost.refusals,
-            recovery,
-            lost.errors,
-        ]
-        .concat()
+        });
+        lost.describe(advice.as_deref(), may_need_recovery)
     }
 }
 
@@ -145,7 +124,8 @@ mod tests {
     /// Corrects a problem that member 1 of the cluster `ours` has reported.
     fn correct(problem: &str, others: &[(&str, u64)]) -> String {
         let others = Vec::from_iter(others.iter().map(|&(cluster, id)| status(cluster, id)));
-        CombinedView::new(&status("ours", 1), &others).correct(problem)
+        CombinedView::new(&status("ours", 1), &others)
+            .correct(&Problem::from_legacy_sentence(problem))
     }
 
     fn silence() -> String {

@@ -195,7 +195,11 @@ pub(in crate::http) async fn cluster_health(
         }),
         slowest_write_ms: writes.map(|writes| writes.slowest.as_millis() as u64),
         writes_slow: writes.is_some_and(|writes| writes.slow_for.is_some()),
-        complaints: problems,
+        complaints: health.complaints(),
+        problems: problems
+            .iter()
+            .map(|problem| serde_json::json!(problem))
+            .collect(),
         warnings: compare(&node.settings_by_member()).warnings,
         notices: notices(&node),
         alarms: alarms

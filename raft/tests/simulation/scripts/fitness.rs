@@ -111,7 +111,7 @@ fn a_leader_that_is_elected_again_blames_only_the_dead_member() {
             let health = world.health(former).unwrap();
             problems.extend(
                 health
-                    .problems()
+                    .complaints()
                     .into_iter()
                     .filter(|_| health.leader.is_some()),
             );

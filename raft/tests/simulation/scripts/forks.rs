@@ -24,7 +24,7 @@ impl World {
             let alarms = world.inspect(host, NodeHandle::alarms);
             alarms.is_some_and(|alarms| alarms.contains(&alarm))
         });
-        let problems = self.health(host).unwrap().problems().join("\n");
+        let problems = self.health(host).unwrap().complaints().join("\n");
         for advice in ["recover --set-aside", "recover --force-new-cluster"] {
             assert!(problems.contains(advice), "{problems}");
         }

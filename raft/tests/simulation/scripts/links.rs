@@ -14,7 +14,7 @@ fn writes_go_on_over_the_old_connections_of_an_idle_cluster() {
         }
         world.run_for(10 * SECOND);
         for host in 0..3 {
-            let problems = world.health(host).unwrap().problems().join("\n");
+            let problems = world.health(host).unwrap().complaints().join("\n");
             assert!(
                 problems.contains("cannot open a new connection"),
                 "{problems}"
@@ -46,7 +46,7 @@ fn handovers_raise_no_false_alarm() {
             world.transfer_leadership(leader, transferee);
             for _ in 0..100 {
                 let host = world.any_voter();
-                let problems = world.health(host).unwrap().problems();
+                let problems = world.health(host).unwrap().complaints();
                 assert!(problems.is_empty(), "{problems:?}");
                 world.tick();
             }
