@@ -60,9 +60,23 @@ struct SourceSettings {
     /// In the canonical form.
     settings: Vec<String>,
     /// Lines for the log, such as one for each unknown key. nsqlookupd ignores those, so they cannot be errors.
-    warnings: Vec<String>,
-    /// Those of the warnings that fail `check-config`.
-    mistakes: Vec<String>,
+    warnings: Vec<Warning>,
+}
+
+/// A remark about the configuration that does not prevent a start.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Warning {
+    /// An argument, variable or key is not understood. This fails `check-config`.
+    Mistake(String),
+    /// The configuration may be meant this way.
+    Notice(String),
+}
+
+impl Warning {
+    fn text(&self) -> &str {
+        let (Warning::Mistake(text) | Warning::Notice(text)) = self;
+        text
+    }
 }
 
 /// Reads the arguments after the program's name, the environment, and the configuration file that either of them names.
@@ -74,16 +88,15 @@ pub fn load(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     hostname: &str,
 ) -> Result<Invocation> {
-    load_with_mistakes(args, variables, hostname, &mut Vec::new())
+    load_with_warnings(args, variables, hostname, &mut Vec::new())
 }
 
-/// As [`load`], and adds a line to `mistakes` for each argument, variable or key that is not understood. Each line
-/// begins with the corresponding warning. The lines outlast an error, because a misspelt key may have caused it.
-pub(crate) fn load_with_mistakes(
+/// As [`load`], but the warnings also outlast an error, because a misspelt key may have caused it.
+pub(crate) fn load_with_warnings(
     args: impl IntoIterator<Item = OsString>,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     hostname: &str,
-    mistakes: &mut Vec<String>,
+    warnings: &mut Vec<Warning>,
 ) -> Result<Invocation> {
     let (from_flags, ignored) = match go_args::parse(args)? {
         CommandLine::Help => return Ok(Invocation::Help),
@@ -91,37 +104,34 @@ pub(crate) fn load_with_mistakes(
             settings, ignored, ..
         } => (settings, ignored),
     };
-    let ignored = ignored.map(|arg| {
-        format!("ignoring {arg:?} and everything after it on the command line: it is not a flag")
-    });
-    if let Some(warning) = &ignored {
-        mistakes.push(format!("{warning}; to name a file, use --config=FILE"));
-    }
+    warnings.extend(ignored.map(|arg| Warning::Mistake(format!(
+        "ignoring {arg:?} and everything after it on the command line: it is not a flag; to name a file, use \
+             --config=FILE"
+    ))));
     let flags = Config::parse_canonical(&from_flags, Source::CommandLine)?;
     if flags.version == Some(true) {
         return Ok(Invocation::Version);
     }
     let variables = environment::read(variables)?;
-    mistakes.extend_from_slice(&variables.mistakes);
+    warnings.extend(variables.warnings);
     let environment = Config::parse_canonical(&variables.settings, Source::Environment)?;
     let file = match flags.config.or(environment.config).as_deref() {
         None | Some("") => SourceSettings::default(),
         Some(path) => file::load(path.as_ref())?,
     };
-    mistakes.extend_from_slice(&file.mistakes);
+    warnings.extend(file.warnings);
     Config::parse_canonical(&file.settings, Source::File)?;
 
     let settings = [file.settings, variables.settings, from_flags].concat();
     let config = Config::parse_canonical(&settings, Source::CommandLine)?.finalize(hostname)?;
     let address_warning =
         crate::net::address::unusable_host_warning("broadcast-address", config.broadcast_address());
+    warnings.extend(address_warning.map(Warning::Notice));
     Ok(Invocation::Member {
         config: Box::new(config),
-        warnings: ignored
-            .into_iter()
-            .chain(variables.warnings)
-            .chain(file.warnings)
-            .chain(address_warning)
+        warnings: warnings
+            .iter()
+            .map(|warning| warning.text().into())
             .collect(),
     })
 }
@@ -218,7 +228,8 @@ mod tests {
         ] {
             let mut mistakes = Vec::new();
             let variables = [(variable.into(), value.into())];
-            load_with_mistakes([], variables, "here", &mut mistakes).unwrap();
+            load_with_warnings([], variables, "here", &mut mistakes).unwrap();
+            mistakes.retain(|warning| matches!(warning, Warning::Mistake(_)));
             assert_eq!(mistakes.len(), count, "{variable}: {mistakes:?}");
         }
     }

@@ -13,7 +13,7 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 use super::output::{format_table, join_or, print_note, print_text};
-use crate::config::{self, Config, Invocation};
+use crate::config::{self, Config, Invocation, Warning};
 use crate::error::{CliError, FailureKind};
 use crate::server::preflight;
 use crate::text::escape::escape;
@@ -58,16 +58,19 @@ pub(super) async fn run(command: CheckConfigCommand) -> Result<(), CliError> {
 async fn check(args: Vec<OsString>, mistakes: &mut Vec<String>) -> Result<String, CliError> {
     let hostname = gethostname::gethostname();
     let hostname = hostname.to_string_lossy();
-    let invocation = config::load_with_mistakes(args, std::env::vars_os(), &hostname, mistakes)?;
-    let Invocation::Member { config, warnings } = invocation else {
+    let mut warnings = Vec::new();
+    let invocation =
+        config::load_with_warnings(args, std::env::vars_os(), &hostname, &mut warnings);
+    for warning in warnings {
+        match warning {
+            Warning::Mistake(text) => mistakes.push(text),
+            Warning::Notice(text) => print_warning(&text),
+        }
+    }
+    let Invocation::Member { config, .. } = invocation? else {
         let reason = "with --version, no member would start: remove that flag";
         return Err(CliError::new(FailureKind::Usage, reason));
     };
-    for warning in &warnings {
-        if !mistakes.iter().any(|line| line.starts_with(warning)) {
-            print_warning(warning);
-        }
-    }
     let printer = tracing_subscriber::registry().with(WarningPrinter);
     preflight::check(&config).with_subscriber(printer).await?;
     Ok(format!("{}the configuration is valid\n", summary(&config)))

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 
-use crate::config::SourceSettings;
 use crate::config::flags::{canonical_setting, declared_flags, env_var_name, type_name};
+use crate::config::{SourceSettings, Warning};
 use crate::error::{Error, Result};
 use crate::text::suggestion::closest_match;
 
@@ -58,8 +58,7 @@ pub(super) fn read(
         let Some((name, is_bool)) = flags_by_variable.get(&variable) else {
             if !is_kubernetes_service_variable(&variable, &value.to_string_lossy()) {
                 let warning = unknown_variable_warning(&variable, flags_by_variable.keys());
-                environment.mistakes.push(warning.clone());
-                environment.warnings.push(warning);
+                environment.warnings.push(Warning::Mistake(warning));
             }
             continue;
         };
@@ -70,7 +69,7 @@ pub(super) fn read(
                 ""
             };
             let warning = format!("ignoring {variable}: it is empty{hint}");
-            environment.warnings.push(warning);
+            environment.warnings.push(Warning::Notice(warning));
             continue;
         }
         // Boolean flags such as `--version` are not settings.
@@ -137,7 +136,12 @@ mod tests {
             settings, warnings, ..
         } = environment;
         assert_eq!(settings, ["--data-path=/data", "--tcp-address=:1"]);
-        assert_eq!(warnings, ["ignoring RAFTLOOKUPD_NAME: it is empty"]);
+        assert_eq!(
+            warnings,
+            [Warning::Notice(
+                "ignoring RAFTLOOKUPD_NAME: it is empty".into()
+            )]
+        );
     }
 
     #[test]
@@ -155,11 +159,15 @@ mod tests {
             let variable = format!("RAFTLOOKUPD_{variable}");
             let warnings = try_read(&[(&variable, "x")]).unwrap().warnings;
             let expected = format!("ignoring unknown variable {variable}: {hint}");
-            assert_eq!(warnings, [expected]);
+            assert_eq!(warnings, [Warning::Mistake(expected)]);
         }
         let empty = try_read(&[("RAFTLOOKUPD_INITIAL_CLUSTER", "")]).unwrap();
         assert_eq!(empty.settings, [""; 0]);
-        assert!(empty.warnings[0].contains("INITIAL_CLUSTER: it is empty; for more than one"));
+        assert!(
+            empty.warnings[0]
+                .text()
+                .contains("INITIAL_CLUSTER: it is empty; for more than one")
+        );
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::path::Path;
 use clap::Arg;
 use toml::{Table, Value};
 
-use crate::config::SourceSettings;
 use crate::config::flags::{canonical_setting, config_key, declared_flags, type_name};
+use crate::config::{SourceSettings, Warning};
 use crate::error::{Error, Result};
 use crate::text::suggestion::closest_match;
 use crate::text::toml_file::{decode, explain_error};
@@ -52,14 +52,13 @@ fn from_table(table: &Table) -> Result<SourceSettings> {
                 let value = to_flag_value(name, type_name(flag), value)?;
                 file.settings.push(canonical_setting(name, &value));
             }
-            None if value.is_table() => file.warnings.push(format!(
+            None if value.is_table() => file.warnings.push(Warning::Mistake(format!(
                 "ignoring all keys in the section [{file_key}] of the config file: keys belong above the \
                  first section"
-            )),
-            None => file.warnings.push(unknown_key_warning(file_key, &flags)),
+            ))),
+            None => file.warnings.push(Warning::Mistake(unknown_key_warning(file_key, &flags))),
         }
     }
-    file.mistakes.clone_from(&file.warnings);
     Ok(file)
 }
 
@@ -159,7 +158,7 @@ mod tests {
         ] {
             let file = parse(text).unwrap();
             assert_eq!(file.settings.join(" "), settings, "{text}");
-            assert_eq!(file.warnings, [""; 0], "{text}");
+            assert_eq!(file.warnings, [], "{text}");
         }
     }
 
@@ -194,7 +193,7 @@ mod tests {
         ] {
             let file = parse(text).unwrap();
             assert_eq!(file.settings, [""; 0], "{text}");
-            assert_eq!(file.warnings, [warning], "{text}");
+            assert_eq!(file.warnings, [Warning::Mistake(warning.into())], "{text}");
         }
     }
 
@@ -210,7 +209,7 @@ mod tests {
         let complete = lines.collect::<Vec<_>>().join("\n");
         for (text, keys) in [(packaged, 2), (&complete, 32)] {
             let file = parse(text).unwrap();
-            assert_eq!(file.warnings, [""; 0]);
+            assert_eq!(file.warnings, []);
             assert_eq!(file.settings.len(), keys, "{:?}", file.settings);
             let flags = Config::parse_canonical(&file.settings, Source::File).unwrap();
             flags.finalize("host1").unwrap();
