@@ -270,6 +270,33 @@ pub struct ExplainedTopic {
     pub former_producers: Vec<FormerProducer>,
     /// The topic's deleted channels, according to the event history.
     pub deleted_channels: Vec<DeletedChannel>,
+    /// The declared channels that the explained nsqds have not registered.
+    #[serde(default)]
+    pub gaps: Vec<ChannelGap>,
+}
+
+/// The response of `/gaps`.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(JsonSchema))]
+pub struct ChannelGaps {
+    /// The gaps, sorted by topic and channel.
+    pub gaps: Vec<ChannelGap>,
+}
+
+/// A channel that connected nsqds have not registered, although they have registered its topic.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(JsonSchema))]
+pub struct ChannelGap {
+    /// The topic's name.
+    pub topic: String,
+    /// The channel's name.
+    pub channel: String,
+    /// The number of such nsqds.
+    pub nsqds: usize,
+    /// How many of them connected within the last 30 seconds, and may still be registering their channels.
+    pub starting: usize,
+    /// The addresses and TCP ports of up to ten of them.
+    pub examples: Vec<String>,
 }
 
 /// An nsqd that used to have a topic. One of the two times is `null`.

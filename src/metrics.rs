@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use raftlookupd_raft::storage::error::IoErrorCounts;
-use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
+use raftlookupd_raft::storage::registry::db::{Gaps, ProducerStates, QueryContext};
 use raftlookupd_raft::{NodeHandle, NodeMetrics};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -55,6 +55,8 @@ pub(crate) struct ScrapeInput<'a> {
     pub(crate) node: Option<(&'a NodeHandle, QueryContext)>,
     /// Counted in advance, since that takes several steps.
     pub(crate) producers: ProducerStates,
+    /// Also found in advance.
+    pub(crate) gaps: &'a Gaps,
     pub(crate) sessions: SessionCounts,
     /// The connection slots of each interface.
     pub(crate) connections: [(&'static str, &'a ConnectionLimiter); 2],
@@ -133,6 +135,7 @@ impl Metrics {
             cluster::encode_alarms(&mut encoder, node);
             cluster::encode_registry(&mut encoder, node, status);
             cluster::encode_producers(&mut encoder, input.producers);
+            cluster::encode_gaps(&mut encoder, input.gaps);
             process::encode_disk(&mut encoder, status, node_metrics);
         }
         process::encode_io_errors(&mut encoder, IoErrorCounts::current());

@@ -277,6 +277,17 @@ groups:
           summary: "{{ $labels.instance }} has raised the alarm {{ $labels.type }}: run raftlookupd status"
           runbook: docs/monitoring.md#raftlookupdalarm
 
+      # A member without a leader has an outdated registry.
+      - alert: RaftlookupdChannelGap
+        expr: |
+          max by (job) (nsqlookup_channel_gaps{state="running"} and on (job, instance) nsqlookup_raft_has_leader == 1) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "nsqds of {{ $labels.job }} lack declared channels, which can miss messages: run raftlookupd doctor"
+          runbook: docs/monitoring.md#raftlookupdchannelgap
+
       - alert: RaftlookupdBackupOld
         expr: |
           time() - max by (job) (nsqlookup_backup_last_success_timestamp_seconds > 0) > 2 * 86400

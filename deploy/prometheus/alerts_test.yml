@@ -704,3 +704,30 @@ tests:
       - eval_time: 9m
         alertname: RaftlookupdSelfCheckFails
         exp_alerts: []
+
+  - interval: 30s
+    name: A gap fires only if it lasts, at a running nsqd, according to a member with a leader
+    input_series:
+      - series: 'nsqlookup_channel_gaps{job="raftlookupd",instance="a:4161",state="starting"}'
+        values: '7x20'
+      - series: 'nsqlookup_channel_gaps{job="raftlookupd",instance="a:4161",state="running"}'
+        values: '0x9 2x10'
+      - series: 'nsqlookup_raft_has_leader{job="raftlookupd",instance="a:4161"}'
+        values: '1x20'
+      - series: 'nsqlookup_channel_gaps{job="raftlookupd",instance="b:4161",state="running"}'
+        values: '1x20'
+      - series: 'nsqlookup_raft_has_leader{job="raftlookupd",instance="b:4161"}'
+        values: '0x20'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RaftlookupdChannelGap
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: RaftlookupdChannelGap
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+            exp_annotations:
+              summary: "nsqds of raftlookupd lack declared channels, which can miss messages: run raftlookupd doctor"
+              runbook: docs/monitoring.md#raftlookupdchannelgap

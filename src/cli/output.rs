@@ -87,6 +87,20 @@ pub(super) fn join_or(names: &[String], separator: &str, placeholder: &str) -> S
     }
 }
 
+/// Joins the first few of `total` names, and counts the others.
+pub(super) fn join_some(names: impl IntoIterator<Item = impl ToString>, total: usize) -> String {
+    const MAX_NAMES: usize = 5;
+    let shown: Vec<String> = names
+        .into_iter()
+        .take(MAX_NAMES)
+        .map(|name| name.to_string())
+        .collect();
+    match total.saturating_sub(shown.len()) {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
 /// Formats the size of a registry.
 pub(super) fn format_registry_size(topics: usize, channels: usize, producers: usize) -> String {
     let (topics, channels) = (pluralize(topics, "topic"), pluralize(channels, "channel"));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::history::{Action, ActionKind, Cause, HistoryEntry};
 use raftlookupd_raft::storage::registry::db::{
-    ExplainedAttachment, HiddenReason, OwnedProducer, ProducerExplanation, RetentionStatus,
+    ExplainedAttachment, Gap, HiddenReason, OwnedProducer, ProducerExplanation, RetentionStatus,
     TopicExplanation, TopicLoss,
 };
 use raftlookupd_raft::storage::registry::values::{
@@ -13,8 +13,8 @@ use raftlookupd_raft::storage::registry::values::{
 };
 
 use crate::api::{
-    DeletedChannel, ExplainedConnection, ExplainedProducer, ExplainedTopic, FormerProducer,
-    HistoryEvent,
+    ChannelGap, DeletedChannel, ExplainedConnection, ExplainedProducer, ExplainedTopic,
+    FormerProducer, HistoryEvent,
 };
 use crate::net::address::join_host_port;
 use crate::text::durations::{format_duration, to_millis};
@@ -81,6 +81,7 @@ impl ExplainedTopic {
     pub(super) fn new(
         name: &str,
         explanation: TopicExplanation,
+        gaps: Vec<ChannelGap>,
         context: &ExplainContext,
     ) -> ExplainedTopic {
         let (idle_ms, left_ms) = match explanation.retention {
@@ -110,6 +111,20 @@ impl ExplainedTopic {
             left_ms,
             former_producers: former.collect(),
             deleted_channels: deleted.collect(),
+            gaps,
+        }
+    }
+}
+
+impl ChannelGap {
+    pub(super) fn new(topic: String, channel: String, gap: &Gap) -> ChannelGap {
+        let address = |id: &ProducerId| join_host_port(&id.broadcast_address, id.tcp_port);
+        ChannelGap {
+            topic,
+            channel,
+            nsqds: gap.nsqds,
+            starting: gap.starting,
+            examples: gap.examples.iter().map(address).collect(),
         }
     }
 }

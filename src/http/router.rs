@@ -86,6 +86,7 @@ pub(super) fn router(state: SharedState) -> (Router, Arc<AllowedMethods>) {
         .get("/watch", READ, lists::watch)
         .get("/explain", READ, explain::explain)
         .get("/events", READ, explain::events)
+        .get("/gaps", READ, explain::gaps)
         .get("/idle", READ, explain::idle)
         .get("/nsqds", READ, lists::nsqds)
         .get("/prometheus/targets", READ, lists::scrape_targets)

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use raftlookupd_raft::health::Alarm;
-use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
+use raftlookupd_raft::storage::registry::db::{Gaps, ProducerStates, QueryContext};
 use raftlookupd_raft::{NodeHandle, NodeMetrics, ProposalCounts, Status};
 
 use crate::api::PinnedName;
@@ -302,6 +302,18 @@ pub(super) fn encode_producers(encoder: &mut Encoder, states: ProducerStates) {
             ("tombstoned", states.tombstoned),
             ("inactive", states.inactive),
         ],
+    );
+}
+
+pub(super) fn encode_gaps(encoder: &mut Encoder, gaps: &Gaps) {
+    let all: usize = gaps.values().map(|gap| gap.nsqds).sum();
+    let starting: usize = gaps.values().map(|gap| gap.starting).sum();
+    encoder.gauge_by_label(
+        "nsqlookup_channel_gaps",
+        "Declared channels that a connected nsqd of their topic has not registered, counted for each nsqd, by its \
+         state: starting (connected within the last 30 seconds) or running",
+        "state",
+        [("starting", starting), ("running", all - starting)],
     );
 }
 

@@ -8,15 +8,13 @@ use serde::Serialize;
 
 use crate::api::PinnedName;
 use crate::cli::client::MIXED_CLUSTERS_ADVICE;
+use crate::cli::output::join_some;
 use crate::net::address::{is_loopback_host, join_host_port, split_host_port};
 use crate::text::escape::escape;
 use crate::text::suggestion::closest_match;
 
 /// The length of a container's id, which Docker uses as the container's host name.
 const CONTAINER_ID_LEN: usize = 12;
-
-/// How many names one line lists.
-const MAX_NAMES_PER_LINE: usize = 5;
 
 /// All collected data.
 #[derive(Debug, Default)]
@@ -536,12 +534,9 @@ impl SurveyedNsqd {
 
 /// Joins names, and truncates a long list.
 fn join_truncated(names: impl IntoIterator<Item = impl ToString>) -> String {
-    let mut names = names.into_iter().map(|name| name.to_string());
-    let shown = Vec::from_iter(names.by_ref().take(MAX_NAMES_PER_LINE)).join(", ");
-    match names.count() {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
-    }
+    let names = Vec::from_iter(names);
+    let total = names.len();
+    join_some(names, total)
 }
 
 #[cfg(test)]

@@ -9,9 +9,10 @@ use crate::api::{
     Explained, ExplainedConnection, ExplainedProducer, IdleNames, Lookup, Nodes, PinnedNames,
     Producer,
 };
-use crate::cli::output::{format_table, format_utc, join_or};
+use crate::cli::output::{format_table, format_utc, join_or, join_some};
 use crate::net::address::join_host_port;
 use crate::text::durations::format_duration;
+use crate::text::escape::escape;
 
 /// Formats names, one per line.
 pub(super) fn format_names(names: &[String]) -> String {
@@ -167,7 +168,7 @@ impl Explained {
             let ago = format_ago(millis);
             text += &format!("  {} had it, and {event} {ago}\n", former.producer);
         }
-        text + &self.deleted_channels_text()
+        text + &self.channels_text()
     }
 
     /// Formats the explanation of one producer, with the members that it is connected to. Each member knows only the
@@ -181,7 +182,7 @@ impl Explained {
         };
         let members: Vec<&ExplainedConnection> = self.connections().collect();
         if members.is_empty() {
-            return format!("{}\n{}", self.summary, self.deleted_channels_text());
+            return format!("{}\n{}", self.summary, self.channels_text());
         }
         let header = ["MEMBER", "CONNECTED", "FROM", "LAST PING", "HIDDEN"];
         let mut rows = vec![header.map(String::from)];
@@ -207,7 +208,7 @@ impl Explained {
         } else {
             ""
         };
-        let (summary, deleted) = (&self.summary, self.deleted_channels_text());
+        let (summary, deleted) = (&self.summary, self.channels_text());
         format!("{summary}\n\n{}{footnote}{deleted}", format_table(&rows))
     }
 
@@ -215,7 +216,7 @@ impl Explained {
         self.producers.iter().flat_map(|entry| &entry.members)
     }
 
-    fn deleted_channels_text(&self) -> String {
+    fn channels_text(&self) -> String {
         let mut text = String::new();
         for entry in &self.topic.deleted_channels {
             let (name, ago) = (&entry.name, format_ago(entry.deleted_ms));
@@ -223,6 +224,13 @@ impl Explained {
                 Some(by) => format!("channel {name} was deleted {ago} by {by}\n"),
                 None => format!("channel {name} was deleted {ago}\n"),
             };
+        }
+        for gap in &self.topic.gaps {
+            let (channel, nsqds) = (&gap.channel, join_some(&gap.examples, gap.nsqds));
+            text += &format!(
+                "the declared channel {channel} is not registered by {}: see raftlookupd doctor\n",
+                escape(&nsqds)
+            );
         }
         text
     }

@@ -1,16 +1,16 @@
 //! Serves GET /explain (why a topic lists a producer, or does not), /events (what changed, when, and who caused it),
-//! and /idle (the topics and channels without nsqds, and when they expire).
+//! /gaps (the declared channels that nsqds lack), and /idle (the topics and channels without nsqds, and when they expire).
 
 use axum::extract::State;
 use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::storage::registry::db::{
-    HistoryFilter, ProducerExplanation, QueryContext, RegistrationDb,
+    GapFilter, HistoryFilter, ProducerExplanation, QueryContext, RegistrationDb,
 };
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use crate::api::{
-    Explained, ExplainedProducer, ExplainedTopic, History, HistoryEvent, IdleName, IdleNames,
-    MAX_EVENTS_LIMIT, PinnedName, StatusMember,
+    ChannelGaps, Explained, ExplainedProducer, ExplainedTopic, History, HistoryEvent, IdleName,
+    IdleNames, MAX_EVENTS_LIMIT, PinnedName, StatusMember,
 };
 use crate::http::SharedState;
 use crate::http::connection::client::ClientSocket;
@@ -93,8 +93,16 @@ fn explain_one(
         let is_hidden = pending.hidden.contains_key(&explanation.producer);
         ExplainedProducer::new(topic, explanation, since_last_ping, is_hidden, context)
     };
+    let gaps = registry.gaps(GapFilter {
+        topic: Some(topic.into()),
+        channel: None,
+        producer: Some(ProducerId {
+            broadcast_address: producer.broadcast_address.clone(),
+            tcp_port: producer.tcp_port,
+        }),
+    });
     Some(Explained {
-        topic: ExplainedTopic::new(topic, of_topic, context),
+        topic: ExplainedTopic::new(topic, of_topic, gaps, context),
         summary: producer.summary.clone(),
         producers: vec![producer],
     })
@@ -146,6 +154,38 @@ pub(super) fn parse_producer(text: &str) -> Option<ProducerId> {
         broadcast_address: address.into(),
         tcp_port,
     })
+}
+
+/// GET /gaps[?topic=TOPIC[&channel=CHANNEL]].
+pub(in crate::http) async fn gaps(
+    State(state): State<SharedState>,
+    client: ClientSocket,
+    query: QueryParams,
+) -> Result<ApiResponse, HttpError> {
+    let filter = GapFilter {
+        topic: query.optional_name("topic")?,
+        channel: query.optional_name("channel")?,
+        producer: None,
+    };
+    if filter.topic.is_none() && filter.channel.is_some() {
+        return Err(HttpError::InvalidArg("channel"));
+    }
+    let scope = ReceiptScope::topic_or_all(filter.topic.as_deref());
+    let read = begin_read(
+        &state,
+        scope,
+        Consistency::from_params(&query)?,
+        BARRIER_TIMEOUT,
+    )
+    .await?;
+    let pool = PoolKind::Registry;
+    let response = read.respond_large(&state, &client, pool, None, move |registry, writer| {
+        writer.write_json(&ChannelGaps {
+            gaps: registry.gaps(filter),
+        });
+        Ok(false)
+    });
+    Ok(response.await)
 }
 
 const DEFAULT_EVENTS_LIMIT: usize = 100;

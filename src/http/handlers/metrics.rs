@@ -7,7 +7,9 @@ use axum::http::{HeaderMap, HeaderName, header};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use raftlookupd_raft::NodeHandle;
-use raftlookupd_raft::storage::registry::db::{ProducerCounter, ProducerStates, QueryContext};
+use raftlookupd_raft::storage::registry::db::{
+    GapFilter, GapScan, Gaps, ProducerCounter, ProducerStates, QueryContext, RegistrationDb,
+};
 
 use crate::http::error::HttpError;
 use crate::http::response::ApiResponse;
@@ -21,9 +23,9 @@ pub(in crate::http) async fn metrics(
     headers: HeaderMap,
 ) -> Result<ApiResponse, HttpError> {
     let node = state.node.borrow().clone();
-    let producers = match &node {
-        Some(node) => count_producers(node, state.query_context(node.now())).await,
-        None => ProducerStates::default(),
+    let (producers, gaps) = match &node {
+        Some(node) => scan_registry(node, state.query_context(node.now())).await,
+        None => Default::default(),
     };
     let format = if accepts(&headers, header::ACCEPT, "application/openmetrics-text") {
         MetricsFormat::OpenMetrics
@@ -39,7 +41,7 @@ pub(in crate::http) async fn metrics(
     // Some metrics are sizes of files. If their disk hangs, so does this thread, but nothing else.
     let built = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        let text = scrape(&state, node.as_ref(), producers, format);
+        let text = scrape(&state, node.as_ref(), producers, &gaps, format);
         let compressed = is_gzip_accepted.then(|| gzip(&text));
         match compressed {
             Some(Ok(compressed)) => ApiResponse::metrics(format, compressed).gzipped(),
@@ -53,11 +55,13 @@ fn scrape(
     state: &AppState,
     node: Option<&NodeHandle>,
     producers: ProducerStates,
+    gaps: &Gaps,
     format: MetricsFormat,
 ) -> String {
     let input = ScrapeInput {
         node: node.map(|node| (node, state.query_context(node.now()))),
         producers,
+        gaps,
         sessions: state.owner.counts(),
         connections: [("tcp", &state.tcp_limiter), ("http", &state.http_limiter)],
         watchers: &state.watch_limiter,
@@ -69,12 +73,21 @@ fn scrape(
     state.metrics.encode(format, &input)
 }
 
-/// Counts in steps. Between them, other tasks run, and the registry can change.
-async fn count_producers(node: &NodeHandle, query_context: QueryContext) -> ProducerStates {
+async fn scan_registry(node: &NodeHandle, query_context: QueryContext) -> (ProducerStates, Gaps) {
     let mut count = ProducerCounter::default();
+    let producers = read_in_steps(node, |db| count.step(db, query_context)).await;
+    let mut scan = GapScan::new(GapFilter::default(), query_context.now);
+    (producers, read_in_steps(node, |db| scan.step(db)).await)
+}
+
+/// Between the steps, other tasks run, and the registry can change.
+async fn read_in_steps<T>(
+    node: &NodeHandle,
+    mut step: impl FnMut(&RegistrationDb) -> Option<T>,
+) -> T {
     loop {
-        if let Some(states) = node.read(|db| count.step(db, query_context)) {
-            return states;
+        if let Some(result) = node.read(&mut step) {
+            return result;
         }
         tokio::task::yield_now().await;
     }

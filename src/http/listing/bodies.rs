@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::{OwnedProducer, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{GapFilter, OwnedProducer, RegistrationDb};
 use raftlookupd_raft::storage::registry::rows::Pin;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
@@ -275,7 +275,11 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         let explanation = self.read(|db| db.explain_topic(topic));
         let retention = explanation.retention;
         writer.write_raw(b"{\"topic\":");
-        writer.write_json(&ExplainedTopic::new(topic, explanation, context));
+        let gaps = self.gaps(GapFilter {
+            topic: Some(topic.into()),
+            ..GapFilter::default()
+        });
+        writer.write_json(&ExplainedTopic::new(topic, explanation, gaps, context));
         writer.write_raw(b",\"producers\":[");
         let (mut listed, mut registered, mut is_first) = (0, 0, true);
         let mut write = |explained: ExplainedProducer, writer: &mut _| {

@@ -3,8 +3,11 @@
 use std::sync::Arc;
 
 use raftlookupd_raft::NodeHandle;
-use raftlookupd_raft::storage::registry::db::{NodePage, QueryContext, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    GapFilter, GapScan, NodePage, QueryContext, RegistrationDb,
+};
 
+use crate::api::ChannelGap;
 use crate::http::response_pool::{BodyWriter, BuildError};
 use crate::nsqd::owner::PendingRegistrations;
 
@@ -58,6 +61,19 @@ impl<'a, S: RegistrySource> RegistryView<'a, S> {
 
     pub(super) fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
         self.source.read(query)
+    }
+
+    /// Finds the declared channels that nsqds lack.
+    pub(in crate::http) fn gaps(&self, filter: GapFilter) -> Vec<ChannelGap> {
+        let mut scan = GapScan::new(filter, self.query_context.now);
+        loop {
+            if let Some(gaps) = self.read(|db| scan.step(db)) {
+                return gaps
+                    .into_iter()
+                    .map(|((topic, channel), gap)| ChannelGap::new(topic, channel, &gap))
+                    .collect();
+            }
+        }
     }
 
     /// Writes the items of all pages. `read_page` returns the page after a cursor, and the next cursor if there are

@@ -121,6 +121,10 @@ const pollPins = (signal) => poll(signal, "pinned", (json) => {
   state.pins = json?.pinned ?? state.pins;
 });
 
+const pollGaps = (signal) => poll(signal, "gaps", (json) => {
+  state.gaps = json?.gaps ?? state.gaps;
+});
+
 const EXPLAIN_ERRORS = {
   TOPIC_NOT_FOUND: "This topic does not exist.",
   INVALID_ARG_PRODUCER: "Enter the nsqd as ADDRESS:PORT.",
@@ -186,11 +190,13 @@ const routes = {
   ""(signal) {
     pollBackupTime(signal);
     pollPins(signal);
+    pollGaps(signal);
     pollPendingNsqds(signal);
     return views.cluster;
   },
   topics(signal, topicName) {
     pollPins(signal);
+    pollGaps(signal);
     if (topicName === undefined) {
       watchTopicList(signal, (topics) => update({ topics }));
       pollNodes(signal);

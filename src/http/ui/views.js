@@ -60,10 +60,21 @@ function missingBanner({ pins = [], topicName }) {
   return h("div", {}, missing.length > 0 && banner("warning",
     h("strong", {}, "Declared, but deleted: "), names.join(", "),
     missing.length > names.length && ` and ${number(missing.length - names.length)} more`,
-    withCode(". To restore a name, run `raftlookupd apply` with the set's file. "),
-    missing.some((pin) => pin.channel) && withCode("At an nsqd that already has the topic, a deleted channel misses messages "
-      + "until its consumer connects, or until you send `POST /channel/create` to that nsqd. "),
+    withCode(". To restore a name, run `raftlookupd apply --on-nsqds` with the set's file. "),
     withCode("If the deletion was intended, remove the name from the file, and apply the file with `--prune`.")));
+}
+
+/** Warns of the declared channels that nsqds lack: those of the view's topic, or all. */
+function gapBanner({ gaps = [], topicName }) {
+  const shown = gaps.filter((gap) => topicName === undefined || gap.topic === topicName);
+  const describe = ({ topic: name, channel, nsqds, examples }) => h("li", {},
+    `channel ${channel} of ${name} is missing on ${count(nsqds, "nsqd")}: ${examples.join(", ")}`,
+    nsqds > examples.length && ` and ${number(nsqds - examples.length)} more`);
+  return h("div", {}, shown.length > 0 && banner("warning",
+    h("strong", {}, "Declared channels can miss messages. "),
+    withCode("Run `raftlookupd apply --on-nsqds` with the set's file, or `raftlookupd doctor` to ask the nsqds first."),
+    h("ul", {}, shown.slice(0, MAX_MISSING_NAMES).map(describe),
+      shown.length > MAX_MISSING_NAMES && h("li", {}, `and ${number(shown.length - MAX_MISSING_NAMES)} more`))));
 }
 
 // Cluster health
@@ -221,6 +232,7 @@ export function cluster(state) {
     h("h1", {}, "Cluster"),
     h("div", {}, isAllClear && banner("good", "Healthy: all members are up to date.")),
     missingBanner(state),
+    gapBanner(state),
     h("dl", { class: "stats" },
       field("Leader", members.find((member) => member.leader)?.name ?? "none", !health.quorum && "critical"),
       field("Members up", healthError ? "unknown" : `${members.length - unreachable} of ${members.length}`, unreachable > 0 && severity),
@@ -355,6 +367,7 @@ export function topics(state) {
   return [
     h("h1", {}, "Topics"),
     missingBanner(state),
+    gapBanner(state),
     table(topicsWithNsqds(names, nodes), {
       id: "topics",
       caption: "Topics",
@@ -387,6 +400,7 @@ export function topic(state) {
     breadcrumb("#/topics", "Topics"),
     h("h1", {}, topicName, " ", freshnessTag(state), exemptionTags(exemptionLookup(state)(topicName))),
     missingBanner(state),
+    gapBanner(state),
   ];
   if (!lookup) {
     return [heading, loading("the topic")];

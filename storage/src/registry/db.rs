@@ -53,6 +53,7 @@ mod channels;
 mod check;
 mod claims;
 mod explain;
+mod gaps;
 mod history;
 mod load;
 mod member_queries;
@@ -85,6 +86,7 @@ pub use change_set::{Change, Garbage, Invalidations};
 pub use explain::{
     ChannelDeletion, ExplainedAttachment, ProducerExplanation, TopicExplanation, TopicLoss,
 };
+pub use gaps::{Gap, GapFilter, GapScan, Gaps};
 use history::History;
 pub use history::{HistoryFilter, HistoryGaps};
 pub(crate) use load::{Loader, topic_hash};

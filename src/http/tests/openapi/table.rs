@@ -7,8 +7,9 @@ use schemars::{JsonSchema, Schema};
 use serde_json::{Value, json};
 
 use crate::api::{
-    ChangedMember, Channels, ClusterHealth, ClusterStatus, Explained, History, IdleNames, Info,
-    Lookup, Members, Nodes, Nsqds, PinnedNames, Registrations, ScrapeTargets, Topics,
+    ChangedMember, ChannelGaps, Channels, ClusterHealth, ClusterStatus, Explained, History,
+    IdleNames, Info, Lookup, Members, Nodes, Nsqds, PinnedNames, Registrations, ScrapeTargets,
+    Topics,
 };
 use crate::auth::AuthError;
 use crate::http::error::{HttpError, ProfileError};
@@ -148,6 +149,10 @@ arguments! {
     "Return only the topics and channels that this set declares."
     SET_NAME "set" true (Name) "shop" ["bad!"]
     "The name of the set of declarations."
+    GAP_TOPIC "topic" false (Name) "orders" ["bad!"]
+    "Check only this topic."
+    GAP_CHANNEL "channel" false (Name) "billing" ["bad!"]
+    "Check only this channel, even if it is not declared. It requires `topic`."
     ONE_CHANNEL "channel" false (Name) "billing" ["bad!"]
     "The channel's name. Without it, the request applies to the topic itself."
     CONSISTENCY "consistency" false (OneOf(&["linearizable", "stale"])) "linearizable" ["soon"]
@@ -324,6 +329,8 @@ pub(super) fn operations() -> Vec<Operation> {
             "Explains why lookups of a topic list or hide an nsqd."
             "GET /events" (ONE_TOPIC, PRODUCER, SINCE, LIMIT, DISTINCT, CONSISTENCY) json::<History>() => []
             "Returns the event history: what changed, when, and who caused it."
+            "GET /gaps" (GAP_TOPIC, GAP_CHANNEL, CONSISTENCY) json::<ChannelGaps>() => [Busy, ResponseTooLarge]
+            "Lists the declared channels that connected nsqds of their topic have not registered."
             "GET /idle" (DRY_RUN, CONSISTENCY) json::<IdleNames>() => []
             "Lists the topics and channels that have no nsqd, and when they expire."
             "GET /pinned" (SET, CONSISTENCY) json::<PinnedNames>() => [Busy, ResponseTooLarge]

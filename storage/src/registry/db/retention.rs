@@ -117,6 +117,28 @@ impl Retention {
         }
     }
 
+    /// The next topic that is pinned or declared, or has such a channel.
+    pub(super) fn pinned_topic_after(&self, topic: Option<&String>) -> Option<&String> {
+        let mut later = self
+            .pinned
+            .range::<String, _>((topic.map_or(Unbounded, Excluded), Unbounded));
+        later.next().map(|(topic, _)| topic)
+    }
+
+    /// The channels of a topic that any set declares, in order.
+    pub(super) fn declared_channels_after(
+        &self,
+        topic: &str,
+        channel: Option<&String>,
+    ) -> impl Iterator<Item = &String> {
+        self.pinned
+            .get(topic)
+            .into_iter()
+            .flat_map(move |names| names.range((Excluded(channel.cloned()), Unbounded)))
+            .filter(|(_, sets)| sets.iter().any(Option::is_some))
+            .filter_map(|(channel, _)| channel.as_ref())
+    }
+
     /// The pins in order, beginning with those of this name.
     fn pins_from(&self, name: Option<(&str, &Option<String>)>) -> impl Iterator<Item = Pin> {
         let first = name.map_or(Unbounded, |(topic, _)| Included(topic));
