@@ -77,7 +77,7 @@ pub struct Lookup<S: Default = String> {
 }
 
 /// An nsqd, as it identified itself when it connected.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Producer<S: Default = String> {
     /// The source address and port of the nsqd's connection to a member.

@@ -8,6 +8,7 @@
 //! Each module runs the command of its name, or a group of commands (`registry`, `migrate`, `generate`), except for these:
 //!
 //! - `client` sends requests to members and nsqds.
+//! - `fleet` visits all nsqds, compares them with the registry, and changes them.
 //! - `output` and `progress` print.
 //! - `authority` and `private_files` write certificates and secrets.
 
@@ -19,6 +20,7 @@ mod client;
 mod cluster;
 mod dev;
 mod doctor;
+mod fleet;
 mod generate;
 mod health;
 mod init;
@@ -27,6 +29,7 @@ mod nsqds;
 mod output;
 mod private_files;
 mod progress;
+mod queues;
 mod recover;
 mod registry;
 mod token;
@@ -56,6 +59,7 @@ enum Command {
     #[command(flatten)]
     Registry(registry::RegistryCommand),
     Apply(apply::ApplyCommand),
+    Queues(queues::QueuesCommand),
     Nsqds(nsqds::NsqdsCommand),
     Cluster(cluster::ClusterCommand),
     Health(health::HealthCommand),
@@ -86,6 +90,7 @@ impl ParsedCommand {
         match *self.0 {
             Command::Registry(command) => registry::run(command).await?,
             Command::Apply(command) => apply::run(command).await?,
+            Command::Queues(command) => queues::run(command).await?,
             Command::Nsqds(command) => nsqds::run(command).await?,
             Command::Cluster(command) => cluster::run(command).await?,
             Command::Health(command) => health::run(command).await?,
@@ -520,7 +525,7 @@ mod tests {
     #[test]
     fn unknown_commands_are_rejected_with_a_hint() {
         let all = "the commands are status, lookup, watch, topics, channels, nodes, explain, events, \
-                   tombstone, idle, topic, channel, apply, nsqds, cluster, health, doctor, check-config, dev, init, import, diff, backup, restore, \
+                   tombstone, idle, topic, channel, apply, queues, nsqds, cluster, health, doctor, check-config, dev, init, import, diff, backup, restore, \
                    recover, token, completion, man, help, version";
         for (line, arg, hint) in [
             ("stats", "stats", "did you mean \"status\"?"),

@@ -23,7 +23,8 @@ use std::ffi::OsString;
 use crate::error::Result;
 pub use announce_allow::AnnounceAllowList;
 pub(crate) use environment::{
-    CA_FILE_VAR, CERT_FILE_VAR, ENDPOINTS_VAR, KEY_FILE_VAR, TOKEN_FILE_VAR, TOKEN_VAR,
+    CA_FILE_VAR, CERT_FILE_VAR, ENDPOINTS_VAR, KEY_FILE_VAR, NSQD_CA_FILE_VAR, NSQD_CERT_FILE_VAR,
+    NSQD_KEY_FILE_VAR, TOKEN_FILE_VAR, TOKEN_VAR,
 };
 pub use flags::Config;
 use flags::Source;

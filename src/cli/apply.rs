@@ -18,6 +18,8 @@ use crate::api::PinnedName;
 use crate::cli::client::http::for_each_concurrent;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::client::{ClientArgs, ClusterClient};
+use crate::cli::fleet::comparison::group_names;
+use crate::cli::fleet::{OnNsqdsArgs, hints};
 use crate::cli::output::{print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
@@ -30,16 +32,13 @@ pub(super) use file::format_declaration;
 /// memory.
 const MAX_FILE_MIB: u64 = 16;
 
-/// An nsqd asks for the channels of a topic only when it creates the topic.
-const EXISTING_TOPIC_ADVICE: &str = "\
-apply does not reach an nsqd that already has the topic: connect the channel's consumer, or run for each such nsqd
-  curl -X POST 'http://NSQD:4151/channel/create?topic=TOPIC&channel=CHANNEL'";
-
 /// Declares the topics and channels of a file, so that they exist before their first message
 ///
 /// An nsqd asks for the channels of a topic when it gets the first message of it. What is declared here
 /// gets that message, even if no consumer has connected yet. The names are also kept while no nsqd has
 /// them, for as long as the file declares them.
+///
+/// An nsqd that already has the topic does not ask again. With --on-nsqds, it gets the channels too.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -51,12 +50,12 @@ The file, in TOML or JSON, names a set of topics, and lists the channels of each
   audit = []
 Examples:
   raftlookupd apply topics.toml --dry-run
-  raftlookupd apply topics.toml --prune --wait
+  raftlookupd apply topics.toml --on-nsqds --prune --wait
   raftlookupd topics --output=declared > topics.toml
 JSON fields: set, dry_run, unchanged (a count), and three lists of {topic, channel}: declared, withdrawn and
-no_longer_declared.
+no_longer_declared. With --on-nsqds, also nsqds {changed [{nsqd, names}], unchanged, left [{nsqd, reason}]}.
 Exit status: 0 everything is declared, 2 the file or a flag is invalid, 3 no endpoint responds, 4 there is
-no quorum, 1 another failure. You can safely run the command again."
+no quorum, 1 an nsqd is left, or another failure. You can safely run the command again."
 )]
 pub(super) struct ApplyCommand {
     /// The file to apply, or - for standard input
@@ -72,6 +71,8 @@ pub(super) struct ApplyCommand {
     #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
         default_missing_value = "10m", value_parser = parse_duration_with_days)]
     wait: Option<Duration>,
+    #[command(flatten)]
+    nsqd_args: OnNsqdsArgs,
     #[command(flatten)]
     client_args: ClientArgs,
 }
@@ -107,6 +108,7 @@ fn compare(declared: &BTreeSet<RegistrationKey>, pinned: Vec<PinnedName>) -> Set
 pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     let Declaration { set, names } = read_declaration(&apply.file)?;
     let client = Rc::new(apply.client_args.client()?);
+    let fleet = apply.nsqd_args.fleet(&client)?;
     let retry_timeout = apply.wait.unwrap_or_default();
     let read = async || client.declared_by(&set).await;
     let pinned = match read().await {
@@ -116,11 +118,6 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
         }
         pinned => pinned?,
     };
-    let restores_channel = pinned.iter().any(|pin| {
-        pin.is_missing()
-            && pin.channel.is_some()
-            && names.contains(&(pin.topic.clone(), pin.channel.clone()))
-    });
     let mut difference = compare(&names, pinned);
     let kept = if apply.prune {
         Vec::new()
@@ -142,18 +139,19 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
         "unchanged": difference.unchanged,
     });
     let text = difference.to_text(apply.dry_run);
-    print_result(apply.client_args.output, &json_result, &text)?;
-    if restores_channel {
-        print_note(&format!(
-            "a channel of this file had been deleted\n{EXISTING_TOPIC_ADVICE}"
-        ));
-    }
     if !kept.is_empty() {
         let (count, set) = (kept.len(), &set);
         print_note(&format!(
             "the set {set} also keeps {count} names that are not in the file; --prune withdraws them"
         ));
     }
+    let (output, names) = (apply.client_args.output, group_names(names));
+    if let Some(fleet) = fleet {
+        let outcome = fleet.create_channels(names, apply.dry_run).await;
+        return outcome.print_after(output, json_result, &text);
+    }
+    print_result(output, &json_result, &text)?;
+    hints::warn_of_gaps(&client, &names).await;
     Ok(())
 }
 
@@ -178,10 +176,7 @@ pub(super) fn warn_of_missing(pins: &[PinnedName]) {
     print_note(
         "if the deletion is intended, remove the name from the set's file, and run raftlookupd apply FILE --prune",
     );
-    print_note("otherwise, run raftlookupd apply FILE to restore the name");
-    if missing.iter().any(|pin| pin.channel.is_some()) {
-        print_note(EXISTING_TOPIC_ADVICE);
-    }
+    print_note("otherwise, run raftlookupd apply FILE --on-nsqds to restore the name");
 }
 
 fn read_declaration(path: &Path) -> Result<Declaration, CliError> {

@@ -10,7 +10,7 @@
 //!
 //! - `routes` has a typed method for the routes that commands use.
 //! - `response` interprets what an endpoint has sent. PURE.
-//! - `nsqd` is the client of one nsqd.
+//! - `nsqd` is the client of one nsqd, and `nsqd_stats` parses its statistics.
 //! - `http`, `dial`, `address`, `credentials` and `retry` are the transport below both clients.
 
 pub(super) mod address;
@@ -18,6 +18,7 @@ pub(super) mod credentials;
 pub(super) mod dial;
 pub(super) mod http;
 pub(super) mod nsqd;
+pub(super) mod nsqd_stats;
 mod response;
 pub(super) mod retry;
 mod routes;

@@ -1,34 +1,32 @@
 //! Runs `raftlookupd doctor`: makes the requests that consumers and new nsqds would make, and reports the problems.
 //!
-//! This file queries the members and probes the nsqds. `findings` (PURE) evaluates the results.
+//! This file queries the members, and `probe` visits the nsqds. `findings` and `queues` (PURE) evaluate the results.
 
 mod findings;
+mod probe;
+mod queues;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
 
 use crate::api::{
-    Channels, ClusterHealth, ClusterStatus, Explained, ListedNsqd, Nodes, Nsqds, PinnedName,
-    PinnedNames, Producer, Topics,
+    Channels, ClusterHealth, Explained, ListedNsqd, Nodes, Nsqds, PinnedName, PinnedNames,
+    Producer, Topics,
 };
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::TlsArgs;
+use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
 use crate::cli::client::dial::resolve;
-use crate::cli::client::nsqd::{
-    NsqdError, STEP_TIMEOUT, check_connect, fetch_info, is_unusable, try_addresses,
-};
+use crate::cli::client::nsqd::{STEP_TIMEOUT, try_addresses};
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::cluster::CombinedView;
+use crate::cli::fleet::Fleet;
+use crate::cli::fleet::outcome::failure_lines;
 use crate::cli::nsqds::is_stranded;
-use crate::cli::output::{pluralize, print_note, print_result};
+use crate::cli::output::{OutputFormat, pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
 use crate::error::{CliError, FailureKind};
 use crate::net::address::{is_loopback, join_host_port, split_host_port};
@@ -57,6 +55,8 @@ Each finding comes with advice, and ends with one of these kinds:
   tombstoned         Tombstones hide all nsqds of a topic.
   no-such-topic      The topic is unknown, or has no nsqd.
   declared-missing   A declared topic or channel was deleted.
+  channel-gap        An nsqd has a topic, but lacks one of its declared channels.
+  topic-unlisted     An nsqd has a topic for which the registry does not list it.
   names-alike        Two names differ only in case.
   member-silent      An endpoint does not respond.
   members-unasked    Some members are missing from --endpoints.
@@ -67,14 +67,21 @@ Each finding comes with advice, and ends with one of these kinds:
   security-differs   A member has other tokens, allow-lists or TLS settings.
   channels-refused   The members require a token for /channels, which nsqd cannot send.
 
-Any client can register any address, so the doctor only connects to an nsqd's TCP port, and requests /info
-from its HTTP port. It sends no token, follows no redirects, reads at most 64 KiB, and skips link-local and
-cloud metadata addresses. It checks 16 nsqds at a time, for at most one minute. Each nsqd logs the check as
+These kinds are warnings:
+  channel-unlisted   An nsqd has a channel that the registry does not list for it.
+  no-consumer        A channel has messages, but no consumer.
+  no-channel         A topic has messages, but no channel.
+  paused             A topic or channel is paused.
+  dead-lookupd       An nsqd still dials a lookupd that is no member and does not respond.
+
+Any client can register any address, so the doctor only connects to an nsqd's TCP port and lookupds, and reads
+from its HTTP port. It sends no token, follows no redirects, reads at most 8 MiB, and skips link-local and
+cloud metadata addresses. It checks 64 nsqds at a time, for at most one minute. Each nsqd logs the check as
 \"failed to read protocol version - EOF\", which is harmless.
 
 JSON fields: checked, warnings, and findings [{kind, about, problem, advice}].
 Exit status: 0 nothing is wrong, 1 a problem was found or the token was refused, 3 no endpoint responds.
-Warnings about certificates and clocks do not change it.";
+Warnings, including those about certificates and clocks, do not change it.";
 
 /// Finds out why consumers cannot reach nsqds, or why nsqds cannot reach members
 ///
@@ -88,28 +95,74 @@ pub(super) struct DoctorCommand {
     topic: Option<String>,
     #[command(flatten)]
     client_args: ClientArgs,
+    #[command(flatten)]
+    nsqd_tls_args: NsqdTlsArgs,
 }
 
 /// Checks everything, and prints what was found.
 pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliError> {
-    let mut survey = survey_cluster(&doctor.client_args, doctor.topic.as_deref()).await?;
-    probe_all(&mut survey.nsqds).await;
-    let findings = diagnose(&survey);
-    let warnings = BTreeSet::from_iter(survey.reports().flat_map(|report| &report.notices));
-    let checked = describe_checked(&survey);
-    let json_result = json!({ "checked": checked, "findings": findings, "warnings": warnings });
-    let mut text: String = warnings
+    let client = doctor.client_args.client()?.with_timeout(RESPONSE_TIMEOUT);
+    let fleet = Fleet::new(&client, &doctor.nsqd_tls_args)?;
+    let topic = doctor.topic.as_deref();
+    let mut survey = survey_cluster(&client, &doctor.client_args, topic).await?;
+    let ((), mut on_nsqds) = tokio::join!(
+        probe::probe_all(&fleet, &mut survey.nsqds),
+        probe::survey_queues(&fleet, topic)
+    );
+    let mut findings = diagnose(&survey);
+    let mut warnings = queues::check_lookupds(&survey.nsqds);
+    for queue in on_nsqds.queues() {
+        queues::check_queue(&queue, &mut findings, &mut warnings);
+    }
+    // A failed probe is a finding already.
+    for nsqd in &survey.nsqds {
+        if nsqd
+            .probe
+            .as_ref()
+            .is_some_and(|probe| *probe != ProbeResult::Identified)
+        {
+            on_nsqds.failures.remove(&nsqd.address());
+        }
+    }
+    for line in failure_lines(&on_nsqds.failures) {
+        print_note(&format!("cannot check the queues of {line}"));
+    }
+    report(doctor.client_args.output, &survey, &findings, &warnings)
+}
+
+fn report(
+    output: OutputFormat,
+    survey: &Survey,
+    findings: &[Finding],
+    warnings: &[Finding],
+) -> Result<(), CliError> {
+    let notices = BTreeSet::from_iter(survey.reports().flat_map(|report| &report.notices));
+    let mut text: String = notices
         .iter()
-        .map(|warning| format!("warning: {}\n", escape(warning)))
+        .map(|notice| format!("warning: {}\n", escape(notice)))
         .collect();
+    text.extend(
+        warnings
+            .iter()
+            .map(|warning| format!("warning: {}", warning.to_text())),
+    );
+    let sentences = Vec::from_iter(
+        notices
+            .into_iter()
+            .cloned()
+            .chain(warnings.iter().map(Finding::to_sentences)),
+    );
+    let checked = describe_checked(survey);
+    let json_result = json!({ "checked": checked, "findings": findings, "warnings": sentences });
     text += &if findings.is_empty() {
-        format!("nothing is wrong: {checked}\n")
+        let other = if warnings.is_empty() { "" } else { " else" };
+        format!("nothing{other} is wrong: {checked}\n")
     } else {
         findings.iter().map(Finding::to_text).collect()
     };
-    print_result(doctor.client_args.output, &json_result, &text)?;
+    print_result(output, &json_result, &text)?;
     if findings.is_empty() {
-        for note in tombstone_notes(&survey) {
+        for note in tombstone_notes(survey) {
             print_note(&escape(&note));
         }
         let unused = survey.unused_members().join(" or ");
@@ -156,8 +209,11 @@ fn describe_checked(survey: &Survey) -> String {
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Queries all endpoints.
-async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result<Survey, CliError> {
-    let client = client_args.client()?.with_timeout(RESPONSE_TIMEOUT);
+async fn survey_cluster(
+    client: &ClusterClient,
+    client_args: &ClientArgs,
+    topic: Option<&str>,
+) -> Result<Survey, CliError> {
     let mut members = Vec::new();
     let mut responding = Vec::new();
     let mut failures = Vec::new();
@@ -169,7 +225,7 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
         let report = match status {
             Ok(status) => {
                 let view = CombinedView::new(status, statuses.iter().flatten());
-                fetch_member_report(&client, &client_args.tls_args, endpoint, &view, topic).await
+                fetch_member_report(client, &client_args.tls_args, endpoint, &view, topic).await
             }
             Err(error) => Err(error.clone()),
         };
@@ -187,18 +243,18 @@ async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result
     let Some((endpoint, _)) = responding.first() else {
         return Err(survey_error(&failures));
     };
-    let registry = fetch_registry(&client, endpoint, topic).await;
+    let registry = fetch_registry(client, endpoint, topic).await;
     let (topics, mut nsqds) = registry.map_err(|error| survey_error(&[error.context(endpoint)]))?;
-    let hidden = fetch_hidden(&client, endpoint, topic).await;
+    let hidden = fetch_hidden(client, endpoint, topic).await;
     let hidden = hidden.unwrap_or_else(|error| {
         print_note(&format!(
             "{endpoint}: cannot check for hidden nsqds: {error}"
         ));
         BTreeMap::new()
     });
-    let pinned = fetch_pinned(&client, endpoint).await;
+    let pinned = fetch_pinned(client, endpoint).await;
     for (endpoint, member) in responding {
-        if let Err(reason) = record_connections(&client, endpoint, &member.name, &mut nsqds).await {
+        if let Err(reason) = record_connections(client, endpoint, &member.name, &mut nsqds).await {
             print_note(&format!(
                 "{endpoint}: cannot check the connections of nsqds: {reason}"
             ));
@@ -327,8 +383,8 @@ async fn fetch_registry(
         .filter(of_topic)
         .map(|node| SurveyedNsqd {
             tcp_port: port_or_zero(node.producer.tcp_port),
-            http_port: port_or_zero(node.producer.http_port),
-            host: node.producer.broadcast_address,
+            host: node.producer.broadcast_address.clone(),
+            producer: node.producer,
             tombstones: node.topics.into_iter().zip(node.tombstones).collect(),
             ..SurveyedNsqd::default()
         });
@@ -423,65 +479,6 @@ async fn record_connections(
         }
     }
     Ok(())
-}
-
-/// How many nsqds are probed at the same time.
-const MAX_CONCURRENT_PROBES: usize = 16;
-
-/// Timeout for all probes together. The nsqds that have not been probed by then are not evaluated.
-const TOTAL_PROBE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Probes all nsqds, with bounded concurrency.
-async fn probe_all(nsqds: &mut [SurveyedNsqd]) {
-    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
-    let deadline = Instant::now() + TOTAL_PROBE_TIMEOUT;
-    let mut probes = JoinSet::new();
-    for (index, nsqd) in nsqds.iter().cloned().enumerate() {
-        let permits = permits.clone();
-        probes.spawn(async move {
-            let _permit = permits.acquire_owned().await;
-            (index, probe_nsqd(&nsqd).await)
-        });
-    }
-    while let Ok(Some(Ok((index, result)))) = timeout_at(deadline, probes.join_next()).await {
-        if let Some(nsqd) = nsqds.get_mut(index) {
-            nsqd.probe = Some(result);
-        }
-    }
-}
-
-async fn probe_nsqd(nsqd: &SurveyedNsqd) -> ProbeResult {
-    let addresses = match resolve(&nsqd.host, nsqd.tcp_port, STEP_TIMEOUT).await {
-        Ok(addresses) => addresses,
-        Err(error) => return ProbeResult::Unresolved(error.to_string()),
-    };
-    if let Some(first) = addresses.first()
-        && addresses.iter().all(|address| is_unusable(address.ip()))
-    {
-        return ProbeResult::Unusable(first.ip().to_string());
-    }
-    if let Err(reason) = try_addresses(&addresses, check_connect).await {
-        return ProbeResult::Unreachable(reason);
-    }
-    let identify = async |address: SocketAddr| {
-        match fetch_info(SocketAddr::new(address.ip(), nsqd.http_port)).await {
-            Ok(info) => Ok(Some(info)),
-            // Only an nsqd responds like this. Its identity cannot be requested without its certificates.
-            Err(NsqdError::TlsRequired) => Ok(None),
-            Err(NsqdError::Other(reason)) => Err(reason),
-        }
-    };
-    match try_addresses(&addresses, identify).await {
-        Ok(Some(info)) if info.broadcast_address != nsqd.host || info.tcp_port != nsqd.tcp_port => {
-            let announced = join_host_port(&info.broadcast_address, info.tcp_port);
-            let version = info.version;
-            ProbeResult::OtherNsqd(format!(
-                "another nsqd {version}, which announces {announced}"
-            ))
-        }
-        Ok(_) => ProbeResult::Identified,
-        Err(reason) => ProbeResult::HttpUnreachable(reason),
-    }
 }
 
 #[cfg(test)]

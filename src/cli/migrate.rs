@@ -27,6 +27,7 @@ use clap::Subcommand;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::{ClientArgs, endpoints_from_environment};
+use crate::cli::fleet::OnNsqdsArgs;
 use crate::cli::parse_topic_or_channel;
 use crate::config::ENDPOINTS_VAR;
 use crate::error::{CliError, Error, FailureKind};
@@ -85,6 +86,8 @@ pub(in crate::cli) struct ImportArgs {
     /// Print what would be created, without changing anything
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    nsqd_args: OnNsqdsArgs,
 }
 
 /// The registries to read.

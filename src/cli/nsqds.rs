@@ -7,14 +7,14 @@
 //! the nsqd is connected to all members that it keeps, and is restored if one of those connections depended on it.
 //! That check can take seconds, so once the first nsqd has passed it, it runs while the next nsqds are updated.
 //!
-//! - `target` decides where the entries of an nsqd's list lead. PURE.
+//! - `lookupds` reads an nsqd's list, and `target` (PURE) decides where its entries lead.
 //! - `plan` decides which members each nsqd gets. PURE.
 
+mod lookupds;
 mod plan;
 mod target;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -26,20 +26,18 @@ use tokio::task::{JoinSet, LocalSet};
 
 use crate::api::{self, RegisteredNsqd};
 use crate::cli::client::address::parse_nsqd_address;
-use crate::cli::client::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
-use crate::cli::client::http::for_each_concurrent;
-use crate::cli::client::nsqd::{
-    NsqdError, check_connect, fetch_info, fetch_lookupds, set_lookupds, try_addresses,
-};
+use crate::cli::client::credentials::NsqdTlsArgs;
+use crate::cli::client::nsqd::{NsqdClient, NsqdError, check_connect, try_addresses};
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
+use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::output::{
     OutputFormat, format_table, join_or, pluralize, print_note, print_result,
 };
 use crate::error::{CliError, FailureKind};
-use crate::net::address::{is_loopback, join_host_port, split_host_port};
 use crate::text::escape::escape;
-use plan::{AssignableMembers, ListChange, LookupdEntry, NsqdState, PlanOptions, plan_changes};
-use target::{EntryTarget, MemberAddresses, entry_target};
+pub(super) use lookupds::LookupdClassifier;
+use lookupds::resolve_lookupd;
+use plan::{AssignableMembers, ListChange, NsqdState, PlanOptions, plan_changes};
 
 /// How long an nsqd may take to register with a new member. It connects immediately, but queries its other lookupds
 /// first.
@@ -106,6 +104,8 @@ struct UpdateArgs {
     /// Give each nsqd this many members, evenly distributed [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     members: Option<u8>,
+    #[command(flatten)]
+    nsqd_tls_args: NsqdTlsArgs,
 }
 
 /// Runs the command.
@@ -143,11 +143,11 @@ pub(super) fn is_stranded(nsqd: &RegisteredNsqd) -> bool {
     nsqd.hidden && nsqd.members.is_empty()
 }
 
-/// An nsqd whose identity was verified, with the HTTP address at which it can be changed.
+/// An nsqd whose identity was verified.
 #[derive(Clone)]
 struct IdentifiedNsqd {
     name: String,
-    http_address: SocketAddr,
+    client: NsqdClient,
     state: NsqdState,
 }
 
@@ -163,6 +163,7 @@ async fn run_update(
     output: OutputFormat,
     update: UpdateArgs,
 ) -> Result<(), CliError> {
+    let fleet = Fleet::new(client, &update.nsqd_tls_args)?;
     let members = usable_members(client, update.replace || update.members.is_some()).await?;
     let mut all = client.all_nsqds().await?;
     all.retain(|nsqd| !nsqd.hidden || is_stranded(nsqd));
@@ -174,7 +175,7 @@ async fn run_update(
         .filter(is_optional)
         .map(|nsqd| nsqd.producer.address())
         .collect();
-    let (verified, skipped) = verify_all(selected, &members).await?;
+    let (verified, skipped) = verify_all(&fleet, selected, &members).await;
     let options = PlanOptions {
         members_per_nsqd: update.members.map(usize::from),
         drop_unreachable: update.replace,
@@ -244,30 +245,43 @@ fn select_nsqds(
 
 /// Verifies the nsqds concurrently. Both returned lists are sorted by name.
 async fn verify_all(
+    fleet: &Fleet<'_>,
     nsqds: Vec<RegisteredNsqd>,
     members: &AssignableMembers,
-) -> Result<(Vec<IdentifiedNsqd>, Vec<SkippedNsqd>), CliError> {
-    let (mut verified, mut skipped) = (Vec::new(), Vec::new());
-    let addresses = member_addresses(members).await;
-    let verify = |nsqd: RegisteredNsqd| {
-        let (members, addresses) = (members.clone(), addresses.clone());
-        let name = nsqd.producer.address();
-        async move { Ok((name, verify_nsqd(nsqd, &members, &addresses).await)) }
+) -> (Vec<IdentifiedNsqd>, Vec<SkippedNsqd>) {
+    let classifier = LookupdClassifier::new(members.clone()).await;
+    let verify = async |nsqd: RegisteredNsqd| {
+        let skip = |error: NsqdError| SkippedNsqd {
+            nsqd: nsqd.producer.address(),
+            reason: error.to_string(),
+        };
+        // An nsqd without a connection is visited too, because it needs the update most.
+        let client = NsqdClient::connect(&nsqd.producer, &fleet.tls)
+            .await
+            .map_err(skip)?;
+        let lookupds = classifier
+            .entries(&client, &nsqd.producer)
+            .await
+            .map_err(skip)?;
+        Ok(IdentifiedNsqd {
+            name: nsqd.producer.address(),
+            client: client.detached(),
+            state: NsqdState {
+                connected: nsqd.members.into_iter().collect(),
+                lookupds,
+            },
+        })
     };
-    for_each_concurrent(nsqds, verify, |(nsqd, outcome)| {
+    let (mut verified, mut skipped) = (Vec::new(), Vec::new());
+    for outcome in visit_each("asking nsqds", nsqds, verify).await {
         match outcome {
-            Ok(candidate) => verified.push(candidate),
-            Err(error) => skipped.push(SkippedNsqd {
-                nsqd,
-                reason: error.to_string(),
-            }),
+            Ok(nsqd) => verified.push(nsqd),
+            Err(nsqd) => skipped.push(nsqd),
         }
-        Ok(())
-    })
-    .await?;
+    }
     verified.sort_by(|candidate, other| candidate.name.cmp(&other.name));
     skipped.sort();
-    Ok((verified, skipped))
+    (verified, skipped)
 }
 
 /// The problems that changing the lists cannot fix.
@@ -373,95 +387,6 @@ async fn are_all_reachable(members: &[api::Member], status: &api::ClusterStatus)
     true
 }
 
-/// Resolves the addresses of the members, since nsqds can have other names for them.
-async fn member_addresses(members: &AssignableMembers) -> MemberAddresses {
-    let mut addresses = MemberAddresses::new();
-    for (name, address) in members {
-        let resolved = resolve_lookupd(address).await.unwrap_or_default();
-        addresses.insert(name.clone(), resolved);
-    }
-    addresses
-}
-
-/// Resolves `host:port`. The list is empty if the name has no address. Returns `None` if the resolver does not respond,
-/// or for forms that only Go understands, such as `:4160`.
-async fn resolve_lookupd(address: &str) -> Option<Vec<SocketAddr>> {
-    let (host, port) = split_host_port(address).ok()?;
-    if host.is_empty() {
-        return None;
-    }
-    match resolve(host, port.parse().ok()?, RESOLVE_TIMEOUT).await {
-        Ok(addresses) => Some(addresses),
-        Err(ResolveError::Failed(_)) => Some(Vec::new()),
-        Err(ResolveError::Timeout(_)) => None,
-    }
-}
-
-/// Verifies the nsqd at its announced address, and reads its list of lookupds.
-async fn verify_nsqd(
-    nsqd: RegisteredNsqd,
-    members: &AssignableMembers,
-    addresses: &MemberAddresses,
-) -> Result<IdentifiedNsqd, NsqdError> {
-    let producer = &nsqd.producer;
-    let port = u16::try_from(producer.http_port).unwrap_or_default();
-    let resolved = resolve(&producer.broadcast_address, port, RESOLVE_TIMEOUT).await;
-    let verify = async |address| {
-        let found = fetch_info(address).await?;
-        let is_same = found.broadcast_address == producer.broadcast_address
-            && i64::from(found.tcp_port) == producer.tcp_port
-            && found.version == producer.version;
-        let other = || NsqdError::Other("another nsqd responds at that address".into());
-        is_same.then_some(address).ok_or_else(other)
-    };
-    let http_address = try_addresses(&resolved.map_err(|error| error.to_string())?, verify).await?;
-    // A container's port can be published on loopback, but its own connections then come from another address.
-    let origin = producer.remote_address.parse::<SocketAddr>();
-    let is_local =
-        is_loopback(http_address.ip()) && origin.is_ok_and(|origin| is_loopback(origin.ip()));
-    let mut lookupds = Vec::new();
-    for address in fetch_lookupds(http_address).await? {
-        let target = match resolve_lookupd(&address).await {
-            Some(resolved) => entry_target(&resolved, addresses, is_local),
-            None => EntryTarget::Uncertain,
-        };
-        lookupds.push(classify_entry(address, target, members).await);
-    }
-    Ok(IdentifiedNsqd {
-        name: nsqd.producer.address(),
-        http_address,
-        state: NsqdState {
-            connected: nsqd.members.into_iter().collect(),
-            lookupds,
-        },
-    })
-}
-
-async fn classify_entry(
-    address: String,
-    target: EntryTarget,
-    members: &AssignableMembers,
-) -> LookupdEntry {
-    let is_unreachable = match target {
-        EntryTarget::Foreign(foreign) => check_connect(foreign).await.is_err(),
-        EntryTarget::Unresolved => true,
-        EntryTarget::Member(_) | EntryTarget::Uncertain => false,
-    };
-    let announced_by = members.iter().find(|(_, own)| **own == address);
-    let (member, is_uncertain) = match (target, announced_by) {
-        (EntryTarget::Member(name), _) => (Some(name), false),
-        // The member must not be added a second time, however its address resolves here.
-        (_, Some((name, _))) => (Some(name.clone()), true),
-        (target, None) => (None, target == EntryTarget::Uncertain),
-    };
-    LookupdEntry {
-        address,
-        member,
-        is_unreachable,
-        is_uncertain,
-    }
-}
-
 /// Changes one nsqd after the other, until a change or a check fails.
 async fn apply_changes(
     client: &Rc<ClusterClient>,
@@ -520,7 +445,9 @@ async fn apply_change(
     let added = change.added.iter().filter_map(|name| members.get(name));
     let list: Vec<String> = old.iter().chain(added).cloned().collect();
     let set = async |list: &[String]| {
-        set_lookupds(nsqd.http_address, list)
+        nsqd.client
+            .detached()
+            .set_lookupds(list)
             .await
             .map_err(|error| to_error(error.to_string()))
     };
@@ -568,7 +495,7 @@ async fn check_change(
 
 /// Gives an nsqd an earlier list. Returns the outcome, as the end of a sentence about the nsqd.
 async fn restore_list(nsqd: &IdentifiedNsqd, list: &[String]) -> String {
-    match set_lookupds(nsqd.http_address, list).await {
+    match nsqd.client.detached().set_lookupds(list).await {
         Ok(()) => "its previous list was restored".into(),
         Err(error) => format!("its previous list could not be restored: {error}"),
     }

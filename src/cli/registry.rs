@@ -26,7 +26,7 @@ use crate::cli::output::{OutputFormat, print_note, print_result, print_text};
 use crate::cli::{apply, cluster, migrate, parse_topic_or_channel};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::{format_duration, parse_duration_with_days};
-use change::Verb;
+use change::{Change, ChangeArgs, DeleteArgs, Verb};
 use show::format_names;
 use watch::watch;
 
@@ -234,12 +234,17 @@ Example:
     Create(TopicArgs),
     /// Deletes a topic from the registry, with all its channels
     ///
-    /// nsqds keep the topic, and register it again when they reconnect. To delete the topic from the nsqds as well, use
-    /// nsqadmin.
+    /// Without --on-nsqds, nsqds keep the topic, and register it again when they reconnect. With that flag, the command
+    /// first asks all nsqds, and refuses with exit status 6 if the topic has messages or consumers.
     #[command(after_help = "\
 Example:
-  raftlookupd topic delete orders")]
-    Delete(TopicArgs),
+  raftlookupd topic delete orders --on-nsqds")]
+    Delete {
+        #[command(flatten)]
+        name: TopicArgs,
+        #[command(flatten)]
+        args: DeleteArgs,
+    },
     /// Keeps a topic and its channels even if no nsqd has them
     #[command(after_help = "\
 Example:
@@ -258,19 +263,29 @@ pub(super) enum ChannelSubcommand {
     /// Creates a channel, and its topic
     ///
     /// An nsqd that receives the topic's first message creates the channel, so no message is lost before a consumer
-    /// connects.
+    /// connects. An nsqd that already has the topic gets the channel only with --on-nsqds.
     #[command(after_help = "\
 Example:
-  raftlookupd channel create orders billing")]
-    Create(ChannelArgs),
+  raftlookupd channel create orders billing --on-nsqds")]
+    Create {
+        #[command(flatten)]
+        name: ChannelArgs,
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
     /// Deletes a channel from the registry
     ///
-    /// nsqds keep the channel, and register it again when they reconnect. To delete the channel from the nsqds as well,
-    /// use nsqadmin.
+    /// Without --on-nsqds, nsqds keep the channel, and register it again when they reconnect. With that flag, the command
+    /// first asks all nsqds, and refuses with exit status 6 if the channel has messages or consumers.
     #[command(after_help = "\
 Example:
-  raftlookupd channel delete orders billing")]
-    Delete(ChannelArgs),
+  raftlookupd channel delete orders billing --on-nsqds")]
+    Delete {
+        #[command(flatten)]
+        name: ChannelArgs,
+        #[command(flatten)]
+        args: DeleteArgs,
+    },
     /// Keeps a channel even if no nsqd has it
     #[command(after_help = "\
 Example:
@@ -339,23 +354,39 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             tombstone(&client, output, &topic, &node).await
         }
         RegistrySubcommand::Topic(subcommand) => {
-            let (verb, name) = match &subcommand {
-                TopicSubcommand::Create(name) => (Verb::Create, name),
-                TopicSubcommand::Delete(name) => (Verb::Delete, name),
-                TopicSubcommand::Pin(name) => (Verb::Pin, name),
-                TopicSubcommand::Unpin(name) => (Verb::Unpin, name),
-            };
-            change::run(&client, output, verb, &name.topic, None).await
+            subcommand.into_change().run(&client, output).await
         }
         RegistrySubcommand::Channel(subcommand) => {
-            let (verb, name) = match &subcommand {
-                ChannelSubcommand::Create(name) => (Verb::Create, name),
-                ChannelSubcommand::Delete(name) => (Verb::Delete, name),
-                ChannelSubcommand::Pin(name) => (Verb::Pin, name),
-                ChannelSubcommand::Unpin(name) => (Verb::Unpin, name),
-            };
-            let (topic, channel) = (&name.topic_args.topic, &name.channel);
-            change::run(&client, output, verb, topic, Some(channel)).await
+            subcommand.into_change().run(&client, output).await
+        }
+    }
+}
+
+impl TopicSubcommand {
+    fn into_change(self) -> Change {
+        let change = |verb, name: TopicArgs| Change::new(verb, name.topic, None);
+        match self {
+            TopicSubcommand::Create(name) => change(Verb::Create, name),
+            TopicSubcommand::Delete { name, args } => {
+                change(Verb::Delete, name).with_delete_args(args)
+            }
+            TopicSubcommand::Pin(name) => change(Verb::Pin, name),
+            TopicSubcommand::Unpin(name) => change(Verb::Unpin, name),
+        }
+    }
+}
+
+impl ChannelSubcommand {
+    fn into_change(self) -> Change {
+        let change =
+            |verb, name: ChannelArgs| Change::new(verb, name.topic_args.topic, Some(name.channel));
+        match self {
+            ChannelSubcommand::Create { name, args } => change(Verb::Create, name).with_args(args),
+            ChannelSubcommand::Delete { name, args } => {
+                change(Verb::Delete, name).with_delete_args(args)
+            }
+            ChannelSubcommand::Pin(name) => change(Verb::Pin, name),
+            ChannelSubcommand::Unpin(name) => change(Verb::Unpin, name),
         }
     }
 }

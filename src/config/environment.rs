@@ -20,15 +20,21 @@ pub(crate) const TOKEN_FILE_VAR: &str = "RAFTLOOKUPD_TOKEN_FILE";
 pub(crate) const CA_FILE_VAR: &str = "RAFTLOOKUPD_CA_FILE";
 pub(crate) const CERT_FILE_VAR: &str = "RAFTLOOKUPD_CERT_FILE";
 pub(crate) const KEY_FILE_VAR: &str = "RAFTLOOKUPD_KEY_FILE";
+pub(crate) const NSQD_CA_FILE_VAR: &str = "RAFTLOOKUPD_NSQD_CA_FILE";
+pub(crate) const NSQD_CERT_FILE_VAR: &str = "RAFTLOOKUPD_NSQD_CERT_FILE";
+pub(crate) const NSQD_KEY_FILE_VAR: &str = "RAFTLOOKUPD_NSQD_KEY_FILE";
 
 /// Members ignore the variables of commands, since commands may run in the same container.
-const COMMAND_VARS: [&str; 6] = [
+const COMMAND_VARS: [&str; 9] = [
     TOKEN_VAR,
     ENDPOINTS_VAR,
     TOKEN_FILE_VAR,
     CA_FILE_VAR,
     CERT_FILE_VAR,
     KEY_FILE_VAR,
+    NSQD_CA_FILE_VAR,
+    NSQD_CERT_FILE_VAR,
+    NSQD_KEY_FILE_VAR,
 ];
 
 /// If this variable is empty by mistake, the member forms a cluster of one.

@@ -123,6 +123,7 @@ Inspect the registry:
   raftlookupd explain TOPIC         explain why an nsqd is listed or hidden
   raftlookupd events                show what changed, when, and who caused it
   raftlookupd idle                  list topics and channels that have no nsqd
+  raftlookupd queues [TOPIC]        show the messages and consumers of each channel
 
 Change the registry:
   raftlookupd topic VERB            create, delete, pin or unpin a topic

@@ -14,13 +14,14 @@ use crate::stories::run_story;
 use crate::{page_paths, parse_page, read_repo_file, repo_root};
 
 /// Flags of other programs, and of the benchmark.
-const FOREIGN_FLAGS: [&str; 7] = [
+const FOREIGN_FLAGS: [&str; 8] = [
     "--admin-user",
     "--consumer-opt",
     "--folder",
     "--list",
     "--lookupd-http-address",
     "--lookupd-tcp-address",
+    "--tls-required",
     "--profile",
 ];
 

@@ -92,7 +92,7 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
     let mut expected = [&steps[..], &[title], &remarks].concat();
     expected.sort_unstable();
     assert_eq!(sorted_lines(&first), expected);
-    assert_eq!(first.stderr, "");
+    assert!(first.stderr.contains("--on-nsqds"), "{first:?}");
     assert_eq!(new.lookup("orders"), Some(vec![]), "the tombstone hides it");
 
     let expected = [

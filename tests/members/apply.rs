@@ -157,6 +157,6 @@ fn deleted_names_are_reported_until_they_are_restored_or_withdrawn() {
         .expect_stderr(0, "raftlookupd apply FILE");
 
     write_set(dir.path(), "shop", "orders = ['billing']");
-    run(&apply).expect_stderr(0, "/channel/create");
+    run(&apply).expect_stdout(0, "+ channel orders/billing");
     assert_eq!(run(&["idle"]).stderr, "");
 }

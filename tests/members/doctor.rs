@@ -11,15 +11,8 @@ use crate::support::{assert_contains, free_port, mock_http, wait_for, wait_until
 
 /// Announces an nsqd at 127.0.0.1 to these members.
 fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> {
-    let body = format!(
-        r#"{{"broadcast_address":"127.0.0.1","hostname":"h1","tcp_port":{tcp_port},"http_port":{http_port},"version":"1.3.0"}}"#
-    );
-    let length = u32::try_from(body.len()).unwrap().to_be_bytes();
-    let identify = [b"IDENTIFY\n", &length[..], body.as_bytes()].concat();
     let sessions = members.iter().map(|member| {
-        let mut nsqd = FakeNsqd::connect(member.tcp_port).unwrap();
-        nsqd.send(&identify).unwrap();
-        nsqd.read_response().unwrap();
+        let mut nsqd = FakeNsqd::announce(member.tcp_port, tcp_port, http_port);
         nsqd.register_with_retry("orders", "billing");
         nsqd
     });

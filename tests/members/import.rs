@@ -72,7 +72,7 @@ fn only_the_selected_durable_names_of_a_backup_are_imported() {
     import(&["--topic=orders", "--topic=mail"]).expect_stderr(1, "has no topic mail;");
     assert_eq!(new.changes(), [""; 0]);
 
-    import(&["--topic=orders", "--topic=mails"]).expect_stderr(0, "in nsqadmin: orders/billing");
+    import(&["--topic=orders", "--topic=mails"]).expect_stderr(0, "before them: orders/billing");
     assert_eq!(
         new.changes(),
         [
@@ -98,7 +98,7 @@ fn the_valid_names_and_the_tombstones_of_all_sources_are_imported() {
         &["import", &one.source_flag(), &two.source_flag()],
     )
     .expect_stderr(0, "skipped 1 invalid names");
-    assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
+    assert_eq!(output.stderr.lines().count(), 3, "{output:?}");
     assert_eq!(
         new.changes(),
         [

@@ -10,6 +10,7 @@ use raftlookupd_test_kit::copy::copy_dir;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use tempfile::TempDir;
 
+use super::cli::{CommandOutput, run_cli};
 use super::http::{self, Response};
 use super::nsqd::FakeNsqd;
 use super::timing::{LONG_ELECTION_TIMEOUT_FLAG, is_timed_run};
@@ -351,6 +352,11 @@ impl Member {
     #[track_caller]
     pub fn status_field(&self, name: &str) -> serde_json::Value {
         self.status().unwrap()[name].clone()
+    }
+
+    /// Runs a command, given as words with spaces between them, with this member as its endpoint.
+    pub fn cli(&self, line: &str) -> CommandOutput {
+        run_cli(&[self.http_port], &Vec::from_iter(line.split(' ')))
     }
 
     pub fn cluster_id(&self) -> String {

@@ -4,11 +4,18 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
-/// Maps a method and a target to a status and a body.
-pub type Handler = dyn Fn(&str, &str) -> (u16, String) + Send + Sync;
+/// Maps a method, a target and the header lines to a status and a body.
+pub type Handler = dyn Fn(&str, &str, &[String]) -> (u16, String) + Send + Sync;
 
 /// Starts a server that runs until the test ends, and returns its port.
 pub fn serve(handler: impl Fn(&str, &str) -> (u16, String) + Send + Sync + 'static) -> u16 {
+    serve_with_headers(move |method, target, _| handler(method, target))
+}
+
+/// Like [`serve`], for a handler that needs the headers.
+pub fn serve_with_headers(
+    handler: impl Fn(&str, &str, &[String]) -> (u16, String) + Send + Sync + 'static,
+) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let handler: Arc<Handler> = Arc::new(handler);
@@ -27,12 +34,12 @@ fn handle_connection(stream: &TcpStream, handler: &Handler) -> std::io::Result<(
     let first = lines.next().unwrap_or(Ok(String::new()))?;
     let mut parts = first.split(' ');
     let (method, target) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
-    for line in lines {
-        if line?.is_empty() {
-            break;
-        }
-    }
-    let (status, body) = handler(method, target);
+    let headers = Vec::from_iter(
+        lines
+            .map_while(Result::ok)
+            .take_while(|line| !line.is_empty()),
+    );
+    let (status, body) = handler(method, target, &headers);
     let mut stream = stream;
     write!(
         stream,

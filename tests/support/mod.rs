@@ -14,6 +14,7 @@ pub mod faults;
 pub mod health_claims;
 pub mod history;
 pub mod http;
+pub mod imitated_nsqd;
 pub mod listing;
 pub mod majority_liveness;
 pub mod member;

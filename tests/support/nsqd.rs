@@ -12,6 +12,19 @@ pub struct FakeNsqd {
 }
 
 impl FakeNsqd {
+    /// Connects, and identifies as an nsqd with these ports on 127.0.0.1, for tests of commands that visit it.
+    pub fn announce(port: u16, tcp_port: u16, http_port: u16) -> FakeNsqd {
+        let body = format!(
+            r#"{{"broadcast_address":"127.0.0.1","hostname":"h1","tcp_port":{tcp_port},"http_port":{http_port},"version":"1.3.0"}}"#
+        );
+        let length = u32::try_from(body.len()).unwrap().to_be_bytes();
+        let mut nsqd = FakeNsqd::connect(port).unwrap();
+        nsqd.send(&[b"IDENTIFY\n", &length[..], body.as_bytes()].concat())
+            .unwrap();
+        nsqd.read_response().unwrap();
+        nsqd
+    }
+
     /// Connects and sends the magic.
     pub fn connect(port: u16) -> Result<FakeNsqd> {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;

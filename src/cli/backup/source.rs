@@ -17,7 +17,7 @@ use hyper::header::HeaderValue;
 use raftlookupd_raft::health::AlarmKind;
 use tokio::time::{sleep, timeout};
 
-use crate::api::{ClusterHealth, ClusterStatus};
+use crate::api::ClusterHealth;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::http::StreamingResponse;

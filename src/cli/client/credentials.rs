@@ -8,7 +8,10 @@ use rustls::ClientConfig;
 
 use crate::cli::client::address::Address;
 use crate::cli::output::print_note;
-use crate::config::{CA_FILE_VAR, CERT_FILE_VAR, KEY_FILE_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
+use crate::config::{
+    CA_FILE_VAR, CERT_FILE_VAR, KEY_FILE_VAR, NSQD_CA_FILE_VAR, NSQD_CERT_FILE_VAR,
+    NSQD_KEY_FILE_VAR, TOKEN_FILE_VAR, TOKEN_VAR,
+};
 use crate::error::CliError;
 use crate::security::tls::{self, IdentityFiles};
 use crate::text::user_file;
@@ -98,16 +101,74 @@ impl TlsArgs {
 
     /// Reads the client certificate and its key; `None` without `--cert-file`.
     pub(in crate::cli) fn identity(&self) -> Result<Option<IdentityFiles>, String> {
-        let Some(certificate) =
-            read_named_file("--cert-file", self.cert_file.as_deref(), CERT_FILE_VAR)?
-        else {
-            return Ok(None);
-        };
+        let (certificate, key) = (self.cert_file.as_deref(), self.key_file.as_deref());
         // The key in the environment belongs to the certificate in the environment.
-        let key_file = self.key_file.as_deref().or(self.cert_file.as_deref());
-        let key = read_named_file("--key-file", key_file, KEY_FILE_VAR)?;
-        Ok(Some((certificate.clone(), key.unwrap_or(certificate))))
+        with_key(
+            read_named_file("--cert-file", certificate, CERT_FILE_VAR)?,
+            || read_named_file("--key-file", key.or(certificate), KEY_FILE_VAR),
+        )
     }
+}
+
+// The flags for nsqds that run with `--tls-required`. They never get the client certificate that is meant for members.
+#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
+pub(in crate::cli) struct NsqdTlsArgs {
+    /// CA certificate file for verifying nsqds that require TLS [default: RAFTLOOKUPD_NSQD_CA_FILE, or the system's CAs]
+    #[arg(long, value_name = "FILE")]
+    nsqd_ca_file: Option<PathBuf>,
+    /// Client certificate file, if the nsqds require one [default: RAFTLOOKUPD_NSQD_CERT_FILE]
+    #[arg(long, value_name = "FILE")]
+    nsqd_cert_file: Option<PathBuf>,
+    /// Private key file for --nsqd-cert-file [default: the certificate's file, or RAFTLOOKUPD_NSQD_KEY_FILE for
+    /// RAFTLOOKUPD_NSQD_CERT_FILE]
+    #[arg(long, value_name = "FILE")]
+    nsqd_key_file: Option<PathBuf>,
+}
+
+impl NsqdTlsArgs {
+    pub(in crate::cli) fn client_config(&self) -> Result<ClientConfig, String> {
+        let ca = read_named_file(
+            "--nsqd-ca-file",
+            self.nsqd_ca_file.as_deref(),
+            NSQD_CA_FILE_VAR,
+        )?;
+        // Most nsqds use no TLS, so a system without CAs is no error.
+        let ca = ca.or_else(|| {
+            default_cas()
+                .ok()
+                .filter(|all| tls::cli_client_config(Some(all), None).is_ok())
+        });
+        let (certificate, key) = (
+            self.nsqd_cert_file.as_deref(),
+            self.nsqd_key_file.as_deref(),
+        );
+        let identity = with_key(
+            read_named_file("--nsqd-cert-file", certificate, NSQD_CERT_FILE_VAR)?,
+            || read_named_file("--nsqd-key-file", key.or(certificate), NSQD_KEY_FILE_VAR),
+        )?;
+        // The errors name the flags for members, which differ from ours only in this prefix.
+        tls::cli_client_config(ca.as_deref(), identity).map_err(|reason| {
+            ["ca-file", "cert-file", "key-file"]
+                .iter()
+                .fold(reason, |reason, flag| {
+                    reason.replace(&format!("--{flag}"), &format!("--nsqd-{flag}"))
+                })
+        })
+    }
+}
+
+/// Pairs a client certificate with its key, which may be in the same file.
+fn with_key(
+    certificate: Option<Vec<u8>>,
+    read_key: impl FnOnce() -> Result<Option<Vec<u8>>, String>,
+) -> Result<Option<IdentityFiles>, String> {
+    let Some(certificate) = certificate else {
+        return Ok(None);
+    };
+    Ok(Some((
+        certificate.clone(),
+        read_key()?.unwrap_or(certificate),
+    )))
 }
 
 /// Reads the file that a flag names, or else the file that its variable names.

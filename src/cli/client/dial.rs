@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,11 +54,21 @@ pub(in crate::cli) async fn resolve(
 #[derive(Debug, Clone, Default)]
 pub(in crate::cli) struct Dialer {
     addresses: Arc<Mutex<HashMap<HostPort, Vec<SocketAddr>>>>,
+    /// Replaces the resolver.
+    fixed_ip: Option<IpAddr>,
 }
 
 type HostPort = (String, u16);
 
 impl Dialer {
+    /// Creates a dialer that connects to this address, whatever the URL's host resolves to by then.
+    pub(super) fn with_fixed_ip(ip: IpAddr) -> Dialer {
+        Dialer {
+            fixed_ip: Some(ip),
+            ..Dialer::default()
+        }
+    }
+
     /// Returns the addresses of a URL's host.
     pub(in crate::cli) async fn resolve(&self, url: &Uri) -> io::Result<Vec<SocketAddr>> {
         let key = host_port(url);
@@ -66,6 +76,9 @@ impl Dialer {
             return Ok(addresses.clone());
         }
         let (host, port) = &key;
+        if let Some(ip) = self.fixed_ip {
+            return Ok(vec![SocketAddr::new(ip, *port)]);
+        }
         let addresses = resolve(host, *port, RESOLVE_TIMEOUT)
             .await
             .map_err(|error| io::Error::other(format!("cannot resolve {host}: {error}")))?;

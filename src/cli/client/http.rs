@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -39,6 +40,8 @@ pub(in crate::cli) struct HttpClient {
     dialer: Dialer,
     headers: HeaderMap,
     connect_timeout: Duration,
+    /// Describes an error before any response, with the advice that fits the kind of server.
+    describe: fn(&(dyn Error + 'static)) -> String,
 }
 
 /// A response whose body is still arriving.
@@ -72,7 +75,24 @@ impl HttpClient {
         connect_timeout: Duration,
         headers: HeaderMap,
     ) -> Self {
-        let dialer = Dialer::default();
+        HttpClient::with_dialer(Dialer::default(), tls, connect_timeout, headers)
+    }
+
+    /// Creates a client of the nsqd at this address. It sends no headers, and so no token.
+    pub(super) fn for_nsqd(ip: IpAddr, tls: ClientConfig, connect_timeout: Duration) -> Self {
+        let dialer = Dialer::with_fixed_ip(ip);
+        HttpClient {
+            describe: describe_nsqd_error,
+            ..HttpClient::with_dialer(dialer, tls, connect_timeout, HeaderMap::new())
+        }
+    }
+
+    fn with_dialer(
+        dialer: Dialer,
+        tls: ClientConfig,
+        connect_timeout: Duration,
+        headers: HeaderMap,
+    ) -> Self {
         let shared_dialer = dialer.clone();
         let tcp = tower::service_fn(move |url: Uri| {
             let dialer = shared_dialer.clone();
@@ -89,6 +109,7 @@ impl HttpClient {
             dialer,
             headers,
             connect_timeout,
+            describe: describe_unanswered,
         }
     }
 
@@ -162,9 +183,9 @@ impl HttpClient {
                 let limit = format_duration(self.connect_timeout);
                 RequestError::NotSent(format!("no connection within {limit}"))
             } else if error.is_connect() {
-                RequestError::NotSent(describe_unanswered(&error))
+                RequestError::NotSent((self.describe)(&error))
             } else {
-                RequestError::ResponseLost(describe_unanswered(&error))
+                RequestError::ResponseLost((self.describe)(&error))
             }
         })
     }
@@ -253,6 +274,13 @@ fn describe_unanswered(error: &(dyn Error + 'static)) -> String {
     text
 }
 
+fn describe_nsqd_error(error: &(dyn Error + 'static)) -> String {
+    let cause = root_cause(error);
+    cause
+        .downcast_ref()
+        .map_or_else(|| cause.to_string(), describe_tls_error)
+}
+
 fn describe_error(error: &(dyn Error + 'static)) -> String {
     let cause = root_cause(error);
     let io_kind = cause.downcast_ref().map(std::io::Error::kind);
@@ -302,7 +330,7 @@ fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static)
 
 /// The limit of concurrent requests. A cluster commits the requests that arrive together in one log entry, so
 /// concurrency is what makes an import fast.
-const MAX_IN_FLIGHT_REQUESTS: usize = 32;
+pub(in crate::cli) const MAX_IN_FLIGHT_REQUESTS: usize = 32;
 
 /// Runs `work` for every item concurrently, and passes each result to `on_result` as it arrives. After an error, no new
 /// work is started, but the requests in flight are awaited.

@@ -7,20 +7,31 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use hyper::Method;
-use hyper::header::HeaderMap;
+use rustls::ClientConfig;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::api::ErrorMessage;
-use crate::cli::client::http::{BufferedResponse, HttpClient};
-use crate::security::tls;
+use super::dial::{RESOLVE_TIMEOUT, resolve};
+use super::http::{BufferedResponse, HttpClient};
+use super::nsqd_stats::NsqdStats;
+use crate::api::Producer;
+use crate::net::address::{is_loopback, join_host_port};
 
 /// Timeout for each step: resolving the name, connecting, and the response. Consumers wait about as long.
 pub(in crate::cli) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Timeout for /stats and for changes, which can wait for the nsqd's disk.
+const WORK_TIMEOUT: Duration = Duration::from_secs(5);
+
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+
+/// Enough for about 25,000 channels.
+const MAX_STATS_BYTES: usize = 8 << 20;
+
+/// How much of an nsqd's own text an error quotes.
+const MAX_QUOTED_CHARS: usize = 120;
 
 /// The nsqd setting with the TCP port that the nsqd announces.
 const BROADCAST_TCP_PORT_PATH: &str = "/config/broadcast_tcp_port";
@@ -37,20 +48,228 @@ const CLOUD_METADATA_ADDRESSES: [IpAddr; 3] = [
 
 /// The response of nsqd's /info.
 #[derive(Deserialize)]
-pub(in crate::cli) struct NsqdInfo {
-    pub(in crate::cli) version: String,
-    pub(in crate::cli) broadcast_address: String,
-    /// The port that it announces.
-    pub(in crate::cli) tcp_port: u16,
+struct NsqdInfo {
+    version: String,
+    broadcast_address: String,
+    hostname: Option<String>,
+    tcp_port: i64,
+}
+
+/// An error response of nsqd.
+#[derive(Default, Deserialize)]
+struct Refusal {
+    message: String,
+    https_port: Option<u16>,
 }
 
 /// Why an nsqd did not serve a request.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::cli) enum NsqdError {
-    #[error("it runs with --tls-required, and refuses plain HTTP")]
-    TlsRequired,
+    /// With its HTTPS port, if it has one.
+    #[error("it runs with --tls-required, but does not serve HTTPS")]
+    TlsRequired(Option<u16>),
+    #[error(
+        "it runs with --tls-required, and HTTPS fails: {0}; see --nsqd-ca-file and --nsqd-cert-file"
+    )]
+    HttpsFails(String),
+    /// With a description of that nsqd.
+    #[error("another nsqd responds at that address")]
+    OtherNsqd(String),
+    #[error("it does not have the topic or channel")]
+    NotFound,
     #[error("{0}")]
     Other(String),
+}
+
+/// A client of an nsqd that has responded as the one that has registered.
+#[derive(Clone)]
+pub(in crate::cli) struct NsqdClient {
+    http: HttpClient,
+    tls: ClientConfig,
+    ip: IpAddr,
+    base_url: String,
+}
+
+impl NsqdClient {
+    /// Connects to the address that an nsqd announces, and verifies that this nsqd responds there.
+    pub(in crate::cli) async fn connect(
+        nsqd: &Producer,
+        tls: &ClientConfig,
+    ) -> Result<NsqdClient, NsqdError> {
+        // An nsqd can announce any number. Nothing listens on port 0.
+        let port = u16::try_from(nsqd.http_port).unwrap_or_default();
+        let addresses = resolve(&nsqd.broadcast_address, port, RESOLVE_TIMEOUT).await;
+        let connect = |address| NsqdClient::connect_at(address, nsqd, tls);
+        try_addresses(&addresses.map_err(|error| error.to_string())?, connect).await
+    }
+
+    async fn connect_at(
+        address: SocketAddr,
+        nsqd: &Producer,
+        tls: &ClientConfig,
+    ) -> Result<NsqdClient, NsqdError> {
+        let mut client = NsqdClient::new(address.ip(), format!("http://{address}"), tls);
+        let info = match client.get("/info").await {
+            Err(NsqdError::TlsRequired(Some(port @ 1..))) => {
+                // The certificate must be valid for the name at which consumers reach the nsqd.
+                client.base_url =
+                    format!("https://{}", join_host_port(&nsqd.broadcast_address, port));
+                let info = client.get("/info").await;
+                info.map_err(|error| NsqdError::HttpsFails(error.to_string()))
+            }
+            info => info,
+        };
+        client.verify(info?, nsqd).await?;
+        Ok(client)
+    }
+
+    fn new(ip: IpAddr, base_url: String, tls: &ClientConfig) -> NsqdClient {
+        NsqdClient {
+            http: HttpClient::for_nsqd(ip, tls.clone(), STEP_TIMEOUT),
+            tls: tls.clone(),
+            ip,
+            base_url,
+        }
+    }
+
+    async fn verify(&self, mut info: NsqdInfo, nsqd: &Producer) -> Result<(), NsqdError> {
+        // /info has the port that nsqd listens on. Versions before 1.2.1 cannot announce another one.
+        if let Ok(announced @ 1..) = self.get(BROADCAST_TCP_PORT_PATH).await {
+            info.tcp_port = announced;
+        }
+        // An nsqd on another machine that announces a loopback address must not be taken for one on this machine.
+        let is_other_machine = is_loopback(self.ip)
+            && !self.is_local(nsqd)
+            && info
+                .hostname
+                .is_some_and(|hostname| hostname != nsqd.hostname);
+        let announced = join_host_port(&info.broadcast_address, info.tcp_port);
+        if announced == nsqd.address() && info.version == nsqd.version && !is_other_machine {
+            return Ok(());
+        }
+        let (version, announced) = (shorten(&info.version), shorten(&announced));
+        Err(NsqdError::OtherNsqd(format!(
+            "another nsqd {version}, which announces {announced}"
+        )))
+    }
+
+    /// Whether the nsqd runs on this machine. A container's port can be published on loopback, but its own connections
+    /// then come from another address.
+    pub(in crate::cli) fn is_local(&self, nsqd: &Producer) -> bool {
+        let origin = nsqd.remote_address.parse::<SocketAddr>();
+        is_loopback(self.ip) && origin.is_ok_and(|origin| is_loopback(origin.ip()))
+    }
+
+    /// A copy that shares no connection. A command that keeps a client for each nsqd would run out of files.
+    pub(in crate::cli) fn detached(&self) -> NsqdClient {
+        NsqdClient::new(self.ip, self.base_url.clone(), &self.tls)
+    }
+
+    /// The nsqd's lookupds, as `host:port`.
+    pub(in crate::cli) async fn lookupds(&self) -> Result<Vec<String>, NsqdError> {
+        let list: Option<Vec<String>> = self.get(LOOKUPDS_PATH).await?;
+        Ok(list.unwrap_or_default())
+    }
+
+    /// Replaces the nsqd's list of lookupds. The change lasts until the nsqd restarts.
+    pub(in crate::cli) async fn set_lookupds(&self, list: &[String]) -> Result<(), NsqdError> {
+        let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
+        self.send(
+            Method::PUT,
+            LOOKUPDS_PATH,
+            body,
+            MAX_RESPONSE_BYTES,
+            STEP_TIMEOUT,
+        )
+        .await
+        .map(drop)
+    }
+
+    /// The queues of one topic, or of all.
+    pub(in crate::cli) async fn stats(&self, topic: Option<&str>) -> Result<NsqdStats, NsqdError> {
+        let mut target = String::from("/stats?format=json&include_clients=false&include_mem=false");
+        target.extend(topic.map(|topic| format!("&{}", name_query(topic, None))));
+        let body = self
+            .send(
+                Method::GET,
+                &target,
+                Vec::new(),
+                MAX_STATS_BYTES,
+                WORK_TIMEOUT,
+            )
+            .await?;
+        NsqdStats::parse(&body, topic)
+            .map_err(|reason| format!("its statistics are invalid: {}", shorten(&reason)).into())
+    }
+
+    /// Creates a channel. Unlike a consumer's subscription, this never creates the topic.
+    pub(in crate::cli) async fn create_channel(
+        &self,
+        topic: &str,
+        channel: &str,
+    ) -> Result<(), NsqdError> {
+        self.post("/channel/create", topic, Some(channel)).await
+    }
+
+    /// Deletes a topic or one of its channels, with the messages.
+    pub(in crate::cli) async fn delete(
+        &self,
+        topic: &str,
+        channel: Option<&str>,
+    ) -> Result<(), NsqdError> {
+        let path = channel.map_or("/topic/delete", |_| "/channel/delete");
+        self.post(path, topic, channel).await
+    }
+
+    /// Makes a topic keep its messages, instead of copying them to its channels.
+    pub(in crate::cli) async fn pause(&self, topic: &str) -> Result<(), NsqdError> {
+        self.post("/topic/pause", topic, None).await
+    }
+
+    pub(in crate::cli) async fn unpause(&self, topic: &str) -> Result<(), NsqdError> {
+        self.post("/topic/unpause", topic, None).await
+    }
+
+    async fn post(&self, path: &str, topic: &str, channel: Option<&str>) -> Result<(), NsqdError> {
+        let target = format!("{path}?{}", name_query(topic, channel));
+        self.send(
+            Method::POST,
+            &target,
+            Vec::new(),
+            MAX_RESPONSE_BYTES,
+            WORK_TIMEOUT,
+        )
+        .await
+        .map(drop)
+    }
+
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, NsqdError> {
+        let body = self
+            .send(
+                Method::GET,
+                path,
+                Vec::new(),
+                MAX_RESPONSE_BYTES,
+                STEP_TIMEOUT,
+            )
+            .await?;
+        serde_json::from_slice(&body).map_err(|_| NsqdError::Other("it is not an nsqd".into()))
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        target: &str,
+        body: Vec<u8>,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, NsqdError> {
+        let url = format!("{}{target}", self.base_url);
+        let sent = self
+            .http
+            .request_with_body(&method, &url, body.into(), max_bytes, timeout);
+        successful_body(sent.await.map_err(|error| error.to_string())?)
+    }
 }
 
 /// Tries the usable addresses in order, as Go's clients do. Returns the first success, or else the first error.
@@ -91,64 +310,29 @@ pub(in crate::cli) fn is_unusable(ip: IpAddr) -> bool {
     is_local || ip.is_unspecified() || ip.is_multicast() || CLOUD_METADATA_ADDRESSES.contains(&ip)
 }
 
-/// Requests an nsqd's identity. Takes the address that was checked, since the name might resolve differently now.
-pub(in crate::cli) async fn fetch_info(address: SocketAddr) -> Result<NsqdInfo, NsqdError> {
-    let mut info: NsqdInfo = get(address, "/info").await?;
-    // /info has the port that nsqd listens on. Versions before 1.2.1 cannot announce another one.
-    if let Ok(announced @ 1..) = get(address, BROADCAST_TCP_PORT_PATH).await {
-        info.tcp_port = announced;
-    }
-    Ok(info)
+fn name_query(topic: &str, channel: Option<&str>) -> String {
+    form_urlencoded::Serializer::new(String::new())
+        .append_pair("topic", topic)
+        .extend_pairs(channel.map(|channel| ("channel", channel)))
+        .finish()
 }
 
-/// The lookupds of a verified nsqd, as `host:port`.
-pub(in crate::cli) async fn fetch_lookupds(address: SocketAddr) -> Result<Vec<String>, NsqdError> {
-    let list: Option<Vec<String>> = get(address, LOOKUPDS_PATH).await?;
-    Ok(list.unwrap_or_default())
-}
-
-/// Replaces an nsqd's list of lookupds. The change lasts until the nsqd restarts.
-pub(in crate::cli) async fn set_lookupds(
-    address: SocketAddr,
-    list: &[String],
-) -> Result<(), NsqdError> {
-    let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
-    let url = format!("http://{address}{LOOKUPDS_PATH}");
-    let http = http_client()?;
-    let sent = http.request_with_body(
-        &Method::PUT,
-        &url,
-        body.into(),
-        MAX_RESPONSE_BYTES,
-        STEP_TIMEOUT,
-    );
-    check_status(&sent.await.map_err(|error| error.to_string())?)
-}
-
-async fn get<T: DeserializeOwned>(address: SocketAddr, path: &str) -> Result<T, NsqdError> {
-    let url = format!("http://{address}{path}");
-    let http = http_client()?;
-    let sent = http.request(&Method::GET, &url, MAX_RESPONSE_BYTES, STEP_TIMEOUT);
-    let response = sent.await.map_err(|error| error.to_string())?;
-    check_status(&response)?;
-    serde_json::from_slice(&response.body).map_err(|_| NsqdError::Other("it is not an nsqd".into()))
-}
-
-fn http_client() -> Result<HttpClient, String> {
-    let tls = tls::cli_client_config(None, None)?;
-    Ok(HttpClient::new(tls, STEP_TIMEOUT, HeaderMap::new()))
-}
-
-fn check_status(response: &BufferedResponse) -> Result<(), NsqdError> {
+fn successful_body(response: BufferedResponse) -> Result<Vec<u8>, NsqdError> {
     if response.status.is_success() {
-        return Ok(());
+        return Ok(response.body);
     }
-    match serde_json::from_slice(&response.body) {
-        Ok(ErrorMessage { message, .. }) if message == "TLS_REQUIRED" => {
-            Err(NsqdError::TlsRequired)
-        }
-        _ => Err(format!("it answers {}", response.status.as_u16()).into()),
-    }
+    let refusal: Refusal = serde_json::from_slice(&response.body).unwrap_or_default();
+    let status = response.status.as_u16();
+    Err(match &*refusal.message {
+        "TLS_REQUIRED" => NsqdError::TlsRequired(refusal.https_port),
+        "TOPIC_NOT_FOUND" | "CHANNEL_NOT_FOUND" => NsqdError::NotFound,
+        "" => format!("it answers {status}").into(),
+        message => format!("it answers {status} {}", shorten(message)).into(),
+    })
+}
+
+fn shorten(text: &str) -> String {
+    text.chars().take(MAX_QUOTED_CHARS).collect()
 }
 
 impl From<String> for NsqdError {

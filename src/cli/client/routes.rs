@@ -10,10 +10,11 @@ use serde_json::Value;
 use super::address::Address;
 use super::{ClusterClient, STATUS_TIMEOUT};
 use crate::api::{
-    ChangedMember, Channels, ClusterHealth, ClusterStatus, Explained, History, IdleNames, Lookup,
-    Members, Nodes, Nsqds, PinnedName, PinnedNames, RegisteredNsqd, Topics,
+    ChangedMember, ChannelGap, ChannelGaps, Channels, ClusterHealth, ClusterStatus, Explained,
+    History, IdleNames, Lookup, Members, Nodes, Nsqds, PinnedName, PinnedNames, RegisteredNsqd,
+    Topics,
 };
-use crate::error::CliError;
+use crate::error::{CliError, FailureKind};
 
 const STATUS_PATH: &str = "/cluster/status";
 const HEALTH_PATH: &str = "/cluster/health";
@@ -190,6 +191,41 @@ impl ClusterClient {
     pub(in crate::cli) async fn pins(&self) -> Result<Vec<PinnedName>> {
         let all: PinnedNames = self.get("/pinned", &[]).await?;
         Ok(all.pinned)
+    }
+
+    /// As [`pins`](Self::pins), but fails without a quorum.
+    pub(in crate::cli) async fn confirmed_pins(&self) -> Result<Vec<PinnedName>> {
+        let all: PinnedNames = self.get("/pinned", &[LINEARIZABLE]).await?;
+        Ok(all.pinned)
+    }
+
+    /// The gaps of all declared channels, or of this topic and channel. Members before 0.7.0 lack the route.
+    pub(in crate::cli) async fn gaps(&self, only: Option<(&str, &str)>) -> Result<Vec<ChannelGap>> {
+        let params = only.map(|(topic, channel)| [("topic", topic), ("channel", channel)]);
+        let all: ChannelGaps = self.get("/gaps", params.as_slice().as_flattened()).await?;
+        Ok(all.gaps)
+    }
+
+    /// Whether the registry has a topic or channel. See [`get_current_state`](Self::get_current_state).
+    pub(in crate::cli) async fn exists(&self, topic: &str, channel: Option<&str>) -> Result<bool> {
+        match self
+            .get_current_state::<Lookup>("/lookup", &[("topic", topic)])
+            .await
+        {
+            Ok(found) => {
+                Ok(channel.is_none_or(|name| found.channels.iter().any(|one| one == name)))
+            }
+            Err(error) if error.kind == FailureKind::NotFound => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Deletes a topic or channel. The request is not repeated, because it could remove what an nsqd has registered since.
+    pub(in crate::cli) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<()> {
+        let mut params = vec![("topic", topic)];
+        params.extend(channel.map(|channel| ("channel", channel)));
+        let path = channel.map_or("/topic/delete", |_| "/channel/delete");
+        self.post(path, &params).await.map(drop)
     }
 
     /// The names that a set declares. Fails without a quorum, because a stale list could suggest that nothing is missing.

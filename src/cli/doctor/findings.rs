@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use crate::api::PinnedName;
+use crate::api::{PinnedName, Producer};
 use crate::cli::client::MIXED_CLUSTERS_ADVICE;
 use crate::cli::output::join_some;
 use crate::net::address::{is_loopback_host, join_host_port, split_host_port};
@@ -110,7 +110,8 @@ pub(super) enum ChannelsError {
 pub(super) struct SurveyedNsqd {
     pub(super) host: String,
     pub(super) tcp_port: u16,
-    pub(super) http_port: u16,
+    /// All that it has announced.
+    pub(super) producer: Producer,
     /// For each of its topics, whether a tombstone hides it.
     pub(super) tombstones: BTreeMap<String, bool>,
     /// The members that have a connection from it; `None` if no member reports that.
@@ -121,6 +122,8 @@ pub(super) struct SurveyedNsqd {
     pub(super) origins: BTreeSet<String>,
     /// `None` if the nsqd was not probed.
     pub(super) probe: Option<ProbeResult>,
+    /// Its lookupds that are no members and do not respond.
+    pub(super) dead_lookupds: Vec<String>,
 }
 
 /// What was found at an nsqd's address.
@@ -151,13 +154,21 @@ pub(super) struct Finding {
 }
 
 impl Finding {
-    fn new(kind: &'static str, about: &str, problem: String, advice: &str) -> Finding {
+    pub(super) fn new(kind: &'static str, about: &str, problem: String, advice: &str) -> Finding {
         Finding {
             kind,
             about: about.into(),
             problem,
             advice: advice.into(),
         }
+    }
+
+    /// Formats a warning for the JSON output, where warnings are strings.
+    pub(super) fn to_sentences(&self) -> String {
+        format!(
+            "{}: {}. {} ({})",
+            self.about, self.problem, self.advice, self.kind
+        )
     }
 
     /// Formats the finding as text. It is escaped, because it may quote nsqds and members.
@@ -245,23 +256,18 @@ fn check_declared(survey: &Survey, findings: &mut Vec<Finding>) {
     let is_reported = |pin: &&PinnedName| pin.is_missing() && survey.covers(&pin.topic);
     for pin in survey.pinned.iter().filter(is_reported) {
         let set = pin.set.as_deref().unwrap_or_default();
-        let (name, further_step) = match &pin.channel {
-            Some(channel) => (
-                format!("channel {channel}"),
-                ", and connect the channel's consumer, because apply does not reach an nsqd that already has the topic",
-            ),
-            None => ("topic".into(), ""),
-        };
+        let name = pin
+            .channel
+            .as_ref()
+            .map_or("topic".into(), |channel| format!("channel {channel}"));
         let problem = format!("the {name} is declared by {set}, but was deleted");
-        let advice = format!(
-            "To get it back, run raftlookupd apply FILE{further_step}. If it is no longer needed, remove it from the \
-             file, and run raftlookupd apply FILE --prune."
-        );
+        let advice = "To get it back, run raftlookupd apply FILE --on-nsqds. If it is no longer needed, remove it from the \
+             file, and run raftlookupd apply FILE --prune.";
         findings.push(Finding::new(
             "declared-missing",
             &pin.topic,
             problem,
-            &advice,
+            advice,
         ));
     }
 }
@@ -468,7 +474,7 @@ fn check_nsqd(
         Some(ProbeResult::HttpUnreachable(reason)) => {
             let problem = format!(
                 "accepts connections, but its HTTP port {} does not respond: {reason}",
-                nsqd.http_port
+                nsqd.producer.http_port
             );
             let advice =
                 "nsqadmin and HTTP producers need that port; see --broadcast-http-port of nsqd.";
@@ -566,9 +572,10 @@ mod tests {
             topic: None,
             topics: vec!["orders".into(), "mails".into()],
             nsqds: vec![SurveyedNsqd {
+                producer: Producer::default(),
+                dead_lookupds: Vec::new(),
                 host: "nsqd1".into(),
                 tcp_port: 4150,
-                http_port: 4151,
                 tombstones: [("orders".into(), false)].into(),
                 members: Some(["a".into(), "b".into()].into()),
                 remote_members: ["a".into(), "b".into()].into(),

@@ -1,14 +1,18 @@
 //! Runs `raftlookupd import`: creates in the cluster what only the nsqlookupds or a backup list.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
+use serde_json::Value;
+
 use crate::cli::client::http::for_each_concurrent;
+use crate::cli::fleet::hints::{CREATE_ADVICE, RECONNECT_ADVICE};
 use crate::cli::migrate::ImportArgs;
 use crate::cli::migrate::client::LookupdClient;
 use crate::cli::migrate::diff::{Difference, Item, Side, compare};
 use crate::cli::migrate::fetch::{Inventories, read_backup};
 use crate::cli::migrate::inventory::Inventory;
-use crate::cli::output::{print_note, print_text};
+use crate::cli::output::{OutputFormat, join_some, pluralize, print_note, print_text};
 use crate::cli::progress::Progress;
 use crate::error::CliError;
 
@@ -17,6 +21,7 @@ use crate::error::CliError;
 pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
     let backup = import.from_backup.as_deref().map(read_backup).transpose()?;
     let inventories = Inventories::fetch(import.registries).await?;
+    let fleet = import.nsqd_args.fleet(&inventories.cluster.client)?;
     let source = select_topics(backup.unwrap_or(inventories.source), &import.topics)?;
     let plan = ImportPlan::new(&source, &inventories.target);
     let mut created = Counts::default();
@@ -30,13 +35,33 @@ pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
     };
     let summary = plan.summary(title, created).join("\n") + "\n";
     let printed = print_text(&summary);
-    // Also after a failure: the next run no longer finds the channels that this run has created.
-    if import.from_backup.is_some()
-        && let Some(warning) = plan.running_nsqds_warning(&inventories.target)
-    {
-        print_note(&warning);
+    if let Some(fleet) = fleet {
+        outcome.and(printed)?;
+        let on_nsqds = fleet
+            .create_channels(source.durable_names(), import.dry_run)
+            .await;
+        return on_nsqds.print_after(OutputFormat::Table, Value::Null, "");
+    }
+    // Also after a failure: the next run no longer finds the names that this run has created.
+    if let Some(warning) = plan.running_nsqds_warning(&inventories.target) {
+        print_note(&format!("{warning}\n  {CREATE_ADVICE}"));
+    }
+    if import.from_backup.is_some() && created.topics > 0 {
+        warn_of_unlisted_nsqds(&inventories.cluster).await;
     }
     outcome.and(printed)
+}
+
+/// A deletion has also removed the topic's nsqds, and only they can register again.
+async fn warn_of_unlisted_nsqds(cluster: &LookupdClient) {
+    let nsqds = cluster.client.all_nsqds().await.unwrap_or_default();
+    if !nsqds.is_empty() {
+        print_note(&format!(
+            "warning: up to {} may have kept a restored topic, and consumers do not find it there yet; to see which, run \
+             the command again with --on-nsqds\n  {RECONNECT_ADVICE}",
+            pluralize(nsqds.len(), "nsqd")
+        ));
+    }
 }
 
 /// Keeps only the named topics, or all topics if there are no names.
@@ -157,28 +182,19 @@ impl ImportPlan {
 
     /// Names the new channels of topics that nsqds already have. An nsqd asks for channels only when it creates a topic.
     fn running_nsqds_warning(&self, target: &Inventory) -> Option<String> {
-        let has_nsqds = |topic: &str| {
-            target
-                .topics
-                .get(topic)
-                .is_some_and(|it| !it.producers.is_empty())
-        };
-        let channels: Vec<String> = self
-            .items_to_create
-            .iter()
-            .filter_map(|item| match item {
-                Item::Channel { topic, channel } if has_nsqds(topic) => {
-                    Some(format!("{topic}/{channel}"))
-                }
-                _ => None,
-            })
-            .collect();
+        let (mut channels, mut nsqds) = (Vec::new(), BTreeSet::new());
+        for item in &self.items_to_create {
+            if let Item::Channel { topic, channel } = item
+                && let Some(known) = target.topics.get(topic)
+                && !known.producers.is_empty()
+            {
+                channels.push(format!("{topic}/{channel}"));
+                nsqds.extend(known.producers.keys());
+            }
+        }
         (!channels.is_empty()).then(|| {
-            format!(
-                "warning: nsqds that already have a topic do not learn its channels from the registry. So that they \
-                 queue messages for these channels, start a consumer of each, or create them in nsqadmin: {}",
-                channels.join(", ")
-            )
+            let (nsqds, channels) = (pluralize(nsqds.len(), "nsqd"), join_some(&channels, channels.len()));
+            format!("warning: these channels can miss the messages of {nsqds} that had the topic before them: {channels}")
         })
     }
 

@@ -4,18 +4,39 @@
 //! state of the name first.
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::api::{Lookup, PinnedNames};
+use crate::api::PinnedNames;
 use crate::cli::apply::warn_of_missing;
 use crate::cli::client::ClusterClient;
+use crate::cli::fleet::comparison::group_names;
+use crate::cli::fleet::{Deletion, Fleet, OnNsqdsArgs, hints};
 use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 
 /// The end of the help of both commands.
 pub(super) const JSON_HELP: &str = "\
 JSON fields: topic, channel, and changed. The field changed is null if the command could not read the
-earlier state, for example because its token lacks the read scope.";
+earlier state, for example because its token lacks the read scope. --dry-run adds dry_run, and --on-nsqds
+adds nsqds {changed [{nsqd, names}], unchanged, left [{nsqd, reason}]}.";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
+pub(in crate::cli) struct ChangeArgs {
+    /// Print what would change, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    nsqd_args: OnNsqdsArgs,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub(in crate::cli) struct DeleteArgs {
+    /// With --on-nsqds: delete even if that destroys messages, or consumers are connected
+    #[arg(long, requires = "on_nsqds")]
+    force: bool,
+    #[command(flatten)]
+    change_args: ChangeArgs,
+}
 
 /// What to do with a topic or channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,54 +82,191 @@ impl Verb {
     }
 }
 
-/// Changes a topic, or one of its channels.
-pub(super) async fn run(
-    client: &ClusterClient,
-    output: OutputFormat,
+/// A change of a topic, or of one of its channels.
+pub(super) struct Change {
     verb: Verb,
-    topic: &str,
-    channel: Option<&str>,
-) -> Result<(), CliError> {
-    if verb == Verb::Pin && (is_ephemeral(topic) || channel.is_some_and(is_ephemeral)) {
-        let reason =
-            "an #ephemeral name cannot be pinned, because it is removed with its last nsqd";
-        return Err(CliError::new(FailureKind::Refused, reason));
-    }
-    let pins: Option<PinnedNames> = match verb {
-        Verb::Pin | Verb::Unpin => client.get_current_state("/pinned", &[]).await.ok(),
-        Verb::Create | Verb::Delete => None,
-    };
-    let was_pinned = pins.as_ref().map(|pins| pins.has_pin(topic, channel));
-    let changed = match verb {
-        Verb::Create => exists(client, topic, channel).await.map(|exists| !exists),
-        Verb::Delete => exists(client, topic, channel).await,
-        Verb::Pin => was_pinned.map(|was_pinned| !was_pinned),
-        Verb::Unpin => was_pinned,
-    };
-    send(client, verb, topic, channel).await?;
+    topic: String,
+    channel: Option<String>,
+    args: ChangeArgs,
+    is_forced: bool,
+}
 
-    let name = match channel {
-        None => format!("topic {topic}"),
-        Some(channel) => format!("channel {channel} of {topic}"),
-    };
-    let outcome = verb.describe(&name, changed);
-    let text = if changed == Some(false) {
-        print_note(&outcome);
-        String::new()
-    } else {
-        outcome + "\n"
-    };
-    if let Some(pins) = pins.filter(|_| verb == Verb::Unpin) {
-        for line in pins.reasons_still_kept(topic, channel) {
-            print_note(&line);
+impl Change {
+    pub(super) fn new(verb: Verb, topic: String, channel: Option<String>) -> Change {
+        Change {
+            verb,
+            topic,
+            channel,
+            args: ChangeArgs::default(),
+            is_forced: false,
         }
     }
-    let result = json!({ "topic": topic, "channel": channel, "changed": changed });
-    print_result(output, &result, &text)?;
-    if verb == Verb::Delete {
-        warn_if_declared(client, topic, channel).await;
+
+    pub(super) fn with_args(self, args: ChangeArgs) -> Change {
+        Change { args, ..self }
     }
-    Ok(())
+
+    pub(super) fn with_delete_args(self, args: DeleteArgs) -> Change {
+        Change {
+            args: args.change_args,
+            is_forced: args.force,
+            ..self
+        }
+    }
+
+    pub(super) async fn run(
+        &self,
+        client: &ClusterClient,
+        output: OutputFormat,
+    ) -> Result<(), CliError> {
+        let fleet = self.args.nsqd_args.fleet(client)?;
+        match self.verb {
+            Verb::Create => self.create(client, fleet, output).await,
+            Verb::Delete => self.delete(client, fleet, output).await,
+            Verb::Pin | Verb::Unpin => self.pin_or_unpin(client, output).await,
+        }
+    }
+
+    async fn create(
+        &self,
+        client: &ClusterClient,
+        fleet: Option<Fleet<'_>>,
+        output: OutputFormat,
+    ) -> Result<(), CliError> {
+        if fleet.is_some() && self.channel.as_deref().is_some_and(is_ephemeral) {
+            let reason = "only its consumer should create an #ephemeral channel on an nsqd, because it ends with that consumer";
+            return Err(CliError::new(FailureKind::Refused, reason));
+        }
+        let existed = self.exists(client).await?;
+        self.send(client).await?;
+        let (json, text) = self.result(existed.map(|existed| !existed));
+        if let Some(fleet) = fleet {
+            let wanted = group_names([(self.topic.clone(), self.channel.clone())]);
+            return fleet
+                .create_channels(wanted, self.args.dry_run)
+                .await
+                .print_after(output, json, &text);
+        }
+        print_result(output, &json, &text)?;
+        if let Some(channel) = self
+            .channel
+            .as_deref()
+            .filter(|channel| !is_ephemeral(channel))
+        {
+            hints::warn_of_gap(client, &self.topic, channel).await;
+        }
+        Ok(())
+    }
+
+    async fn delete(
+        &self,
+        client: &ClusterClient,
+        fleet: Option<Fleet<'_>>,
+        output: OutputFormat,
+    ) -> Result<(), CliError> {
+        let (topic, channel) = (&*self.topic, self.channel.as_deref());
+        let existed = self.exists(client).await?;
+        let printed = if let Some(fleet) = &fleet {
+            let deletion = Deletion {
+                fleet,
+                topic,
+                channel,
+                is_forced: self.is_forced,
+                is_dry_run: self.args.dry_run,
+            };
+            let outcome = deletion.run().await?;
+            let (json, text) = self.result(existed);
+            outcome.print_after(output, json, &text)
+        } else {
+            let warning = hints::deletion_warning(client, topic, channel).await;
+            self.send(client).await?;
+            let (json, text) = self.result(existed);
+            let printed = print_result(output, &json, &text);
+            warning.iter().for_each(|warning| print_note(warning));
+            printed
+        };
+        warn_if_declared(client, topic, channel).await;
+        printed
+    }
+
+    async fn pin_or_unpin(
+        &self,
+        client: &ClusterClient,
+        output: OutputFormat,
+    ) -> Result<(), CliError> {
+        let (topic, channel, is_pin) = (
+            &*self.topic,
+            self.channel.as_deref(),
+            self.verb == Verb::Pin,
+        );
+        if is_pin && (is_ephemeral(topic) || channel.is_some_and(is_ephemeral)) {
+            let reason =
+                "an #ephemeral name cannot be pinned, because it is removed with its last nsqd";
+            return Err(CliError::new(FailureKind::Refused, reason));
+        }
+        let pins: Option<PinnedNames> = client.get_current_state("/pinned", &[]).await.ok();
+        self.send(client).await?;
+        let (json, text) = self.result(
+            pins.as_ref()
+                .map(|pins| pins.has_pin(topic, channel) != is_pin),
+        );
+        if let Some(pins) = pins.filter(|_| !is_pin) {
+            for line in pins.reasons_still_kept(topic, channel) {
+                print_note(&line);
+            }
+        }
+        print_result(output, &json, &text)
+    }
+
+    /// Whether the registry has the name; `None` if it cannot be read. Only a dry run depends on that.
+    async fn exists(&self, client: &ClusterClient) -> Result<Option<bool>, CliError> {
+        match client.exists(&self.topic, self.channel.as_deref()).await {
+            Err(error) if self.args.dry_run => Err(error),
+            exists => Ok(exists.ok()),
+        }
+    }
+
+    /// Changes the registry, unless this is a dry run.
+    async fn send(&self, client: &ClusterClient) -> Result<(), CliError> {
+        let channel = self.channel.as_deref();
+        let noun = channel.map_or("topic", |_| "channel");
+        let path = format!("/{noun}/{}", self.verb.path_segment());
+        let mut params = vec![("topic", &*self.topic)];
+        params.extend(channel.map(|channel| ("channel", channel)));
+        match self.verb {
+            _ if self.args.dry_run => Ok(()),
+            Verb::Create | Verb::Pin => client.post_idempotent(&path, &params).await.map(drop),
+            Verb::Delete => client.delete(&self.topic, channel).await,
+            // A second unpin would find nothing to do.
+            Verb::Unpin => client.post(&path, &params).await.map(drop),
+        }
+    }
+
+    /// Returns the registry's part of the result, as JSON and as text. A change without an effect gets only a note.
+    fn result(&self, changed: Option<bool>) -> (Value, String) {
+        let name = match &self.channel {
+            None => format!("topic {}", self.topic),
+            Some(channel) => format!("channel {channel} of {}", self.topic),
+        };
+        let mut json = json!({ "topic": self.topic, "channel": self.channel, "changed": changed });
+        let mut text = self.verb.describe(&name, changed);
+        if self.args.dry_run {
+            json["dry_run"] = true.into();
+        }
+        if changed == Some(false) {
+            let place = if self.args.nsqd_args.on_nsqds {
+                " in the registry"
+            } else {
+                ""
+            };
+            print_note(&(text + place));
+            return (json, String::new());
+        }
+        if self.args.dry_run {
+            text = format!("would {} {name}", self.verb.path_segment());
+        }
+        (json, text + "\n")
+    }
 }
 
 /// Warns if a deletion has removed declared names. A failed read is ignored, because the deletion has succeeded, and
@@ -120,32 +278,4 @@ async fn warn_if_declared(client: &ClusterClient, topic: &str, channel: Option<&
         });
         warn_of_missing(&pinned);
     }
-}
-
-/// Whether the registry has the name; `None` if it cannot be read.
-async fn exists(client: &ClusterClient, topic: &str, channel: Option<&str>) -> Option<bool> {
-    let params = [("topic", topic)];
-    match client.get_current_state::<Lookup>("/lookup", &params).await {
-        Ok(found) => Some(channel.is_none_or(|name| found.channels.iter().any(|one| one == name))),
-        Err(error) if error.kind == FailureKind::NotFound => Some(false),
-        Err(_) => None,
-    }
-}
-
-async fn send(
-    client: &ClusterClient,
-    verb: Verb,
-    topic: &str,
-    channel: Option<&str>,
-) -> Result<(), CliError> {
-    let noun = channel.map_or("topic", |_| "channel");
-    let path = format!("/{noun}/{}", verb.path_segment());
-    let mut params = vec![("topic", topic)];
-    params.extend(channel.map(|channel| ("channel", channel)));
-    match verb {
-        Verb::Create | Verb::Pin => client.post_idempotent(&path, &params).await?,
-        // A second delete could remove what an nsqd has registered since, and a second unpin would find nothing to do.
-        Verb::Delete | Verb::Unpin => client.post(&path, &params).await?,
-    };
-    Ok(())
 }

@@ -10,7 +10,6 @@ use crate::api::{
     Producer,
 };
 use crate::cli::output::{format_table, format_utc, join_or, join_some};
-use crate::net::address::join_host_port;
 use crate::text::durations::format_duration;
 use crate::text::escape::escape;
 

@@ -2,10 +2,25 @@
 spawn raftlookupd
 ready host1
 
-# Declare topics
+needs nsqd
+spawn nsqd --broadcast-address=127.0.0.1 --lookupd-tcp-address=127.0.0.1:4160
+until curl -sf -X POST '127.0.0.1:4151/topic/create?topic=orders'; do pause; done
+curl -sf -X POST '127.0.0.1:4151/channel/create?topic=orders&channel=legacy'
+curl -sf --data-binary $'1\n2\n3' '127.0.0.1:4151/mpub?topic=orders'
+until raftlookupd queues orders | grep 'legacy  *3' >/dev/null; do pause; done
+curl -sf -X POST '127.0.0.1:4151/channel/create?topic=orders&channel=billing'
+
+# Add a channel
 enter 'set = "shop"'
 echo "$text" >topics.toml
-run 'raftlookupd apply topics.toml'
+shows 'raftlookupd apply topics.toml' '+ on 127.0.0.1:4150: orders/shipping'
+
+# Check the channels
+shows 'raftlookupd queues orders' -x 'messages: 3, nsqds: 1'
+
+# Retire a channel or topic
+shows 'legacy --on-nsqds' 'nothing was changed, because deleting orders/legacy destroys 3 messages'
+shows 'legacy --on-nsqds --force' 'nsqds changed: 1'
 
 # Pin a topic or channel
 run 'raftlookupd topic pin'

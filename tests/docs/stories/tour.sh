@@ -28,6 +28,11 @@ until curl -s '127.0.0.1:4161/lookup?topic=orders' | grep -F '"tcp_port":4150' >
 background '--channel=shipping -n 1'
 until [ "$(grep -scx 'order 1' "$output")" = 2 ]; do pause; done
 
+# Add and retire a channel
+shows 'raftlookupd apply -' 'nsqds changed: 1'
+shows 'raftlookupd queues' '1/1    yes       no consumer on 1 nsqd'
+run 'raftlookupd channel delete'
+
 # Kill the leader: its name and process id are what `raftlookupd dev` has printed.
 leader=$(grep -oE 'n[1-3] is the leader' "$cluster_output" | tail -n 1 | cut -d ' ' -f 1)
 pid=$(grep -E "^ +$leader " "$cluster_output" | awk '{ print $5 }')

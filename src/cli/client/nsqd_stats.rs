@@ -1,0 +1,106 @@
+//! Parses the response of nsqd's /stats. PURE.
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use crate::nsqd::protocol::is_valid_name;
+
+/// The queues of one nsqd. All names are valid, and none occurs twice.
+#[derive(Debug, Deserialize)]
+pub(in crate::cli) struct NsqdStats {
+    #[serde(deserialize_with = "list_or_null")]
+    pub(in crate::cli) topics: Vec<TopicStats>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(in crate::cli) struct TopicStats {
+    #[serde(rename = "topic_name")]
+    pub(in crate::cli) name: String,
+    /// The messages that the topic has not copied to its channels yet.
+    pub(in crate::cli) depth: u64,
+    #[serde(default)]
+    pub(in crate::cli) paused: bool,
+    #[serde(deserialize_with = "list_or_null")]
+    pub(in crate::cli) channels: Vec<ChannelStats>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(in crate::cli) struct ChannelStats {
+    #[serde(rename = "channel_name")]
+    pub(in crate::cli) name: String,
+    /// Includes the messages on disk.
+    depth: u64,
+    #[serde(default)]
+    in_flight_count: u64,
+    #[serde(default)]
+    deferred_count: u64,
+    client_count: Option<u64>,
+    /// Old versions of nsqd send this list instead of the count.
+    clients: Option<Vec<IgnoredAny>>,
+    #[serde(default)]
+    pub(in crate::cli) paused: bool,
+}
+
+impl NsqdStats {
+    /// Parses a response, and keeps this topic, or all.
+    pub(in crate::cli) fn parse(
+        body: &[u8],
+        only_topic: Option<&str>,
+    ) -> Result<NsqdStats, String> {
+        let mut stats: NsqdStats =
+            serde_json::from_slice(body).map_err(|error| error.to_string())?;
+        stats
+            .topics
+            .retain(|topic| only_topic.is_none_or(|only| only == topic.name));
+        sort_and_check(&mut stats.topics, |topic| &topic.name)?;
+        for topic in &mut stats.topics {
+            sort_and_check(&mut topic.channels, |channel| &channel.name)?;
+        }
+        Ok(stats)
+    }
+
+    pub(in crate::cli) fn topic(&self, name: &str) -> Option<&TopicStats> {
+        let index = self.topics.binary_search_by_key(&name, |topic| &topic.name);
+        self.topics.get(index.ok()?)
+    }
+}
+
+impl TopicStats {
+    pub(in crate::cli) fn has_channel(&self, name: &str) -> bool {
+        self.channels
+            .binary_search_by_key(&name, |channel| &channel.name)
+            .is_ok()
+    }
+}
+
+impl ChannelStats {
+    /// The messages that no consumer has finished.
+    pub(in crate::cli) fn messages(&self) -> u64 {
+        self.depth
+            .saturating_add(self.in_flight_count)
+            .saturating_add(self.deferred_count)
+    }
+
+    pub(in crate::cli) fn consumers(&self) -> u64 {
+        self.client_count
+            .unwrap_or(self.clients.as_ref().map_or(0, Vec::len) as u64)
+    }
+}
+
+fn sort_and_check<T>(items: &mut [T], name: fn(&T) -> &str) -> Result<(), String> {
+    items.sort_by(|left, right| name(left).cmp(name(right)));
+    let mut previous = None;
+    for name in items.iter().map(name) {
+        if !is_valid_name(name.as_bytes()) || previous.replace(name) == Some(name) {
+            return Err(format!("a name is invalid or repeated: {name}"));
+        }
+    }
+    Ok(())
+}
+
+/// Go encodes an empty list as `null`. A missing field stays an error, or any JSON object would pass for an empty nsqd.
+fn list_or_null<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}

@@ -1,0 +1,90 @@
+//! Visits the nsqds for `raftlookupd doctor`.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::findings::{ProbeResult, SurveyedNsqd};
+use crate::cli::client::dial::resolve;
+use crate::cli::client::nsqd::{
+    NsqdClient, NsqdError, STEP_TIMEOUT, check_connect, is_unusable, try_addresses,
+};
+use crate::cli::fleet::survey::FleetSurvey;
+use crate::cli::fleet::{Fleet, visit_each};
+use crate::cli::nsqds::LookupdClassifier;
+use crate::cli::output::print_note;
+
+/// Timeout for all probes together. The nsqds that have not been probed by then are not evaluated.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Connects to each nsqd as a consumer would, and checks its list of lookupds.
+pub(super) async fn probe_all(fleet: &Fleet<'_>, nsqds: &mut [SurveyedNsqd]) {
+    let deadline = Instant::now() + TOTAL_TIMEOUT;
+    let classifier = lookupd_classifier(fleet).await;
+    let visit = async |nsqd: &mut SurveyedNsqd| {
+        let client = probe(fleet, nsqd).await;
+        nsqd.probe = Some(
+            client
+                .as_ref()
+                .err()
+                .cloned()
+                .unwrap_or(ProbeResult::Identified),
+        );
+        if let (Ok(Some(client)), Some(classifier)) = (client, &classifier) {
+            nsqd.dead_lookupds = classifier
+                .dead_entries(&client, &nsqd.producer)
+                .await
+                .unwrap_or_default();
+        }
+    };
+    let _ = timeout_at(deadline, visit_each("probing nsqds", nsqds, visit)).await;
+}
+
+/// Asks all listed nsqds for their queues, because the registry may not know which of them have the topic. The other
+/// checks are useful without this one.
+pub(super) async fn survey_queues(fleet: &Fleet<'_>, topic: Option<&str>) -> FleetSurvey {
+    let survey = async {
+        // A stale registry would lack names that the nsqds have registered.
+        fleet.cluster.check_quorum().await?;
+        let listed = fleet.cluster.listed_nsqds().await?.body;
+        fleet.survey(&listed.nsqds, topic).await
+    };
+    let reason: String = match timeout(TOTAL_TIMEOUT, survey).await {
+        Ok(Ok(survey)) => return survey,
+        // Further lines repeat the cluster's problems, which are findings.
+        Ok(Err(error)) => error.reason.lines().take(1).collect(),
+        Err(_) => "that takes more than a minute; see raftlookupd queues".into(),
+    };
+    print_note(&format!("cannot check the queues of the nsqds: {reason}"));
+    FleetSurvey::default()
+}
+
+/// Returns `None` unless all members' addresses are known, or a member that is down would pass for a former one.
+async fn lookupd_classifier(fleet: &Fleet<'_>) -> Option<LookupdClassifier> {
+    let members = fleet.cluster.members().await.ok()?.body.members;
+    let addresses = members
+        .into_iter()
+        .map(|member| Some((member.name, member.tcp_address?)));
+    Some(LookupdClassifier::new(addresses.collect::<Option<_>>()?).await)
+}
+
+async fn probe(fleet: &Fleet<'_>, nsqd: &SurveyedNsqd) -> Result<Option<NsqdClient>, ProbeResult> {
+    let addresses = resolve(&nsqd.host, nsqd.tcp_port, STEP_TIMEOUT)
+        .await
+        .map_err(|error| ProbeResult::Unresolved(error.to_string()))?;
+    if let Some(first) = addresses.first()
+        && addresses.iter().all(|address| is_unusable(address.ip()))
+    {
+        return Err(ProbeResult::Unusable(first.ip().to_string()));
+    }
+    try_addresses(&addresses, check_connect)
+        .await
+        .map_err(ProbeResult::Unreachable)?;
+    match NsqdClient::connect(&nsqd.producer, &fleet.tls).await {
+        Ok(client) => Ok(Some(client)),
+        // Only an nsqd responds like this, and consumers may have certificates that this command lacks.
+        Err(NsqdError::TlsRequired(_) | NsqdError::HttpsFails(_)) => Ok(None),
+        Err(NsqdError::OtherNsqd(other)) => Err(ProbeResult::OtherNsqd(other)),
+        Err(error) => Err(ProbeResult::HttpUnreachable(error.to_string())),
+    }
+}

@@ -1,0 +1,98 @@
+//! Evaluates what only the nsqds know: their queues, and their lists of lookupds. PURE.
+//!
+//! A problem is a finding if messages miss a declared channel, or no consumer can find them. The others are warnings.
+
+use std::collections::BTreeMap;
+
+use super::findings::{Finding, SurveyedNsqd};
+use crate::cli::fleet::comparison::{Queue, QueueProblem, format_name};
+use crate::cli::fleet::hints::RECONNECT_ADVICE;
+use crate::cli::output::{join_some, shell_quote};
+
+/// Adds a finding or a warning for each problem of a queue.
+pub(super) fn check_queue(
+    queue: &Queue<'_>,
+    findings: &mut Vec<Finding>,
+    warnings: &mut Vec<Finding>,
+) {
+    let (name, topic) = (
+        format_name(queue.topic, queue.channel),
+        shell_quote(queue.topic),
+    );
+    let command = |verb| match queue.channel {
+        Some(channel) => format!(
+            "raftlookupd channel {verb} {topic} {} --on-nsqds",
+            shell_quote(channel)
+        ),
+        None => format!("raftlookupd topic {verb} {topic} --on-nsqds"),
+    };
+    let retire = format!("If it is no longer needed, run {}.", command("delete"));
+    for (problem, nsqds) in &queue.problems {
+        let nsqds = join_some(nsqds, nsqds.len());
+        let (list, kind, problem, advice) = match (problem, queue.channel) {
+            (QueueProblem::Missing, _) => (
+                &mut *findings,
+                "channel-gap",
+                format!(
+                    "is declared, but does not exist on {nsqds}, and misses the messages there"
+                ),
+                format!(
+                    "Run raftlookupd apply FILE --on-nsqds, or {}.",
+                    command("create")
+                ),
+            ),
+            (QueueProblem::Unlisted, None) => (
+                &mut *findings,
+                "topic-unlisted",
+                format!(
+                    "exists on {nsqds}, but is not registered, so new consumers do not find it there"
+                ),
+                format!("{RECONNECT_ADVICE} {retire}"),
+            ),
+            (QueueProblem::Unlisted, Some(_)) => (
+                &mut *warnings,
+                "channel-unlisted",
+                format!("collects messages on {nsqds}, but is not registered"),
+                format!("{retire} {RECONNECT_ADVICE}"),
+            ),
+            (QueueProblem::NoConsumer, _) => (
+                &mut *warnings,
+                "no-consumer",
+                format!("has messages, but no consumer on {nsqds}"),
+                format!("Start its consumer. {retire}"),
+            ),
+            (QueueProblem::NoChannel, _) => (
+                &mut *warnings,
+                "no-channel",
+                format!("has messages, but no channel on {nsqds}"),
+                format!("Declare its channels with raftlookupd apply FILE --on-nsqds. {retire}"),
+            ),
+            (QueueProblem::Paused, _) => (
+                &mut *warnings,
+                "paused",
+                format!("is paused on {nsqds}, so consumers get no new messages there"),
+                "If that is not intended, unpause it in nsqadmin.".into(),
+            ),
+        };
+        list.push(Finding::new(kind, &name, problem, &advice));
+    }
+}
+
+/// Returns a warning for each address that nsqds still dial, although it is no member and does not respond.
+pub(super) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
+    let mut dialling = BTreeMap::<_, Vec<String>>::new();
+    for nsqd in nsqds {
+        for address in &nsqd.dead_lookupds {
+            dialling.entry(address).or_default().push(nsqd.address());
+        }
+    }
+    let warning = |(address, nsqds): (&String, Vec<String>)| {
+        let nsqds = join_some(&nsqds, nsqds.len());
+        let problem = format!(
+            "is no member and does not respond, but is a lookupd of {nsqds}, which can delay new topics"
+        );
+        let advice = "Run raftlookupd nsqds update --replace --yes, and remove the address from the nsqds' configuration.";
+        Finding::new("dead-lookupd", address, problem, advice)
+    };
+    dialling.into_iter().map(warning).collect()
+}

@@ -1,0 +1,188 @@
+//! Compares the registry with the queues that nsqds report. PURE.
+//!
+//! Channels that nobody has declared may differ between nsqds on purpose, so only a declared one can be missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
+use serde::Serialize;
+
+use crate::cli::client::nsqd_stats::{NsqdStats, TopicStats};
+
+/// Topics, each with some of its channels.
+pub(in crate::cli) type Names = BTreeMap<String, BTreeSet<String>>;
+
+/// Groups topics and channels by topic.
+pub(in crate::cli) fn group_names(
+    names: impl IntoIterator<Item = (String, Option<String>)>,
+) -> Names {
+    let mut grouped = Names::new();
+    for (topic, channel) in names {
+        grouped.entry(topic).or_default().extend(channel);
+    }
+    grouped
+}
+
+/// Formats a name as `orders` or `orders/billing`.
+pub(in crate::cli) fn format_name(topic: &str, channel: Option<&str>) -> String {
+    channel.map_or_else(|| topic.into(), |channel| format!("{topic}/{channel}"))
+}
+
+/// The registry's side of the comparison.
+#[derive(Debug, Default)]
+pub(in crate::cli) struct Registry {
+    pub(super) listed: Names,
+    pub(super) declared: Names,
+    /// By address. An nsqd that is not in here has no unlisted names, because it may have stopped since its report.
+    pub(super) nsqds: BTreeMap<String, Registrations>,
+}
+
+/// What the registry knows about one nsqd.
+#[derive(Debug, Default)]
+pub(super) struct Registrations {
+    pub(super) topics: BTreeSet<String>,
+    /// Listed channels that it is known not to have registered.
+    pub(super) gaps: Names,
+}
+
+/// What is wrong with a queue on an nsqd, the most serious first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(in crate::cli) enum QueueProblem {
+    /// The nsqd has the topic, but not this declared channel.
+    Missing,
+    /// The nsqd has the name, but the registry does not list it for the nsqd.
+    Unlisted,
+    /// The channel has messages, but no consumer.
+    NoConsumer,
+    /// The topic has messages, but no channel.
+    NoChannel,
+    Paused,
+}
+
+/// A channel across all nsqds or, without a channel, the messages that wait in a topic.
+#[derive(Debug, Default, Serialize)]
+pub(in crate::cli) struct Queue<'a> {
+    pub(in crate::cli) topic: &'a str,
+    pub(in crate::cli) channel: Option<&'a str>,
+    pub(in crate::cli) messages: u64,
+    /// Connections: a consumer has one to each nsqd.
+    pub(in crate::cli) consumers: u64,
+    /// How many nsqds have it.
+    pub(in crate::cli) nsqds: usize,
+    /// How many nsqds have the topic.
+    pub(in crate::cli) topic_nsqds: usize,
+    pub(in crate::cli) declared: bool,
+    /// Each problem with the addresses of its nsqds.
+    pub(in crate::cli) problems: BTreeMap<QueueProblem, Vec<&'a str>>,
+}
+
+impl<'a> Queue<'a> {
+    pub(in crate::cli) fn has(&self, problem: QueueProblem) -> bool {
+        self.problems.contains_key(&problem)
+    }
+
+    fn add(&mut self, messages: u64, consumers: u64) {
+        self.nsqds += 1;
+        self.messages = self.messages.saturating_add(messages);
+        self.consumers = self.consumers.saturating_add(consumers);
+    }
+
+    fn report_if(&mut self, applies: bool, problem: QueueProblem, nsqd: &'a str) {
+        if applies {
+            self.problems.entry(problem).or_default().push(nsqd);
+        }
+    }
+}
+
+/// The messages in all these queues.
+pub(in crate::cli) fn total_messages(queues: &[Queue<'_>]) -> u64 {
+    queues
+        .iter()
+        .map(|queue| queue.messages)
+        .fold(0, u64::saturating_add)
+}
+
+type Queues<'a> = BTreeMap<(&'a str, Option<&'a str>), Queue<'a>>;
+
+/// Returns a queue for each name that is listed, that an nsqd has, or that an nsqd lacks. They are sorted by name, each
+/// topic before its channels.
+pub(super) fn compare<'a>(
+    registry: &'a Registry,
+    reports: impl IntoIterator<Item = (&'a String, &'a NsqdStats)>,
+) -> Vec<Queue<'a>> {
+    let mut queues = Queues::new();
+    for (topic, channels) in &registry.listed {
+        queues.entry((topic, None)).or_default();
+        for channel in channels {
+            queues.entry((topic, Some(channel))).or_default();
+        }
+    }
+    for (nsqd, stats) in reports {
+        for topic in &stats.topics {
+            compare_topic(registry, nsqd, topic, &mut queues);
+        }
+    }
+    let mut topic_nsqds = 0;
+    let complete = |((topic, channel), queue): ((&'a str, Option<&'a str>), Queue<'a>)| {
+        if channel.is_none() {
+            topic_nsqds = queue.nsqds;
+        }
+        Queue {
+            topic,
+            channel,
+            topic_nsqds,
+            declared: contains(&registry.declared, topic, channel),
+            ..queue
+        }
+    };
+    queues.into_iter().map(complete).collect()
+}
+
+fn compare_topic<'a>(
+    registry: &'a Registry,
+    nsqd: &'a str,
+    topic: &'a TopicStats,
+    queues: &mut Queues<'a>,
+) {
+    let name = topic.name.as_str();
+    let registered = registry.nsqds.get(nsqd);
+    let is_topic_unlisted = registered.is_some_and(|registered| !registered.topics.contains(name));
+    let queue = queues.entry((name, None)).or_default();
+    queue.add(topic.depth, 0);
+    queue.report_if(is_topic_unlisted, QueueProblem::Unlisted, nsqd);
+    queue.report_if(
+        topic.depth > 0 && topic.channels.is_empty(),
+        QueueProblem::NoChannel,
+        nsqd,
+    );
+    queue.report_if(topic.paused, QueueProblem::Paused, nsqd);
+    for channel in &topic.channels {
+        let is_in = |names| contains(names, name, Some(&channel.name));
+        // Ephemeral channels come and go faster than the two sides can be read.
+        let is_unlisted = !is_topic_unlisted
+            && !is_ephemeral(&channel.name)
+            && registered
+                .is_some_and(|registered| !is_in(&registry.listed) || is_in(&registered.gaps));
+        let (messages, consumers) = (channel.messages(), channel.consumers());
+        let queue = queues.entry((name, Some(&channel.name))).or_default();
+        queue.add(messages, consumers);
+        queue.report_if(is_unlisted, QueueProblem::Unlisted, nsqd);
+        queue.report_if(
+            messages > 0 && consumers == 0,
+            QueueProblem::NoConsumer,
+            nsqd,
+        );
+        queue.report_if(channel.paused, QueueProblem::Paused, nsqd);
+    }
+    for channel in registry.declared.get(name).into_iter().flatten() {
+        let queue = queues.entry((name, Some(channel))).or_default();
+        queue.report_if(!topic.has_channel(channel), QueueProblem::Missing, nsqd);
+    }
+}
+
+pub(super) fn contains(names: &Names, topic: &str, channel: Option<&str>) -> bool {
+    names
+        .get(topic)
+        .is_some_and(|channels| channel.is_none_or(|channel| channels.contains(channel)))
+}

@@ -1,0 +1,265 @@
+//! Creates channels on the nsqds that have their topics.
+//!
+//! The registry has the channels before any nsqd is asked. An nsqd shows a new topic before it requests the topic's
+//! channels, so it either reports the topic here, or gets the channels from the registry.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftlookupd_raft::storage::registry::values::{RegistrationKey, is_ephemeral};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+use super::comparison::{
+    Names, QueueProblem, Registry, compare, contains, format_name, group_names,
+};
+use super::hints::RECONNECT_ADVICE;
+use super::outcome::Outcome;
+use super::survey::FleetSurvey;
+use super::{Fleet, MAX_ROUNDS, REGISTRATION_DELAY, visit_each};
+use crate::api::RegisteredNsqd;
+use crate::cli::client::nsqd::{NsqdClient, NsqdError};
+use crate::cli::client::nsqd_stats::{NsqdStats, TopicStats};
+use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
+use crate::cli::output::{join_some, print_note};
+use crate::error::CliError;
+use crate::text::escape::escape;
+
+const MAX_UNPAUSE_ATTEMPTS: usize = 3;
+const UNPAUSE_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+impl Fleet<'_> {
+    /// Gives each nsqd the wanted channels of the topics that it has.
+    pub(in crate::cli) async fn create_channels(&self, wanted: Names, is_dry_run: bool) -> Outcome {
+        let mut outcome = Outcome {
+            is_dry_run,
+            ..Outcome::default()
+        };
+        let create = async {
+            let read = async || {
+                self.read_registry_of(wanted.keys().cloned().collect())
+                    .await
+            };
+            let registry = retry(RETRY_TIMEOUT, read).await?;
+            let creation = Creation {
+                fleet: self,
+                wanted: Registry {
+                    declared: wanted,
+                    ..Registry::default()
+                },
+                listed: registry.listed.clone(),
+                is_dry_run,
+                interrupted: catch_signals()?,
+            };
+            creation.run(registry, &mut outcome).await
+        };
+        outcome.error = create.await.err();
+        outcome
+    }
+}
+
+struct Creation<'a> {
+    fleet: &'a Fleet<'a>,
+    /// Declares the channels to create, and no others.
+    wanted: Registry,
+    /// What `/channels` returns for their topics.
+    listed: Names,
+    is_dry_run: bool,
+    interrupted: CancellationToken,
+}
+
+impl Creation<'_> {
+    async fn run(&self, registry: Registry, outcome: &mut Outcome) -> Result<(), CliError> {
+        let mut survey = FleetSurvey {
+            registry,
+            ..FleetSurvey::default()
+        };
+        for round in 0.. {
+            let mut nsqds = self.unless_interrupted(self.fleet.listed_nsqds()).await?;
+            nsqds.retain(|nsqd| !outcome.visited.contains(&nsqd.producer.address()));
+            if nsqds.is_empty() {
+                break;
+            }
+            if round == MAX_ROUNDS {
+                return Err(CliError::other("new nsqds keep connecting"));
+            }
+            let visit = async |nsqd: RegisteredNsqd| {
+                let mut created = Vec::new();
+                let stats = self.visit(&nsqd, &mut created).await;
+                (nsqd.producer.address(), created, stats)
+            };
+            for (address, created, stats) in
+                visit_each("creating channels on nsqds", nsqds, visit).await
+            {
+                outcome.record(
+                    address.clone(),
+                    created,
+                    stats.as_ref().err().map(NsqdError::to_string),
+                );
+                survey.reports.extend(stats.map(|stats| (address, stats)));
+            }
+        }
+        self.unless_interrupted(self.warn_of_unlisted(survey)).await
+    }
+
+    async fn unless_interrupted<T>(
+        &self,
+        work: impl Future<Output = Result<T, CliError>>,
+    ) -> Result<T, CliError> {
+        let result = self.interrupted.run_until_cancelled(work).await;
+        result.unwrap_or_else(|| Err(CliError::other("the command was interrupted")))
+    }
+
+    fn check_interrupted(&self) -> Result<(), NsqdError> {
+        if self.interrupted.is_cancelled() {
+            return Err(NsqdError::Other("the command was interrupted".into()));
+        }
+        Ok(())
+    }
+
+    /// Returns what the nsqd had before.
+    async fn visit(
+        &self,
+        nsqd: &RegisteredNsqd,
+        created: &mut Vec<RegistrationKey>,
+    ) -> Result<NsqdStats, NsqdError> {
+        self.check_interrupted()?;
+        let client = self.fleet.connect(nsqd).await?;
+        let topics = &self.wanted.declared;
+        let only_topic = topics.keys().next().filter(|_| topics.len() == 1);
+        let stats = client.stats(only_topic.map(String::as_str)).await?;
+        let address = nsqd.producer.address();
+        let missing = compare(&self.wanted, [(&address, &stats)])
+            .into_iter()
+            .filter(|queue| queue.has(QueueProblem::Missing))
+            .map(|queue| (queue.topic.into(), queue.channel.map(String::from)));
+        let mut missing = group_names(missing);
+        for topic in &stats.topics {
+            if let Some(channels) = missing.remove(&topic.name) {
+                self.check_interrupted()?;
+                match self.complete_topic(&client, topic, channels, created).await {
+                    // The topic was deleted meanwhile. If it returns, it gets its channels from the registry.
+                    Ok(()) | Err(NsqdError::NotFound) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(stats)
+    }
+
+    /// A signal does not end this step, because the channels that were left out would miss the waiting messages for good.
+    async fn complete_topic(
+        &self,
+        client: &NsqdClient,
+        topic: &TopicStats,
+        mut channels: BTreeSet<String>,
+        created: &mut Vec<RegistrationKey>,
+    ) -> Result<(), NsqdError> {
+        let name = &topic.name;
+        // A topic without channels keeps its messages, and its first channel would take them all. So it gets every
+        // channel that a new topic would have got, while it is paused.
+        if topic.channels.is_empty() {
+            let listed = self.listed.get(name).into_iter().flatten();
+            channels.extend(listed.filter(|channel| !is_ephemeral(channel)).cloned());
+        }
+        let needs_pause =
+            topic.channels.is_empty() && channels.len() > 1 && !topic.paused && !self.is_dry_run;
+        let create = async {
+            if needs_pause {
+                client.pause(name).await?;
+            }
+            for channel in channels {
+                if !self.is_dry_run {
+                    client.create_channel(name, &channel).await?;
+                }
+                created.push((name.clone(), Some(channel)));
+            }
+            Ok(())
+        };
+        let result = create.await;
+        // Also if the pause has failed, because only its response may have been lost.
+        if needs_pause {
+            unpause(client, name).await?;
+        }
+        result
+    }
+
+    /// Warns of the wanted names that an nsqd has kept through a deletion in the registry. Creating cannot mend that.
+    async fn warn_of_unlisted(&self, mut survey: FleetSurvey) -> Result<(), CliError> {
+        if self.describe_unlisted(&survey).is_empty() {
+            return Ok(());
+        }
+        // The name may be new, and the registration of a created channel also lists its topic again.
+        tokio::time::sleep(REGISTRATION_DELAY).await;
+        let read = async || {
+            self.fleet
+                .read_registry_of(self.listed.keys().cloned().collect())
+                .await
+        };
+        survey.registry = retry(RETRY_TIMEOUT, read).await?;
+        let lines = self.describe_unlisted(&survey);
+        if !lines.is_empty() {
+            print_note(&format!("{}\n  {RECONNECT_ADVICE}", lines.join("\n")));
+        }
+        Ok(())
+    }
+
+    fn describe_unlisted(&self, survey: &FleetSurvey) -> Vec<String> {
+        let mut lines = Vec::new();
+        for queue in survey.queues() {
+            if let Some(nsqds) = queue.problems.get(&QueueProblem::Unlisted)
+                && contains(&self.wanted.declared, queue.topic, queue.channel)
+            {
+                let name = format_name(queue.topic, queue.channel);
+                let effect = queue.channel.map_or(
+                    "new consumers do not find its messages",
+                    |_| "it gets its messages, but counts as a gap",
+                );
+                let nsqds = join_some(nsqds, nsqds.len());
+                lines.push(format!(
+                    "warning: {name} exists on {}, but is not registered there, so {effect}",
+                    escape(&nsqds)
+                ));
+            }
+        }
+        lines
+    }
+}
+
+async fn unpause(client: &NsqdClient, topic: &str) -> Result<(), NsqdError> {
+    let mut attempts = 1;
+    loop {
+        match client.unpause(topic).await {
+            Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
+            Err(error) if attempts == MAX_UNPAUSE_ATTEMPTS => {
+                return Err(format!(
+                    "topic {topic} may still be paused, so unpause it in nsqadmin: {error}"
+                )
+                .into());
+            }
+            Err(_) => attempts += 1,
+        }
+        tokio::time::sleep(UNPAUSE_RETRY_DELAY).await;
+    }
+}
+
+/// From now on, the signals that would end the process cancel the token instead, so that no topic stays paused.
+fn catch_signals() -> Result<CancellationToken, CliError> {
+    let token = CancellationToken::new();
+    for kind in [
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+        SignalKind::quit(),
+    ] {
+        let mut signals = signal(kind)
+            .map_err(|error| CliError::other(format!("cannot handle signals: {error}")))?;
+        let token = token.clone();
+        tokio::spawn(async move {
+            signals.recv().await;
+            token.cancel();
+            print_note("stopping after the topics that are being changed");
+        });
+    }
+    Ok(token)
+}

@@ -1,0 +1,118 @@
+//! Records and prints what a change has done on the nsqds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raftlookupd_raft::storage::registry::values::RegistrationKey;
+use serde_json::{Value, json};
+
+use super::comparison::format_name;
+use crate::cli::output::{OutputFormat, pluralize, print_result};
+use crate::error::CliError;
+use crate::text::escape::escape;
+
+/// The result of a change, by the addresses of the nsqds.
+#[derive(Debug, Default)]
+pub(in crate::cli) struct Outcome {
+    pub(super) is_deletion: bool,
+    pub(super) is_dry_run: bool,
+    pub(super) visited: BTreeSet<String>,
+    /// The names that were created or deleted.
+    pub(super) changed: BTreeMap<String, Vec<RegistrationKey>>,
+    /// The nsqds that have not confirmed, each with the reason.
+    pub(super) left: BTreeMap<String, String>,
+    /// A failure that belongs to no nsqd, and has ended the work.
+    pub(super) error: Option<CliError>,
+}
+
+impl Outcome {
+    pub(super) fn record(
+        &mut self,
+        nsqd: String,
+        changed: Vec<RegistrationKey>,
+        failure: Option<String>,
+    ) {
+        if !changed.is_empty() {
+            self.changed.insert(nsqd.clone(), changed);
+        }
+        self.left
+            .extend(failure.map(|reason| (nsqd.clone(), reason)));
+        self.visited.insert(nsqd);
+    }
+
+    /// Prints the registry's part of a result together with this one. Fails unless every nsqd has confirmed.
+    pub(in crate::cli) fn print_after(
+        &self,
+        output: OutputFormat,
+        mut json: Value,
+        text: &str,
+    ) -> Result<(), CliError> {
+        json["nsqds"] = self.to_json();
+        print_result(output, &json, &format!("{text}{}", self.to_text()))?;
+        let mut lines = failure_lines(&self.left);
+        lines.extend(self.error.iter().map(|error| error.reason.clone()));
+        if lines.is_empty() {
+            return Ok(());
+        }
+        let problem = match self.left.len() {
+            0 => "the change on the nsqds is not complete".into(),
+            count => format!("{} did not confirm", pluralize(count, "nsqd")),
+        };
+        lines.push(format!("{problem}: you can safely run the command again"));
+        Err(CliError::other(lines.join("\n")))
+    }
+
+    fn unchanged(&self) -> usize {
+        let is_unchanged =
+            |nsqd: &&String| !self.changed.contains_key(*nsqd) && !self.left.contains_key(*nsqd);
+        self.visited.iter().filter(is_unchanged).count()
+    }
+
+    fn to_json(&self) -> Value {
+        let changed = self
+            .changed
+            .iter()
+            .map(|(nsqd, names)| json!({ "nsqd": nsqd, "names": format_names(names) }));
+        json!({ "changed": Vec::from_iter(changed), "unchanged": self.unchanged(), "left": failures_to_json(&self.left) })
+    }
+
+    fn to_text(&self) -> String {
+        let sign = if self.is_deletion { '-' } else { '+' };
+        let mut text = String::new();
+        for (nsqd, names) in &self.changed {
+            text += &format!(
+                "{sign} on {}: {}\n",
+                escape(nsqd),
+                format_names(names).join(", ")
+            );
+        }
+        let title = if self.is_dry_run {
+            "to be changed"
+        } else {
+            "changed"
+        };
+        let (changed, unchanged, left) = (self.changed.len(), self.unchanged(), self.left.len());
+        text + &format!("nsqds {title}: {changed}, unchanged: {unchanged}, left: {left}\n")
+    }
+}
+
+fn format_names(names: &[RegistrationKey]) -> Vec<String> {
+    names
+        .iter()
+        .map(|(topic, channel)| format_name(topic, channel.as_deref()))
+        .collect()
+}
+
+/// One line for each nsqd that has failed. Both its address and the reason can contain its own text.
+pub(in crate::cli) fn failure_lines(failures: &BTreeMap<String, String>) -> Vec<String> {
+    failures
+        .iter()
+        .map(|(nsqd, reason)| format!("{}: {}", escape(nsqd), escape(reason)))
+        .collect()
+}
+
+pub(in crate::cli) fn failures_to_json(failures: &BTreeMap<String, String>) -> Value {
+    failures
+        .iter()
+        .map(|(nsqd, reason)| json!({ "nsqd": nsqd, "reason": reason }))
+        .collect()
+}

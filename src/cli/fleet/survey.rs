@@ -1,0 +1,156 @@
+//! Collects the queues of the nsqds, and what the registry says about them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::comparison::{Names, Queue, QueueProblem, Registry, compare, group_names};
+use super::{Fleet, REGISTRATION_DELAY, visit_each};
+use crate::api::RegisteredNsqd;
+use crate::cli::client::http::MAX_IN_FLIGHT_REQUESTS;
+use crate::cli::client::nsqd_stats::NsqdStats;
+use crate::error::{CliError, FailureKind};
+
+/// Both sides of the comparison.
+#[derive(Default)]
+pub(in crate::cli) struct FleetSurvey {
+    pub(super) registry: Registry,
+    /// By the address of the nsqd.
+    pub(in crate::cli) reports: BTreeMap<String, NsqdStats>,
+    /// The nsqds that have not reported, each with the reason.
+    pub(in crate::cli) failures: BTreeMap<String, String>,
+}
+
+impl FleetSurvey {
+    pub(in crate::cli) fn queues(&self) -> Vec<Queue<'_>> {
+        compare(&self.registry, &self.reports)
+    }
+
+    /// The nsqds whose names differ from the registry's.
+    fn differing_nsqds(&self) -> BTreeSet<String> {
+        self.queues()
+            .into_iter()
+            .flat_map(|queue| queue.problems)
+            .filter(|(problem, _)| {
+                matches!(problem, QueueProblem::Missing | QueueProblem::Unlisted)
+            })
+            .flat_map(|(_, nsqds)| nsqds)
+            .map(String::from)
+            .collect()
+    }
+}
+
+impl Fleet<'_> {
+    /// Surveys one topic, or all, on these nsqds.
+    pub(in crate::cli) async fn survey(
+        &self,
+        nsqds: &[RegisteredNsqd],
+        topic: Option<&str>,
+    ) -> Result<FleetSurvey, CliError> {
+        let mut survey = self.ask(nsqds, topic).await;
+        survey.registry = self.read_registry(topic).await?;
+        let differing = survey.differing_nsqds();
+        if differing.is_empty() {
+            return Ok(survey);
+        }
+        // An nsqd that is just creating or deleting a topic differs for a moment, so a difference must be seen twice.
+        tokio::time::sleep(REGISTRATION_DELAY).await;
+        survey.registry = self.read_registry(topic).await?;
+        let differing = nsqds
+            .iter()
+            .filter(|nsqd| differing.contains(&nsqd.producer.address()));
+        for (address, mut second) in self.ask(differing, topic).await.reports {
+            if let Some(first) = survey.reports.get_mut(&address) {
+                second
+                    .topics
+                    .retain(|topic| first.topic(&topic.name).is_some());
+                *first = second;
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Collects only the side of the nsqds.
+    pub(super) async fn ask(
+        &self,
+        nsqds: impl IntoIterator<Item = &RegisteredNsqd>,
+        topic: Option<&str>,
+    ) -> FleetSurvey {
+        let ask = async |nsqd: &RegisteredNsqd| {
+            let stats = async { self.connect(nsqd).await?.stats(topic).await };
+            (nsqd.producer.address(), stats.await)
+        };
+        let mut survey = FleetSurvey::default();
+        for (address, stats) in visit_each("asking nsqds", nsqds, ask).await {
+            match stats {
+                Ok(stats) => drop(survey.reports.insert(address, stats)),
+                Err(error) => drop(survey.failures.insert(address, error.to_string())),
+            }
+        }
+        survey
+    }
+
+    async fn read_registry(&self, only_topic: Option<&str>) -> Result<Registry, CliError> {
+        let mut topics = self.cluster.topics().await?.body.topics;
+        topics.retain(|topic| only_topic.is_none_or(|only| only == topic));
+        self.read_registry_of(topics).await
+    }
+
+    /// Reads the registry's side, with the channels of these topics.
+    pub(super) async fn read_registry_of(&self, topics: Vec<String>) -> Result<Registry, CliError> {
+        let declared = self
+            .cluster
+            .pins()
+            .await?
+            .into_iter()
+            .filter(|pin| pin.set.is_some());
+        let mut registry = Registry {
+            listed: self.read_channels(topics).await?,
+            declared: group_names(declared.map(|pin| (pin.topic, pin.channel))),
+            nsqds: BTreeMap::new(),
+        };
+        for node in self.cluster.nodes().await?.body.producers {
+            registry
+                .nsqds
+                .entry(node.producer.address())
+                .or_default()
+                .topics
+                .extend(node.topics);
+        }
+        let gaps = match self.cluster.gaps(None).await {
+            // Older members lack the route, which only refines the check for unlisted channels.
+            Err(error)
+                if matches!(
+                    error.kind,
+                    FailureKind::WrongServer | FailureKind::Unreachable
+                ) =>
+            {
+                Vec::new()
+            }
+            gaps => gaps?,
+        };
+        for gap in gaps {
+            for address in &gap.examples {
+                if let Some(nsqd) = registry.nsqds.get_mut(address) {
+                    nsqd.gaps
+                        .entry(gap.topic.clone())
+                        .or_default()
+                        .insert(gap.channel.clone());
+                }
+            }
+        }
+        Ok(registry)
+    }
+
+    async fn read_channels(&self, topics: Vec<String>) -> Result<Names, CliError> {
+        let read = async |topic: String| {
+            let channels = self.cluster.channels(&topic).await?.body.channels;
+            Ok((topic, BTreeSet::from_iter(channels)))
+        };
+        stream::iter(topics)
+            .map(read)
+            .buffer_unordered(MAX_IN_FLIGHT_REQUESTS)
+            .try_collect()
+            .await
+    }
+}

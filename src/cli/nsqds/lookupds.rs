@@ -1,0 +1,96 @@
+//! Reads an nsqd's list of lookupds, and finds out where its entries lead.
+
+use std::net::SocketAddr;
+
+use super::plan::{AssignableMembers, LookupdEntry};
+use super::target::{EntryTarget, MemberAddresses, entry_target};
+use crate::api::Producer;
+use crate::cli::client::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
+use crate::cli::client::nsqd::{NsqdClient, NsqdError, check_connect};
+use crate::net::address::split_host_port;
+
+/// Tells the members from the other entries of a list.
+pub(in crate::cli) struct LookupdClassifier {
+    members: AssignableMembers,
+    addresses: MemberAddresses,
+}
+
+impl LookupdClassifier {
+    /// Resolves the addresses of the members, since nsqds can have other names for them.
+    pub(in crate::cli) async fn new(members: AssignableMembers) -> LookupdClassifier {
+        let mut addresses = MemberAddresses::new();
+        for (name, address) in &members {
+            let resolved = resolve_lookupd(address).await.unwrap_or_default();
+            addresses.insert(name.clone(), resolved);
+        }
+        LookupdClassifier { members, addresses }
+    }
+
+    pub(super) async fn entries(
+        &self,
+        client: &NsqdClient,
+        nsqd: &Producer,
+    ) -> Result<Vec<LookupdEntry>, NsqdError> {
+        let mut entries = Vec::new();
+        for address in client.lookupds().await? {
+            let target = match resolve_lookupd(&address).await {
+                Some(resolved) => entry_target(&resolved, &self.addresses, client.is_local(nsqd)),
+                None => EntryTarget::Uncertain,
+            };
+            entries.push(classify_entry(address, target, &self.members).await);
+        }
+        Ok(entries)
+    }
+
+    /// The entries that are no members and do not respond, which `nsqds update --replace` drops.
+    pub(in crate::cli) async fn dead_entries(
+        &self,
+        client: &NsqdClient,
+        nsqd: &Producer,
+    ) -> Result<Vec<String>, NsqdError> {
+        let entries = self.entries(client, nsqd).await?.into_iter();
+        Ok(entries
+            .filter(|entry| entry.is_unreachable && !entry.is_uncertain)
+            .map(|entry| entry.address)
+            .collect())
+    }
+}
+
+/// Resolves `host:port`. The list is empty if the name has no address. Returns `None` if the resolver does not respond,
+/// or for forms that only Go understands, such as `:4160`.
+pub(super) async fn resolve_lookupd(address: &str) -> Option<Vec<SocketAddr>> {
+    let (host, port) = split_host_port(address).ok()?;
+    if host.is_empty() {
+        return None;
+    }
+    match resolve(host, port.parse().ok()?, RESOLVE_TIMEOUT).await {
+        Ok(addresses) => Some(addresses),
+        Err(ResolveError::Failed(_)) => Some(Vec::new()),
+        Err(ResolveError::Timeout(_)) => None,
+    }
+}
+
+async fn classify_entry(
+    address: String,
+    target: EntryTarget,
+    members: &AssignableMembers,
+) -> LookupdEntry {
+    let is_unreachable = match target {
+        EntryTarget::Foreign(foreign) => check_connect(foreign).await.is_err(),
+        EntryTarget::Unresolved => true,
+        EntryTarget::Member(_) | EntryTarget::Uncertain => false,
+    };
+    let announced_by = members.iter().find(|(_, own)| **own == address);
+    let (member, is_uncertain) = match (target, announced_by) {
+        (EntryTarget::Member(name), _) => (Some(name), false),
+        // The member must not be added a second time, however its address resolves here.
+        (_, Some((name, _))) => (Some(name.clone()), true),
+        (target, None) => (None, target == EntryTarget::Uncertain),
+    };
+    LookupdEntry {
+        address,
+        member,
+        is_unreachable,
+        is_uncertain,
+    }
+}

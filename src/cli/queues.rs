@@ -1,0 +1,181 @@
+//! Runs `raftlookupd queues`: shows the messages and consumers of each channel across all nsqds.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use clap::Args;
+use serde_json::json;
+
+use crate::api::RegisteredNsqd;
+use crate::cli::client::ClientArgs;
+use crate::cli::client::address::parse_nsqd_address;
+use crate::cli::client::credentials::NsqdTlsArgs;
+use crate::cli::fleet::Fleet;
+use crate::cli::fleet::comparison::{Queue, QueueProblem, total_messages};
+use crate::cli::fleet::outcome::{failure_lines, failures_to_json};
+use crate::cli::output::{format_table, join_or, pluralize, print_result};
+use crate::cli::parse_topic_or_channel;
+use crate::error::{CliError, FailureKind};
+
+/// Shows the messages and consumers of each channel, across all nsqds
+///
+/// The command asks every connected nsqd, so this machine must reach their HTTP ports. Problems come first, and then the
+/// longest queues.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  raftlookupd queues                      what fills the disks?
+  raftlookupd queues --nsqd=nsqd1:4150    does this nsqd still hold messages?
+
+MESSAGES are queued, in flight or deferred. A row without a channel has those that wait in the topic.
+CONSUMERS counts connections. NSQDS says how many of the topic's nsqds have the channel.
+PROBLEMS: missing (an nsqd lacks a declared channel), unlisted (the registry does not list what an nsqd has),
+no consumer, no channel, or paused. raftlookupd doctor names the nsqds and the remedies.
+If an nsqd cannot be asked, the sums are lower bounds, and begin with >=.
+
+JSON fields: complete, messages, nsqds (how many have reported), failed [{nsqd, reason}], and queues [{topic,
+channel, messages, consumers, nsqds, topic_nsqds, declared, problems {KIND: [nsqd]}}].
+Exit status: 0 the result is complete, 1 an nsqd could not be asked, 3 no endpoint responds, 4 there is no
+quorum, so nsqds may be missing, 5 there is no such topic or nsqd.")]
+pub(super) struct QueuesCommand {
+    /// Only this topic
+    #[arg(value_parser = parse_topic_or_channel)]
+    topic: Option<String>,
+    /// Only this nsqd: its broadcast address, and its TCP or HTTP port
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
+    nsqd: Option<String>,
+    #[command(flatten)]
+    client_args: ClientArgs,
+    #[command(flatten)]
+    nsqd_tls_args: NsqdTlsArgs,
+}
+
+/// Prints what the nsqds report, and fails afterwards if that is not everything.
+pub(super) async fn run(command: QueuesCommand) -> Result<(), CliError> {
+    let client = command.client_args.client()?;
+    let fleet = Fleet::new(&client, &command.nsqd_tls_args)?;
+    let nsqds = select_nsqds(client.all_nsqds().await?, command.nsqd.as_deref())?;
+    let list_error = match command.nsqd {
+        Some(_) => None,
+        None => client.confirmed_pins().await.err(),
+    };
+    let survey = fleet.survey(&nsqds, command.topic.as_deref()).await?;
+    let is_complete = survey.failures.is_empty() && list_error.is_none();
+    let mut queues = survey.queues();
+    if let Some(topic) = command.topic.filter(|_| is_complete && queues.is_empty()) {
+        let reason = format!("there is no topic {topic}; see raftlookupd topics");
+        return Err(CliError::new(FailureKind::NotFound, reason));
+    }
+    queues.retain(|queue| command.nsqd.is_none() || queue.topic_nsqds > 0);
+    arrange(&mut queues);
+    let result = json!({
+        "complete": is_complete,
+        "messages": total_messages(&queues),
+        "nsqds": survey.reports.len(),
+        "failed": failures_to_json(&survey.failures),
+        "queues": queues,
+    });
+    print_result(
+        command.client_args.output,
+        &result,
+        &to_text(&queues, survey.reports.len(), is_complete),
+    )?;
+    if is_complete {
+        return Ok(());
+    }
+    let mut lines = failure_lines(&survey.failures);
+    lines.extend(
+        list_error
+            .iter()
+            .map(|error| format!("nsqds may be missing: {error}")),
+    );
+    lines.push("the result is incomplete".into());
+    Err(CliError::new(
+        list_error.map_or(FailureKind::Other, |error| error.kind),
+        lines.join("\n"),
+    ))
+}
+
+fn select_nsqds(
+    mut nsqds: Vec<RegisteredNsqd>,
+    only: Option<&str>,
+) -> Result<Vec<RegisteredNsqd>, CliError> {
+    let Some(only) = only else {
+        return Ok(nsqds);
+    };
+    nsqds.retain(|RegisteredNsqd { producer, .. }| {
+        [producer.tcp_port, producer.http_port]
+            .iter()
+            .any(|port| format!("{}:{port}", producer.broadcast_address) == only)
+    });
+    if nsqds.is_empty() {
+        let reason = format!("no nsqd {only} is registered; see raftlookupd nsqds");
+        return Err(CliError::new(FailureKind::NotFound, reason));
+    }
+    Ok(nsqds)
+}
+
+/// Leaves out the topics whose channels say everything, and sorts the queues.
+fn arrange(queues: &mut Vec<Queue<'_>>) {
+    let with_channels: BTreeSet<&str> = queues
+        .iter()
+        .filter_map(|queue| queue.channel.and(Some(queue.topic)))
+        .collect();
+    queues.retain(|queue| {
+        queue.channel.is_some()
+            || queue.messages > 0
+            || !queue.problems.is_empty()
+            || !with_channels.contains(queue.topic)
+    });
+    queues.sort_by_key(|queue| {
+        (
+            queue.problems.is_empty(),
+            !queue.has(QueueProblem::Missing),
+            Reverse(queue.messages),
+        )
+    });
+}
+
+fn to_text(queues: &[Queue<'_>], nsqds: usize, is_complete: bool) -> String {
+    let sum = |count: u64| format!("{}{count}", if is_complete { "" } else { ">=" });
+    let header = [
+        "TOPIC",
+        "CHANNEL",
+        "MESSAGES",
+        "CONSUMERS",
+        "NSQDS",
+        "DECLARED",
+        "PROBLEMS",
+    ];
+    let mut rows = vec![header.map(String::from)];
+    for queue in queues {
+        let problems = queue.problems.iter().map(|(problem, nsqds)| {
+            format!("{} on {}", label(*problem), pluralize(nsqds.len(), "nsqd"))
+        });
+        rows.push([
+            queue.topic.into(),
+            queue.channel.unwrap_or("-").into(),
+            sum(queue.messages),
+            queue.channel.map_or("-".into(), |_| sum(queue.consumers)),
+            format!("{}/{}", queue.nsqds, queue.topic_nsqds),
+            if queue.declared { "yes" } else { "no" }.into(),
+            join_or(&Vec::from_iter(problems), ", ", "-"),
+        ]);
+    }
+    let remark = if is_complete { "" } else { " (incomplete)" };
+    format!(
+        "{}messages: {}, nsqds: {nsqds}{remark}\n",
+        format_table(&rows),
+        sum(total_messages(queues))
+    )
+}
+
+fn label(problem: QueueProblem) -> &'static str {
+    match problem {
+        QueueProblem::Missing => "missing",
+        QueueProblem::Unlisted => "unlisted",
+        QueueProblem::NoConsumer => "no consumer",
+        QueueProblem::NoChannel => "no channel",
+        QueueProblem::Paused => "paused",
+    }
+}

@@ -1,0 +1,313 @@
+//! Tests `--on-nsqds`, and what the commands say without it, by counting messages at imitated nsqds.
+
+use std::sync::mpsc;
+
+use crate::support::cli::{program_command, run_command, spawn_cli, spawn_line_reader};
+use crate::support::imitated_nsqd::ImitatedNsqd;
+use crate::support::member::Member;
+use crate::support::{WAIT_TIMEOUT, assert_contains, signal};
+
+const DELETE: &str = "channel delete orders old --on-nsqds";
+
+/// Starts a member. Also returns the command that declares the channels `a` and `b` of `orders`.
+fn start() -> (Member, String) {
+    let member = Member::start_single(&[]);
+    member.wait_for_history();
+    let file = member.data_path.with_file_name("topics.toml");
+    std::fs::write(&file, "set = 'shop'\n[topics]\norders = ['a', 'b']\n").unwrap();
+    (member, format!("apply {}", file.display()))
+}
+
+fn channels(member: &Member) -> String {
+    member.cli("channels orders").stdout.replace('\n', " ")
+}
+
+#[test]
+fn only_the_flag_brings_a_declared_channel_to_the_nsqds_of_its_topic() {
+    let (member, apply) = start();
+    let [busy, complete, other] = [
+        &["orders/a"][..],
+        &["orders/a", "orders/b", "orders/local"],
+        &["orders_old/a"],
+    ]
+    .map(|names| ImitatedNsqd::start(&member, names));
+    member
+        .cli(&format!("{apply} --on-nsqds --dry-run"))
+        .expect_stdout(0, &format!("+ on {}: orders/b\n", busy.address));
+    member
+        .cli(&apply)
+        .expect_stdout(0, "declared: 2")
+        .expect_stderr(0, "orders/b on 1 nsqd\n");
+    assert!(!busy.was_changed());
+
+    let mut command = program_command(&Vec::from_iter(apply.split(' ')));
+    command.args([
+        "--on-nsqds",
+        &format!("--endpoints=127.0.0.1:{}", member.http_port),
+    ]);
+    run_command(command.env("RAFTLOOKUPD_TOKEN", "secret"))
+        .expect_stdout(0, "nsqds changed: 1, unchanged: 2, left: 0");
+    busy.state().publish("orders", 5);
+    assert_eq!(busy.depths(), "orders=0 orders/a=5 orders/b=5");
+    assert!(!complete.was_changed() && !other.was_changed() && !busy.state().has_seen_token);
+    assert_eq!(member.cli(&apply).expect_code(0).stderr, "");
+}
+
+#[test]
+fn waiting_messages_reach_every_listed_channel_and_a_paused_topic_stays_paused() {
+    let (member, _) = start();
+    let [running, paused] = [(); 2].map(|()| ImitatedNsqd::start(&member, &["orders"]));
+    let _visited = ImitatedNsqd::start(&member, &["orders/tail#ephemeral", "orders/listed"]);
+    running.state().publish("orders", 9);
+    paused.state().topic("orders").paused = true;
+    member
+        .cli("channel create orders new --dry-run")
+        .expect_stdout(0, "would create")
+        .expect_stderr(0, "on 3 nsqds");
+    assert_eq!(channels(&member), "listed tail#ephemeral ");
+    member
+        .cli("channel create orders new --on-nsqds")
+        .expect_code(0);
+    assert_eq!(running.depths(), "orders=0 orders/listed=9 orders/new=9");
+    assert_eq!(
+        paused.depths(),
+        "orders=0 (paused) orders/listed=0 orders/new=0"
+    );
+}
+
+#[test]
+fn a_topic_is_unpaused_after_an_error() {
+    let (member, apply) = start();
+    let nsqds = ["/topic/pause", "/channel/create"].map(|failing| {
+        let nsqd = ImitatedNsqd::start(&member, &["orders"]);
+        nsqd.intercept(move |path, state| {
+            state.topic("orders").paused |= path == "/topic/pause";
+            (path == failing).then(|| (500, String::new()))
+        });
+        nsqd
+    });
+    let output = member.cli(&format!("{apply} --on-nsqds")).expect_code(1);
+    for nsqd in nsqds {
+        assert_contains(&output.stderr, &format!("{}: it answers 500", nsqd.address));
+        assert_eq!(nsqd.depths(), "orders=0");
+    }
+}
+
+#[test]
+fn a_signal_leaves_no_topic_paused_or_half_done() {
+    let (member, apply) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders"]);
+    nsqd.state().publish("orders", 3);
+    let ((arrived, arrival), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    nsqd.intercept(move |path, _| {
+        if path == "/channel/create" {
+            arrived.send(()).unwrap();
+            let _ = released.recv();
+        }
+        None
+    });
+    let mut child = spawn_cli(
+        &[member.http_port],
+        &Vec::from_iter(apply.split(' ').chain(["--on-nsqds"])),
+    );
+    let notes = spawn_line_reader(child.stderr.take().unwrap());
+    arrival.recv_timeout(WAIT_TIMEOUT).unwrap();
+    signal("TERM", child.id());
+    assert_contains(&notes.recv_timeout(WAIT_TIMEOUT).unwrap(), "stopping");
+    drop(release);
+    assert_eq!(child.wait().unwrap().code(), Some(1));
+    assert_eq!(nsqd.depths(), "orders=0 orders/a=3 orders/b=3");
+}
+
+#[test]
+fn each_bad_nsqd_gets_one_line_and_the_others_are_changed() {
+    let (member, apply) = start();
+    let other = r#"{"version":"\u001b[2J\n","broadcast_address":"127.0.0.1","tcp_port":1}"#;
+    let bad_name = r#"{"topics":[{"topic_name":"orders","depth":0,"channels":[{"channel_name":"\n","depth":0}]}]}"#;
+    let bad = [
+        ("/info", other.to_string(), "another nsqd"),
+        ("/stats", "{}".into(), "missing field `topics`"),
+        ("/stats", bad_name.into(), "a name is invalid"),
+        ("/stats", " ".repeat(9 << 20), "more than 8388608 bytes"),
+    ]
+    .map(|(route, body, reason)| {
+        let nsqd = ImitatedNsqd::start(&member, &["orders/a"]);
+        nsqd.intercept(move |path, _| (path == route).then(|| (200, body.clone())));
+        (nsqd, reason)
+    });
+    let [hanging, good] = [(); 2].map(|()| ImitatedNsqd::start(&member, &["orders/a"]));
+    let _hang = hanging.state();
+    let output = member
+        .cli(&format!("{apply} --on-nsqds --output=json"))
+        .expect_stderr(1, &format!("{}: no response within", hanging.address));
+    assert_eq!(good.depths(), "orders=0 orders/a=0 orders/b=0");
+    assert_eq!(output.json()["nsqds"]["left"].as_array().unwrap().len(), 5);
+    assert!(
+        output.stderr.lines().count() == 6 && !output.stderr.contains('\x1b'),
+        "{output:?}"
+    );
+    for (nsqd, reason) in bad {
+        assert_contains(
+            output
+                .stderr
+                .lines()
+                .find(|line| line.contains(&nsqd.address))
+                .unwrap(),
+            reason,
+        );
+        assert!(!nsqd.was_changed());
+    }
+}
+
+#[test]
+fn an_nsqd_that_appears_meanwhile_is_changed_too() {
+    for (command, expected) in [
+        (
+            "channel create orders new --on-nsqds",
+            "orders=0 orders/new=0 orders/old=0",
+        ),
+        (DELETE, "orders=0"),
+    ] {
+        let (member, _) = start();
+        let first = ImitatedNsqd::start(&member, &["orders/old"]);
+        let (port, (started, late)) = (member.tcp_port, mpsc::channel());
+        first.intercept(move |path, _| {
+            if path.starts_with("/channel/") {
+                started
+                    .send(ImitatedNsqd::start_at(port, &["orders/old"]))
+                    .unwrap();
+            }
+            None
+        });
+        member.cli(command).expect_stdout(0, "nsqds changed: 2");
+        assert_eq!(late.try_recv().unwrap().depths(), expected);
+        assert_eq!(channels(&member).contains("old"), command != DELETE);
+    }
+}
+
+#[test]
+fn a_restored_copy_does_not_touch_the_nsqds_of_the_original() {
+    let (original, apply) = start();
+    let nsqd = ImitatedNsqd::start(&original, &["orders/old"]);
+    let backup = original
+        .data_path
+        .with_file_name("backup")
+        .display()
+        .to_string();
+    original.cli(&format!("backup {backup}")).expect_code(0);
+    let mut copy = Member::single(&[]);
+    run_command(
+        program_command(&[
+            "restore",
+            &backup,
+            "--token=copy",
+            "--name",
+            &copy.name,
+            "--data-path",
+        ])
+        .arg(&copy.data_path),
+    )
+    .expect_code(0);
+    copy.start_and_wait();
+    for command in [&format!("{apply} --on-nsqds"), &format!("{DELETE} --force")] {
+        copy.cli(command).expect_stderr(1, "it is not connected");
+    }
+    assert_eq!(nsqd.state().requests, [""; 0]);
+}
+
+#[test]
+fn a_harmful_deletion_changes_nothing_without_force() {
+    let (member, _) = start();
+    let [empty, nsqd] = [(); 2].map(|()| ImitatedNsqd::start(&member, &["orders/a", "orders/old"]));
+    nsqd.state().channel("orders", "old").consumers = 1;
+    member
+        .cli(DELETE)
+        .expect_stderr(6, "consumers that will create it again");
+    nsqd.state().publish("orders", 100);
+    nsqd.state().channel("orders", "old").in_flight = 20;
+    nsqd.state().channel("orders", "old").deferred = 3;
+    member.cli(DELETE).expect_stderr(6, "destroys 123 messages");
+    nsqd.state().topic("orders").paused = true;
+    nsqd.state().publish("orders", 1000);
+    member
+        .cli("topic delete orders --on-nsqds")
+        .expect_stderr(6, "destroys 1223 messages");
+    member
+        .cli(&format!("{DELETE} --force --dry-run"))
+        .expect_stdout(0, "to be changed: 2");
+    assert!(!empty.was_changed() && !nsqd.was_changed());
+    assert_eq!(channels(&member), "a old ");
+
+    member.cli(&format!("{DELETE} --force")).expect_code(0);
+    assert_eq!(nsqd.depths(), "orders=1000 (paused) orders/a=100");
+    assert_eq!(channels(&member), "a ");
+}
+
+#[test]
+fn messages_that_arrive_after_the_check_are_not_destroyed() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
+    let mut arrivals = [0, 1].into_iter();
+    nsqd.intercept(move |path, state| {
+        if path == "/stats" {
+            state.publish("orders", arrivals.next()?);
+        }
+        None
+    });
+    member.cli(DELETE).expect_stderr(1, "destroys 1 message");
+    assert_eq!(nsqd.depths(), "orders=0 orders/old=1");
+}
+
+#[test]
+fn a_topic_is_not_hidden_on_an_nsqd_that_cannot_be_asked() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
+    nsqd.intercept(|_, _| Some((500, String::new())));
+    member
+        .cli("topic delete orders --on-nsqds")
+        .expect_stderr(6, &nsqd.address);
+    assert_eq!(channels(&member), "old ");
+}
+
+#[test]
+fn names_that_are_gone_from_the_registry_are_found_on_the_nsqds() {
+    let (member, _) = start();
+    let [nsqd, _other] = [&["orders/old", "orders_old/old"][..], &["orders/a"]]
+        .map(|names| ImitatedNsqd::start(&member, names));
+    member
+        .cli("channel delete orders old")
+        .expect_stderr(0, "orders/old remains on 1 nsqd,");
+    member
+        .cli("topic delete orders")
+        .expect_stderr(0, "orders remains on 2 nsqds,");
+    assert_eq!(nsqd.state().requests, [""; 0]);
+    member.cli(DELETE).expect_stdout(0, "nsqds changed: 1");
+    member
+        .cli("topic delete orders --on-nsqds")
+        .expect_stdout(0, "nsqds changed: 2");
+    assert_eq!(nsqd.depths(), "orders_old=0 orders_old/old=0");
+    member.cli(DELETE).expect_stdout(0, "nsqds changed: 0");
+}
+
+#[test]
+fn an_import_restores_channels_on_the_nsqds_and_names_those_that_must_reconnect() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/old", "mails/a"]);
+    let backup = member
+        .data_path
+        .with_file_name("backup")
+        .display()
+        .to_string();
+    for command in [&format!("backup {backup}"), DELETE, "topic delete mails"] {
+        member.cli(command).expect_code(0);
+    }
+    let import = format!("import --from-backup={backup}");
+    member
+        .cli(&import)
+        .expect_stderr(0, "1 nsqd that had the topic")
+        .expect_stderr(0, "reconnects");
+    member
+        .cli(&format!("{import} --on-nsqds"))
+        .expect_stderr(0, &format!("mails exists on {}", nsqd.address));
+    assert_eq!(nsqd.depths(), "mails=0 mails/a=0 orders=0 orders/old=0");
+}

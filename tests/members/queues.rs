@@ -1,0 +1,146 @@
+//! Tests what `queues`, `doctor`, `explain` and the metrics say about the queues of imitated nsqds.
+
+use serde_json::json;
+
+use crate::support::cluster::Cluster;
+use crate::support::imitated_nsqd::ImitatedNsqd;
+use crate::support::member::Member;
+use crate::support::{assert_contains, free_port};
+
+/// Starts a member at which `orders/billing` is declared.
+fn start() -> Member {
+    let member = Member::start_single(&[]);
+    member.post_with_retry("/declare?set=shop&topic=orders&channel=billing");
+    member
+}
+
+#[test]
+fn queues_sums_the_nsqds_and_lists_problems_first() {
+    let member = start();
+    member.post_ok("/channel/create?topic=orders&channel=abandoned");
+    let first = ImitatedNsqd::start(&member, &["orders/billing", "orders/old", "clicks/count"]);
+    let second = ImitatedNsqd::start(&member, &["orders/old", "mails"]);
+    for (topic, channel, messages) in [("orders", "billing", 10), ("clicks", "count", 500)] {
+        first.state().publish(topic, messages);
+        first.state().channel(topic, channel).consumers = 2;
+    }
+    second.state().publish("orders", 20);
+    second.state().publish("mails", 7);
+    assert_eq!(
+        member.cli("queues").expect_code(0).stdout,
+        "\
+TOPIC   CHANNEL    MESSAGES  CONSUMERS  NSQDS  DECLARED  PROBLEMS
+orders  billing    10        2          1/2    yes       missing on 1 nsqd
+orders  old        30        0          2/2    no        no consumer on 2 nsqds
+mails   -          7         -          1/1    no        no channel on 1 nsqd
+clicks  count      500       2          1/1    no        -
+orders  abandoned  0         0          0/2    no        -
+messages: 547, nsqds: 2
+"
+    );
+    member
+        .cli("queues orders")
+        .expect_stdout(0, "messages: 40, nsqds: 2\n");
+    member
+        .cli(&format!("queues --nsqd={}", second.address))
+        .expect_stdout(0, "messages: 27, nsqds: 1\n");
+    member.cli("queues order").expect_code(5);
+    member.cli("queues --nsqd=127.0.0.1:1").expect_code(5);
+
+    first.intercept(|_, _| Some((500, String::new())));
+    member
+        .cli("queues")
+        .expect_stdout(1, "messages: >=27")
+        .expect_stderr(1, &first.address);
+    let partial = member.cli("queues --output=json").expect_code(1).json();
+    assert_eq!(partial["complete"], false);
+    assert_eq!(
+        partial["queues"][0]["problems"],
+        json!({"missing": [second.address]})
+    );
+}
+
+#[test]
+fn queues_is_incomplete_without_a_quorum() {
+    let mut cluster = Cluster::start(2, &[]);
+    cluster.kill_majority();
+    cluster.members[0]
+        .cli("queues")
+        .expect_stdout(4, "(incomplete)");
+}
+
+#[test]
+fn a_gap_is_shown_until_it_is_closed() {
+    let member = start();
+    let [lacking, complete] =
+        ["orders/other", "orders/billing"].map(|name| ImitatedNsqd::start(&member, &[name]));
+    let gaps = || {
+        let page = member.get_with_retry("/metrics");
+        ["starting", "running"]
+            .iter()
+            .map(|state| {
+                page.metric(&format!("nsqlookup_channel_gaps{{state=\"{state}\"}}"))
+                    .unwrap()
+            })
+            .sum::<u64>()
+    };
+    assert_eq!(gaps(), 1);
+    let sentence = format!("billing is not registered by {}:", lacking.address);
+    member.cli("explain orders").expect_stdout(0, &sentence);
+    member
+        .cli(&format!("explain orders {}", lacking.address))
+        .expect_stdout(0, &sentence);
+    assert!(
+        !member
+            .cli(&format!("explain orders {}", complete.address))
+            .stdout
+            .contains("billing")
+    );
+    let remedy = "channel create orders billing --on-nsqds";
+    member
+        .cli("doctor")
+        .expect_stdout(1, &format!("does not exist on {},", lacking.address))
+        .expect_stdout(1, remedy);
+    member.cli(remedy).expect_code(0);
+    assert_eq!(gaps(), 0);
+    member.cli("doctor").expect_stdout(0, "nothing is wrong");
+
+    // This removes the claims, but the nsqds still have the channel.
+    member.post_ok("/channel/delete?topic=orders&channel=billing");
+    member.post_ok("/channel/create?topic=orders&channel=billing");
+    assert_eq!(gaps(), 2);
+    member.cli("doctor").expect_stdout(0, "(channel-unlisted)");
+}
+
+#[test]
+fn of_what_only_the_nsqds_know_just_an_unlisted_topic_fails_the_doctor() {
+    let member = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/billing", "orders/old", "mails"]);
+    let dead = format!("127.0.0.1:{}", free_port());
+    nsqd.state().lookupds = vec![format!("127.0.0.1:{}", member.tcp_port), dead.clone()];
+    nsqd.state().channel("orders", "billing").depth = 1;
+    nsqd.state().topic("orders").paused = true;
+    nsqd.state().publish("mails", 1);
+    member.post_ok("/channel/delete?topic=orders&channel=old");
+    let result = member.cli("doctor --output=json").expect_code(0).json();
+    let expected = [
+        (&*dead, "dead-lookupd"),
+        ("mails", "no-channel"),
+        ("orders", "paused"),
+        ("orders/billing", "no-consumer"),
+        ("orders/old", "channel-unlisted"),
+    ];
+    let warnings: Vec<String> = serde_json::from_value(result["warnings"].clone()).unwrap();
+    assert_eq!(warnings.len(), expected.len(), "{result}");
+    for (warning, (about, kind)) in warnings.iter().zip(expected) {
+        assert!(warning.starts_with(&format!("{about}: ")), "{warning}");
+        assert_contains(warning, &format!("({kind})"));
+    }
+    member.post_ok("/topic/delete?topic=mails");
+    member.cli("doctor").expect_stdout(1, "(topic-unlisted)");
+    member
+        .cli("doctor mails")
+        .expect_stdout(1, "(topic-unlisted)");
+    member.cli("doctor orders").expect_code(0);
+    assert!(!nsqd.was_changed());
+}

@@ -1,0 +1,218 @@
+//! Imitates the queues and the HTTP interface of an nsqd, which registers its names at one member.
+
+use std::collections::BTreeMap;
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use serde_json::{Value, json};
+
+use super::member::Member;
+use super::mock_http;
+use super::nsqd::FakeNsqd;
+
+/// Sees the path of each request first, and may respond instead of the nsqd.
+type Interceptor = dyn FnMut(&str, &mut State) -> Option<(u16, String)> + Send;
+
+pub struct ImitatedNsqd {
+    /// With the TCP port.
+    pub address: String,
+    state: Arc<Mutex<State>>,
+    _listener: TcpListener,
+}
+
+#[derive(Default)]
+pub struct State {
+    pub topics: BTreeMap<String, Topic>,
+    pub lookupds: Vec<String>,
+    /// The method and path of each request.
+    pub requests: Vec<String>,
+    pub has_seen_token: bool,
+    session: Option<FakeNsqd>,
+    interceptor: Option<Box<Interceptor>>,
+}
+
+#[derive(Default)]
+pub struct Topic {
+    pub depth: u64,
+    pub paused: bool,
+    pub channels: BTreeMap<String, Channel>,
+}
+
+#[derive(Default)]
+pub struct Channel {
+    pub depth: u64,
+    pub in_flight: u64,
+    pub deferred: u64,
+    pub consumers: u64,
+}
+
+impl ImitatedNsqd {
+    /// Starts an nsqd with these names, such as `orders` or `orders/billing`.
+    pub fn start(member: &Member, names: &[&str]) -> ImitatedNsqd {
+        ImitatedNsqd::start_at(member.tcp_port, names)
+    }
+
+    pub fn start_at(member_port: u16, names: &[&str]) -> ImitatedNsqd {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let state = Arc::new(Mutex::new(State::default()));
+        let shared = state.clone();
+        let http_port = mock_http::serve_with_headers(move |method, target, headers| {
+            let mut state = shared.lock();
+            state.has_seen_token |= headers.iter().any(|header| header.contains("Bearer"));
+            state.respond(method, target, address.port())
+        });
+        state.lock().session = Some(FakeNsqd::announce(member_port, address.port(), http_port));
+        for name in names {
+            let (topic, channel) = name.split_once('/').unwrap_or((name, ""));
+            state.lock().create(topic, channel);
+        }
+        ImitatedNsqd {
+            address: address.to_string(),
+            state,
+            _listener: listener,
+        }
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    pub fn intercept(
+        &self,
+        interceptor: impl FnMut(&str, &mut State) -> Option<(u16, String)> + Send + 'static,
+    ) {
+        self.state().interceptor = Some(Box::new(interceptor));
+    }
+
+    /// The queued messages, such as `orders=0 orders/billing=5`.
+    pub fn depths(&self) -> String {
+        let mut parts = Vec::new();
+        for (name, topic) in &self.state().topics {
+            parts.push(format!(
+                "{name}={}{}",
+                topic.depth,
+                if topic.paused { " (paused)" } else { "" }
+            ));
+            parts.extend(
+                topic
+                    .channels
+                    .iter()
+                    .map(|(channel, queue)| format!("{name}/{channel}={}", queue.depth)),
+            );
+        }
+        parts.join(" ")
+    }
+
+    pub fn was_changed(&self) -> bool {
+        self.state()
+            .requests
+            .iter()
+            .any(|request| !request.starts_with("GET"))
+    }
+}
+
+impl State {
+    /// Creates and registers a topic, and a channel unless its name is empty.
+    pub fn create(&mut self, topic: &str, channel: &str) {
+        let channels = &mut self.topics.entry(topic.into()).or_default().channels;
+        if !channel.is_empty() {
+            channels.entry(channel.into()).or_default();
+        }
+        self.tell_member("REGISTER", topic, channel);
+    }
+
+    pub fn topic(&mut self, topic: &str) -> &mut Topic {
+        self.topics.get_mut(topic).unwrap()
+    }
+
+    pub fn channel(&mut self, topic: &str, channel: &str) -> &mut Channel {
+        self.topic(topic).channels.get_mut(channel).unwrap()
+    }
+
+    pub fn publish(&mut self, topic: &str, messages: u64) {
+        self.topic(topic).depth += messages;
+        self.deliver();
+    }
+
+    /// As in nsqd, waiting messages go to the channels that exist at this moment.
+    fn deliver(&mut self) {
+        for topic in self
+            .topics
+            .values_mut()
+            .filter(|topic| !topic.paused && !topic.channels.is_empty())
+        {
+            let messages = std::mem::take(&mut topic.depth);
+            topic
+                .channels
+                .values_mut()
+                .for_each(|channel| channel.depth += messages);
+        }
+    }
+
+    fn tell_member(&mut self, verb: &str, topic: &str, channel: &str) {
+        self.session
+            .as_mut()
+            .unwrap()
+            .command_with_retry(format!("{verb} {topic} {channel}").trim_end());
+    }
+
+    fn respond(&mut self, method: &str, target: &str, tcp_port: u16) -> (u16, String) {
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        self.requests.push(format!("{method} {path}"));
+        let mut interceptor = self.interceptor.take();
+        let intercepted = interceptor
+            .as_mut()
+            .and_then(|intercept| intercept(path, self));
+        self.interceptor = interceptor;
+        let body = match (intercepted, path) {
+            (Some(response), _) => return response,
+            (None, "/info") => {
+                json!({"version": "1.3.0", "broadcast_address": "127.0.0.1", "tcp_port": tcp_port})
+            }
+            (None, "/config/broadcast_tcp_port") => json!(tcp_port),
+            (None, "/config/nsqlookupd_tcp_addresses") => json!(self.lookupds),
+            (None, "/stats") => self.stats(),
+            (None, _) => return self.change(path, query),
+        };
+        (200, body.to_string())
+    }
+
+    fn change(&mut self, path: &str, query: &str) -> (u16, String) {
+        let params = BTreeMap::from_iter(form_urlencoded::parse(query.as_bytes()));
+        let [topic, channel] =
+            ["topic", "channel"].map(|name| params.get(name).map_or("", |value| value));
+        if !self.topics.contains_key(topic) {
+            return (404, r#"{"message":"TOPIC_NOT_FOUND"}"#.into());
+        }
+        match path {
+            "/channel/create" => self.create(topic, channel),
+            "/topic/pause" => self.topic(topic).paused = true,
+            "/topic/unpause" => self.topic(topic).paused = false,
+            "/channel/delete" => drop(self.topic(topic).channels.remove(channel)),
+            "/topic/delete" => drop(self.topics.remove(topic)),
+            _ => panic!("unexpected request for {path}"),
+        }
+        if path.ends_with("/delete") {
+            self.tell_member("UNREGISTER", topic, channel);
+        }
+        self.deliver();
+        (200, String::new())
+    }
+
+    fn stats(&self) -> Value {
+        let channel = |(name, channel): (&String, &Channel)| {
+            json!({
+                "channel_name": name, "depth": channel.depth, "backend_depth": channel.depth / 2,
+                "in_flight_count": channel.in_flight, "deferred_count": channel.deferred,
+                "client_count": channel.consumers, "clients": null,
+            })
+        };
+        let topics = self.topics.iter().map(|(name, topic)| {
+            let channels = Vec::from_iter(topic.channels.iter().map(channel));
+            json!({"topic_name": name, "depth": topic.depth, "paused": topic.paused, "channels": channels})
+        });
+        json!({"topics": Vec::from_iter(topics)})
+    }
+}
