@@ -26,6 +26,7 @@ mod full_disk;
 mod health;
 mod large_responses;
 mod membership;
+mod messages;
 mod migration;
 mod nsqd_connections;
 mod nsqds;

@@ -245,3 +245,21 @@ fn the_ui_shows_an_unregistration_once() {
         );
     }
 }
+
+#[test]
+fn the_ui_shows_a_gap_until_it_is_closed() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let member = Member::start_single(&[]);
+    member.post_with_retry("/declare?set=shop&topic=orders&channel=billing");
+    let mut nsqd = member.register_nsqd("<i>h1", "orders", "");
+    for page in ["", "#/topics/orders"] {
+        browser.open(&ui_url(&member, page));
+        browser.wait_for_texts(&["channel billing of orders is missing on 1 nsqd: <i>h1:4150"]);
+    }
+    nsqd.register_with_retry("orders", "billing");
+    wait_until("the warning is gone", || {
+        browser.evaluate("document.body.innerText.includes('is missing on')") == false
+    });
+}

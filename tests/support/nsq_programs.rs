@@ -82,7 +82,9 @@ impl NsqProcess {
             http_port: http,
         };
         wait_until("it answers", || {
-            http::request(http, "GET", "/ping").is_some_and(|response| response.status == 200)
+            // An nsqd that requires TLS refuses plain HTTP.
+            http::request(http, "GET", "/ping")
+                .is_some_and(|response| matches!(response.status, 200 | 403))
         });
         nsq_process
     }
