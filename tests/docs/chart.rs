@@ -64,6 +64,18 @@ fn quorum_checks_are_on_unless_turned_off() {
     assert!(off.contains("minReadySeconds:"), "{off}");
 }
 
+#[test]
+fn the_topics_job_visits_nsqds_only_if_asked() {
+    if !has_helm() {
+        return;
+    }
+    for (value, expected) in [("true", true), ("false", false), ("null", false)] {
+        let flags =
+            format!("--set=nsqlookupd.topics.orders={{billing}},nsqlookupd.topicsOnNsqds={value}");
+        assert_eq!(render(&flags).concat().contains("--on-nsqds"), expected);
+    }
+}
+
 /// An annotation that asks for a sidecar would keep the Job from completing.
 #[test]
 fn the_topics_job_has_its_own_pod_metadata() {

@@ -59,6 +59,8 @@ nsqlookupd:
   # from here can expire again, and {} withdraws all of them. To remove names, pass your whole values file and omit
   # --reuse-values, which merges the old names back in.
   topics:
+  # Also create the channels on nsqds that already have their topic. The Job then fails unless it reaches every listed nsqd.
+  topicsOnNsqds: false
   # If you use tokens: a Secret whose key `token` holds a token with the scopes read and write.
   topicsTokenSecret:
   # For the pod of the Job that applies the topics, for example to keep the sidecar of a service mesh out of it.

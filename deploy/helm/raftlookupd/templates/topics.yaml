@@ -60,7 +60,7 @@ spec:
         - name: apply
           image: {{ include "raftlookupd.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [raftlookupd, apply, /topics/topics.json, --prune, --wait=4m]
+          command: [raftlookupd, apply, /topics/topics.json, --prune, --wait=4m{{ if $lookupd.topicsOnNsqds }}, --on-nsqds{{ end }}]
           env:
             - name: RAFTLOOKUPD_ENDPOINTS
               value: {{ $name }}-http.{{ .Release.Namespace }}.svc:4161
