@@ -10,7 +10,7 @@ use Bound::{AtLeast, AtMost};
 use Statistic::{Max, Median, RatioTo, RatioToFiveMembers};
 
 /// The goals of a raftlookupd cluster with three members.
-const GOALS: [(&str, Statistic, Bound); 19] = [
+const GOALS: [(&str, Statistic, Bound); 23] = [
     ("register-64 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-512 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-1-leader p50 ms", RatioTo(Etcd), AtMost(0.5)),
@@ -42,6 +42,10 @@ const GOALS: [(&str, Statistic, Bound); 19] = [
         AtLeast(1.0),
     ),
     ("fleet-connect 10000 s", RatioTo(Nsqlookupd), AtMost(1.0)),
+    ("channels-apply 1000 s", Median, AtMost(10.0)),
+    ("channels-apply 1000 peak MB", Median, AtMost(200.0)),
+    ("channels-queues 1000 s", Median, AtMost(10.0)),
+    ("channels-queues 1000 peak MB", Median, AtMost(200.0)),
 ];
 
 /// The number that a goal limits.

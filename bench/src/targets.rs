@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use crate::clients::{etcd, http};
 use crate::error::{Error, Result};
 use process::Process;
+pub(crate) use process::memory_bytes;
 use relay::Relay;
 
 /// Limit of started members, because all share one machine.
@@ -176,6 +177,7 @@ impl Member {
 pub(crate) struct Target {
     pub(crate) name: String,
     pub(crate) kind: TargetKind,
+    pub(crate) program: PathBuf,
     pub(crate) members: Vec<Member>,
     /// Data of the started members; dropped after their processes.
     dir: TempDir,
@@ -201,6 +203,7 @@ impl Target {
             .await?;
         }
         Ok(Target {
+            program: program.path.clone(),
             name: program.name.clone(),
             kind,
             members,

@@ -1,6 +1,7 @@
 //! Groups the workloads into scenarios, and runs them on a target.
 
 mod busy_nsqd;
+mod channels;
 mod failover;
 mod fleet;
 mod nsqd_start;
@@ -35,6 +36,8 @@ pub(crate) enum Scenario<'a> {
     Fleet(usize),
     /// A fleet of this many nsqds that connects to a member without a quorum.
     PendingFleet(usize),
+    /// This many nsqds with the same declared channels.
+    Channels(usize),
     /// The start of the nsqd at this path.
     NsqdStart(&'a Path),
     /// The nsqd at this path, with many short-lived consumers.
@@ -50,6 +53,7 @@ impl fmt::Display for Scenario<'_> {
             Scenario::Registry(size) => write!(formatter, "a {size} registry"),
             Scenario::Fleet(nsqds) => write!(formatter, "a fleet of {nsqds} nsqds"),
             Scenario::PendingFleet(nsqds) => write!(formatter, "{nsqds} pending nsqds"),
+            Scenario::Channels(nsqds) => write!(formatter, "declared channels on {nsqds} nsqds"),
             Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
             Scenario::BusyNsqd(_) => formatter.write_str("a busy nsqd"),
             Scenario::Failover(fault) => write!(formatter, "a failover ({fault:?})"),
@@ -68,6 +72,7 @@ impl<'a> Scenario<'a> {
         all.extend(sizes.iter().copied().map(Scenario::Registry));
         all.extend(fleets.iter().copied().map(Scenario::Fleet));
         all.extend(fleets.iter().copied().map(Scenario::PendingFleet));
+        all.extend(fleets.iter().copied().map(Scenario::Channels));
         all.extend(nsqd.map(Scenario::NsqdStart));
         all.extend(nsqd.map(Scenario::BusyNsqd));
         all.extend(LeaderFault::ALL.map(Scenario::Failover));
@@ -92,7 +97,14 @@ impl<'a> Scenario<'a> {
             }
             (Scenario::NsqdStart(_), _) if kind.is_lookupd() => nsqd_start::WORKLOADS.to_vec(),
             (Scenario::BusyNsqd(_), _) if kind.is_lookupd() => busy_nsqd::WORKLOADS.to_vec(),
-            (Scenario::PendingFleet(_) | Scenario::NsqdStart(_) | Scenario::BusyNsqd(_), _)
+            (Scenario::Channels(_), TargetKind::Raftlookupd) => channels::WORKLOADS.to_vec(),
+            (
+                Scenario::PendingFleet(_)
+                | Scenario::Channels(_)
+                | Scenario::NsqdStart(_)
+                | Scenario::BusyNsqd(_),
+                _,
+            )
             | (Scenario::Failover(_), TargetKind::Nsqlookupd | TargetKind::Floor)
             | (Scenario::Failover(LeaderFault::Transferred), TargetKind::Etcd) => Vec::new(),
             (Scenario::Failover(fault), _) => fault.workloads().to_vec(),
@@ -106,6 +118,7 @@ impl<'a> Scenario<'a> {
             Scenario::Registry(size) => registry::run(context, size).await,
             Scenario::Fleet(nsqds) => fleet::run(context, nsqds).await,
             Scenario::PendingFleet(nsqds) => fleet::run_all_pending(context, nsqds).await,
+            Scenario::Channels(nsqds) => channels::run(context, nsqds).await,
             Scenario::NsqdStart(program) => nsqd_start::run(context, program).await,
             Scenario::BusyNsqd(program) => busy_nsqd::run(context, program).await,
             Scenario::Failover(fault) => failover::run(context, fault).await,
@@ -163,7 +176,7 @@ impl ScenarioContext<'_> {
     fn record(&mut self, workload: &str, unit: &str, value: f64) {
         let name = match self.scenario {
             Scenario::Registry(size) => format!("{workload} {size} {unit}"),
-            Scenario::Fleet(nsqds) | Scenario::PendingFleet(nsqds) => {
+            Scenario::Fleet(nsqds) | Scenario::PendingFleet(nsqds) | Scenario::Channels(nsqds) => {
                 format!("{workload} {nsqds} {unit}")
             }
             _ => format!("{workload} {unit}"),

@@ -28,6 +28,16 @@ pub(crate) struct Session {
 impl Session {
     /// Connects and identifies as an nsqd.
     pub(crate) async fn open(address: SocketAddr, host: &str) -> Result<Session> {
+        Session::open_with_ports(address, host, 4150, 4151).await
+    }
+
+    /// Like [`open`](Self::open), for an nsqd that announces these ports.
+    pub(crate) async fn open_with_ports(
+        address: SocketAddr,
+        host: &str,
+        tcp_port: u16,
+        http_port: u16,
+    ) -> Result<Session> {
         let stream = connect(address).await?;
         let mut session = Session {
             stream,
@@ -38,8 +48,8 @@ impl Session {
         let body = serde_json::json!({
             "broadcast_address": host,
             "hostname": host,
-            "tcp_port": 4150,
-            "http_port": 4151,
+            "tcp_port": tcp_port,
+            "http_port": http_port,
             "version": "1.3.0",
         })
         .to_string();

@@ -190,12 +190,16 @@ impl Process {
 
     /// Returns a field of the kernel's `status` of the process, in bytes.
     pub(crate) fn memory_bytes(&self, field: &str) -> Result<u64> {
-        let id = self.child.as_ref().map_or(0, Child::id);
-        let path = format!("/proc/{id}/status");
-        let status = fs::read_to_string(&path).map_err(Error::io(format!("read {path}")))?;
-        parse_memory(&status, field)
-            .ok_or_else(|| Error::UnexpectedResponse(format!("{path} without memory")))
+        memory_bytes(self.child.as_ref().map_or(0, Child::id), field)
     }
+}
+
+/// As [`Process::memory_bytes`], for any process.
+pub(crate) fn memory_bytes(id: u32, field: &str) -> Result<u64> {
+    let path = format!("/proc/{id}/status");
+    let status = fs::read_to_string(&path).map_err(Error::io(format!("read {path}")))?;
+    parse_memory(&status, field)
+        .ok_or_else(|| Error::UnexpectedResponse(format!("{path} without memory")))
 }
 
 impl Drop for Process {
