@@ -6,6 +6,7 @@ mod copies;
 mod disks;
 mod fitness;
 mod forks;
+mod guards;
 mod links;
 mod lost_responses;
 mod membership;
