@@ -12,3 +12,6 @@ pub(crate) mod sweep;
 
 /// The number of rows examined in one read of the registry.
 const SCAN_PAGE_ROWS: usize = 1000;
+
+#[cfg(test)]
+mod tests;

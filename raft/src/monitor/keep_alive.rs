@@ -231,10 +231,10 @@ mod tests {
     //! Tests member 1 of three, in virtual time: what it records as the leader, and learns as a
     //! follower.
 
-    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use parking_lot::Mutex;
-    use raftlookupd_storage::event::{BatchResult, Proposal};
+    use raftlookupd_storage::event::Proposal;
     use tokio::sync::watch;
 
     use super::*;
@@ -242,31 +242,9 @@ mod tests {
     use crate::peer::message::{KeepAliveResponse, Request, Response};
     use crate::tasks::Tasks;
     use crate::tests::fixtures::{
-        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run, settle,
+        FakeLog, FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run,
+        settle,
     };
-    use crate::write::proposer::EntryWriter;
-
-    /// Applies proposals to the registry, unless it has lost its quorum.
-    struct FakeLog {
-        state: Arc<RegistryState>,
-        commits: AtomicBool,
-        proposed: Mutex<Vec<Event>>,
-    }
-
-    impl EntryWriter for Arc<FakeLog> {
-        async fn write(&self, entry: Proposal) -> Option<Vec<Option<BatchResult>>> {
-            self.proposed.lock().extend(entry.leader_events.clone());
-            if !self.commits.load(Ordering::Relaxed) {
-                return None;
-            }
-            self.state.write(|db| db.apply(&entry)).unwrap();
-            Some(Vec::new())
-        }
-
-        async fn confirm_leadership(&self) -> bool {
-            true
-        }
-    }
 
     struct Fixture {
         metrics: FakeMetrics,
@@ -274,6 +252,9 @@ mod tests {
         state: Arc<RegistryState>,
         applied: watch::Sender<AppliedPoint>,
         log: Arc<FakeLog>,
+        status: Arc<Mutex<KeepAliveResponse>>,
+        /// For how long the process is suspended while the next response waits for it.
+        suspension: Arc<Mutex<Option<Duration>>>,
         forced_batches: Arc<AtomicUsize>,
         leader_contact: Arc<LeaderContact>,
         clock: Arc<ClusterClock>,
@@ -311,11 +292,10 @@ mod tests {
             let (state, applied) = empty_registry();
             let batches = members.iter().map(|member| empty_batch(*member, 1, 1));
             apply(&state, batches.collect(), Vec::new());
-            let log = Arc::new(FakeLog {
-                state: state.clone(),
-                commits: AtomicBool::new(true),
-                proposed: Mutex::default(),
-            });
+            let log = FakeLog::new(state.clone());
+            let status = Arc::new(Mutex::new(STATUS));
+            let suspension = Arc::<Mutex<Option<Duration>>>::default();
+            let (response, next_suspension) = (status.clone(), suspension.clone());
             let mut tasks = Tasks::default();
             let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(leader));
             let view = metrics.view();
@@ -324,9 +304,12 @@ mod tests {
             let count = forced_batches.clone();
             let task = KeepAliveTask {
                 view: view.clone(),
-                peers: fake_peers(|id, request| async move {
+                peers: fake_peers(move |id, request| {
                     assert!(id == 2 && matches!(request, Request::KeepAlive(_)));
-                    Response::KeepAlive(STATUS)
+                    if let Some(duration) = next_suspension.lock().take() {
+                        tokio::spawn(tokio::time::advance(duration));
+                    }
+                    std::future::ready(Response::KeepAlive(*response.lock()))
                 }),
                 state: state.clone(),
                 proposer: Proposer::start(log.clone(), current_levels(), clock.clone(), &mut tasks),
@@ -345,6 +328,8 @@ mod tests {
                 state,
                 applied,
                 log,
+                status,
+                suspension,
                 forced_batches,
                 leader_contact,
                 clock,
@@ -364,7 +349,7 @@ mod tests {
         }
 
         fn proposed(&self) -> Vec<Event> {
-            std::mem::take(&mut self.log.proposed.lock())
+            self.log.take_proposed()
         }
     }
 
@@ -451,7 +436,8 @@ mod tests {
     #[test]
     fn removed_members_are_removed_from_the_registry() {
         run(async {
-            let mut fixture = Fixture::new(1, &[1, 2, 3, 12]);
+            // Member 9 is a learner.
+            let mut fixture = Fixture::new(1, &[1, 2, 3, 9, 12]);
             fixture.start_acks();
             advance_seconds(2).await;
             assert_eq!(fixture.proposed(), [Event::RemoveMember { member: 12 }]);
@@ -529,8 +515,74 @@ mod tests {
             };
             assert_eq!(missed(2, 1), Some(away.clone()));
             assert_eq!(missed(1, 2), None, "it has not restarted");
+            assert_eq!(missed(1, 1), None, "it repeats its first batch");
+            assert_eq!(missed(2, 2), None, "only the first batch counts");
             apply(&fixture.state, Vec::new(), vec![away]);
             assert_eq!(missed(2, 1), None, "it is recorded");
+        });
+    }
+
+    #[test]
+    fn a_silence_that_ended_long_before_a_restart_is_no_absence() {
+        run(async {
+            let fixture = Fixture::new(2, &[1, 2]);
+            let (batch, contacts) = (empty_batch(2, 2, 1), fixture.view.contacts());
+            let missed = |db: &RegistrationDb| unrecorded_absence(contacts, &batch, db, 60_000);
+            contacts.record_request(2);
+            advance_seconds(9).await;
+            for second in 0..12 {
+                contacts.record_request(2);
+                assert_eq!(fixture.state.read(missed).is_some(), second < 10);
+                advance_seconds(1).await;
+            }
+        });
+    }
+
+    #[test]
+    fn a_leader_that_is_elected_again_grants_the_full_timeout_again() {
+        run(async {
+            let mut fixture = Fixture::new(1, &[1, 2, 3]);
+            fixture.start_acks();
+            advance_seconds(3).await;
+            // Too short to be taken for a suspension.
+            fixture.metrics.set_leader(Some(2));
+            fixture.applied.send_replace(applied_point(STATUS.index));
+            advance_seconds(1).await;
+            fixture.metrics.set_leader(Some(1));
+            advance_seconds(3).await;
+            assert_eq!(fixture.proposed(), []);
+            advance_seconds(3).await;
+            assert_eq!(away(&fixture.proposed()).len(), 1);
+        });
+    }
+
+    #[test]
+    fn a_leader_that_has_lost_its_quorum_does_not_make_the_registry_current() {
+        run(async {
+            let fixture = Fixture::new(2, &[1, 2, 3]);
+            fixture.applied.send_replace(applied_point(STATUS.index));
+            advance_seconds(2).await;
+            let (contact, lost_at) = (&fixture.leader_contact, Instant::now());
+            for age in 1..=5 {
+                fixture.status.lock().quorum_age = Duration::from_secs(age);
+                advance_seconds(1).await;
+                assert_eq!(contact.up_to_date_at(), Some(lost_at));
+                fixture.view.contacts().record_leader_contact();
+                assert_eq!(
+                    contact.leader_with_quorum(&fixture.view).is_some(),
+                    age <= 3
+                );
+            }
+        });
+    }
+
+    #[test]
+    fn the_time_in_a_response_from_before_a_suspension_is_not_adopted() {
+        run(async {
+            let fixture = Fixture::new(2, &[1, 2, 3]);
+            *fixture.suspension.lock() = Some(Duration::from_secs(60));
+            advance_seconds(60).await;
+            assert_eq!(fixture.clock.now(), 1_060_000);
         });
     }
 }

@@ -301,14 +301,15 @@ impl ReportCollector {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::sync::atomic::{AtomicU8, Ordering};
 
     use super::*;
     use crate::config::UnusableFiles;
     use crate::peer::message::{MemberReport, RemoteError, Response};
     use crate::tests::fixtures::{
-        FakeMetrics, current_levels, empty_registry, fake_peers, resource_limits, run,
+        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, resource_limits,
+        run,
     };
     use crate::write::resource_limits::ResourceLimits;
 
@@ -434,5 +435,71 @@ pub(super) mod tests {
         report.record_settings(2, "m2", &settings(&[("--a", "9s")]));
         report.retain(|id| id != 2);
         assert_eq!(report.setting_mismatches(), []);
+    }
+
+    /// The collector of a follower of member 2, whose state hash is 0. Only the members in the map respond, with that hash.
+    pub(crate) fn comparing_collector() -> (ReportCollector, Arc<Mutex<BTreeMap<MemberId, u128>>>) {
+        let hashes = Arc::<Mutex<BTreeMap<MemberId, u128>>>::default();
+        let reported = hashes.clone();
+        let peers = fake_peers(move |id, _| {
+            std::future::ready(match reported.lock().get(&id) {
+                Some(&state_hash) => Response::Report(MemberReport {
+                    state_hash: Some(StateHashResponse {
+                        index: 1,
+                        state_hash,
+                    }),
+                    grace_cutoff: Some(id),
+                    ..MemberReport::default()
+                }),
+                None => Response::Error(RemoteError::Loading),
+            })
+        });
+        let (state, applied) = empty_registry();
+        state.record_hash(applied_point(1));
+        applied.send_replace(applied_point(1));
+        let view = FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view();
+        (
+            ReportCollector {
+                view,
+                feature_levels: current_levels(),
+                peers,
+                state,
+                reports: empty_reports(),
+            },
+            hashes,
+        )
+    }
+
+    #[test]
+    fn a_member_that_has_gone_silent_no_longer_outweighs_a_leader_that_differs() {
+        run(async {
+            let (collector, hashes) = comparing_collector();
+            for (reported, is_diverged) in [
+                (vec![(2, 0), (3, 0)], false),
+                (vec![(2, 0)], false),
+                (vec![(2, 9)], true),
+                (vec![], true),
+                (vec![(2, 9), (3, 0)], false),
+            ] {
+                *hashes.lock() = reported.iter().copied().collect();
+                collector.collect().await;
+                assert_eq!(collector.state.is_diverged(), is_diverged, "{reported:?}");
+            }
+        });
+    }
+
+    #[test]
+    fn a_grace_cutoff_outlasts_a_restart_but_no_report_outlasts_a_removal() {
+        run(async {
+            let (collector, hashes) = comparing_collector();
+            let (reports, removed) = (&collector.reports, 12);
+            hashes.lock().extend([(2, 0), (3, 0)]);
+            reports.record_grace_cutoff(removed, Some(99));
+            reports.comparisons.record_fork(removed, "m12", true);
+            collector.collect().await;
+            reports.record_grace_cutoff(3, None);
+            assert_eq!(reports.latest_grace_cutoff(), Some(3));
+            assert_eq!(reports.own_alarms(), []);
+        });
     }
 }

@@ -184,7 +184,7 @@ mod tests {
 
     use super::*;
     use crate::consensus::registry_state::AppliedPoint;
-    use crate::monitor::reports::tests::empty_reports;
+    use crate::monitor::reports::tests::{comparing_collector, empty_reports};
     use crate::peer::message::{RemoteError, Response, StateHashResponse};
     use crate::tests::fixtures::{
         FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run,
@@ -267,6 +267,33 @@ mod tests {
                 let outcome = compare(others, read_index).await;
                 assert_eq!(outcome, expected, "{others:?}, {read_index:?}");
             }
+        });
+    }
+
+    /// Member 3 takes over while the read index is fetched.
+    struct ReplacedLeader(FakeMetrics);
+
+    impl FetchReadIndex for ReplacedLeader {
+        async fn fetch_read_index(&self) -> Option<u64> {
+            self.0.set_leader(Some(3));
+            Some(10)
+        }
+    }
+
+    #[test]
+    fn the_read_index_of_the_next_leader_says_nothing_about_its_predecessor() {
+        run(async {
+            let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
+            let comparison = StartupComparison {
+                collector: ReportCollector {
+                    view: metrics.view(),
+                    ..comparing_collector().0
+                },
+                read_index_client: ReplacedLeader(metrics),
+                last_index: Box::new(|| 10),
+            };
+            assert_eq!(comparison.matched_leader().await, None);
+            assert_eq!(comparison.matched_leader().await, Some(3));
         });
     }
 }

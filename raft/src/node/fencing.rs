@@ -77,3 +77,29 @@ pub(super) fn describe_fence_reason(fence_reason: &FenceReason) -> String {
         ),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raftlookupd_storage::event::{Event, Proposal};
+
+    use super::*;
+    use crate::tests::fixtures::{empty_registry, empty_verifier, run, verify_new_process};
+
+    #[test]
+    fn only_a_peer_whose_removal_is_committed_is_forgotten() {
+        run(async {
+            let (verifier, (state, _)) = (empty_verifier(), empty_registry());
+            for id in [2, 3] {
+                verify_new_process(&verifier, id).await;
+            }
+            let removal = Proposal {
+                batches: Vec::new(),
+                leader_events: vec![Event::RemoveMember { member: 2 }],
+            };
+            state.write(|db| db.apply(&removal)).unwrap();
+            tokio::spawn(persist_known_peers_periodically(verifier.clone(), state));
+            tokio::time::sleep(2 * KNOWN_PEERS_PERSIST_INTERVAL).await;
+            assert_eq!(verifier.known_addresses(), [("3".into(), 3)].into());
+        });
+    }
+}

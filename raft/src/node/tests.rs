@@ -1,6 +1,8 @@
 //! Tests that a member applies the safety rules to the requests of its peers. The member is built as at a real start, but
 //! it has no network, and does not campaign or monitor its peers.
 
+mod refusals;
+
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -44,13 +46,8 @@ struct Member {
     _dir: TempDir,
 }
 
-async fn open(dir: &TempDir) -> OpenedMember {
-    let unreachable = |_, _| -> ConnectFuture { Box::pin(std::future::pending()) };
-    let environment = Environment {
-        dialer: Arc::new(unreachable),
-        ..Environment::system(None).unwrap()
-    };
-    let config = Arc::new(MemberConfig {
+pub(super) fn config(dir: &TempDir) -> MemberConfig {
+    MemberConfig {
         name: "m1".into(),
         data_path: dir.path().join("data"),
         peer_listener: None,
@@ -73,8 +70,18 @@ async fn open(dir: &TempDir) -> OpenedMember {
         common_settings: Vec::new(),
         startup: Default::default(),
         unusable_files: Default::default(),
-    });
-    OpenedMember::open(&environment, config).await.unwrap()
+    }
+}
+
+async fn open(config: MemberConfig) -> OpenedMember {
+    let unreachable = |_, _| -> ConnectFuture { Box::pin(std::future::pending()) };
+    let environment = Environment {
+        dialer: Arc::new(unreachable),
+        ..Environment::system(None).unwrap()
+    };
+    OpenedMember::open(&environment, Arc::new(config))
+        .await
+        .unwrap()
 }
 
 impl Member {
@@ -83,7 +90,11 @@ impl Member {
     }
 
     async fn start_in(dir: TempDir, voters: u64) -> Member {
-        let opened = open(&dir).await;
+        Member::start_with(config(&dir), dir, voters).await
+    }
+
+    async fn start_with(config: MemberConfig, dir: TempDir, voters: u64) -> Member {
+        let opened = open(config).await;
         let own = OwnMembership {
             cluster: 7,
             id: 1,
@@ -221,7 +232,7 @@ fn a_restored_member_votes_only_in_a_new_term_and_for_the_newest_log() {
             voters: Vec::new(),
         };
         let evidence = [(3, PeerEvidence { record: None, log })].into();
-        relearn_from(open(&dir).await, evidence, "m3")
+        relearn_from(open(config(&dir)).await, evidence, "m3")
             .await
             .unwrap();
         let member = Member::start_in(dir, 3).await;

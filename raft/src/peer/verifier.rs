@@ -424,3 +424,6 @@ impl PeerVerifier {
         Ok(outcome)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::task::{Context, Waker};
 use std::thread;
 use std::time::Duration;
 
 use openraft::Membership;
-use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
+use parking_lot::Mutex;
+use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::feature_level::BASE_LEVEL;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
@@ -23,16 +25,17 @@ use crate::cluster_state::feature_levels::FeatureLevels;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
 use crate::peer::client::PeerClient;
-use crate::peer::connection::{ConnectFuture, Stream, TcpMss};
+use crate::peer::connection::{ConnectFuture, Connector, Stream, TcpMss};
 use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord};
 use crate::peer::identity::handshake::{
     ClusterNodeId, ConnectionRefusal, HandshakeRequest, LocalIdentity, PeerIdentity, RemoteCaller,
 };
-use crate::peer::message::{ConnectionClass, Request, Response};
+use crate::peer::message::{ConnectionClass, Hello, Request, Response};
 use crate::peer::server::{ConnectionLimiter, RpcService, Server};
 use crate::peer::verifier::PeerVerifier;
 use crate::read::barrier::ReadIndexSource;
 use crate::types::{LeaderId, LogId, PeerNode, ServerMetrics, StoredMembership, Vote};
+use crate::write::proposer::EntryWriter;
 use crate::write::resource_limits::ResourceLimits;
 
 /// No test takes this long, unless it is in an endless loop.
@@ -112,6 +115,11 @@ impl FakeMetrics {
         ClusterView::new(1, self.0.subscribe(), Arc::default(), election_timeout)
     }
 
+    pub(crate) fn raise_term(&self) {
+        self.0
+            .send_modify(|metrics| metrics.vote.leader_id.term += 1);
+    }
+
     pub(crate) fn set_leader(&self, leader: Option<MemberId>) {
         self.0
             .send_modify(|metrics| metrics.current_leader = leader);
@@ -161,6 +169,15 @@ pub(crate) fn node(id: MemberId) -> PeerNode {
         name: format!("m{id}"),
         address: id.to_string(),
         instance: instance(id),
+    }
+}
+
+/// The greeting of a member without an `--initial-cluster`.
+pub(crate) fn hello(id: MemberId) -> Hello {
+    Hello {
+        name: node(id).name,
+        instance: node(id).instance,
+        initial_cluster: Vec::new(),
     }
 }
 
@@ -232,23 +249,73 @@ pub(crate) fn fake_peers_of<A>(
 where
     A: Future<Output = Response> + Send + 'static,
 {
-    let handler = Arc::new(handler);
-    let server = |id| {
+    let (hosts, handler) = (FakeHosts::default(), Arc::new(handler));
+    for id in 2..=9 {
         let (me, handler) = (local_identity(id), handler.clone());
-        (id.to_string(), Server::new(FakePeer { me, id, handler }))
-    };
-    let servers: BTreeMap<String, _> = (2..=9).map(server).collect();
-    let connector = move |address: String, _: TcpMss| {
-        let (ours, theirs) = duplex(4096);
-        let server = servers[&address].clone();
-        tokio::spawn(async move {
-            let remote = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
-            let slot = ConnectionLimiter::new(1).acquire(remote.ip());
-            server.serve_connection(theirs, slot, remote).await
+        hosts.serve(&node(id).address, FakePeer { me, id, handler });
+    }
+    PeerClient::without_storage(Arc::new(local), hosts.connector())
+}
+
+type Accept = Box<dyn Fn() -> Box<dyn Stream> + Send>;
+
+/// The processes at some addresses. All other addresses refuse connections.
+#[derive(Default)]
+pub(crate) struct FakeHosts(Arc<Mutex<BTreeMap<String, Accept>>>);
+
+impl FakeHosts {
+    /// Starts a process of a member that knows nothing of earlier ones. It confirms any leader, which takes 10 ms.
+    pub(crate) fn start(&self, address: &str, id: MemberId) -> PeerIdentity {
+        let me = local_identity(id);
+        let identity = me.identity();
+        let handler = Arc::new(|_: MemberId, _: Request| async {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            Response::ConfirmLeader(true)
         });
-        Box::pin(std::future::ready(Ok(Box::new(ours) as Box<dyn Stream>))) as ConnectFuture
-    };
-    PeerClient::without_storage(Arc::new(local), Arc::new(connector))
+        self.serve(address, FakePeer { me, id, handler });
+        identity
+    }
+
+    /// Refuses new connections at an address. Existing ones keep working.
+    pub(crate) fn close_port(&self, address: &str) {
+        self.0.lock().remove(address);
+    }
+
+    fn serve(&self, address: &str, service: impl RpcService) {
+        let server = Server::new(service);
+        let accept = move || {
+            let ((ours, theirs), server) = (duplex(4096), server.clone());
+            tokio::spawn(async move {
+                let remote = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+                let slot = ConnectionLimiter::new(1).acquire(remote.ip());
+                server.serve_connection(theirs, slot, remote).await
+            });
+            Box::new(ours) as Box<dyn Stream>
+        };
+        self.0.lock().insert(address.into(), Box::new(accept));
+    }
+
+    pub(crate) fn connector(&self) -> Arc<Connector> {
+        let hosts = self.0.clone();
+        Arc::new(move |address: String, _: TcpMss| -> ConnectFuture {
+            let stream = hosts.lock().get(&address).map(|accept| accept());
+            let refused = std::io::ErrorKind::ConnectionRefused;
+            Box::pin(std::future::ready(stream.ok_or(refused.into())))
+        })
+    }
+
+    /// The verifier of a member 1 that stores nothing, and the client that uses it.
+    pub(crate) fn verifier_and_client(&self) -> (Arc<PeerVerifier>, PeerClient) {
+        let local = Arc::new(local_identity(1));
+        let verifier = Arc::new(PeerVerifier::without_storage(
+            local.clone(),
+            self.connector(),
+        ));
+        (
+            verifier.clone(),
+            PeerClient::new(local, self.connector(), verifier),
+        )
+    }
 }
 
 /// Another member.
@@ -333,4 +400,41 @@ pub(crate) fn proposal_of(batch: MemberBatch) -> Arc<Proposal> {
         batches: vec![batch],
         leader_events: Vec::new(),
     })
+}
+
+/// Applies proposals to the registry, unless it has lost its quorum.
+pub(crate) struct FakeLog {
+    state: Arc<RegistryState>,
+    pub(crate) commits: AtomicBool,
+    proposed: Mutex<Vec<Event>>,
+}
+
+impl EntryWriter for Arc<FakeLog> {
+    async fn write(&self, entry: Proposal) -> Option<Vec<Option<BatchResult>>> {
+        self.proposed.lock().extend(entry.leader_events.clone());
+        if !self.commits.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.state.write(|db| db.apply(&entry)).unwrap();
+        Some(Vec::new())
+    }
+
+    async fn confirm_leadership(&self) -> bool {
+        true
+    }
+}
+
+impl FakeLog {
+    pub(crate) fn new(state: Arc<RegistryState>) -> Arc<FakeLog> {
+        Arc::new(FakeLog {
+            state,
+            commits: AtomicBool::new(true),
+            proposed: Mutex::default(),
+        })
+    }
+
+    /// The leader's events since the last call.
+    pub(crate) fn take_proposed(&self) -> Vec<Event> {
+        std::mem::take(&mut self.proposed.lock())
+    }
 }

@@ -99,7 +99,7 @@ mod tests {
 
     use super::*;
     use crate::peer::message::{ClusterInfo, HelloResponse, Request, Response};
-    use crate::tests::fixtures::{FakeMetrics, fake_peers, node, run};
+    use crate::tests::fixtures::{FakeMetrics, fake_peers, hello, node, run};
 
     const CLUSTER: u128 = 7;
 
@@ -115,17 +115,10 @@ mod tests {
         Some((CLUSTER, Some(2), vec![2, 3]))
     }
 
-    fn hello(id: MemberId) -> Hello {
-        Hello {
-            name: node(id).name,
-            instance: node(id).instance,
-            initial_cluster: Vec::new(),
-        }
-    }
-
     /// Member 1, which checks.
     struct Fixture {
         metrics: FakeMetrics,
+        peers: PeerClient,
         contact: Arc<LeaderContact>,
         fatal_sender: FatalSender,
         request_count: Arc<Mutex<usize>>,
@@ -167,11 +160,12 @@ mod tests {
                 CLUSTER,
                 metrics.view(),
                 contact.clone(),
-                peers,
+                peers.clone(),
                 fatal_sender.clone(),
             ));
             Fixture {
                 metrics,
+                peers,
                 contact,
                 fatal_sender,
                 request_count,
@@ -237,6 +231,17 @@ mod tests {
                 assert!(!fixture.detects_removal_within(60).await, "{what}");
                 assert!(*fixture.request_count.lock() > 10, "{what}");
             }
+        });
+    }
+
+    #[test]
+    fn a_restored_peer_cannot_confirm_a_removal() {
+        run(async {
+            let fixture = Fixture::new([misses_us(), misses_us()]);
+            fixture.peers.local_identity().record_conflict(3, "3");
+            assert!(!fixture.detects_removal_within(60).await);
+            fixture.peers.local_identity().forget_conflict(3);
+            assert!(fixture.detects_removal_within(2).await);
         });
     }
 }

@@ -241,3 +241,108 @@ pub(crate) async fn set_aside_at_next_start(
     );
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::monitor::reports::tests::empty_reports;
+    use crate::node::tests::config;
+    use crate::peer::message::{ClusterInfo, HelloResponse, Request, Response};
+    use crate::tests::fixtures::{
+        FakeHosts, FakeMetrics, empty_registry, empty_verifier, fake_peers, hello, node, run,
+        verify_new_process,
+    };
+
+    fn monitor(view: ClusterView, verifier: Arc<PeerVerifier>, peers: PeerClient) -> ForkMonitor {
+        ForkMonitor {
+            config: Arc::new(config(&tempfile::tempdir().unwrap())),
+            hello: hello(1),
+            peers,
+            verifier,
+            view,
+            state: empty_registry().0,
+            alarms: empty_reports().alarms.clone(),
+            harmless_since: Mutex::default(),
+        }
+    }
+
+    #[test]
+    fn data_is_protected_until_a_restored_peer_has_had_no_leader_for_30_seconds() {
+        run(async {
+            let hosts = FakeHosts::default();
+            let (verifier, peers) = hosts.verifier_and_client();
+            verify_new_process(&verifier, 2).await;
+            peers.local_identity().record_conflict(2, "2");
+            let mut monitor = monitor(
+                FakeMetrics::new(&[&[1, 2, 3]], None).view(),
+                verifier,
+                peers,
+            );
+            monitor.check_conflicts().await;
+            sleep(Duration::from_secs(60)).await;
+            assert!(monitor.may_have_only_copy(), "the peer is silent");
+            hosts.start("2", 2);
+            for (seconds, is_protected) in [(29, true), (2, false)] {
+                monitor.check_conflicts().await;
+                sleep(Duration::from_secs(seconds)).await;
+                assert_eq!(monitor.may_have_only_copy(), is_protected);
+            }
+            monitor.peers = peers_with_leader(7, || {});
+            monitor.peers.local_identity().record_conflict(2, "2");
+            monitor.check_conflicts().await;
+            assert!(monitor.may_have_only_copy(), "the peer has a leader now");
+        });
+    }
+
+    /// Peers whose leader, member 2, confirms any quorum.
+    fn peers_with_leader(
+        cluster: u128,
+        on_request: impl Fn() + Send + Sync + 'static,
+    ) -> PeerClient {
+        fake_peers(move |id, request| {
+            on_request();
+            std::future::ready(match request {
+                Request::ConfirmQuorum(_) => Response::ConfirmQuorum(()),
+                _ => Response::Hello(HelloResponse {
+                    identity: hello(id),
+                    cluster_id: Some(cluster),
+                    is_loaded: true,
+                    cluster: Some(ClusterInfo {
+                        id: cluster,
+                        members: vec![(2, node(2))],
+                        leader: Some(2),
+                    }),
+                }),
+            })
+        })
+    }
+
+    /// How a member without an `--initial-cluster` stops if the leader of this cluster confirms a quorum without it.
+    async fn leave(cluster: u128, has_election: bool) -> Option<FatalError> {
+        let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
+        let view = metrics.view();
+        let peers = peers_with_leader(cluster, move || {
+            if has_election {
+                metrics.raise_term();
+            }
+        });
+        monitor(view, empty_verifier(), peers)
+            .leave_if_confirmed("m2")
+            .await
+    }
+
+    #[test]
+    fn a_confirmation_counts_only_in_its_term_and_cluster() {
+        run(async {
+            assert!(leave(7, true).await.is_none());
+            assert!(leave(8, false).await.is_none());
+            // With an empty data path, it would bootstrap a second cluster. So it leaves its data to the operator.
+            assert!(matches!(
+                leave(7, false).await,
+                Some(FatalError::Membership(_))
+            ));
+        });
+    }
+}

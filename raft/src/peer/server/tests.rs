@@ -1,7 +1,7 @@
 //! Tests clients and servers over in-memory connections, in virtual time.
 
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use parking_lot::Mutex;
 use raftlookupd_storage::event::BatchResult;
@@ -15,8 +15,8 @@ use crate::peer::client::{CallError, PeerClient};
 use crate::peer::connection::{ConnectFuture, TcpMss};
 use crate::peer::identity::handshake::{ClusterNodeId, LocalIdentity, MAX_HANDSHAKE_BYTES};
 use crate::peer::message::{
-    ConfirmLeaderRequest, Hello, HelloResponse, KeepAliveRequest, PromoteRequest, ReadIndexRequest,
-    RemoteError, Rpc, StepDownRequest, SubmitBatchRequest,
+    ConfirmLeaderRequest, Hello, HelloResponse, KeepAliveRequest, LinkReport, PromoteRequest,
+    ReadIndexRequest, RemoteError, Rpc, StepDownRequest, SubmitBatchRequest,
 };
 use crate::tests::fixtures::{
     create_topic, first_batch, guest_request, is_pending, local_identity, node,
@@ -33,13 +33,20 @@ struct FakeService {
     local: LocalIdentity,
     released: Semaphore,
     handled_count: AtomicUsize,
+    is_caller_superseded: AtomicBool,
+    record: OnceLock<PeerRecord>,
+    version: OnceLock<&'static str>,
     /// Time that each response takes.
     latency: OnceLock<Duration>,
 }
 
 impl RpcService for FakeService {
     fn identity(&self) -> PeerIdentity {
-        self.local.identity()
+        let mut identity = self.local.identity();
+        if let Some(version) = self.version.get() {
+            identity.software_version = (*version).into();
+        }
+        identity
     }
 
     async fn admit(&self, request: &HandshakeRequest) -> Result<RemoteCaller, ConnectionRefusal> {
@@ -47,11 +54,11 @@ impl RpcService for FakeService {
     }
 
     fn peer_record(&self, _: &HandshakeRequest) -> Option<PeerRecord> {
-        None
+        self.record.get().copied()
     }
 
     fn is_still_verified(&self, _: RemoteCaller) -> bool {
-        true
+        !self.is_caller_superseded.load(Ordering::Relaxed)
     }
 
     async fn handle(&self, from: RemoteCaller, request: Request) -> Response {
@@ -106,6 +113,9 @@ impl Fixture {
             local: local_identity(2),
             released: Semaphore::new(0),
             handled_count: AtomicUsize::new(0),
+            is_caller_superseded: AtomicBool::new(false),
+            record: OnceLock::new(),
+            version: OnceLock::new(),
             latency: OnceLock::new(),
         };
         Fixture {
@@ -463,4 +473,55 @@ async fn a_request_ends_when_its_caller_hangs_up() {
     sleep(Duration::from_millis(1)).await;
     let handled_count = &fixture.server.service().handled_count;
     assert_eq!(handled_count.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_process_that_is_superseded_is_not_served_on_its_open_connections() {
+    let (fixture, client) = setup();
+    assert!(call(&client, CONFIRM_LEADER).await.unwrap());
+    call(&client, batch(1)).await.unwrap();
+    let service = fixture.server.service();
+    service.is_caller_superseded.store(true, Ordering::Relaxed);
+    call(&client, CONFIRM_LEADER).await.unwrap_err();
+    call(&client, batch(1)).await.unwrap_err();
+    assert_eq!(service.handled_count.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_learns_of_its_rollback_sends_nothing_but_ignores_other_clusters() {
+    let fixture = Fixture::new();
+    let service = fixture.server.service();
+    let record = PeerRecord {
+        id: 1,
+        boot_id: 0,
+        watermark: Default::default(),
+        incarnation: 9,
+    };
+    service.record.set(record).unwrap();
+    for cluster in [CLUSTER, 8] {
+        let me = LocalIdentity::new("m1", node(1).instance).unwrap();
+        me.set_cluster_node_id(ClusterNodeId { cluster, id: 1 });
+        let client = fixture.client(me, Duration::ZERO);
+        call(&client, CONFIRM_LEADER).await.unwrap_err();
+        let has_conflict = client.local_identity().conflicts().contains_key(&2);
+        assert_eq!(has_conflict, cluster == CLUSTER);
+    }
+    assert_eq!(service.handled_count.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_is_not_sent_to_a_release_that_does_not_know_it() {
+    let (fixture, client) = setup();
+    fixture.server.service().version.set("0.3.0").unwrap();
+    // On a new connection, on a pooled one, and as a guest.
+    for result in [
+        call(&client, LinkReport::default()).await,
+        call(&client, LinkReport::default()).await,
+        client
+            .call_address("2", LinkReport::default(), CALL_TIMEOUT)
+            .await,
+    ] {
+        assert!(matches!(result, Err(CallError::Unsupported)), "{result:?}");
+    }
+    assert_eq!(client.contacts().get(2).unwrap().total_failures, 0);
 }

@@ -1,0 +1,184 @@
+//! Tests when the jobs of member 1 act, and which time they count, in virtual time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::event::{Event, Proposal};
+use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
+use tokio::time::{Instant, sleep};
+
+use super::SCAN_PAGE_ROWS;
+use super::clock::slew_to_wall_clock;
+use super::expiry::ExpiryTask;
+use super::retention::RetentionTask;
+use crate::health::Alarm;
+use crate::monitor::alarms::AlarmSource;
+use crate::monitor::reports::tests::empty_reports;
+use crate::read::clock::ClusterClock;
+use crate::tasks::Tasks;
+use crate::tests::fixtures::{
+    FakeLog, FakeMetrics, current_levels, empty_registry, first_batch, run,
+};
+use crate::write::proposer::Proposer;
+
+const SECOND: Duration = Duration::from_secs(1);
+const START_TIME: u64 = 1_000_000;
+
+fn expiry_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (ExpiryTask, Arc<FakeLog>) {
+    let (state, _) = empty_registry();
+    let clock = Arc::new(ClusterClock::starting_at(START_TIME));
+    let log = FakeLog::new(state.clone());
+    let task = ExpiryTask {
+        proposer: Proposer::start(log.clone(), current_levels(), clock.clone(), tasks),
+        view: metrics.view(),
+        state,
+        clock,
+        leader_contact: Arc::default(),
+        reports: empty_reports(),
+    };
+    (task, log)
+}
+
+#[test]
+fn nsqds_have_45_seconds_with_a_quorum_to_reconnect() {
+    run(async {
+        for leader in [1, 2] {
+            let (metrics, mut tasks) = (
+                FakeMetrics::new(&[&[1, 2, 3]], Some(leader)),
+                Tasks::default(),
+            );
+            let (task, _) = expiry_task(&metrics, &mut tasks);
+            let (view, contact) = (task.view.clone(), task.leader_contact.clone());
+            let reports = task.reports.clone();
+            tasks.spawn(task.run());
+            // The loss of the quorum is noticed after three seconds.
+            for second in 0..107 {
+                match second {
+                    20..80 => {}
+                    _ if leader == 1 => view.contacts().record_ack(3, Instant::now()),
+                    _ => contact.record_up_to_date(Instant::now()),
+                }
+                sleep(SECOND).await;
+                assert!(
+                    second > 100 || reports.latest_grace_cutoff().is_none(),
+                    "{second} s"
+                );
+            }
+            let cutoff = reports.latest_grace_cutoff().unwrap();
+            assert!(
+                (START_TIME..START_TIME + 6_000).contains(&cutoff),
+                "{cutoff}"
+            );
+        }
+    });
+}
+
+#[test]
+fn no_interval_that_touches_a_read_only_period_counts_towards_the_retention() {
+    run(async {
+        let (metrics, mut tasks) = (FakeMetrics::new(&[&[1, 2, 3]], Some(1)), Tasks::default());
+        let (parts, log) = expiry_task(&metrics, &mut tasks);
+        let alarms = parts.reports.alarms.clone();
+        let task = RetentionTask {
+            view: parts.view,
+            feature_levels: current_levels(),
+            state: parts.state,
+            clock: parts.clock,
+            proposer: parts.proposer,
+            reports: parts.reports,
+            retention: 100 * SECOND,
+        };
+        tasks.spawn(task.run());
+        sleep(5 * SECOND).await;
+        log.take_proposed();
+        for (leader, is_read_only, expected) in [
+            (1, false, &[20_000][..]),
+            (1, true, &[0]),
+            (1, false, &[0]),
+            (1, false, &[20_000]),
+            (2, true, &[]),
+            (1, false, &[0]),
+        ] {
+            metrics.set_leader(Some(leader));
+            alarms.set(AlarmSource::Repair, is_read_only.then_some(Alarm::NoMemory));
+            sleep(10 * SECOND).await;
+            let counted = log.take_proposed().into_iter().map(|event| match event {
+                Event::ClockTick {
+                    max_elapsed_ms,
+                    retention_ms: 100_000,
+                    ..
+                } => max_elapsed_ms,
+                other => panic!("{other:?}"),
+            });
+            assert_eq!(Vec::from_iter(counted), expected);
+        }
+    });
+}
+
+#[test]
+fn only_the_wall_clock_of_the_leader_corrects_the_time() {
+    run(async {
+        let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
+        let clock = Arc::new(ClusterClock::starting_at(0));
+        tokio::spawn(slew_to_wall_clock(metrics.view(), clock.clone(), || {
+            START_TIME
+        }));
+        sleep(50 * SECOND).await;
+        assert_eq!(clock.now(), 50_000);
+        metrics.set_leader(Some(1));
+        sleep(50 * SECOND).await;
+        assert!((100_900..=101_000).contains(&clock.now()), "{clock:?}");
+    });
+}
+
+#[test]
+fn only_the_leader_expires_nsqds_and_only_up_to_a_reported_cutoff() {
+    run(async {
+        let (metrics, mut tasks) = (FakeMetrics::new(&[&[1, 2, 3]], None), Tasks::default());
+        let (task, log) = expiry_task(&metrics, &mut tasks);
+        let nsqds = (0..=SCAN_PAGE_ROWS).map(|number| ProducerId {
+            broadcast_address: format!("h{number}").into(),
+            tcp_port: 4150,
+        });
+        let attach = |producer| Event::Attach {
+            producer,
+            remote_address: "10.0.0.1:50000".into(),
+            info: PeerInfo::default(),
+            at: 1,
+        };
+        // All nsqds connect to members 1 and 2, and leave member 1 after member 2 has died.
+        let mut batches = vec![first_batch(1, nsqds.clone().map(attach).collect()); 2];
+        batches[0].member = 2;
+        let ended = START_TIME;
+        batches[1]
+            .events
+            .extend(nsqds.map(|producer| Event::Detach {
+                producer,
+                at: ended,
+            }));
+        let leader_events = vec![Event::Away {
+            member: 2,
+            last_heard: 2,
+            at: ended,
+        }];
+        let entry = Proposal {
+            batches,
+            leader_events,
+        };
+        task.state.write(|db| db.apply(&entry)).unwrap();
+        let reports = task.reports.clone();
+        tasks.spawn(task.run());
+        sleep(SECOND / 2).await;
+        for (leader, cutoff, expired) in [
+            (1, None, 0),
+            (1, Some(ended - 1), 0),
+            (3, Some(ended), 0),
+            (1, Some(ended), SCAN_PAGE_ROWS + 1),
+        ] {
+            metrics.set_leader(Some(leader));
+            reports.record_grace_cutoff(3, cutoff);
+            sleep(SECOND).await;
+            assert_eq!(log.take_proposed().len(), expired, "{leader}, {cutoff:?}");
+        }
+    });
+}
