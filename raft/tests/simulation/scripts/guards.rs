@@ -1,6 +1,6 @@
 //! Plays histories in which the leader must refuse a change, often because of something that happens during the change.
 
-use raftlookupd_raft::{Error, MembershipChange};
+use raftlookupd_raft::{Error, MembershipChange, NodeHandle};
 
 use super::membership::{add, move_to, remove};
 use super::play;
@@ -73,11 +73,10 @@ fn a_learner_that_gets_no_entries_after_it_has_caught_up_is_not_promoted() {
         world.is_idle = true;
         world.change(leader, add(4, 4)).unwrap();
         world.start(4);
-        let has_caught_up = |world: &World| {
-            let applied = world.inspect(4, |node| node.status().applied_index);
-            applied == Some(world.last_log_index(leader))
-        };
-        world.run_until(has_caught_up);
+        world.run_until(|world| world.status_of(leader).members[4].has_joined);
+        let progress = |node: NodeHandle| async move { node.progress().await.unwrap() };
+        let has_caught_up = (0..5 * SECOND).any(|_| world.call(leader, progress)[4].lag == Some(0));
+        assert!(has_caught_up);
         world.block(leader, 4);
         world.run_for(2 * SECOND);
         assert_eq!(world.count_voters(leader), 4);
