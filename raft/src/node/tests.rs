@@ -21,7 +21,7 @@ use super::Node;
 use super::rpc_handler::RpcHandler;
 use super::startup::OpenedMember;
 use super::startup::rollback::{PeerEvidence, relearn_from};
-use crate::cluster_state::identity::{OwnMembership, record_boot};
+use crate::cluster_state::identity::{self, OwnMembership, record_boot};
 use crate::config::{BootstrapMode, MemberConfig};
 use crate::environment::Environment;
 use crate::owner::SharedOwner;
@@ -424,5 +424,20 @@ fn a_leader_changes_no_membership_before_its_first_commit() {
         hold.release();
         assert!(node.state.wait_applied(1).await);
         assert_eq!(report_move().await, Ok(()));
+    });
+}
+
+#[test]
+fn a_member_that_has_lost_its_log_and_its_votes_does_not_start() {
+    run_in_real_time(async {
+        let (old, new) = (tempdir().unwrap(), tempdir().unwrap());
+        let _original = open(config(&old)).await;
+        let file = |dir| config(dir).data_path.join(identity::FILE_NAME);
+        std::fs::create_dir(config(&new).data_path).unwrap();
+        std::fs::copy(file(&old), file(&new)).unwrap();
+        let environment = Environment::system(None).unwrap();
+        let opened = OpenedMember::open(&environment, Arc::new(config(&new))).await;
+        let error = opened.err().unwrap().to_string();
+        assert!(error.contains("neither its log nor its votes"), "{error}");
     });
 }

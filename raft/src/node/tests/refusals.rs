@@ -253,3 +253,15 @@ fn a_new_member_learns_its_id_only_when_its_admission_is_committed() {
         assert_eq!(learns_id().await, [true; 2]);
     });
 }
+
+#[test]
+fn entries_with_a_gap_do_not_reach_the_log() {
+    run_in_real_time(async {
+        let member = Member::start().await;
+        let mut request = first_entry(1, 2, EntryPayload::Blank);
+        request.entries[0].log_id.index = 2;
+        assert!(member.rejects(2, request.into_request()).await);
+        assert_eq!(member.node.log_store.last_index(), Some(0));
+        assert!(!member.rejects(2, commit_first_entry(1, 2)).await);
+    });
+}
