@@ -50,10 +50,11 @@ impl DeletionGate {
         };
         let mut awaited = Vec::from_iter(self.view.nodes().into_keys().map(|id| (id, u64::MAX)));
         loop {
-            // In a burst of deletions, waiting this long stands in for the poll: healthy members have committed by then.
+            // In a burst of deletions, waiting this long stands in for the first poll of the peers, which have usually
+            // committed by then. A peer that has reported a REGISTER is still polled.
             let permit = tokio::time::timeout(RPC_TIMEOUT, self.polls.acquire()).await;
             if permit.is_err() {
-                awaited.retain(|(id, _)| *id == self.view.own_id());
+                awaited.retain(|(id, through)| *id == self.view.own_id() || *through < u64::MAX);
             }
             let polls = awaited.into_iter().map(|(id, through)| async move {
                 let request = UndecidedRegistersRequest {
