@@ -114,6 +114,9 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
     for queue in on_nsqds.queues() {
         queues::check_queue(&queue, &mut findings, &mut warnings);
     }
+    for (nsqd, gaps) in on_nsqds.unconfirmed_gaps() {
+        findings.extend(queues::check_unconfirmed_gaps(nsqd, gaps));
+    }
     // A failed probe is a finding already.
     for nsqd in &survey.nsqds {
         if nsqd

@@ -25,8 +25,10 @@ use crate::cli::client::ClusterClient;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::cli::client::nsqd::{NsqdClient, NsqdError};
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
+use crate::cli::output::{join_some, print_note};
 use crate::cli::progress::Progress;
 use crate::error::CliError;
+use crate::text::escape::escape;
 pub(super) use delete::Deletion;
 
 /// An nsqd that hangs occupies one of these places for a few seconds.
@@ -79,14 +81,32 @@ impl<'a> Fleet<'a> {
     }
 
     /// The nsqds that a change must reach. Fails without a quorum, because the list could lack some.
-    async fn listed_nsqds(&self) -> Result<Vec<RegisteredNsqd>, CliError> {
+    async fn nsqds_to_change(&self) -> Result<Vec<RegisteredNsqd>, CliError> {
         let read = async || {
             // A linearizable list would omit the nsqds whose registration is pending.
-            let listed = self.cluster.listed_nsqds().await?;
-            self.cluster.confirmed_pins().await?;
-            Ok(listed.body.nsqds)
+            let mut nsqds = self.cluster.all_nsqds().await?;
+            self.cluster.check_quorum().await?;
+            // A hidden nsqd has probably stopped, and would fail every command for as long as its record lasts.
+            nsqds.retain(|nsqd| !nsqd.hidden);
+            Ok(nsqds)
         };
         retry(RETRY_TIMEOUT, read).await
+    }
+
+    /// Names the nsqds that a change leaves out.
+    async fn warn_of_hidden(&self) {
+        let all = self.cluster.all_nsqds().await.unwrap_or_default();
+        let hidden = Vec::from_iter(
+            all.iter()
+                .filter(|nsqd| nsqd.hidden)
+                .map(|nsqd| nsqd.producer.address()),
+        );
+        if !hidden.is_empty() {
+            let names = join_some(&hidden, hidden.len());
+            print_note(&escape(&format!(
+                "warning: skipping the nsqds that lookups no longer list: {names}"
+            )));
+        }
     }
 
     /// Connects to an nsqd that is connected to this cluster now. A restored copy of a cluster lists the nsqds of the
@@ -94,7 +114,7 @@ impl<'a> Fleet<'a> {
     async fn connect(&self, nsqd: &RegisteredNsqd) -> Result<NsqdClient, NsqdError> {
         if nsqd.members.is_empty() && nsqd.connections.is_empty() {
             return Err(NsqdError::Other(
-                "it is not connected to any member at the moment".into(),
+                "it is not connected to any member at the moment; see raftlookupd doctor".into(),
             ));
         }
         NsqdClient::connect(&nsqd.producer, &self.tls).await

@@ -30,7 +30,8 @@ Examples:
 MESSAGES are queued, in flight or deferred. A row without a channel has those that wait in the topic.
 CONSUMERS counts connections. NSQDS says how many of the topic's nsqds have the channel.
 PROBLEMS: missing (an nsqd lacks a declared channel), unlisted (the registry does not list what an nsqd has),
-no consumer, no channel, or paused. raftlookupd doctor names the nsqds and the remedies.
+no consumer, no channel, or paused. raftlookupd doctor names the nsqds and the remedies. If a deleted channel
+was declared again, it is shown as unlisted on at most ten nsqds.
 If an nsqd cannot be asked, the sums are lower bounds, and begin with >=.
 
 JSON fields: complete, messages, nsqds (how many have reported), failed [{nsqd, reason}], and queues [{topic,
@@ -57,7 +58,7 @@ pub(super) async fn run(command: QueuesCommand) -> Result<(), CliError> {
     let nsqds = select_nsqds(client.all_nsqds().await?, command.nsqd.as_deref())?;
     let list_error = match command.nsqd {
         Some(_) => None,
-        None => client.confirmed_pins().await.err(),
+        None => client.check_quorum().await.err(),
     };
     let survey = fleet.survey(&nsqds, command.topic.as_deref()).await?;
     let is_complete = survey.failures.is_empty() && list_error.is_none();

@@ -235,7 +235,8 @@ Example:
     /// Deletes a topic from the registry, with all its channels
     ///
     /// Without --on-nsqds, nsqds keep the topic, and register it again when they reconnect. With that flag, the command
-    /// first asks all nsqds, and refuses with exit status 6 if the topic has messages or consumers.
+    /// first asks all nsqds, and refuses with exit status 6 if the topic has messages or consumers, or if one of its nsqds
+    /// cannot be asked.
     #[command(after_help = "\
 Example:
   raftlookupd topic delete orders --on-nsqds")]

@@ -59,6 +59,9 @@ fn waiting_messages_reach_every_listed_channel_and_a_paused_topic_stays_paused()
     let [running, paused] = [(); 2].map(|()| ImitatedNsqd::start(&member, &["orders"]));
     let _visited = ImitatedNsqd::start(&member, &["orders/tail#ephemeral", "orders/listed"]);
     running.state().publish("orders", 9);
+    // The second creation fails once.
+    let mut failures = [None, Some((500, String::new()))].into_iter();
+    running.intercept(move |path, _| (path == "/channel/create").then(|| failures.next()?)?);
     paused.state().topic("orders").paused = true;
     member
         .cli("channel create orders new --dry-run")
@@ -67,7 +70,7 @@ fn waiting_messages_reach_every_listed_channel_and_a_paused_topic_stays_paused()
     assert_eq!(channels(&member), "listed tail#ephemeral ");
     member
         .cli("channel create orders new --on-nsqds")
-        .expect_code(0);
+        .expect_stderr(0, "is paused");
     assert_eq!(running.depths(), "orders=0 orders/listed=9 orders/new=9");
     assert_eq!(
         paused.depths(),

@@ -101,6 +101,11 @@ fn a_gap_is_shown_until_it_is_closed() {
         .cli("doctor")
         .expect_stdout(1, &format!("does not exist on {},", lacking.address))
         .expect_stdout(1, remedy);
+    lacking.intercept(|path, _| (path == "/stats").then(|| (500, String::new())));
+    member
+        .cli("doctor")
+        .expect_stdout(1, "has not registered orders/billing");
+    lacking.intercept(|_, _| None);
     member.cli(remedy).expect_code(0);
     assert_eq!(gaps(), 0);
     member.cli("doctor").expect_stdout(0, "nothing is wrong");

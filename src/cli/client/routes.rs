@@ -193,10 +193,11 @@ impl ClusterClient {
         Ok(all.pinned)
     }
 
-    /// As [`pins`](Self::pins), but fails without a quorum.
-    pub(in crate::cli) async fn confirmed_pins(&self) -> Result<Vec<PinnedName>> {
-        let all: PinnedNames = self.get("/pinned", &[LINEARIZABLE]).await?;
-        Ok(all.pinned)
+    /// Fails without a quorum.
+    pub(in crate::cli) async fn check_quorum(&self) -> Result<()> {
+        self.get::<History>("/events", &[("limit", "1"), LINEARIZABLE])
+            .await
+            .map(drop)
     }
 
     /// The gaps of all declared channels, or of this topic and channel. Members before 0.7.0 lack the route.

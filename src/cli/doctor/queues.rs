@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::findings::{Finding, SurveyedNsqd};
-use crate::cli::fleet::comparison::{Queue, QueueProblem, format_name};
+use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
 use crate::cli::output::{join_some, shell_quote};
 
@@ -76,6 +76,21 @@ pub(super) fn check_queue(
         };
         list.push(Finding::new(kind, &name, problem, &advice));
     }
+}
+
+/// Returns a finding for an nsqd that could not be asked, if the registry shows gaps there.
+pub(super) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding> {
+    let names = Vec::from_iter(gaps.iter().flat_map(|(topic, channels)| {
+        channels
+            .iter()
+            .map(|channel| format_name(topic, Some(channel)))
+    }));
+    let problem = format!(
+        "cannot be asked for its channels, and has not registered {}",
+        join_some(&names, names.len())
+    );
+    let advice = "Run raftlookupd apply FILE --on-nsqds, which says why it fails if it cannot reach the nsqd either.";
+    (!names.is_empty()).then(|| Finding::new("channel-gap", nsqd, problem, advice))
 }
 
 /// Returns a warning for each address that nsqds still dial, although it is no member and does not respond.

@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::comparison::{
-    Names, QueueProblem, Registry, compare, contains, format_name, group_names,
+    Names, Queue, QueueProblem, Registry, compare, contains, format_name, group_names,
 };
 use super::hints::RECONNECT_ADVICE;
 use super::outcome::Outcome;
@@ -25,8 +25,8 @@ use crate::cli::output::{join_some, print_note};
 use crate::error::CliError;
 use crate::text::escape::escape;
 
-const MAX_UNPAUSE_ATTEMPTS: usize = 3;
-const UNPAUSE_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_ATTEMPTS: usize = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Fleet<'_> {
     /// Gives each nsqd the wanted channels of the topics that it has.
@@ -41,6 +41,7 @@ impl Fleet<'_> {
                     .await
             };
             let registry = retry(RETRY_TIMEOUT, read).await?;
+            self.warn_of_hidden().await;
             let creation = Creation {
                 fleet: self,
                 wanted: Registry {
@@ -75,7 +76,9 @@ impl Creation<'_> {
             ..FleetSurvey::default()
         };
         for round in 0.. {
-            let mut nsqds = self.unless_interrupted(self.fleet.listed_nsqds()).await?;
+            let mut nsqds = self
+                .unless_interrupted(self.fleet.nsqds_to_change())
+                .await?;
             nsqds.retain(|nsqd| !outcome.visited.contains(&nsqd.producer.address()));
             if nsqds.is_empty() {
                 break;
@@ -99,7 +102,8 @@ impl Creation<'_> {
                 survey.reports.extend(stats.map(|stats| (address, stats)));
             }
         }
-        self.unless_interrupted(self.warn_of_unlisted(survey)).await
+        self.warn_of_remaining_problems(survey).await;
+        Ok(())
     }
 
     async fn unless_interrupted<T>(
@@ -170,7 +174,17 @@ impl Creation<'_> {
             }
             for channel in channels {
                 if !self.is_dry_run {
-                    client.create_channel(name, &channel).await?;
+                    let create = async || client.create_channel(name, &channel).await;
+                    // After the unpause, another run could not give the channel the waiting messages.
+                    if needs_pause {
+                        with_retries(
+                            create,
+                            &format!("{name}/{channel} can miss the waiting messages"),
+                        )
+                        .await?;
+                    } else {
+                        create().await?;
+                    }
                 }
                 created.push((name.clone(), Some(channel)));
             }
@@ -179,67 +193,77 @@ impl Creation<'_> {
         let result = create.await;
         // Also if the pause has failed, because only its response may have been lost.
         if needs_pause {
-            unpause(client, name).await?;
+            let consequence =
+                format!("topic {name} may still be paused, so unpause it in nsqadmin");
+            with_retries(async || client.unpause(name).await, &consequence).await?;
         }
         result
     }
 
-    /// Warns of the wanted names that an nsqd has kept through a deletion in the registry. Creating cannot mend that.
-    async fn warn_of_unlisted(&self, mut survey: FleetSurvey) -> Result<(), CliError> {
-        if self.describe_unlisted(&survey).is_empty() {
-            return Ok(());
+    /// Warns of what keeps messages from the consumers of the wanted names, and cannot be mended by creating them.
+    async fn warn_of_remaining_problems(&self, mut survey: FleetSurvey) {
+        if survey
+            .queues()
+            .iter()
+            .any(|queue| queue.has(QueueProblem::Unlisted) && self.is_wanted(queue))
+        {
+            // The name may be new, and the registration of a created channel also lists its topic again.
+            tokio::time::sleep(REGISTRATION_DELAY).await;
+            let read = self
+                .fleet
+                .read_registry_of(self.listed.keys().cloned().collect());
+            survey.registry = self.unless_interrupted(read).await.unwrap_or_default();
         }
-        // The name may be new, and the registration of a created channel also lists its topic again.
-        tokio::time::sleep(REGISTRATION_DELAY).await;
-        let read = async || {
-            self.fleet
-                .read_registry_of(self.listed.keys().cloned().collect())
-                .await
-        };
-        survey.registry = retry(RETRY_TIMEOUT, read).await?;
-        let lines = self.describe_unlisted(&survey);
-        if !lines.is_empty() {
-            print_note(&format!("{}\n  {RECONNECT_ADVICE}", lines.join("\n")));
-        }
-        Ok(())
-    }
-
-    fn describe_unlisted(&self, survey: &FleetSurvey) -> Vec<String> {
-        let mut lines = Vec::new();
-        for queue in survey.queues() {
-            if let Some(nsqds) = queue.problems.get(&QueueProblem::Unlisted)
-                && contains(&self.wanted.declared, queue.topic, queue.channel)
-            {
-                let name = format_name(queue.topic, queue.channel);
-                let effect = queue.channel.map_or(
-                    "new consumers do not find its messages",
-                    |_| "it gets its messages, but counts as a gap",
+        let mut needs_reconnect = false;
+        for queue in survey.queues().iter().filter(|queue| self.is_wanted(queue)) {
+            for (problem, nsqds) in &queue.problems {
+                let effect = match (problem, queue.channel) {
+                    (QueueProblem::Unlisted, None) => {
+                        "is not registered, so new consumers do not find it"
+                    }
+                    (QueueProblem::Unlisted, Some(_)) => {
+                        "is not registered, although it gets its messages"
+                    }
+                    (QueueProblem::Paused, None) => {
+                        "is paused, so its messages wait until you unpause it"
+                    }
+                    _ => continue,
+                };
+                needs_reconnect |= *problem == QueueProblem::Unlisted;
+                let (name, nsqds) = (
+                    format_name(queue.topic, queue.channel),
+                    join_some(nsqds, nsqds.len()),
                 );
-                let nsqds = join_some(nsqds, nsqds.len());
-                lines.push(format!(
-                    "warning: {name} exists on {}, but is not registered there, so {effect}",
-                    escape(&nsqds)
-                ));
+                print_note(&escape(&format!(
+                    "warning: {name} exists on {nsqds}, but {effect}"
+                )));
             }
         }
-        lines
+        if needs_reconnect {
+            print_note(RECONNECT_ADVICE);
+        }
+    }
+
+    fn is_wanted(&self, queue: &Queue<'_>) -> bool {
+        contains(&self.wanted.declared, queue.topic, queue.channel)
     }
 }
 
-async fn unpause(client: &NsqdClient, topic: &str) -> Result<(), NsqdError> {
+/// Repeats a request whose failure has a lasting consequence, which the error then states.
+async fn with_retries(
+    request: impl AsyncFn() -> Result<(), NsqdError>,
+    consequence: &str,
+) -> Result<(), NsqdError> {
     let mut attempts = 1;
     loop {
-        match client.unpause(topic).await {
-            Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
-            Err(error) if attempts == MAX_UNPAUSE_ATTEMPTS => {
-                return Err(format!(
-                    "topic {topic} may still be paused, so unpause it in nsqadmin: {error}"
-                )
-                .into());
+        match request().await {
+            result @ (Ok(()) | Err(NsqdError::NotFound)) => return result,
+            Err(error) if attempts == MAX_ATTEMPTS => {
+                return Err(format!("{error}; {consequence}").into());
             }
             Err(_) => attempts += 1,
         }
-        tokio::time::sleep(UNPAUSE_RETRY_DELAY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

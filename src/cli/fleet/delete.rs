@@ -4,6 +4,7 @@
 //! is asked again right before its turn.
 
 use super::comparison::{Queue, Registry, compare, format_name, total_messages};
+use super::hints::RECONNECT_ADVICE;
 use super::outcome::{Outcome, failure_lines};
 use super::survey::FleetSurvey;
 use super::{Fleet, MAX_ROUNDS, REGISTRATION_DELAY, visit_each};
@@ -25,9 +26,10 @@ pub(in crate::cli) struct Deletion<'a> {
 impl Deletion<'_> {
     /// After an error, no nsqd was changed.
     pub(in crate::cli) async fn run(&self) -> Result<Outcome, CliError> {
-        let nsqds = self.fleet.listed_nsqds().await?;
+        let nsqds = self.fleet.nsqds_to_change().await?;
         let survey = self.fleet.ask(&nsqds, Some(self.topic)).await;
         self.check(&survey).await?;
+        self.fleet.warn_of_hidden().await;
         self.warn_if_last_channel(&survey);
         let mut outcome = Outcome {
             is_deletion: true,
@@ -42,6 +44,11 @@ impl Deletion<'_> {
         } else {
             self.delete_from_registry().await?;
             outcome.error = self.delete_from_nsqds(nsqds, &mut outcome).await.err();
+            if self.channel.is_none() && !outcome.left.is_empty() {
+                print_note(&format!(
+                    "warning: new consumers do not find an nsqd that has kept the topic\n  {RECONNECT_ADVICE}"
+                ));
+            }
         }
         Ok(outcome)
     }
@@ -123,7 +130,7 @@ impl Deletion<'_> {
                 self.delete_from_registry().await?;
             }
             tokio::time::sleep(REGISTRATION_DELAY).await;
-            nsqds = self.fleet.listed_nsqds().await?;
+            nsqds = self.fleet.nsqds_to_change().await?;
             let exists = async || self.fleet.cluster.exists(self.topic, self.channel).await;
             is_back = retry(RETRY_TIMEOUT, exists).await?;
             if !is_back {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::comparison::format_name;
 use crate::cli::output::{OutputFormat, pluralize, print_result};
-use crate::error::CliError;
+use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 
 /// The result of a change, by the addresses of the nsqds.
@@ -58,7 +58,9 @@ impl Outcome {
             count => format!("{} did not confirm", pluralize(count, "nsqd")),
         };
         lines.push(format!("{problem}: you can safely run the command again"));
-        Err(CliError::other(lines.join("\n")))
+        let error = self.error.as_ref().filter(|_| self.left.is_empty());
+        let kind = error.map_or(FailureKind::Other, |error| error.kind);
+        Err(CliError::new(kind, lines.join("\n")))
     }
 
     fn unchanged(&self) -> usize {

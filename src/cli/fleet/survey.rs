@@ -26,6 +26,13 @@ impl FleetSurvey {
         compare(&self.registry, &self.reports)
     }
 
+    /// The gaps that the registry shows for the nsqds that have not reported, by their addresses.
+    pub(in crate::cli) fn unconfirmed_gaps(&self) -> impl Iterator<Item = (&String, &Names)> {
+        self.failures
+            .keys()
+            .filter_map(|address| Some((address, &self.registry.nsqds.get(address)?.gaps)))
+    }
+
     /// The nsqds whose names differ from the registry's.
     fn differing_nsqds(&self) -> BTreeSet<String> {
         self.queues()
@@ -56,10 +63,18 @@ impl Fleet<'_> {
         // An nsqd that is just creating or deleting a topic differs for a moment, so a difference must be seen twice.
         tokio::time::sleep(REGISTRATION_DELAY).await;
         survey.registry = self.read_registry(topic).await?;
+        survey.registry.nsqds.retain(|address, _| {
+            differing.contains(address) || survey.failures.contains_key(address)
+        });
         let differing = nsqds
             .iter()
             .filter(|nsqd| differing.contains(&nsqd.producer.address()));
-        for (address, mut second) in self.ask(differing, topic).await.reports {
+        let again = self.ask(differing, topic).await;
+        survey
+            .reports
+            .retain(|address, _| !again.failures.contains_key(address));
+        survey.failures.extend(again.failures);
+        for (address, mut second) in again.reports {
             if let Some(first) = survey.reports.get_mut(&address) {
                 second
                     .topics
@@ -129,7 +144,10 @@ impl Fleet<'_> {
             }
             gaps => gaps?,
         };
-        for gap in gaps {
+        for gap in gaps
+            .iter()
+            .filter(|gap| registry.listed.contains_key(&gap.topic))
+        {
             for address in &gap.examples {
                 if let Some(nsqd) = registry.nsqds.get_mut(address) {
                     nsqd.gaps

@@ -178,6 +178,13 @@ impl Change {
             let (json, text) = self.result(existed);
             outcome.print_after(output, json, &text)
         } else {
+            if self.args.dry_run && channel.is_some() && existed == Some(false) {
+                // As the member would respond.
+                return Err(CliError::new(
+                    FailureKind::NotFound,
+                    "there is no such channel",
+                ));
+            }
             let warning = hints::deletion_warning(client, topic, channel).await;
             self.send(client).await?;
             let (json, text) = self.result(existed);
@@ -185,7 +192,7 @@ impl Change {
             warning.iter().for_each(|warning| print_note(warning));
             printed
         };
-        warn_if_declared(client, topic, channel).await;
+        warn_if_declared(client, topic, channel, self.args.dry_run).await;
         printed
     }
 
@@ -271,11 +278,22 @@ impl Change {
 
 /// Warns if a deletion has removed declared names. A failed read is ignored, because the deletion has succeeded, and
 /// its token may lack the read scope.
-async fn warn_if_declared(client: &ClusterClient, topic: &str, channel: Option<&str>) {
+async fn warn_if_declared(
+    client: &ClusterClient,
+    topic: &str,
+    channel: Option<&str>,
+    is_dry_run: bool,
+) {
     if let Ok(PinnedNames { mut pinned }) = client.get_current_state("/pinned", &[]).await {
         pinned.retain(|pin| {
             pin.topic == topic && (channel.is_none() || pin.channel.as_deref() == channel)
         });
-        warn_of_missing(&pinned);
+        if !is_dry_run {
+            warn_of_missing(&pinned);
+        } else if let Some(set) = pinned.iter().find_map(|pin| pin.set.as_ref()) {
+            print_note(&format!(
+                "warning: the set {set} declares what would be deleted"
+            ));
+        }
     }
 }
