@@ -158,7 +158,7 @@ fn to_text(queues: &[Queue<'_>], nsqds: usize, is_complete: bool) -> String {
             queue.channel.unwrap_or("-").into(),
             sum(queue.messages),
             queue.channel.map_or("-".into(), |_| sum(queue.consumers)),
-            format!("{}/{}", queue.nsqds, queue.topic_nsqds),
+            format!("{}/{}", queue.nsqds, sum(queue.topic_nsqds as u64)),
             if queue.declared { "yes" } else { "no" }.into(),
             join_or(&Vec::from_iter(problems), ", ", "-"),
         ]);

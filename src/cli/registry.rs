@@ -336,6 +336,11 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             producer: None,
         } => {
             let response = client.explain(&topic, None).await?;
+            if response.body.producers.is_empty() {
+                print_note(
+                    "note: raftlookupd doctor finds an nsqd that has kept the topic through a deletion",
+                );
+            }
             print_response(output, response, Explained::into_topic_text)
         }
         RegistrySubcommand::Explain {

@@ -26,7 +26,15 @@ pub(super) fn check_queue(
         ),
         None => format!("raftlookupd topic {verb} {topic} --on-nsqds"),
     };
-    let retire = format!("If it is no longer needed, run {}.", command("delete"));
+    let withdraw = if queue.declared {
+        "withdraw it with apply --prune, and "
+    } else {
+        ""
+    };
+    let retire = format!(
+        "If it is no longer needed, {withdraw}run {}.",
+        command("delete")
+    );
     for (problem, nsqds) in &queue.problems {
         let nsqds = join_some(nsqds, nsqds.len());
         let (list, kind, problem, advice) = match (problem, queue.channel) {
@@ -53,7 +61,7 @@ pub(super) fn check_queue(
                 &mut *warnings,
                 "channel-unlisted",
                 format!("collects messages on {nsqds}, but is not registered"),
-                format!("{retire} {RECONNECT_ADVICE}"),
+                format!("{RECONNECT_ADVICE} {retire}"),
             ),
             (QueueProblem::NoConsumer, _) => (
                 &mut *warnings,

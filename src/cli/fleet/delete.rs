@@ -30,6 +30,7 @@ impl Deletion<'_> {
         let survey = self.fleet.ask(&nsqds, Some(self.topic)).await;
         self.check(&survey).await?;
         self.fleet.warn_of_hidden().await;
+        self.warn_of_absent_members(&nsqds);
         self.warn_if_last_channel(&survey);
         let mut outcome = Outcome {
             is_deletion: true,
@@ -84,6 +85,16 @@ impl Deletion<'_> {
             self.topic
         ));
         Err(CliError::new(FailureKind::Refused, lines.join("\n")))
+    }
+
+    /// A member that hangs has not read the nsqds' last commands, and commits them when it continues.
+    fn warn_of_absent_members(&self, nsqds: &[RegisteredNsqd]) {
+        if let Some(member) = nsqds.iter().flat_map(|nsqd| &nsqd.absent_members).next() {
+            let name = format_name(self.topic, self.channel);
+            print_note(&format!(
+                "warning: nsqds have lost the member {member}; if it hangs, {name} can return when it continues"
+            ));
+        }
     }
 
     fn warn_if_last_channel(&self, survey: &FleetSurvey) {

@@ -45,7 +45,7 @@ fn print_gaps(gaps: Result<Vec<ChannelGap>, CliError>) {
         Ok(gaps) => {
             let names = join_some(gaps.iter().map(describe), gaps.len());
             print_note(&format!(
-                "warning: channels can miss the messages of nsqds that had the topic before them: {names}\n  {CREATE_ADVICE}"
+                "warning: some nsqds have not registered these channels, which can miss their messages: {names}\n  {CREATE_ADVICE}"
             ));
         }
         Err(_) => print_note(

@@ -225,10 +225,15 @@ impl Change {
         print_result(output, &json, &text)
     }
 
-    /// Whether the registry has the name; `None` if it cannot be read. Only a dry run depends on that.
+    /// Whether the registry has the name; `None` if it cannot be read. A dry run and `--on-nsqds` need reads.
     async fn exists(&self, client: &ClusterClient) -> Result<Option<bool>, CliError> {
         match client.exists(&self.topic, self.channel.as_deref()).await {
             Err(error) if self.args.dry_run => Err(error),
+            Err(error)
+                if self.args.nsqd_args.on_nsqds && error.kind == FailureKind::AccessDenied =>
+            {
+                Err(error)
+            }
             exists => Ok(exists.ok()),
         }
     }
