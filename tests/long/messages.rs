@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use raftlookupd_test_kit::random::Random;
@@ -22,7 +23,7 @@ use crate::support::cluster::Cluster;
 use crate::support::consumer::Consumer;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
-use crate::support::{free_port, http, wait_for, wait_until, with_load};
+use crate::support::{WAIT_TIMEOUT, free_port, http, wait_for, wait_until, with_load};
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -96,7 +97,9 @@ fn start_cluster(directory: &Path) -> Cluster {
 impl Site<'_> {
     /// Runs a command as the operator, who repeats it until it succeeds.
     fn command(&self, line: &str) -> CommandOutput {
-        wait_for(line, || {
+        // An nsqd that stops soon after a member's restart stays listed for 45 seconds, and counts as left until then.
+        let deadline = Instant::now() + Duration::from_secs(45) + WAIT_TIMEOUT;
+        loop {
             let mut shell = Command::new("sh");
             shell
                 .arg("-c")
@@ -105,8 +108,12 @@ impl Site<'_> {
             shell.stdout(Stdio::piped()).stderr(Stdio::piped());
             let output = run_command(shell.current_dir(&self.directory));
             println!("{line}: {output:?}");
-            (output.code == Some(0)).then_some(output)
-        })
+            if output.code == Some(0) {
+                return output;
+            }
+            assert!(Instant::now() < deadline, "{line} never succeeded");
+            std::thread::sleep(Duration::from_millis(200));
+        }
     }
 
     fn apply(&self) {
@@ -210,7 +217,7 @@ impl Site<'_> {
         directory
     }
 
-    /// An nsqd that stops while a member is down stays listed for 45 seconds, and commands would wait for that.
+    /// Starts the members that were killed, and waits until the nsqds have found them.
     fn restart_members(&mut self) {
         for member in self
             .cluster
@@ -279,7 +286,7 @@ fn publish_to_all(owed: &Owed, message: &str) {
                 .for_each(|messages| messages.push(message.into()));
         }
     }
-    std::thread::sleep(std::time::Duration::from_millis(20));
+    std::thread::sleep(Duration::from_millis(20));
 }
 
 #[test]
