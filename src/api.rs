@@ -17,20 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::net::address::join_host_port;
 
-/// The values of [`ErrorMessage::message`] that commands act on.
-pub(crate) mod code {
-    pub(crate) const TOPIC_NOT_FOUND: &str = "TOPIC_NOT_FOUND";
-    pub(crate) const CHANNEL_NOT_FOUND: &str = "CHANNEL_NOT_FOUND";
-    pub(crate) const MEMBER_NOT_FOUND: &str = "MEMBER_NOT_FOUND";
-    pub(crate) const NOT_FOUND: &str = "NOT_FOUND";
-    pub(crate) const UNAUTHORIZED: &str = "UNAUTHORIZED";
-    pub(crate) const CHANGE_REFUSED: &str = "CHANGE_REFUSED";
-    pub(crate) const LOADING: &str = "LOADING";
-    pub(crate) const NO_QUORUM: &str = "NO_QUORUM";
-    pub(crate) const DISK_FULL: &str = "DISK_FULL";
-    pub(crate) const OUTCOME_UNKNOWN: &str = "OUTCOME_UNKNOWN";
-}
-
 /// An error response.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]

@@ -6,7 +6,19 @@ use std::path::PathBuf;
 
 use raftlookupd_raft as raft;
 
-use crate::api::code;
+/// The values of `ErrorMessage::message` that commands act on.
+pub(crate) mod code {
+    pub(crate) const TOPIC_NOT_FOUND: &str = "TOPIC_NOT_FOUND";
+    pub(crate) const CHANNEL_NOT_FOUND: &str = "CHANNEL_NOT_FOUND";
+    pub(crate) const MEMBER_NOT_FOUND: &str = "MEMBER_NOT_FOUND";
+    pub(crate) const NOT_FOUND: &str = "NOT_FOUND";
+    pub(crate) const UNAUTHORIZED: &str = "UNAUTHORIZED";
+    pub(crate) const CHANGE_REFUSED: &str = "CHANGE_REFUSED";
+    pub(crate) const LOADING: &str = "LOADING";
+    pub(crate) const NO_QUORUM: &str = "NO_QUORUM";
+    pub(crate) const DISK_FULL: &str = "DISK_FULL";
+    pub(crate) const OUTCOME_UNKNOWN: &str = "OUTCOME_UNKNOWN";
+}
 
 /// An error of this crate. Its message is one line, with nsqlookupd's wording if nsqlookupd has the
 /// same error.

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use raftlookupd_raft::Error;
 use raftlookupd_raft::storage::event::Refusal;
 
-use crate::api::code;
 use crate::auth::AuthError;
+use crate::error::code;
 
 /// An error response: `{"message":"..."}`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,10 +11,10 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
-use crate::api::{ErrorMessage, code};
+use crate::api::ErrorMessage;
 use crate::cli::client::credentials::TOKEN_ADVICE;
 use crate::cli::client::http::{BufferedResponse, RequestError};
-use crate::error::{CliError, FailureKind};
+use crate::error::{CliError, FailureKind, code};
 use crate::text::escape::escape;
 
 /// How much of a parser's error is shown, in characters. It may quote the response.
