@@ -108,7 +108,7 @@ fn messages_arrive_if_one_of_three_members_is_down(ack_flag: &str) {
 
 fn messages_arrive_if_two_of_three_members_are_down(ack_flag: &str) {
     assert_all_messages_arrive_after(ack_flag, |members| {
-        members[..2].iter_mut().for_each(Member::kill)
+        members[..2].iter_mut().for_each(Member::kill);
     });
 }
 

@@ -137,7 +137,7 @@ fn only_the_leader_expires_nsqds_and_only_up_to_a_reported_cutoff() {
         let (metrics, mut tasks) = (FakeMetrics::new(&[&[1, 2, 3]], None), Tasks::default());
         let (task, log) = expiry_task(&metrics, &mut tasks);
         let nsqds = (0..=SCAN_PAGE_ROWS).map(|number| ProducerId {
-            broadcast_address: format!("h{number}").into(),
+            broadcast_address: format!("h{number}"),
             tcp_port: 4150,
         });
         let attach = |producer| Event::Attach {

@@ -258,7 +258,7 @@ impl World {
             // Without a quorum, a tick prolongs the outage, which is an effect of the time.
             ProcessEvent::Tick if !self.reaches_leader(node_index) => self.tick(node_index),
             ProcessEvent::Tick => {
-                self.with_revision_check(node_index, |world| world.tick(node_index))
+                self.with_revision_check(node_index, |world| world.tick(node_index));
             }
             ProcessEvent::BatcherBarrier => self.complete_batcher_barrier(node_index),
             ProcessEvent::Propose => self.propose(node_index),
