@@ -28,6 +28,8 @@ use crate::text::escape::escape;
 const MAX_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+const INTERRUPTED: &str = "the command was interrupted";
+
 impl Fleet<'_> {
     /// Gives each nsqd the wanted channels of the topics that it has.
     pub(in crate::cli) async fn create_channels(&self, wanted: Names, is_dry_run: bool) -> Outcome {
@@ -111,12 +113,12 @@ impl Creation<'_> {
         work: impl Future<Output = Result<T, CliError>>,
     ) -> Result<T, CliError> {
         let result = self.interrupted.run_until_cancelled(work).await;
-        result.unwrap_or_else(|| Err(CliError::other("the command was interrupted")))
+        result.unwrap_or_else(|| Err(CliError::other(INTERRUPTED)))
     }
 
     fn check_interrupted(&self) -> Result<(), NsqdError> {
         if self.interrupted.is_cancelled() {
-            return Err(NsqdError::Other("the command was interrupted".into()));
+            return Err(NsqdError::Other(INTERRUPTED.into()));
         }
         Ok(())
     }
@@ -212,7 +214,14 @@ impl Creation<'_> {
             let read = self
                 .fleet
                 .read_registry_of(self.listed.keys().cloned().collect());
-            survey.registry = self.unless_interrupted(read).await.unwrap_or_default();
+            match self.unless_interrupted(read).await {
+                Ok(registry) => survey.registry = registry,
+                Err(error) => {
+                    return print_note(&format!(
+                        "warning: cannot check that the names are registered and not paused: {error}"
+                    ));
+                }
+            }
         }
         let mut needs_reconnect = false;
         for queue in survey.queues().iter().filter(|queue| self.is_wanted(queue)) {
