@@ -21,7 +21,6 @@ use crate::tests::fixtures::{
 };
 use crate::write::proposer::Proposer;
 
-const SECOND: Duration = Duration::from_secs(1);
 const START_TIME: u64 = 1_000_000;
 
 fn expiry_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (ExpiryTask, Arc<FakeLog>) {
@@ -58,7 +57,7 @@ fn nsqds_have_45_seconds_with_a_quorum_to_reconnect() {
                     _ if leader == 1 => view.contacts().record_ack(3, Instant::now()),
                     _ => contact.record_up_to_date(Instant::now()),
                 }
-                sleep(SECOND).await;
+                sleep(Duration::from_secs(1)).await;
                 assert!(
                     second > 100 || reports.latest_grace_cutoff().is_none(),
                     "{second} s"
@@ -86,10 +85,10 @@ fn no_interval_that_touches_a_read_only_period_counts_towards_the_retention() {
             clock: parts.clock,
             proposer: parts.proposer,
             reports: parts.reports,
-            retention: 100 * SECOND,
+            retention: Duration::from_secs(100),
         };
         tasks.spawn(task.run());
-        sleep(5 * SECOND).await;
+        sleep(Duration::from_secs(5)).await;
         log.take_proposed();
         for (leader, is_read_only, expected) in [
             (1, false, &[20_000][..]),
@@ -101,7 +100,7 @@ fn no_interval_that_touches_a_read_only_period_counts_towards_the_retention() {
         ] {
             metrics.set_leader(Some(leader));
             alarms.set(AlarmSource::Repair, is_read_only.then_some(Alarm::NoMemory));
-            sleep(10 * SECOND).await;
+            sleep(Duration::from_secs(10)).await;
             let counted = log.take_proposed().into_iter().map(|event| match event {
                 Event::ClockTick {
                     max_elapsed_ms,
@@ -123,10 +122,10 @@ fn only_the_wall_clock_of_the_leader_corrects_the_time() {
         tokio::spawn(slew_to_wall_clock(metrics.view(), clock.clone(), || {
             START_TIME
         }));
-        sleep(50 * SECOND).await;
+        sleep(Duration::from_secs(50)).await;
         assert_eq!(clock.now(), 50_000);
         metrics.set_leader(Some(1));
-        sleep(50 * SECOND).await;
+        sleep(Duration::from_secs(50)).await;
         assert!((100_900..=101_000).contains(&clock.now()), "{clock:?}");
     });
 }
@@ -168,7 +167,7 @@ fn only_the_leader_expires_nsqds_and_only_up_to_a_reported_cutoff() {
         task.state.write(|db| db.apply(&entry)).unwrap();
         let reports = task.reports.clone();
         tasks.spawn(task.run());
-        sleep(SECOND / 2).await;
+        sleep(Duration::from_millis(500)).await;
         for (leader, cutoff, expired) in [
             (1, None, 0),
             (1, Some(ended - 1), 0),
@@ -177,7 +176,7 @@ fn only_the_leader_expires_nsqds_and_only_up_to_a_reported_cutoff() {
         ] {
             metrics.set_leader(Some(leader));
             reports.record_grace_cutoff(3, cutoff);
-            sleep(SECOND).await;
+            sleep(Duration::from_secs(1)).await;
             assert_eq!(log.take_proposed().len(), expired, "{leader}, {cutoff:?}");
         }
     });

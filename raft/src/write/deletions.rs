@@ -25,6 +25,9 @@ use crate::write::resource_limits::ResourceLimits;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The bound of the first poll. Later polls stop at the REGISTER that the member has reported, so newer ones do not count.
+const ALL_REGISTERS: u64 = u64::MAX;
+
 /// More concurrent polls would open connections, which evict those for votes and reads at the peer.
 pub(crate) const MAX_CONCURRENT_POLLS: usize = MAX_IDLE_CONNECTIONS as usize;
 
@@ -48,13 +51,15 @@ impl DeletionGate {
             Event::DeleteChannel { topic, channel } => (topic, Some(channel)),
             _ => return,
         };
-        let mut awaited = Vec::from_iter(self.view.nodes().into_keys().map(|id| (id, u64::MAX)));
+        let mut awaited =
+            Vec::from_iter(self.view.nodes().into_keys().map(|id| (id, ALL_REGISTERS)));
         loop {
             // In a burst of deletions, waiting this long stands in for the first poll of the peers, which have usually
             // committed by then. A peer that has reported a REGISTER is still polled.
             let permit = tokio::time::timeout(RPC_TIMEOUT, self.polls.acquire()).await;
             if permit.is_err() {
-                awaited.retain(|(id, through)| *id == self.view.own_id() || *through < u64::MAX);
+                awaited
+                    .retain(|(id, through)| *id == self.view.own_id() || *through < ALL_REGISTERS);
             }
             let polls = awaited.into_iter().map(|(id, through)| async move {
                 let request = UndecidedRegistersRequest {

@@ -9,7 +9,6 @@ use crate::tests::fixtures::{FakeHosts, local_identity, node, verify_new_process
 use crate::types::LeaderId;
 
 const MEMBER: ClusterNodeId = ClusterNodeId { cluster: 7, id: 2 };
-const MILLISECOND: Duration = Duration::from_millis(1);
 
 fn setup() -> (FakeHosts, Arc<PeerVerifier>, PeerClient) {
     let hosts = FakeHosts::default();
@@ -21,7 +20,9 @@ async fn call(client: &PeerClient) -> Result<bool, CallError> {
     let request = ConfirmLeaderRequest {
         leader: LeaderId::new(1, 1),
     };
-    client.call(2, &node(2), request, 100 * MILLISECOND).await
+    client
+        .call(2, &node(2), request, Duration::from_millis(100))
+        .await
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,9 +52,9 @@ async fn each_process_at_an_unlisted_address_waits_three_seconds_for_the_origina
     for _ in 0..2 {
         hosts.start("new", 2);
         assert!(!is_moved().await);
-        sleep(2_999 * MILLISECOND).await;
+        sleep(Duration::from_millis(2_999)).await;
         assert!(!is_moved().await);
-        sleep(MILLISECOND).await;
+        sleep(Duration::from_millis(1)).await;
     }
     hosts.start("2", 2);
     assert!(!is_moved().await, "the original has returned");
@@ -87,7 +88,7 @@ async fn the_response_of_a_process_that_is_superseded_during_the_call_does_not_c
     hosts.start("2", 2);
     call(&client).await.unwrap();
     let supersede = async {
-        sleep(MILLISECOND).await;
+        sleep(Duration::from_millis(1)).await;
         verify_new_process(&verifier, 2).await
     };
     let (response, successor) = tokio::join!(call(&client), supersede);
