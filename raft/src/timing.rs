@@ -8,7 +8,7 @@
 //! - Timeouts that grow with `--election-timeout` are computed in `cluster_state::view` and `election::rules`.
 //! - `FAIL_FAST_THRESHOLD`, `MIN_SLOW_PERIOD` and `MIN_LEADERLESS_PERIOD` must outlast an election, and `HANDOVER_PERIOD`
 //!   and `MIN_FAILURE_PERIOD` a transfer. `JITTER_PERIOD` spans twelve heartbeats.
-//! - `fitness::MIN_STORE_TIMEOUT` equals the time for which a REGISTER waits, `commit_timeout` in `src/nsqd/owner.rs`.
+//! - `write::latency` derives the shortest wait of a REGISTER from `fitness::MIN_STORE_TIMEOUT`.
 //! - Durations that depend only on each other share a file, as do a lease and its guard in `consensus::read_lease`.
 //! - During a rolling upgrade, a member's timeouts must also suit the intervals of the previous release.
 

@@ -8,12 +8,13 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
+use crate::fitness::MIN_STORE_TIMEOUT;
 use crate::health::WriteTimes;
 
 /// The lower and upper bound of [`registration_timeout`]. nsqd times out after a second, which must also cover the
 /// transmission of the command and the response.
-const REGISTRATION_TIMEOUT_BOUNDS: [Duration; 2] =
-    [Duration::from_millis(500), Duration::from_millis(700)];
+const REGISTRATION_TIMEOUT_BOUNDS: [Duration; 2] = [MIN_STORE_TIMEOUT, Duration::from_millis(700)];
+const _: () = assert!(MIN_STORE_TIMEOUT.as_nanos() <= REGISTRATION_TIMEOUT_BOUNDS[1].as_nanos());
 
 /// How long a registration may take before nsqd is told that it is delayed, given the round trip time between members.
 /// A registration at a follower takes two round trips.
