@@ -13,7 +13,9 @@ use tokio::sync::watch;
 use crate::text::durations::unix_millis;
 #[cfg(test)]
 pub(crate) use rules::InvalidToken;
-pub(crate) use rules::{AccessRules, AuthError, Principal, Scope, check_name, hash_token, hex};
+pub(crate) use rules::{
+    AccessRules, AuthError, Principal, Scope, check_name, hash_token, hex, sha256,
+};
 
 /// Expiry is checked at least this often, because the system clock may be changed.
 const MAX_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 use subtle::ConstantTimeEq;
 
 /// The name of a token is logged and replicated with each change.
@@ -88,8 +88,8 @@ impl AccessRules {
     pub(crate) fn checksum(&self) -> u16 {
         let mut lines: Vec<String> = self.tokens.iter().map(Token::summary).collect();
         lines.sort();
-        let digest: [u8; 32] = Sha256::digest(lines.join("\n")).into();
-        u16::from_be_bytes([digest[0], digest[1]])
+        let hash = sha256(lines.join("\n"));
+        u16::from_be_bytes([hash[0], hash[1]])
     }
 
     /// Authorizes a request that needs this scope, given its `Authorization` header. A request with an invalid token is
@@ -134,7 +134,7 @@ impl AccessRules {
         if token.len() > MAX_TOKEN_BYTES {
             return None;
         }
-        let hash: [u8; 32] = Sha256::digest(token).into();
+        let hash = sha256(token);
         self.tokens.iter().fold(None, |found, token| {
             if token.hash.ct_eq(&hash).into() {
                 Some(token)
@@ -170,7 +170,13 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 
 /// The hash of a token, as in the file.
 pub(crate) fn hash_token(token: &str) -> String {
-    format!("{HASH_PREFIX}{}", hex(&Sha256::digest(token)))
+    format!("{HASH_PREFIX}{}", hex(&sha256(token)))
+}
+
+pub(crate) fn sha256(data: impl AsRef<[u8]>) -> [u8; 32] {
+    let mut hash = [0; 32];
+    hash.copy_from_slice(digest(&SHA256, data.as_ref()).as_ref());
+    hash
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {

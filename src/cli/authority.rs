@@ -9,9 +9,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
-use sha2::{Digest, Sha256};
 
-use crate::auth::hex;
+use crate::auth::{hex, sha256};
 use crate::error::CliError;
 
 /// Ten years.
@@ -76,7 +75,7 @@ impl Authority {
 
     fn params(&self) -> Result<CertificateParams, CliError> {
         // Existing CAs have names of this form, and could not renew certificates if the form changed.
-        let fingerprint = Sha256::digest(self.key.public_key_raw());
+        let fingerprint = sha256(self.key.public_key_raw());
         let subject = format!("raftlookupd CA {}", hex(&fingerprint[..4]));
         let mut params = certificate_params(&subject, &[], CA_LIFETIME)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

@@ -8,9 +8,9 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use raftlookupd_test_kit::skip::skip;
+use ring::digest::{SHA256, digest};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 use webpki::{EndEntityCert, KeyUsage};
 
@@ -151,8 +151,9 @@ fn every_secret_is_long_and_new() {
 #[test]
 fn each_client_gets_only_the_scopes_that_it_needs() {
     let dir = new_cluster();
-    let [admin, nsqadmin] = ["admin.token", "nsqadmin.token"]
-        .map(|name| format!("sha256:{:x}", Sha256::digest(read(&dir, name).trim())));
+    let [admin, nsqadmin] = ["admin.token", "nsqadmin.token"].map(|name| {
+        format!("{:?}", digest(&SHA256, read(&dir, name).trim().as_bytes())).to_lowercase()
+    });
     let expected = toml::toml! {
         anonymous = ["read"]
         [tokens.admin]
