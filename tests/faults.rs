@@ -17,15 +17,15 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
-use support::fault_run::FaultRun;
-use support::faults::{Fault, FaultyCluster};
-use support::multi_session_nsqd::run_two_session_nsqd;
-use support::short_lived_nsqds::run_short_lived_nsqds;
-use support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, is_timed_run};
-use support::wait_until;
-use support::workload::{
+use support::faults::fault_run::FaultRun;
+use support::faults::multi_session_nsqd::run_two_session_nsqd;
+use support::faults::short_lived_nsqds::run_short_lived_nsqds;
+use support::faults::workload::{
     FinalRegistrations, NsqdWriter, TOMBSTONE_LIFETIME_FLAG, lists_host, run_consumer, run_operator,
 };
+use support::faults::{Fault, FaultyCluster};
+use support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, is_timed_run};
+use support::wait_until;
 
 /// Number of nsqds that connect to one member each.
 const NSQD_COUNT: usize = 6;

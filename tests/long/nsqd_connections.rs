@@ -4,9 +4,9 @@
 use std::io::ErrorKind;
 
 use crate::support::cluster::Cluster;
+use crate::support::faults::workload::NSQD_COMMAND_TIMEOUT;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::timing::assert_within;
-use crate::support::workload::NSQD_COMMAND_TIMEOUT;
 use crate::support::{assert_contains, wait_for, wait_until};
 
 /// Asserts that every member lists these producers for a topic.

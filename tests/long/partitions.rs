@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use crate::support::cli::run_cli;
 use crate::support::faults::FaultyCluster;
+use crate::support::faults::workload::{NSQD_COMMAND_TIMEOUT, lists_host};
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::proxy::LinkState;
 use crate::support::timing::{MAX_PING_TIME, assert_within};
 use crate::support::wait_until;
-use crate::support::workload::{NSQD_COMMAND_TIMEOUT, lists_host};
 
 use LookupResult::{Hidden, Listed, Stale};
 

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
+use crate::support::faults::workload::NSQD_COMMAND_TIMEOUT;
 use crate::support::member::Member;
 use crate::support::timing::assert_within;
-use crate::support::workload::NSQD_COMMAND_TIMEOUT;
 use crate::support::{wait_for, wait_until};
 
 const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,7 +2,7 @@
 
 use crate::support::cli::{new_token, run_cli};
 use crate::support::cluster::Cluster;
-use crate::support::health_claims::wait_for_complaint;
+use crate::support::faults::health_claims::wait_for_complaint;
 use crate::support::{assert_contains, wait_until};
 
 #[test]

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::support::history::{History, ItemHistory, Read, RunTime, Write};
-use crate::support::listing::Listing;
-use crate::support::unlist_deadline::UnlistDelays;
+use crate::support::faults::history::{History, ItemHistory, Read, RunTime, Write};
+use crate::support::faults::listing::Listing;
+use crate::support::faults::unlist_deadline::UnlistDelays;
 
 fn ms(at: u64) -> RunTime {
     Duration::from_millis(at)

@@ -1,4 +1,17 @@
 //! Injects faults into a cluster, and heals them.
+//!
+//! The submodules hold the clients and the checks of the fault test.
+
+pub mod fault_run;
+pub mod health_claims;
+pub mod history;
+pub mod listing;
+pub mod majority_liveness;
+pub mod membership_faults;
+pub mod multi_session_nsqd;
+pub mod short_lived_nsqds;
+pub mod unlist_deadline;
+pub mod workload;
 
 use std::time::Duration;
 
@@ -6,13 +19,13 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::cluster::Cluster;
-use super::fault_run::{FaultRun, MemberPorts};
 use super::http::Response;
 use super::member::Member;
-use super::membership_faults::MembershipFault;
 use super::proxy::{LinkState, ProxyNetwork};
-use super::workload::lists_host;
 use super::{free_port, wait_until};
+use fault_run::{FaultRun, MemberPorts};
+use membership_faults::MembershipFault;
+use workload::lists_host;
 
 /// All faults except `RestartAll` leave a majority unaffected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

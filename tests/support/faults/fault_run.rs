@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::history::{History, Read, RunTime, Write};
 use super::unlist_deadline::UnlistDelays;
-use super::wait_until;
+use crate::support::wait_until;
 
 /// How long consumers keep checking for an nsqd after it must be unlisted.
 const CHECK_AFTER_UNLIST_PERIOD: Duration = Duration::from_secs(30);

@@ -7,14 +7,14 @@ use std::time::Instant;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::WAIT_TIMEOUT;
 use super::fault_run::{FaultRun, MemberPorts, SessionGuard};
 use super::history::Write;
 use super::listing::Listing;
-use super::nsqd::{FakeNsqd, identify_bytes};
 use super::workload::{
     FinalRegistrations, NSQD_COMMAND_TIMEOUT, OPERATION_INTERVAL, is_committed, item_name,
 };
+use crate::support::WAIT_TIMEOUT;
+use crate::support::nsqd::{FakeNsqd, identify_bytes};
 
 /// One connection to a member, and the topics registered there.
 struct SessionSlot<'a> {

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::WAIT_TIMEOUT;
 use super::fault_run::{FaultRun, MemberPorts};
 use super::history::{RunTime, Write};
 use super::multi_session_nsqd::MultiSessionNsqd;
-use super::timing::time_limit;
 use super::workload::{FinalRegistrations, OPERATION_INTERVAL, item_name};
+use crate::support::WAIT_TIMEOUT;
+use crate::support::timing::time_limit;
 
 const TOPICS: [&str; 3] = ["lives-0", "lives-1", "lives-2"];
 

@@ -8,10 +8,10 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-use super::faults::{FaultyCluster, NARROW_LINK};
-use super::member::Member;
-use super::proxy::LinkState;
-use super::timing::time_limit;
+use super::{FaultyCluster, NARROW_LINK};
+use crate::support::member::Member;
+use crate::support::proxy::LinkState;
+use crate::support::timing::time_limit;
 
 /// The time in which a member of the majority must begin to accept writes.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);

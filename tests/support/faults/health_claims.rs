@@ -7,10 +7,10 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serde_json::Value;
 
-use super::cluster::Cluster;
-use super::member::Member;
-use super::timing::{assert_within, time_limit};
-use super::{wait_for, wait_until};
+use crate::support::cluster::Cluster;
+use crate::support::member::Member;
+use crate::support::timing::{assert_within, time_limit};
+use crate::support::{wait_for, wait_until};
 
 /// Health is true within this time of a fault or its repair.
 const HEALTH_DELAY: Duration = Duration::from_secs(15);

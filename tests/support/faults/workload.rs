@@ -11,8 +11,8 @@ use rand::{Rng, SeedableRng};
 
 use super::fault_run::{FaultRun, GapTimer, MemberPorts, SessionGuard};
 use super::history::{Read, RunTime, Write};
-use super::http::{self, Response};
-use super::nsqd::FakeNsqd;
+use crate::support::http::{self, Response};
+use crate::support::nsqd::FakeNsqd;
 
 /// The number of topics of each nsqd.
 pub const TOPICS_PER_NSQD: usize = 8;
@@ -139,7 +139,7 @@ impl<'a> NsqdWriter<'a> {
         }
         // All final registrations must be acknowledged, unless the cluster does not recover.
         let started = Instant::now();
-        while started.elapsed() < super::WAIT_TIMEOUT
+        while started.elapsed() < crate::support::WAIT_TIMEOUT
             && (self.session.is_none() || !(0..TOPICS_PER_NSQD).all(|topic| self.sync_topic(topic)))
         {
             std::thread::sleep(OPERATION_INTERVAL);

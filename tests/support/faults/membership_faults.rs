@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::cli;
+use super::FaultyCluster;
 use super::fault_run::FaultRun;
-use super::faults::FaultyCluster;
-use super::member::Member;
-use super::{free_port, wait_until};
+use crate::support::cli;
+use crate::support::member::Member;
+use crate::support::{free_port, wait_until};
 
 /// A change of the membership, or a misused data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
