@@ -40,7 +40,7 @@ use workloads::{RegistrySize, Scenario, ScenarioContext};
 #[command(name = "raftlookupd-bench")]
 struct Args {
     /// A target to start: raftlookupd=PATH, nsqlookupd=PATH or etcd=PATH, optionally followed by ",members=N" (default
-    /// 3; nsqlookupd has 1), ",name=NAME" (default: the kind), ",delay=MS" (between members, in each direction) and
+    /// 3, or 1 for nsqlookupd), ",name=NAME" (default: the kind), ",delay=MS" (between members, in each direction) and
     /// ",--FLAG" for its members; or "floor", a server that does the least possible work
     #[arg(long, value_name = "KIND=PATH", required_unless_present_any = ["list", "serve_floor"])]
     start: Vec<TargetSpec>,

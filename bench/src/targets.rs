@@ -103,7 +103,7 @@ impl FromStr for TargetSpec {
         if !(1..=MAX_MEMBERS).contains(&members) {
             return Err(format!("members must be 1 to {MAX_MEMBERS}"));
         }
-        if members > 1 && !kind.is_replicated() {
+        if members > 1 && kind == TargetKind::Floor {
             return Err(format!("{name} is not replicated; omit members"));
         }
         Ok(TargetSpec {
@@ -218,7 +218,17 @@ impl Target {
 
     /// Returns the member for a client number.
     pub(crate) fn member_for(&self, client: usize) -> &Member {
-        &self.members[client % self.members.len()]
+        &self.members[client % self.replicas().len()]
+    }
+
+    /// The members that share one registry. Of several nsqlookupds, imitated nsqds and lookups use only the
+    /// first, whereas a real nsqd registers with all.
+    pub(crate) fn replicas(&self) -> &[Member] {
+        if self.kind.is_replicated() {
+            &self.members
+        } else {
+            &self.members[..1]
+        }
     }
 
     /// Waits for a leader, and returns its index; 0 for programs without one.
@@ -236,7 +246,7 @@ impl Target {
 
     /// Returns the index of a follower, or of the only member.
     pub(crate) async fn follower(&self) -> Result<usize> {
-        Ok((self.leader().await? + 1) % self.members.len())
+        Ok((self.leader().await? + 1) % self.replicas().len())
     }
 
     /// Returns the resident memory of the largest member.
@@ -299,6 +309,7 @@ mod tests {
         for (text, name, path, members) in [
             ("etcd=/bin/etcd", "etcd", "/bin/etcd", 3),
             ("nsqlookupd=x", "nsqlookupd", "x", 1),
+            ("nsqlookupd=x,members=3", "nsqlookupd", "x", 3),
             ("raftlookupd=a=b,members=5,name=five", "five", "a=b", 5),
         ] {
             let program: TargetSpec = text.parse().unwrap();
@@ -322,7 +333,7 @@ mod tests {
             "etcd=x,members=many",
             "etcd=x,size=1",
             "etcd=x,delay=-1",
-            "nsqlookupd=x,members=3",
+            "floor,members=3",
         ] {
             assert!(text.parse::<TargetSpec>().is_err(), "{text}");
         }

@@ -208,7 +208,7 @@ const REGISTRATION_WORKLOADS: [(&str, usize, SessionPlacement); 4] = [
 async fn register_new_names(context: &mut ScenarioContext<'_>) -> Result<()> {
     for (workload, sessions, placement) in REGISTRATION_WORKLOADS {
         // A single member has no follower.
-        let is_single_member = context.target.members.len() == 1;
+        let is_single_member = context.target.replicas().len() == 1;
         if !context.is_selected(workload)
             || (is_single_member && matches!(placement, SessionPlacement::Follower))
         {

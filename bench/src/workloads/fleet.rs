@@ -76,7 +76,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
         let topics = REGISTRY_SIZE.topic_count();
         measure_lookups_during_churn(context, CHURN_ALL_TOPICS_WORKLOAD, follower, topics).await?;
     }
-    if context.is_selected(PENDING_WORKLOAD) && context.target.members.len() > 1 {
+    if context.is_selected(PENDING_WORKLOAD) && context.target.replicas().len() > 1 {
         measure_pending_lookups(context, follower, nsqds).await?;
     }
     Ok(())
@@ -115,7 +115,7 @@ async fn connect_fleet(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resul
         load::try_join_all(joins).await?.into_iter().unzip();
     let path =
         lookup_path(&topic_name(REGISTRY_SIZE.topic_count() - 1)) + "&consistency=linearizable";
-    for member in &context.target.members {
+    for member in context.target.replicas() {
         wait_until_listed(member.http, &path, nsqds).await?;
     }
     context.record_elapsed(CONNECT_WORKLOAD, "s", started);

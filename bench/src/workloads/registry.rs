@@ -181,7 +181,7 @@ async fn fill_registry(
         Ok((nsqd, refused))
     });
     let (nsqds, refused): (_, Vec<usize>) = load::try_join_all(futures).await?.into_iter().unzip();
-    for member in &context.target.members {
+    for member in context.target.replicas() {
         wait_until_complete(member.http, size).await?;
     }
     let total = NSQD_COUNT * size.registrations_per_nsqd();
