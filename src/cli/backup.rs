@@ -22,8 +22,9 @@ use raftlookupd_raft::storage::registry::db::RegistrationDb;
 
 use crate::cli::client::DEFAULT_ENDPOINTS;
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::{TlsArgs, authorization};
+use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::http::StreamingResponse;
+use crate::cli::client::token::Token;
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
 use crate::cli::recover::{chown_to_owner, warn_of_original_nsqds};
 use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};
@@ -243,7 +244,7 @@ async fn take_backup(args: BackupArgs) -> Result<(), CliError> {
     let file = args.file.ok_or_else(missing)?;
     // Fail before sending a request to the cluster.
     let destination = Destination::open(&file)?;
-    let token = authorization(args.token_file.as_deref())?;
+    let token = Token::load(args.token_file.as_deref())?;
     let stream = source::start_download(&args.endpoints, &args.tls_args, token, args.stale).await?;
     match destination {
         Destination::Stdout => {

@@ -11,7 +11,7 @@
 //! - `routes` has a typed method for the routes that commands use.
 //! - `response` interprets what an endpoint has sent. PURE.
 //! - `nsqd` is the client of one nsqd, and `nsqd_stats` parses its statistics.
-//! - `http`, `dial`, `address`, `credentials` and `retry` are the transport below both clients.
+//! - `http`, `dial`, `address`, `credentials`, `token` and `retry` are the transport below both clients.
 
 pub(super) mod address;
 pub(super) mod credentials;
@@ -22,6 +22,7 @@ pub(super) mod nsqd_stats;
 mod response;
 pub(super) mod retry;
 mod routes;
+pub(super) mod token;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +31,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
+use hyper::header::{ACCEPT, HeaderMap, HeaderValue};
 use raftlookupd_raft::health::human_duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -38,9 +39,10 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::{TlsArgs, authorization};
+use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::http::{BufferedResponse, HttpClient, StreamingResponse};
 use crate::cli::client::retry::{Throttle, rate_limit_delay};
+use crate::cli::client::token::Token;
 use crate::cli::output::{OutputFormat, print_note};
 use crate::config::ENDPOINTS_VAR;
 use crate::error::{CliError, FailureKind};
@@ -107,22 +109,21 @@ enum RequestKind {
 }
 
 impl ClusterClient {
-    /// Creates a client that sends this `Authorization` header, if any.
+    /// Creates a client that sends this token, if any.
     pub(super) fn new(
         endpoints: Vec<Address>,
         tls_args: &TlsArgs,
-        token: Option<HeaderValue>,
+        token: Option<Token>,
     ) -> Result<ClusterClient, CliError> {
         let mut headers = HeaderMap::new();
         // Before 1.0, nsqlookupd answered in another form unless it was asked for this one.
         let accept = HeaderValue::from_static("application/vnd.nsq; version=1.0");
         headers.insert(ACCEPT, accept);
-        headers.extend(token.map(|token| (AUTHORIZATION, token)));
         let tls = tls_args
             .client_config(&endpoints)
             .map_err(CliError::other)?;
         Ok(ClusterClient {
-            http: HttpClient::new(tls, CONNECT_TIMEOUT, headers),
+            http: HttpClient::new(tls, CONNECT_TIMEOUT, headers).with_token(token),
             endpoints,
             response_timeout: RESPONSE_TIMEOUT,
             throttle: Throttle::default(),
@@ -527,7 +528,7 @@ pub(super) struct ClientArgs {
 impl ClientArgs {
     /// Creates a client of these endpoints.
     pub(super) fn client(&self) -> Result<ClusterClient, CliError> {
-        let token = authorization(self.token_file.as_deref())?;
+        let token = Token::load(self.token_file.as_deref())?;
         ClusterClient::new(self.endpoints.clone(), &self.tls_args, token)
     }
 }

@@ -57,7 +57,7 @@ pub(super) async fn run(dev: DevCommand) -> Result<(), CliError> {
     let mut monitor = Monitor::new(&plan, &pids);
     let (observation_tx, mut observation_rx) = mpsc::channel(1);
     let credentials = plan.credentials.as_ref();
-    let token = credentials.and_then(DevCredentials::authorization);
+    let token = credentials.and_then(DevCredentials::load_token);
     let ports = plan.members.iter().map(|member| member.http_port).collect();
     let poller = tokio::spawn(monitor::poll_members(ports, token, observation_tx));
     loop {

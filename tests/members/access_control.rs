@@ -3,14 +3,15 @@
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::sync::mpsc;
 
 use crate::support::certificates::{CertificateAuthority, connect_tls};
-use crate::support::cli::{CommandOutput, new_token, run_cli};
+use crate::support::cli::{CommandOutput, new_token, program_command, run_cli, run_command};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{WAIT_TIMEOUT, free_port, wait_for, wait_until};
+use crate::support::{WAIT_TIMEOUT, free_port, mock_http, wait_for, wait_until};
 
 /// Runs a command with a token from a file.
 fn run_with_token(member: &Member, token: &str, args: &[&str]) -> CommandOutput {
@@ -278,4 +279,86 @@ fn all_members_record_who_requested_each_change() {
         wait_until(&format!("{change} is logged"), || count() > 0);
         assert_eq!(count(), 1, "{change}");
     }
+}
+
+#[test]
+fn a_token_that_is_meant_for_https_goes_over_plain_http_only_after_a_401() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("token"), "rlk_1").unwrap();
+    let (sender, requests) = mpsc::channel();
+    let port = mock_http::serve_with_headers(move |method, _, headers| {
+        let has_token = headers.iter().any(|line| line.contains("rlk_1"));
+        if has_token {
+            sender.send(method.to_string()).unwrap();
+        }
+        let status = if method == "POST" && !has_token {
+            401
+        } else {
+            200
+        };
+        (
+            status,
+            r#"{"version":"1.3.0","topics":[],"channels":[],"producers":[]}"#.into(),
+        )
+    });
+    let ca = Some(("RAFTLOOKUPD_CA_FILE", "ca.crt"));
+    let https = Some(("RAFTLOOKUPD_ENDPOINTS", "https://127.0.0.1:1"));
+    for (variable, args, methods_with_token, warnings) in [
+        (ca, "topics", "", 0),
+        (https, "topics", "", 0),
+        (ca, "topic create orders", "POST", 1),
+        (ca, "topics --token-file=token", "GET", 0),
+        (None, "topics", "GET", 0),
+    ] {
+        let output = run_command(
+            program_command(&Vec::from_iter(args.split(' ')))
+                .arg(format!("--endpoints=127.0.0.1:{port}"))
+                .env("RAFTLOOKUPD_TOKEN_FILE", "token")
+                .envs(variable)
+                .current_dir(&dir),
+        )
+        .expect_code(0);
+        let mut methods = Vec::from_iter(requests.try_iter());
+        methods.dedup();
+        assert_eq!(methods.join(" "), methods_with_token, "{args}");
+        assert_eq!(
+            output.stderr.matches("unencrypted").count(),
+            warnings,
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
+fn a_plain_route_gets_the_token_at_once_after_its_first_401() {
+    const TOPIC_COUNT: usize = 100;
+    let (sender, refusals) = mpsc::channel();
+    let topics = Vec::from_iter((0..TOPIC_COUNT).map(|number| format!("t{number}")));
+    let port = mock_http::serve_with_headers(move |_, target, headers| {
+        if !headers.iter().any(|line| line.contains("rlk_1")) {
+            sender.send(target.to_string()).unwrap();
+            return (401, String::new());
+        }
+        (
+            200,
+            serde_json::json!({ "topics": topics, "channels": [], "producers": [] }).to_string(),
+        )
+    });
+    let output = run_command(
+        program_command(&[
+            "topics",
+            "--output=declared",
+            &format!("--endpoints=127.0.0.1:{port}"),
+        ])
+        .env("RAFTLOOKUPD_TOKEN", "rlk_1")
+        .env("RAFTLOOKUPD_CA_FILE", "ca.crt"),
+    )
+    .expect_stdout(0, "t99");
+    assert_eq!(
+        output.stderr.matches("unencrypted").count(),
+        1,
+        "{output:?}"
+    );
+    // Each topic takes a request. Only those that are in flight together with the first are refused.
+    assert!(refusals.try_iter().count() < TOPIC_COUNT / 2);
 }

@@ -13,7 +13,6 @@
 
 use std::time::Duration;
 
-use hyper::header::HeaderValue;
 use raftlookupd_raft::health::AlarmKind;
 use tokio::time::{sleep, timeout};
 
@@ -21,6 +20,7 @@ use crate::api::ClusterHealth;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::http::StreamingResponse;
+use crate::cli::client::token::Token;
 use crate::cli::client::{ClusterClient, combine_failures};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
@@ -41,7 +41,7 @@ const NO_QUORUM_ADVICE: &str = "there is no leader with a quorum; --stale backs 
 pub(super) async fn start_download(
     endpoints: &[Address],
     tls_args: &TlsArgs,
-    token: Option<HeaderValue>,
+    token: Option<Token>,
     stale: bool,
 ) -> Result<StreamingResponse, CliError> {
     let (mut failures, mut postponed) = (Vec::new(), Vec::new());

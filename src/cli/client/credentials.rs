@@ -1,57 +1,17 @@
-//! Declares the flags for `https://` endpoints and reads the files that they name. Also reads the token that a command
-//! sends to a cluster.
+//! Declares the flags for `https://` endpoints and reads the files that they name.
 
 use std::path::{Path, PathBuf};
 
-use hyper::header::HeaderValue;
 use rustls::ClientConfig;
 
 use crate::cli::client::address::Address;
 use crate::cli::output::print_note;
 use crate::config::{
     CA_FILE_VAR, CERT_FILE_VAR, KEY_FILE_VAR, NSQD_CA_FILE_VAR, NSQD_CERT_FILE_VAR,
-    NSQD_KEY_FILE_VAR, TOKEN_FILE_VAR, TOKEN_VAR,
+    NSQD_KEY_FILE_VAR,
 };
-use crate::error::CliError;
 use crate::security::tls::{self, IdentityFiles};
 use crate::text::user_file;
-
-/// How to give a token, for the errors of commands.
-pub(in crate::cli) const TOKEN_ADVICE: &str =
-    "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
-
-/// The value of `Authorization`; `None` without a token.
-pub(in crate::cli) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, CliError> {
-    let (token, source) = match file {
-        Some(file) => {
-            let token = user_file::read(file).map_err(|error| {
-                let reason = format!("cannot read the token from {}: {error}", file.display());
-                CliError::other(reason)
-            })?;
-            let token = String::from_utf8_lossy(&token).into_owned();
-            (token, file.display().to_string())
-        }
-        None => match std::env::var(TOKEN_VAR) {
-            Ok(token) if !token.is_empty() => (token, TOKEN_VAR.into()),
-            _ => {
-                return path_in(TOKEN_FILE_VAR).map_or(Ok(None), |file| authorization(Some(&file)));
-            }
-        },
-    };
-    let invalid = || CliError::other(format!("{source} must contain one line with a token"));
-    bearer_header(&token).map(Some).ok_or_else(invalid)
-}
-
-fn bearer_header(token: &str) -> Option<HeaderValue> {
-    // Some editors begin a file with a byte order mark.
-    let token = token.trim_start_matches('\u{feff}').trim();
-    if token.is_empty() || token.contains(char::is_whitespace) {
-        return None;
-    }
-    let mut value = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
-    value.set_sensitive(true);
-    Some(value)
-}
 
 /// Replaces the system's bundle of trusted CAs, as in OpenSSL and Go.
 const CA_BUNDLE_VAR: &str = "SSL_CERT_FILE";
@@ -185,7 +145,7 @@ fn read_named_file(
 }
 
 /// The path in a variable. An empty variable counts as unset.
-fn path_in(variable: &str) -> Option<PathBuf> {
+pub(super) fn path_in(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable)
         .filter(|path| !path.is_empty())
         .map(PathBuf::from)
@@ -209,25 +169,4 @@ fn default_cas() -> Result<Vec<u8>, String> {
 pub(in crate::cli) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
     user_file::read(file)
         .map_err(|error| format!("{flag}: cannot read {}: {error}", file.display()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_token_is_one_word_on_one_line() {
-        for (text, expected) in [
-            ("rlk_1\n", Some("Bearer rlk_1")),
-            ("  rlk_1  ", Some("Bearer rlk_1")),
-            ("", None),
-            ("\n", None),
-            ("rlk_1\nrlk_2", None),
-            ("\u{1}", None),
-        ] {
-            let found = bearer_header(text);
-            let found = found.as_ref().map(|value| value.to_str().unwrap());
-            assert_eq!(found, expected, "{text:?}");
-        }
-    }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::body::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
-use hyper::header::HeaderMap;
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::client::legacy::Client;
@@ -22,6 +22,7 @@ use tower::timeout::error::Elapsed as NotConnected;
 use tower::util::BoxCloneSyncService;
 
 use crate::cli::client::dial::Dialer;
+use crate::cli::client::token::Token;
 use crate::error::CliError;
 use crate::security::describe::describe_tls_error;
 use crate::text::durations::format_duration;
@@ -39,6 +40,7 @@ pub(in crate::cli) struct HttpClient {
     inner: Client<Connector, Full<Bytes>>,
     dialer: Dialer,
     headers: HeaderMap,
+    token: Option<Token>,
     connect_timeout: Duration,
     /// Describes an error before any response, with the advice that fits the kind of server.
     describe: fn(&(dyn Error + 'static)) -> String,
@@ -78,7 +80,11 @@ impl HttpClient {
         HttpClient::with_dialer(Dialer::default(), tls, connect_timeout, headers)
     }
 
-    /// Creates a client of the nsqd at this address. It sends no headers, and so no token.
+    pub(in crate::cli) fn with_token(self, token: Option<Token>) -> Self {
+        HttpClient { token, ..self }
+    }
+
+    /// Creates a client of the nsqd at this address. It sends no token.
     pub(super) fn for_nsqd(ip: IpAddr, tls: ClientConfig, connect_timeout: Duration) -> Self {
         let dialer = Dialer::with_fixed_ip(ip);
         HttpClient {
@@ -108,6 +114,7 @@ impl HttpClient {
             inner: Client::builder(TokioExecutor::new()).build(timed_connector),
             dialer,
             headers,
+            token: None,
             connect_timeout,
             describe: describe_unanswered,
         }
@@ -173,10 +180,38 @@ impl HttpClient {
         url: Uri,
         body: Bytes,
     ) -> Result<StreamingResponse, RequestError> {
+        let header = self
+            .token
+            .as_ref()
+            .and_then(|token| token.header_for(method, &url));
+        let response = self
+            .send_once(method, url.clone(), body.clone(), header)
+            .await?;
+        match &self.token {
+            // The refused request had no effect, so even a change may be repeated.
+            Some(token) if header.is_none() && response.status() == StatusCode::UNAUTHORIZED => {
+                drop(response);
+                let header = token.header_after_401(method, &url);
+                self.send_once(method, url, body, Some(header)).await
+            }
+            _ => Ok(response),
+        }
+    }
+
+    async fn send_once(
+        &self,
+        method: &Method,
+        url: Uri,
+        body: Bytes,
+        authorization: Option<&HeaderValue>,
+    ) -> Result<StreamingResponse, RequestError> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method.clone();
         *request.uri_mut() = url;
         *request.headers_mut() = self.headers.clone();
+        if let Some(value) = authorization {
+            request.headers_mut().insert(AUTHORIZATION, value.clone());
+        }
         let response = self.inner.request(request).await;
         response.map(StreamingResponse).map_err(|error| {
             if root_cause(&error).is::<NotConnected>() {

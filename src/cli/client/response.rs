@@ -12,8 +12,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use crate::api::ErrorMessage;
-use crate::cli::client::credentials::TOKEN_ADVICE;
 use crate::cli::client::http::{BufferedResponse, RequestError};
+use crate::cli::client::token::TOKEN_ADVICE;
 use crate::error::{CliError, FailureKind, code};
 use crate::text::escape::escape;
 

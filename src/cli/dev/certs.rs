@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::cli::authority::{Authority, CA_LIFETIME};
-use crate::cli::client::credentials::authorization;
+use crate::cli::client::token::Token;
 use crate::cli::dev::HOST;
 use crate::cli::output::shell_quote;
 use crate::cli::{private_files, token};
@@ -69,9 +69,9 @@ impl DevCredentials {
         flags
     }
 
-    /// The `Authorization` header for this command's own requests.
-    pub(super) fn authorization(&self) -> Option<hyper::header::HeaderValue> {
-        authorization(Some(&self.token)).ok().flatten()
+    /// The token for this command's own requests.
+    pub(super) fn load_token(&self) -> Option<Token> {
+        Token::load(Some(&self.token)).ok().flatten()
     }
 
     /// Commands to try, given the program and the members' HTTPS addresses.

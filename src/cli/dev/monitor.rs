@@ -5,12 +5,13 @@
 use std::time::Duration;
 
 use hyper::Method;
-use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue};
+use hyper::header::{CONNECTION, HeaderMap, HeaderValue};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::api::ClusterStatus;
 use crate::cli::client::http::HttpClient;
+use crate::cli::client::token::Token;
 use crate::cli::dev::plan::ClusterPlan;
 use crate::security::tls;
 
@@ -213,17 +214,16 @@ pub(super) struct RaftStatus {
 /// Sends observations, in the members' order, until the receiver is gone.
 pub(super) async fn poll_members(
     http_ports: Vec<u16>,
-    authorization: Option<HeaderValue>,
+    token: Option<Token>,
     sender: mpsc::Sender<Vec<Observation>>,
 ) {
     let Ok(tls) = tls::cli_client_config(None, None) else {
         return;
     };
     let mut headers = HeaderMap::new();
-    headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
     // Use a new connection each time: a persistent one would not show that a member was restarted.
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
-    let client = HttpClient::new(tls, RESPONSE_TIMEOUT, headers);
+    let client = HttpClient::new(tls, RESPONSE_TIMEOUT, headers).with_token(token);
     loop {
         let mut requests = JoinSet::new();
         for (index, port) in http_ports.iter().copied().enumerate() {

@@ -3,13 +3,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use hyper::header::HeaderValue;
 use serde::de::DeserializeOwned;
 
 use crate::cli::client::ClusterClient;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
+use crate::cli::client::token::Token;
 use crate::error::{CliError, FailureKind};
 
 /// Timeout for one response, including its body. /nodes of a large nsqlookupd is slow.
@@ -43,7 +43,7 @@ impl LookupdClient {
         role: Role,
         addresses: Vec<Address>,
         tls_args: &TlsArgs,
-        token: Option<HeaderValue>,
+        token: Option<Token>,
     ) -> Result<LookupdClient, CliError> {
         let names: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         let client = ClusterClient::new(addresses, tls_args, token)?;

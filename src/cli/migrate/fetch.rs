@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use hyper::header::HeaderValue;
-
 use crate::api::{Channels, Nodes, Topics};
 use crate::cli::backup::load_registry;
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::{TOKEN_ADVICE, TlsArgs, authorization};
+use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::http::for_each_concurrent;
+use crate::cli::client::token::{TOKEN_ADVICE, Token};
 use crate::cli::client::{
     ClientArgs, LOCAL_ENDPOINT, MAX_RESPONSE_BYTES, endpoints_from_environment,
 };
@@ -37,11 +36,11 @@ impl Inventories {
     /// Reads both sides.
     pub(super) async fn fetch(registries: RegistryArgs) -> Result<Inventories, CliError> {
         let tls_args = &registries.tls_args;
-        let token = authorization(registries.token_file.as_deref())?;
+        let token = Token::load(registries.token_file.as_deref())?;
         let cluster = cluster_client(registries.to, tls_args, token).await?;
         // The nsqlookupds must not learn the cluster's token.
         let token = match &registries.from_token_file {
-            Some(file) => authorization(Some(file))?,
+            Some(file) => Token::load(Some(file))?,
             None => None,
         };
         let role = Role::Source {
@@ -84,7 +83,7 @@ pub(super) async fn fetch_union(
     from: &[Address],
 ) -> Result<Inventory, CliError> {
     if from.is_empty() {
-        let token = authorization(client_args.token_file.as_deref())?;
+        let token = Token::load(client_args.token_file.as_deref())?;
         let endpoints = client_args.endpoints.clone();
         let cluster = LookupdClient::new(Role::Target, endpoints, &client_args.tls_args, token)?;
         cluster.client.ping().await?;
@@ -108,7 +107,7 @@ pub(super) async fn fetch_union(
 async fn cluster_client(
     endpoints: Option<Vec<Address>>,
     tls_args: &TlsArgs,
-    token: Option<HeaderValue>,
+    token: Option<Token>,
 ) -> Result<LookupdClient, CliError> {
     let endpoints = match endpoints {
         None => endpoints_from_environment()?,

@@ -1,0 +1,143 @@
+//! Reads the token that a command sends to a cluster, and decides which requests carry it.
+//!
+//! `admin.env` gives every later command a powerful token, also a command that names a plain HTTP address. So a token from
+//! an environment that is set up for HTTPS goes to such an address only after a 401. Any other token goes with each request.
+
+use std::collections::HashSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use hyper::header::HeaderValue;
+use hyper::http::uri::{Authority, Scheme};
+use hyper::{Method, Uri};
+use parking_lot::Mutex;
+
+use crate::cli::client::credentials::path_in;
+use crate::cli::output::print_note;
+use crate::config::{CA_FILE_VAR, ENDPOINTS_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
+use crate::error::CliError;
+use crate::text::user_file;
+
+/// How to give a token, for the errors of commands.
+pub(in crate::cli) const TOKEN_ADVICE: &str =
+    "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
+
+/// An access token. Clones share what they learn about routes.
+#[derive(Debug, Clone)]
+pub(in crate::cli) struct Token {
+    /// The value of `Authorization`.
+    header: HeaderValue,
+    prefers_https: bool,
+    /// The plain routes that have responded with 401. Members log each 401, and a command can send thousands of requests.
+    required_by: Arc<Mutex<HashSet<Route>>>,
+}
+
+impl Token {
+    /// Reads the token from the file that a flag names, or else from the environment.
+    pub(in crate::cli) fn load(file: Option<&Path>) -> Result<Option<Token>, CliError> {
+        let variable = std::env::var(TOKEN_VAR)
+            .ok()
+            .filter(|token| !token.is_empty());
+        let header = match (file, variable, path_in(TOKEN_FILE_VAR).as_deref()) {
+            (Some(file), _, _) | (None, None, Some(file)) => read_header(file)?,
+            (None, Some(token), _) => {
+                bearer_header(&token).ok_or_else(|| invalid_token(TOKEN_VAR))?
+            }
+            (None, None, None) => return Ok(None),
+        };
+        Ok(Some(Token {
+            header,
+            prefers_https: file.is_none() && is_https_configured(),
+            required_by: Arc::default(),
+        }))
+    }
+
+    /// The header for the first attempt of a request; `None` if the token is withheld.
+    pub(super) fn header_for(&self, method: &Method, url: &Uri) -> Option<&HeaderValue> {
+        let is_sent = !self.prefers_https
+            || url.scheme() == Some(&Scheme::HTTPS)
+            || self.required_by.lock().contains(&Route::new(method, url));
+        is_sent.then_some(&self.header)
+    }
+
+    /// The header for repeating a request that got 401 because the token was withheld. Warns once.
+    pub(super) fn header_after_401(&self, method: &Method, url: &Uri) -> &HeaderValue {
+        let mut required_by = self.required_by.lock();
+        if required_by.is_empty() {
+            let address = url.authority().map_or("", Authority::as_str);
+            print_note(&format!(
+                "warning: {address} requires a token, which is sent unencrypted: use the member's https:// address instead"
+            ));
+        }
+        required_by.insert(Route::new(method, url));
+        &self.header
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Route {
+    method: Method,
+    address: Option<Authority>,
+    path: String,
+}
+
+impl Route {
+    fn new(method: &Method, url: &Uri) -> Route {
+        Route {
+            method: method.clone(),
+            address: url.authority().cloned(),
+            path: url.path().into(),
+        }
+    }
+}
+
+fn is_https_configured() -> bool {
+    path_in(CA_FILE_VAR).is_some()
+        || std::env::var(ENDPOINTS_VAR).is_ok_and(|endpoints| endpoints.contains("https://"))
+}
+
+fn read_header(file: &Path) -> Result<HeaderValue, CliError> {
+    let token = user_file::read(file).map_err(|error| {
+        CliError::other(format!(
+            "cannot read the token from {}: {error}",
+            file.display()
+        ))
+    })?;
+    bearer_header(&String::from_utf8_lossy(&token)).ok_or_else(|| invalid_token(file.display()))
+}
+
+fn invalid_token(source: impl std::fmt::Display) -> CliError {
+    CliError::other(format!("{source} must contain one line with a token"))
+}
+
+fn bearer_header(token: &str) -> Option<HeaderValue> {
+    // Some editors begin a file with a byte order mark.
+    let token = token.trim_start_matches('\u{feff}').trim();
+    if token.is_empty() || token.contains(char::is_whitespace) {
+        return None;
+    }
+    let mut value = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_one_word_on_one_line() {
+        for (text, expected) in [
+            ("rlk_1\n", Some("Bearer rlk_1")),
+            ("  rlk_1  ", Some("Bearer rlk_1")),
+            ("", None),
+            ("\n", None),
+            ("rlk_1\nrlk_2", None),
+            ("\u{1}", None),
+        ] {
+            let found = bearer_header(text);
+            let found = found.as_ref().map(|value| value.to_str().unwrap());
+            assert_eq!(found, expected, "{text:?}");
+        }
+    }
+}
