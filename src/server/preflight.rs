@@ -1,9 +1,13 @@
 //! Runs the part of a start that needs neither the data path nor a port, for a member and for `check-config`.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::net::lookup_host;
+use tokio::time::timeout;
 
 use super::{configured_peer_address, data_path, peer_address};
 use crate::config::Config;
@@ -32,7 +36,13 @@ pub(super) fn prepare(config: &Config) -> Result<(InterfaceSecurity, Arc<Metrics
 pub(crate) async fn check(config: &Config) -> Result<()> {
     let (_, metrics) = prepare(config)?;
     if let Some(address) = check_listeners(config)? {
-        let _ = tokio::time::timeout(RESOLVE_TIMEOUT, peer_address::check(config, address)).await;
+        let checks = async {
+            tokio::join!(
+                peer_address::check(config, address),
+                check_peer_allow(config)
+            )
+        };
+        let _ = timeout(RESOLVE_TIMEOUT, checks).await;
     }
     let expiries = metrics.certificate_expiries().into_iter();
     let expiries = expiries.map(|(flag, seconds)| expiry_setting(flag, seconds));
@@ -47,6 +57,27 @@ pub(crate) async fn check(config: &Config) -> Result<()> {
         tracing::warn!("cannot write backups to {dir}, the value of --backup-folder: {error}");
     }
     Ok(())
+}
+
+/// Warns of each member that has an address outside `--peer-allow`. This is no error, because the member may connect
+/// from another address.
+async fn check_peer_allow(config: &Config) {
+    let (Some(allowed), Some(members)) = (&config.peer_allow, &config.initial_cluster) else {
+        return;
+    };
+    let checks = members.iter().map(|(name, address)| async move {
+        let mut found = lookup_host(address).await.into_iter().flatten();
+// The others have the same list, so this member's own address counts too, unless /etc/hosts has made it loopback.
+let is_refused = |ip: IpAddr| !(allowed.contains(ip) || name == config.name() && ip.is_loopback());
+if let Some(refused) = found.find(|found| is_refused(found.ip())) {
+            tracing::warn!(
+                "--peer-allow excludes {}, which is an address of the member {name} ({address}): add its network to the \
+                 list of every member",
+                refused.ip()
+            );
+        }
+    });
+    join_all(checks).await;
 }
 
 /// Gives each listener the first of its addresses that no earlier listener has, as binding them would. Returns the

@@ -219,3 +219,23 @@ fn what_a_member_would_warn_of_is_a_warning() {
     let output = files.check("--backup-folder=read-only").expect_code(0);
     assert_eq!(output.stderr.is_empty(), is_writable, "{output:?}");
 }
+
+#[test]
+fn an_allow_list_that_excludes_another_member_gets_a_warning() {
+    let files = Files::new();
+    for (allowed, expected) in [
+        ("127.0.0.0/8,::1", [false, false, false]),
+        ("127.0.0.3", [false, true, false]),
+        ("10.0.0.0/8", [false, true, true]),
+    ] {
+        let members = "a=127.0.0.1:4162,b=localhost:4262,c=127.0.0.3:4162";
+        let flags = format!("--name=a --initial-cluster={members} --peer-allow={allowed}");
+        let output = files.check(&flags).expect_code(0);
+        let is_named = |name| {
+            output
+                .stderr
+                .contains(&format!("address of the member {name} "))
+        };
+        assert_eq!(["a", "b", "c"].map(is_named), expected, "{output:?}");
+    }
+}
