@@ -37,6 +37,7 @@ use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 pub(super) use lookupds::LookupdClassifier;
 use lookupds::resolve_lookupd;
+pub(super) use plan::LookupdEntry;
 use plan::{AssignableMembers, ListChange, NsqdState, PlanOptions, plan_changes};
 
 /// How long an nsqd may take to register with a new member. It connects immediately, but queries its other lookupds

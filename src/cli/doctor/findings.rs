@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::api::{PinnedName, Producer};
 use crate::cli::client::MIXED_CLUSTERS_ADVICE;
+use crate::cli::nsqds::LookupdEntry;
 use crate::cli::output::join_some;
 use crate::net::address::{is_loopback_host, join_host_port, split_host_port};
 use crate::text::escape::escape;
@@ -45,6 +46,21 @@ impl Survey {
     fn member_count(&self) -> usize {
         let counts = self.reports().map(|report| report.member_count);
         counts.max().unwrap_or_default()
+    }
+
+    /// Whether an nsqd depends on the one member to which it is connected, although there are more. It does not if it
+    /// dials the name that all members announce, which is that of their load balancer.
+    fn needs_second_member(&self, nsqd: &SurveyedNsqd) -> bool {
+        let announced = Vec::from_iter(self.reports().map(|report| &report.http_address));
+        let is_shared =
+            announced.len() > 1 && announced.iter().all(|address| *address == announced[0]);
+        let host = |address| split_host_port(address).ok().map(|(host, _)| host);
+        let uses_balancer = is_shared
+            && nsqd
+                .lookupds
+                .iter()
+                .any(|entry| host(&entry.address) == host(announced[0]));
+        self.member_count() > 1 && !uses_balancer
     }
 
     /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
@@ -122,8 +138,8 @@ pub(super) struct SurveyedNsqd {
     pub(super) origins: BTreeSet<String>,
     /// `None` if the nsqd was not probed.
     pub(super) probe: Option<ProbeResult>,
-    /// Its lookupds that are no members and do not respond.
-    pub(super) dead_lookupds: Vec<String>,
+    /// Empty if the nsqd could not be asked.
+    pub(super) lookupds: Vec<LookupdEntry>,
 }
 
 /// What was found at an nsqd's address.
@@ -195,9 +211,8 @@ pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
     let is_local = |nsqd: &SurveyedNsqd| nsqd.remote_members.is_empty();
     let is_single_machine =
         survey.reports().all(MemberReport::announces_loopback) && survey.nsqds.iter().all(is_local);
-    let members = survey.member_count();
     for nsqd in &survey.nsqds {
-        check_nsqd(nsqd, members, is_single_machine, &mut findings);
+        check_nsqd(nsqd, survey, is_single_machine, &mut findings);
     }
     for (address, members) in &survey.hidden {
         let problem = format!(
@@ -301,8 +316,7 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
         add("members-differ", problem, MIXED_CLUSTERS_ADVICE);
     } else if lists.len() > 1 {
         let problem = format!("--initial-cluster differs: {}", lists.join("; "));
-        let advice = "This is harmless after a membership change. List the current members in the configuration of \
-                      each member. No restart is needed, but this finding remains until their next start.";
+        let advice = "List the current members in the configuration of each member, and restart the members one by one.";
         add("lists-differ", problem, advice);
     }
     let mut first_at_index: BTreeMap<_, &MemberReport> = BTreeMap::new();
@@ -433,7 +447,7 @@ fn case_conflicts(names: impl Iterator<Item = String>) -> Vec<BTreeSet<String>> 
 
 fn check_nsqd(
     nsqd: &SurveyedNsqd,
-    member_count: usize,
+    survey: &Survey,
     is_single_machine: bool,
     findings: &mut Vec<Finding>,
 ) {
@@ -505,12 +519,12 @@ fn check_nsqd(
         add("no-member", problem, advice);
     }
     if let [member] = nsqd.members.iter().flatten().collect::<Vec<_>>()[..]
-        && member_count > 1
+        && survey.needs_second_member(nsqd)
     {
         let problem = format!("is registered only at {member}");
         let advice = "If this member fails, the nsqd cannot register new topics. Give the nsqd a second \
-                      --lookupd-tcp-address, or run raftlookupd nsqds update. Ignore this if the nsqd uses one load \
-                      balancer or DNS name for all members.";
+                      --lookupd-tcp-address, or run raftlookupd nsqds update. If the nsqd uses a load balancer, make \
+                      its name the --broadcast-address of every member.";
         add("one-member", problem, advice);
     }
 }
@@ -573,7 +587,7 @@ mod tests {
             topics: vec!["orders".into(), "mails".into()],
             nsqds: vec![SurveyedNsqd {
                 producer: Producer::default(),
-                dead_lookupds: Vec::new(),
+                lookupds: Vec::new(),
                 host: "nsqd1".into(),
                 tcp_port: 4150,
                 tombstones: [("orders".into(), false)].into(),
@@ -680,6 +694,27 @@ mod tests {
         survey.nsqds[0].host = "3f2a9c01b7de".into();
         survey.nsqds[0].probe = Some(ProbeResult::Unresolved("no such host".into()));
         assert!(diagnose(&survey)[0].problem.contains("id of a container"));
+    }
+
+    #[test]
+    fn one_member_is_enough_behind_the_balancer_that_all_members_announce() {
+        for (dialled, announced_by_b, expected) in [
+            ("balancer:4160", "balancer:4161", &[][..]),
+            ("a:4160", "balancer:4161", &["one-member"]),
+            ("balancer:4160", "balancer:4261", &["one-member"]),
+        ] {
+            assert_finds(expected, |survey| {
+                report_of(survey, 0).http_address = "balancer:4161".into();
+                report_of(survey, 1).http_address = announced_by_b.into();
+                survey.nsqds[0].members = Some(["a".into()].into());
+                survey.nsqds[0].lookupds = vec![LookupdEntry {
+                    address: dialled.into(),
+                    member: None,
+                    is_unreachable: false,
+                    is_uncertain: false,
+                }];
+            });
+        }
     }
 
     #[test]

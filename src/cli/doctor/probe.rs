@@ -31,8 +31,8 @@ pub(super) async fn probe_all(fleet: &Fleet<'_>, nsqds: &mut [SurveyedNsqd]) {
                 .unwrap_or(ProbeResult::Identified),
         );
         if let (Ok(Some(client)), Some(classifier)) = (client, &classifier) {
-            nsqd.dead_lookupds = classifier
-                .dead_entries(&client, &nsqd.producer)
+            nsqd.lookupds = classifier
+                .entries(&client, &nsqd.producer)
                 .await
                 .unwrap_or_default();
         }

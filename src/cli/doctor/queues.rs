@@ -105,8 +105,15 @@ pub(super) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding
 pub(super) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
     let mut dialling = BTreeMap::<_, Vec<String>>::new();
     for nsqd in nsqds {
-        for address in &nsqd.dead_lookupds {
-            dialling.entry(address).or_default().push(nsqd.address());
+        for entry in nsqd
+            .lookupds
+            .iter()
+            .filter(|entry| entry.is_unreachable && !entry.is_uncertain)
+        {
+            dialling
+                .entry(&entry.address)
+                .or_default()
+                .push(nsqd.address());
         }
     }
     let warning = |(address, nsqds): (&String, Vec<String>)| {

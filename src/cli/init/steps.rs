@@ -70,7 +70,11 @@ pub(super) fn new_member(
 
 3. On the machine, install the raftlookupd package, and run as root:
 {install}
-4. Source {variables} again, and set this list in /etc/{CONFIG} on the other machines, without a restart:
+4. Tell the running nsqds, and then give their configuration and the consumers the flags below:
+     . {variables}
+     raftlookupd nsqds update --replace --yes
+
+5. Set this list in /etc/{CONFIG} on the other machines, and restart their members one by one:
      initial_cluster = \"{list}\"
 
 Flags for nsqd:      {nsqd}

@@ -26,7 +26,7 @@ impl LookupdClassifier {
         LookupdClassifier { members, addresses }
     }
 
-    pub(super) async fn entries(
+    pub(in crate::cli) async fn entries(
         &self,
         client: &NsqdClient,
         nsqd: &Producer,
@@ -40,19 +40,6 @@ impl LookupdClassifier {
             entries.push(classify_entry(address, target, &self.members).await);
         }
         Ok(entries)
-    }
-
-    /// The entries that are no members and do not respond, which `nsqds update --replace` drops.
-    pub(in crate::cli) async fn dead_entries(
-        &self,
-        client: &NsqdClient,
-        nsqd: &Producer,
-    ) -> Result<Vec<String>, NsqdError> {
-        let entries = self.entries(client, nsqd).await?.into_iter();
-        Ok(entries
-            .filter(|entry| entry.is_unreachable && !entry.is_uncertain)
-            .map(|entry| entry.address)
-            .collect())
     }
 }
 

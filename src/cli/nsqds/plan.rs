@@ -46,14 +46,14 @@ impl NsqdState {
 
 /// A lookupd in the list of an nsqd.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LookupdEntry {
-    pub(super) address: String,
+pub(in crate::cli) struct LookupdEntry {
+    pub(in crate::cli) address: String,
     /// The member at this address, if it is known.
-    pub(super) member: Option<String>,
+    pub(in crate::cli) member: Option<String>,
     /// Whether nothing responds at this address.
-    pub(super) is_unreachable: bool,
+    pub(in crate::cli) is_unreachable: bool,
     /// Whether the address may resolve differently for the nsqd than for this command. Such an entry is never dropped.
-    pub(super) is_uncertain: bool,
+    pub(in crate::cli) is_uncertain: bool,
 }
 
 /// What changes in the list of an nsqd.

@@ -28,11 +28,23 @@ on host5 run 'b/install.sh'
 prints 'is a voter and replaces b (id 2)'
 on host5 is_secure
 
-# Tell running nsqds about members
+# Update the addresses
 from docs/operations.md run 'admin.env'
 healthy a b c
 run 'raftlookupd nsqds update'
 eventually nsqd_is_connected_to 'a, \(b, c\|c, b\)'
+if type -P nsqd >/dev/null; then
+  [ "$(curl -s nsqd1:4151/config/nsqlookupd_tcp_addresses | grep -o 'host[0-9]' | sort | xargs)" = 'host1 host3 host5' ]
+fi
+install_new_list() {
+  scp "cluster/$name" "$host:"
+  from docs/security.md run 'sh a/install.sh'
+  from docs/operations.md run 'systemctl restart'
+  from docs/operations.md run 'until raftlookupd health'
+}
+on host1 install_new_list
+on host3 install_new_list
+eventually raftlookupd doctor
 
 # Move a member: b goes back to host2
 run 'cluster move b'

@@ -12,7 +12,7 @@ done
 # Tokens for HTTP
 run 'raftlookupd token'
 from docs/installation.md run 'scp -r'
-each run '/etc/raftlookupd a/auth.toml'
+each run 'sh a/install.sh'
 eventually raftlookupd topic create invoices --token-file=deploy.token
 
 # Networks
