@@ -13,8 +13,10 @@ use crate::support::read_all_files;
 
 /// The current user stands in for the service's user. The file `owned` records what that user would have been given.
 const STAND_INS: &str = r#"
-id() { test -e "$ROOT/user-$1"; }
-runuser() { test "$1 $2 $3 $4" = "-u raftlookupd -- raftlookupd" && shift 4 && "$PROGRAM" "$@"; }
+id() { if [ "$1" = -u ]; then echo 0; else test -e "$ROOT/user-$1"; fi; }
+systemctl() { test -e "$ROOT/started" && { test "$1" = is-active || cat "$ROOT/started"; }; }
+mv() { test ! -e "$ROOT/cannot-move-${2#new/}" && command mv "$@"; }
+runuser() { echo "$PATH" | grep -q /usr/sbin && test "$1 $2 $3 $4" = "-u raftlookupd -- raftlookupd" && shift 4 && "$PROGRAM" "$@"; }
 install() {
     case "$*" in *"-o raftlookupd "*) printf '%s\n' "$@" | sed 's|.*/||' >>"$ROOT/owned" ;; esac
     for arg; do
@@ -27,6 +29,15 @@ install() {
 "#;
 
 const CONFIG: &str = "cluster/a/raftlookupd.toml";
+
+const FILES: [&str; 6] = [
+    "auth.toml",
+    "cluster.secret",
+    "member.crt",
+    "member.key",
+    "ca.crt",
+    "raftlookupd.toml",
+];
 
 /// The machine of the member `a`.
 struct Machine {
@@ -72,6 +83,11 @@ impl Machine {
         run_command(
             Command::new("sh")
                 .args(["-c", &script, "a/install.sh"])
+                // As after plain `su`.
+                .env(
+                    "PATH",
+                    std::env::var("PATH").unwrap().replace("sbin", "bin"),
+                )
                 .env("ROOT", self.root.path())
                 .env("PROGRAM", Member::current_binary())
                 .current_dir(self.path("cluster"))
@@ -140,17 +156,60 @@ fn replaced_files_are_kept() {
     assert_eq!(read_all_files(&machine.path("etc")), expected);
 }
 
-#[test]
-fn a_configuration_that_fails_the_check_is_not_installed() {
+/// Installs the files, and then changes each of them in the member's directory.
+fn machine_with_changed_files() -> Machine {
     let machine = Machine::new();
     machine.install().expect_code(0);
+    for name in FILES {
+        let path = format!("cluster/a/{name}");
+        machine.write(&path, &(machine.read(&path) + "\n"));
+    }
+    machine
+}
+
+#[test]
+fn no_file_is_replaced_if_one_is_invalid_or_missing() {
+    let machine = machine_with_changed_files();
     let before = read_all_files(&machine.path("etc"));
-    machine.write(
-        CONFIG,
-        &machine.read(CONFIG).replace("auth_file", "auth_flie"),
-    );
-    machine.install().expect_stderr(1, "auth_flie");
-    assert_eq!(read_all_files(&machine.path("etc")), before);
+    for name in FILES {
+        let path = format!("cluster/a/{name}");
+        let content = machine.read(&path);
+        machine.write(&path, "typo = 1");
+        machine.install().expect_stderr(1, "nothing was installed");
+        fs::remove_file(machine.path(&path)).unwrap();
+        machine.install().expect_stderr(1, name);
+        assert_eq!(read_all_files(&machine.path("etc")), before, "{name}");
+        machine.write(&path, &content);
+    }
+    machine.install().expect_stdout(0, &FILES.join(" "));
+}
+
+#[test]
+fn a_failed_rename_undoes_the_earlier_ones() {
+    for machine in [Machine::new(), machine_with_changed_files()] {
+        let before = read_all_files(&machine.path("etc"));
+        machine.write("cannot-move-raftlookupd.toml", "");
+        machine.install().expect_stderr(1, "nothing was installed");
+        assert_eq!(read_all_files(&machine.path("etc")), before);
+        assert_eq!(machine.path("etc/raftlookupd").exists(), !before.is_empty());
+    }
+}
+
+#[test]
+fn a_restart_is_advised_only_while_the_member_runs_with_another_configuration() {
+    let machine = Machine::new();
+    let advises_restart = || machine.install().expect_code(0).stdout.contains("restart");
+    assert!(!advises_restart());
+    machine.write("started", "tomorrow");
+    machine.init("--renew");
+    assert!(!advises_restart());
+    machine.write(CONFIG, &(machine.read(CONFIG) + "log_level = 'warn'\n"));
+    assert!(advises_restart());
+    // The same files again, before the restart and after it.
+    machine.write("started", "yesterday");
+    assert!(advises_restart());
+    machine.write("started", "tomorrow");
+    assert!(!advises_restart());
 }
 
 #[test]

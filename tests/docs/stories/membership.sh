@@ -38,7 +38,7 @@ if type -P nsqd >/dev/null; then
 fi
 install_new_list() {
   scp "cluster/$name" "$host:"
-  from docs/security.md run 'sh a/install.sh'
+  from docs/security.md shows 'sh a/install.sh' 'until you restart it'
   from docs/operations.md run 'systemctl restart'
   from docs/operations.md run 'until raftlookupd health'
 }
