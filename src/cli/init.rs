@@ -28,7 +28,7 @@ use crate::error::{CliError, FailureKind};
 use crate::security::tls::check_peer_certificate;
 use crate::text::durations::parse_duration_with_days;
 use directory::ClusterDirectory;
-use members::Member;
+use members::{DEFAULT_BASE_PORT, Member, Ports};
 
 /// A name in every member's certificate, for proxies such as nginx that verify one name for a group of servers.
 const SHARED_HOST_NAME: &str = "raftlookupd.internal";
@@ -48,13 +48,17 @@ pub(super) struct InitCommand {
     /// Where to write the files; for a new cluster, it must be missing or empty
     directory: PathBuf,
     /// The members of a new cluster, each with the host name or IP address at which others reach it; HOST:PORT
-    /// selects another peer port than 4162
+    /// selects another peer port
     #[arg(value_name = "NAME=HOST", group = "action")]
     members: Vec<String>,
     /// Accept connections only from these networks, which must contain all members and clients [default: from all]
     #[arg(long, value_name = "NETWORK,...", value_parser = parse_networks)]
     #[arg(conflicts_with_all = ["add", "replace", "renew"])]
     allow: Option<String>,
+    /// Port for nsqds; the next three ports are for HTTP, the other members and HTTPS
+    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_BASE_PORT)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=65532), conflicts_with_all = ["add", "replace", "renew"])]
+    base_port: u16,
     /// Write the directory of a new member, with the settings of the existing members, and add it to their lists
     #[arg(long, value_name = "NAME=HOST", group = "action")]
     add: Option<String>,
@@ -79,9 +83,9 @@ struct Plan {
 pub(super) fn run(command: &InitCommand) -> Result<(), CliError> {
     let directory = ClusterDirectory::new(&command.directory);
     let plan = if let Some(member) = &command.add {
-        plan_addition(&directory, &parse_member(member)?, command.expires)?
+        plan_addition(&directory, member, command.expires)?
     } else if let Some(member) = &command.replace {
-        plan_replacement(&directory, &parse_member(member)?, command.expires)?
+        plan_replacement(&directory, member, command.expires)?
     } else if command.renew {
         plan_renewal(&directory, command.expires)?
     } else {
@@ -95,7 +99,7 @@ fn plan_cluster(directory: &ClusterDirectory, command: &InitCommand) -> Result<P
     let members = command
         .members
         .iter()
-        .map(|text| parse_member(text))
+        .map(|text| parse_member(text, Ports::from_base(command.base_port)))
         .collect::<Result<Vec<_>, _>>()?;
     directory.check_unused()?;
     let allow = command.allow.as_deref();
@@ -132,10 +136,11 @@ fn plan_cluster(directory: &ClusterDirectory, command: &InitCommand) -> Result<P
 
 fn plan_addition(
     directory: &ClusterDirectory,
-    member: &Member,
+    text: &str,
     lifetime: Duration,
 ) -> Result<Plan, CliError> {
     let existing = directory.members()?;
+    let member = &parse_member(text, Ports::of_added_member(&existing))?;
     let path = directory.path(&member.name);
     if path.exists() {
         return Err(CliError::other(format!(
@@ -149,11 +154,15 @@ fn plan_addition(
 
 fn plan_replacement(
     directory: &ClusterDirectory,
-    member: &Member,
+    text: &str,
     lifetime: Duration,
 ) -> Result<Plan, CliError> {
     let existing = directory.members()?;
-    let Some(old) = existing.iter().find(|old| old.name == member.name) else {
+    let old = existing
+        .iter()
+        .find(|old| text.split('=').next() == Some(&old.name));
+    let member = &parse_member(text, old.map_or(Ports::DEFAULT, |old| old.ports))?;
+    let Some(old) = old else {
         let reason = format!(
             "{} has no member {}: use --add for a new name",
             directory.root().display(),
@@ -274,8 +283,9 @@ impl Issuer<'_> {
     }
 }
 
-fn parse_member(text: &str) -> Result<Member, CliError> {
-    Member::parse(text).map_err(|reason| usage_error(format!("invalid member {text:?}: {reason}")))
+fn parse_member(text: &str, ports: Ports) -> Result<Member, CliError> {
+    Member::parse(text, ports)
+        .map_err(|reason| usage_error(format!("invalid member {text:?}: {reason}")))
 }
 
 fn parse_networks(text: &str) -> Result<String, String> {

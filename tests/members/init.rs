@@ -206,6 +206,31 @@ fn first_and_later_members_get_the_whole_secure_configuration() {
 }
 
 #[test]
+fn every_form_keeps_the_chosen_and_the_edited_ports() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut printed = init(&dir, "cluster a=host1 b=host2 --base-port=5160").stdout;
+    let edited = read(&dir, "b/raftlookupd.toml")
+        .replace(":5161", ":6161")
+        .replace(":5163", ":6163");
+    write(&dir, "b/raftlookupd.toml", &edited);
+    init(&dir, "cluster --add c=host3:5161").expect_stderr(2, "is for clients");
+    printed += &init(&dir, "cluster --add c=host3")
+        .expect_stdout(0, "cluster add c host3:5162")
+        .expect_stdout(0, "--lookupd-tcp-address=host3:5160")
+        .stdout;
+    printed += &init(&dir, "cluster --replace b=host5")
+        .expect_stdout(0, "cluster replace b b host5:5162")
+        .expect_stdout(0, "=host1:5161 --lookupd-http-address=host5:6161")
+        .stdout;
+    assert!(
+        read(&dir, "admin.env")
+            .contains("https://host1:5163,https://host5:6163,https://host3:5163")
+    );
+    let text = printed + &read(&dir, "c/raftlookupd.toml");
+    assert!(!text.contains("416"), "{text}");
+}
+
+#[test]
 fn without_networks_there_is_a_warning_instead_of_allow_lists() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("cluster")).unwrap();
@@ -289,6 +314,8 @@ fn flags_that_cannot_take_effect_are_refused() {
             "cluster --replace b=host4 --allow=::/0",
             "cannot be used with",
         ),
+        ("cluster --renew --base-port=5160", "cannot be used with"),
+        ("new a=host1 --base-port=65533", "--base-port"),
         ("new a=host1 --allow=10.0.0.0/33", "--allow"),
     ] {
         init(&dir, args).expect_stderr(2, cause);

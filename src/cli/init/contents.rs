@@ -7,7 +7,7 @@ use std::path::Path;
 use toml::{Spanned, Value};
 
 use crate::cli::init::file::{ADMIN_TOKEN, AUTH, CA, CERTIFICATE, KEY, SECRET};
-use crate::cli::init::members::{HTTPS_PORT, Member, initial_cluster};
+use crate::cli::init::members::{Member, Ports, initial_cluster};
 use crate::cli::output::shell_quote;
 use crate::config::{CA_FILE_VAR, ENDPOINTS_VAR, TOKEN_FILE_VAR, parse_initial_cluster};
 use crate::net::address::{join_host_port, split_host_port};
@@ -18,11 +18,19 @@ pub(super) const INSTALLER: &str = include_str!("install.sh");
 
 /// The configuration of a member of a new cluster.
 pub(super) fn config(member: &Member, members: &[Member], allow: Option<&str>) -> String {
-    let Member {
-        name,
-        host,
-        peer_port,
-    } = member;
+    let Member { name, host, ports } = member;
+    let Ports {
+        tcp,
+        http,
+        peer,
+        https,
+    } = ports;
+    // The default ports are left out, so that a migration can append others for a while.
+    let client_addresses = if *tcp == Ports::DEFAULT.tcp {
+        String::new()
+    } else {
+        format!("tcp_address = \"0.0.0.0:{tcp}\"\nhttp_address = \"0.0.0.0:{http}\"\n")
+    };
     let initial_cluster = initial_cluster(members);
     let comment = if allow.is_some() { "" } else { "#" };
     let networks = allow.unwrap_or("10.0.0.0/8");
@@ -34,19 +42,19 @@ name = "{name}"
 broadcast_address = "{host}"
 initial_cluster = "{initial_cluster}"
 data_path = "/var/lib/raftlookupd"
-
+{client_addresses}
 # Busy and restarting nsqds do not wait for commits.
 nsqd_ack = "receipt"
 
 # The members authenticate each other, and encrypt their traffic.
-peer_address = "0.0.0.0:{peer_port}"
+peer_address = "0.0.0.0:{peer}"
 cluster_secret_file = "/etc/raftlookupd/{SECRET}"
 peer_tls_cert = "/etc/raftlookupd/{CERTIFICATE}"
 peer_tls_key = "/etc/raftlookupd/{KEY}"
 peer_tls_root_ca_file = "/etc/raftlookupd/{CA}"
 
 # Changes require a token, which clients send over HTTPS. Plain HTTP stays available, because nsqds need it.
-https_address = "0.0.0.0:{HTTPS_PORT}"
+https_address = "0.0.0.0:{https}"
 tls_cert = "/etc/raftlookupd/{CERTIFICATE}"
 tls_key = "/etc/raftlookupd/{KEY}"
 auth_file = "/etc/raftlookupd/{AUTH}"
@@ -99,7 +107,7 @@ pub(super) fn with_endpoints(variables: &str, members: &[Member]) -> String {
 }
 
 fn endpoints_line(members: &[Member]) -> String {
-    let url = |member: &Member| format!("https://{}", member.address(HTTPS_PORT));
+    let url = |member: &Member| format!("https://{}", member.address(member.ports.https));
     let urls = Vec::from_iter(members.iter().map(url)).join(",");
     format!("export {ENDPOINTS_VAR}={}", shell_quote(&urls))
 }
@@ -133,7 +141,18 @@ impl ConfigFile {
         let address = listed
             .get(name)
             .ok_or(format!("initial_cluster does not list {name:?}"))?;
-        Member::parse(&format!("{name}={address}"))
+        let ports = Ports {
+            tcp: self.port("tcp_address").unwrap_or(Ports::DEFAULT.tcp),
+            http: self.port("http_address").unwrap_or(Ports::DEFAULT.http),
+            https: self.port("https_address").unwrap_or(Ports::DEFAULT.https),
+            ..Ports::DEFAULT
+        };
+        Member::parse(&format!("{name}={address}"), ports)
+    }
+
+    fn port(&self, key: &str) -> Option<u16> {
+        let (_, port) = split_host_port(self.string(key)?).ok()?;
+        port.parse().ok()
     }
 
     /// Turns the configuration of `model` into that of `member`. Comments and all other settings are kept.
@@ -150,7 +169,7 @@ impl ConfigFile {
                     host
                 };
                 let port = if key.starts_with("peer_") {
-                    member.peer_port
+                    member.ports.peer
                 } else {
                     port.parse().ok()?
                 };
@@ -193,7 +212,7 @@ mod tests {
         let config = ConfigFile::parse(edited.into()).unwrap();
         let members = [
             config.member().unwrap(),
-            Member::parse("b=fd00::2").unwrap(),
+            Member::parse("b=fd00::2", Ports::DEFAULT).unwrap(),
         ];
         assert_eq!(
             config.adapt(&members[0], &members[1], &members),

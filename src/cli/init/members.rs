@@ -1,4 +1,4 @@
-//! Parses and checks the names and hosts of members. PURE.
+//! Parses and checks the names, hosts and ports of members. PURE.
 
 use std::net::IpAddr;
 
@@ -6,15 +6,48 @@ use raftlookupd_raft::Networks;
 use rustls::pki_types::DnsName;
 
 use crate::cli::init::file;
-use crate::config::DEFAULT_PEER_PORT;
 use crate::net::address::{host_defect, is_loopback_host, join_host_port, split_host_port};
 
-pub(super) const TCP_PORT: u16 = 4160;
-pub(super) const HTTP_PORT: u16 = 4161;
-pub(super) const HTTPS_PORT: u16 = 4163;
+/// The first of the ports on which a member listens by default.
+pub(super) const DEFAULT_BASE_PORT: u16 = 4160;
 
 /// The limit of a certificate's common name (RFC 5280, appendix A).
 const MAX_NAME_LEN: usize = 64;
+
+/// The ports at which others reach a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ports {
+    pub(super) tcp: u16,
+    pub(super) http: u16,
+    pub(super) peer: u16,
+    pub(super) https: u16,
+}
+
+impl Ports {
+    pub(super) const DEFAULT: Ports = Ports::from_base(DEFAULT_BASE_PORT);
+
+    pub(super) const fn from_base(base: u16) -> Ports {
+        Ports {
+            tcp: base,
+            http: base + 1,
+            peer: base + 2,
+            https: base + 3,
+        }
+    }
+
+    /// The ports of a member that is added with the configuration of the first of these members. A peer port that they
+    /// do not share is a property of one machine.
+    pub(super) fn of_added_member(existing: &[Member]) -> Ports {
+        let mut ports = existing.first().map_or(Ports::DEFAULT, |first| first.ports);
+        if existing
+            .iter()
+            .any(|member| member.ports.peer != ports.peer)
+        {
+            ports.peer = Ports::DEFAULT.peer;
+        }
+        ports
+    }
+}
 
 /// A member whose name and host need no quoting in paths and in TOML strings.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,12 +55,12 @@ pub(super) struct Member {
     pub(super) name: String,
     /// A host name, or an IP address without brackets.
     pub(super) host: String,
-    pub(super) peer_port: u16,
+    pub(super) ports: Ports,
 }
 
 impl Member {
-    /// Parses `NAME=HOST`, or `NAME=HOST:PORT` as in `--initial-cluster`.
-    pub(super) fn parse(text: &str) -> Result<Member, String> {
+    /// Parses `NAME=HOST`, or `NAME=HOST:PORT` as in `--initial-cluster`, whose port replaces the peer port.
+    pub(super) fn parse(text: &str, ports: Ports) -> Result<Member, String> {
         if text.contains(',') {
             return Err("separate the members with spaces, not with commas".into());
         }
@@ -38,14 +71,14 @@ impl Member {
         if address.contains('/') {
             return Err("write only the host, and not a URL".into());
         }
-        let (host, peer_port) = match split_host_port(address) {
-            Ok((host, port)) => (host, parse_peer_port(port)?),
-            Err(_) => (address, DEFAULT_PEER_PORT),
+        let (host, peer) = match split_host_port(address) {
+            Ok((host, port)) => (host, parse_peer_port(port, ports)?),
+            Err(_) => (address, ports.peer),
         };
         Ok(Member {
             name: name.into(),
             host: parse_host(host)?,
-            peer_port,
+            ports: Ports { peer, ..ports },
         })
     }
 
@@ -54,7 +87,7 @@ impl Member {
     }
 
     pub(super) fn peer_address(&self) -> String {
-        self.address(self.peer_port)
+        self.address(self.ports.peer)
     }
 }
 
@@ -75,9 +108,9 @@ fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn parse_peer_port(text: &str) -> Result<u16, String> {
+fn parse_peer_port(text: &str, ports: Ports) -> Result<u16, String> {
     match text.parse() {
-        Ok(TCP_PORT | HTTP_PORT | HTTPS_PORT) => Err(format!(
+        Ok(port) if [ports.tcp, ports.http, ports.https].contains(&port) => Err(format!(
             "port {text} is for clients, but a port here is for the other members: leave it out"
         )),
         Ok(port @ 1..) => Ok(port),
@@ -155,7 +188,10 @@ mod tests {
     use super::*;
 
     fn parse_cluster(line: &str) -> Result<String, String> {
-        let members: Result<Vec<_>, _> = line.split(' ').map(Member::parse).collect();
+        let members: Result<Vec<_>, _> = line
+            .split(' ')
+            .map(|text| Member::parse(text, Ports::DEFAULT))
+            .collect();
         let members = members?;
         check_cluster(&members, Some("10.0.0.0/8,fd00::/8"))?;
         Ok(initial_cluster(&members))

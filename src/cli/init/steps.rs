@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::cli::init::file::{
     CA_KEY, CERTIFICATE, CONFIG, INSTALLER, KEY, NSQADMIN_TOKEN, VARIABLES,
 };
-use crate::cli::init::members::{HTTP_PORT, Member, TCP_PORT, initial_cluster};
+use crate::cli::init::members::{Member, Ports, initial_cluster};
 use crate::cli::output::{pluralize, shell_quote};
 use crate::net::address::join_host_port;
 
@@ -21,8 +21,7 @@ pub(super) fn new_cluster(root: &Path, members: &[Member], has_allow_lists: bool
      . {variables}
      raftlookupd status
 
-Flags for nsqd:      {nsqd}
-Flags for consumers: {consumers}
+{flags}
 nsqadmin can delete and tombstone only through a proxy that adds {NSQADMIN_TOKEN}: see docs/security.md.
 ",
         count = pluralize(members.len(), "member"),
@@ -30,12 +29,14 @@ nsqadmin can delete and tombstone only through a proxy that adds {NSQADMIN_TOKEN
         copy = copy_commands(root, members),
         install = for_each_machine(members, install_command),
         variables = quoted_path(root, VARIABLES),
-        nsqd = address_flags("--lookupd-tcp-address", members, TCP_PORT),
-        consumers = address_flags("--lookupd-http-address", members, HTTP_PORT),
+        flags = client_flags(members),
     );
-    if !has_allow_lists {
+    if let Some(first) = members.first()
+        && !has_allow_lists
+    {
+        let port = first.ports.tcp;
         text += &format!(
-            "Any machine that reaches port {TCP_PORT} can register as an nsqd. To restrict that, set the allow-lists in \
+            "Any machine that reaches port {port} can register as an nsqd. To restrict that, set the allow-lists in \
              each {CONFIG}.\n"
         );
     }
@@ -77,8 +78,7 @@ pub(super) fn new_member(
 5. Set this list in /etc/{CONFIG} on the other machines, and restart their members one by one:
      initial_cluster = \"{list}\"
 
-Flags for nsqd:      {nsqd}
-Flags for consumers: {consumers}
+{flags}
 ",
         directory = quoted_path(root, name),
         model = model.name,
@@ -86,8 +86,7 @@ Flags for consumers: {consumers}
         copy = copy_commands(root, new),
         install = for_each_machine(new, install_command),
         list = initial_cluster(members),
-        nsqd = address_flags("--lookupd-tcp-address", members, TCP_PORT),
-        consumers = address_flags("--lookupd-http-address", members, HTTP_PORT),
+        flags = client_flags(members),
     )
 }
 
@@ -130,8 +129,17 @@ fn for_each_machine(members: &[Member], command: impl Fn(&str) -> String) -> Str
     members.iter().map(line).collect()
 }
 
-fn address_flags(flag: &str, members: &[Member], port: u16) -> String {
-    let flag = |member: &Member| shell_quote(&format!("{flag}={}", member.address(port)));
+fn client_flags(members: &[Member]) -> String {
+    format!(
+        "Flags for nsqd:      {}\nFlags for consumers: {}",
+        address_flags("--lookupd-tcp-address", members, |ports| ports.tcp),
+        address_flags("--lookupd-http-address", members, |ports| ports.http)
+    )
+}
+
+fn address_flags(flag: &str, members: &[Member], port: fn(Ports) -> u16) -> String {
+    let flag =
+        |member: &Member| shell_quote(&format!("{flag}={}", member.address(port(member.ports))));
     Vec::from_iter(members.iter().map(flag)).join(" ")
 }
 
