@@ -5,6 +5,7 @@
 //! - `tls`: builds rustls configurations, and checks the member's own certificate. `pem` parses the files, and
 //!   `verifiers` has the rules that rustls lacks.
 //! - `x509` reads the validity of a certificate, `chain` finds the expiries that matter, and `expiry` warns about them.
+//! - `issuers`: tells `init` which CA has issued a certificate.
 //! - `handshake`: accepts TLS handshakes. `describe` explains their errors.
 //! - `socket`: the connections of clients and members.
 //! - `settings_exchange`: reports this member's security settings to the other members.
@@ -13,6 +14,7 @@ mod chain;
 pub(crate) mod describe;
 pub(crate) mod expiry;
 mod handshake;
+pub(crate) mod issuers;
 mod pem;
 mod reload;
 pub(crate) mod settings_exchange;

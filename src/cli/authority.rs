@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 
 use crate::auth::{hex, sha256};
@@ -18,6 +18,8 @@ pub(super) const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 60 * 60
 
 /// A certificate is valid from this long before it was issued, because the clock of its machine may be behind.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(24 * 60 * 60);
+
+const CA_NAME_PREFIX: &str = "raftlookupd CA ";
 
 /// A certificate and its private key, in PEM format.
 pub(super) struct CertifiedKey {
@@ -34,7 +36,7 @@ pub(super) struct Authority {
 impl Authority {
     /// Creates a CA, and returns it with its own certificate and key.
     pub(super) fn generate() -> Result<(Authority, CertifiedKey), CliError> {
-        let key = KeyPair::generate().map_err(issue_error)?;
+        let key = generate_key()?;
         let authority = Authority { key };
         let certificate = authority.params()?.self_signed(&authority.key);
         let own = CertifiedKey {
@@ -65,7 +67,7 @@ impl Authority {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        let key = KeyPair::generate().map_err(issue_error)?;
+        let key = generate_key()?;
         let issuer = Issuer::new(self.params()?, &self.key);
         Ok(CertifiedKey {
             certificate: params.signed_by(&key, &issuer).map_err(issue_error)?.pem(),
@@ -76,12 +78,22 @@ impl Authority {
     fn params(&self) -> Result<CertificateParams, CliError> {
         // Existing CAs have names of this form, and could not renew certificates if the form changed.
         let fingerprint = sha256(self.key.public_key_raw());
-        let subject = format!("raftlookupd CA {}", hex(&fingerprint[..4]));
+        let subject = format!("{CA_NAME_PREFIX}{}", hex(&fingerprint[..4]));
         let mut params = certificate_params(&subject, &[], CA_LIFETIME)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         Ok(params)
     }
+}
+
+/// Whether the DER-encoded name of a CA has the form that [`Authority`] gives it.
+pub(super) fn is_generated_ca(name: &[u8]) -> bool {
+    String::from_utf8_lossy(name).contains(CA_NAME_PREFIX)
+}
+
+/// Every TLS client supports P-256. With TLS 1.2, some proxies accept no other curve in a certificate.
+fn generate_key() -> Result<KeyPair, CliError> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(issue_error)
 }
 
 fn certificate_params(

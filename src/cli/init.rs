@@ -6,10 +6,12 @@
 //! - `members` (PURE) parses and checks names and hosts.
 //! - `contents` (PURE) has the text of the files, and `steps` (PURE) the instructions that the command prints.
 //! - `file` names the files, and `directory` reads those of an earlier run.
+//! - `issuer` issues the certificates.
 
 mod contents;
 mod directory;
 mod file;
+mod issuer;
 mod members;
 mod steps;
 
@@ -25,13 +27,11 @@ use crate::cli::output::print_text;
 use crate::cli::private_files::{self, PrivateFile};
 use crate::cli::token;
 use crate::error::{CliError, FailureKind};
-use crate::security::tls::check_peer_certificate;
 use crate::text::durations::parse_duration_with_days;
+use contents::ConfigFile;
 use directory::ClusterDirectory;
+use issuer::Issuer;
 use members::{DEFAULT_BASE_PORT, Member, Ports};
-
-/// A name in every member's certificate, for proxies such as nginx that verify one name for a group of servers.
-const SHARED_HOST_NAME: &str = "raftlookupd.internal";
 
 /// Writes the configuration, certificates and tokens of a secure cluster
 ///
@@ -120,17 +120,17 @@ fn plan_cluster(directory: &ClusterDirectory, command: &InitCommand) -> Result<P
         (directory.path(file::NSQADMIN_TOKEN), nsqadmin.secret + "\n"),
         (directory.path(file::VARIABLES), variables),
     ];
-    let issuer = Issuer {
-        directory,
-        authority,
-        ca_file: ca.certificate,
-        lifetime: command.expires,
-    };
+    let issuer = Issuer::new(directory, authority, ca.certificate, command.expires)?;
     for member in &members {
         let config = contents::config(member, &members, allow);
-        files.extend(issuer.member_files(member, &shared, config)?);
+        files.extend(member_files(directory, &issuer, member, &shared, config)?);
     }
-    let steps = steps::new_cluster(&command.directory, &members, allow.is_some());
+    let steps = steps::new_cluster(
+        &command.directory,
+        &members,
+        allow.is_some(),
+        &issuer.describe_expiry(),
+    );
     Ok(Plan { files, steps })
 }
 
@@ -192,7 +192,8 @@ fn plan_member(
         auth_file: directory.read_shared(existing, file::AUTH)?,
     };
     let config = model_config.adapt(model, member, &members);
-    let mut files = Issuer::load(directory, lifetime)?.member_files(member, &shared, config)?;
+    let issuer = Issuer::load(directory, existing, lifetime)?;
+    let mut files = member_files(directory, &issuer, member, &shared, config)?;
     // A restore installs all directories at once, and requires the same list in each.
     for other in others {
         let config = directory.config(&other.name)?.with_members(&members);
@@ -200,18 +201,25 @@ fn plan_member(
     }
     let variables = contents::with_endpoints(&directory.read(file::VARIABLES)?, &members);
     files.push((directory.path(file::VARIABLES), variables));
-    let steps = steps::new_member(directory.root(), member, model, &members);
+    let steps = steps::new_member(
+        directory.root(),
+        member,
+        model,
+        &members,
+        &issuer.describe_expiry(),
+    );
     Ok(Plan { files, steps })
 }
 
 fn plan_renewal(directory: &ClusterDirectory, lifetime: Duration) -> Result<Plan, CliError> {
     let members = directory.members()?;
-    let issuer = Issuer::load(directory, lifetime)?;
+    let issuer = Issuer::load(directory, &members, lifetime)?;
     let mut files = Vec::new();
     for member in &members {
-        files.extend(issuer.certificate_files(member)?);
+        let config = directory.config(&member.name)?;
+        files.extend(issuer.issue(member, config.string("broadcast_address"))?);
     }
-    let steps = steps::renewal(directory.root(), &members);
+    let steps = steps::renewal(directory.root(), &members, &issuer.describe_expiry());
     Ok(Plan { files, steps })
 }
 
@@ -221,66 +229,24 @@ struct SharedFiles {
     auth_file: String,
 }
 
-/// Issues the files of members from the cluster's CA.
-struct Issuer<'a> {
-    directory: &'a ClusterDirectory,
-    authority: Authority,
-    /// It has two certificates while the CA is being replaced.
-    ca_file: String,
-    lifetime: Duration,
-}
-
-impl Issuer<'_> {
-    fn load(directory: &ClusterDirectory, lifetime: Duration) -> Result<Issuer<'_>, CliError> {
-        let authority = Authority::from_key(&directory.read(file::CA_KEY)?).map_err(|error| {
-            CliError::other(error.to_string()).context(directory.path(file::CA_KEY).display())
-        })?;
-        Ok(Issuer {
-            directory,
-            authority,
-            ca_file: directory.read(file::CA)?,
-            lifetime,
-        })
-    }
-
-    fn certificate_files(&self, member: &Member) -> Result<Vec<PrivateFile>, CliError> {
-        let hosts = [&member.host, SHARED_HOST_NAME];
-        let issued = self.authority.issue(&member.name, &hosts, self.lifetime)?;
-        // The CA's key may have been kept elsewhere, and mixed up with that of another cluster.
-        check_peer_certificate(&issued.certificate, &issued.key, &self.ca_file).map_err(
-            |reason| {
-                CliError::other(format!(
-                    "cannot issue a certificate with {} for the CA in {}: {reason}",
-                    self.directory.path(file::CA_KEY).display(),
-                    self.directory.path(file::CA).display()
-                ))
-            },
-        )?;
-        let path = self.directory.path(&member.name);
-        Ok(vec![
-            (path.join(file::CA), self.ca_file.clone()),
-            (path.join(file::KEY), issued.key),
-            (path.join(file::CERTIFICATE), issued.certificate),
-        ])
-    }
-
-    fn member_files(
-        &self,
-        member: &Member,
-        shared: &SharedFiles,
-        config: String,
-    ) -> Result<Vec<PrivateFile>, CliError> {
-        let path = self.directory.path(&member.name);
-        let mut files = self.certificate_files(member)?;
-        files.extend([
-            (path.join(file::SECRET), shared.secret.clone()),
-            (path.join(file::AUTH), shared.auth_file.clone()),
-            (path.join(file::INSTALLER), contents::INSTALLER.into()),
-            // It comes last, because it makes the directory count as a member.
-            (path.join(file::CONFIG), config),
-        ]);
-        Ok(files)
-    }
+fn member_files(
+    directory: &ClusterDirectory,
+    issuer: &Issuer<'_>,
+    member: &Member,
+    shared: &SharedFiles,
+    config: String,
+) -> Result<Vec<PrivateFile>, CliError> {
+    let path = directory.path(&member.name);
+    let settings = ConfigFile::parse(config.clone()).map_err(CliError::other)?;
+    let mut files = issuer.issue(member, settings.string("broadcast_address"))?;
+    files.extend([
+        (path.join(file::SECRET), shared.secret.clone()),
+        (path.join(file::AUTH), shared.auth_file.clone()),
+        (path.join(file::INSTALLER), contents::INSTALLER.into()),
+        // It comes last, because it makes the directory count as a member.
+        (path.join(file::CONFIG), config),
+    ]);
+    Ok(files)
 }
 
 fn parse_member(text: &str, ports: Ports) -> Result<Member, CliError> {

@@ -132,7 +132,7 @@ fn describe_alert(alert: AlertDescription) -> String {
 }
 
 /// Formats a time like `2031-01-01 00:00:00 UTC`.
-pub(super) fn format_time(time: UnixTime) -> String {
+pub(crate) fn format_time(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     chrono::DateTime::from_timestamp(seconds, 0)
         .map_or_else(|| seconds.to_string(), |time| time.to_string())

@@ -119,16 +119,6 @@ pub(super) fn peer_config(
     })
 }
 
-/// Checks that a member would start with these files for its connections to peers.
-pub(crate) fn check_peer_certificate(
-    certificate: &str,
-    key: &str,
-    ca_file: &str,
-) -> Result<(), String> {
-    let files = [certificate, key, ca_file].map(Vec::from);
-    peer_config(&files, None, None, UnixTime::now()).map(drop)
-}
-
 /// Whether a certificate names this host, whatever its validity.
 fn has_name(certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
     let parsed = ParsedCertificate::try_from(certificate);

@@ -14,6 +14,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use tempfile::TempDir;
 use webpki::{EndEntityCert, KeyUsage};
 
+use crate::support::certificates::CertificateAuthority;
 use crate::support::cli::{CommandOutput, new_token, program_command, run_command};
 
 fn init(dir: &TempDir, args: &str) -> CommandOutput {
@@ -276,18 +277,93 @@ fn every_form_issues_certificates_with_the_requested_host_and_lifetime() {
         ("a=host1 b=host2 --expires=30d", "b", "host2", 30),
         ("--add c=host3 --expires=40d", "c", "host3", 40),
         ("--replace b=host4 --expires=48h", "b", "host4", 2),
-        ("--renew --expires=3650d", "c", "host3", 3650),
+        ("--renew --expires=3649d", "c", "host3", 3649),
         ("--renew", "b", "host4", 365),
     ] {
-        init(&dir, &format!("cluster {args}")).expect_code(0);
+        let expiry_date = || {
+            chrono::DateTime::from_timestamp(
+                i64::try_from(UnixTime::now().as_secs()).unwrap() + days * 86_400,
+                0,
+            )
+            .unwrap()
+            .date_naive()
+            .to_string()
+        };
+        let (before, output, after) = (
+            expiry_date(),
+            init(&dir, &format!("cluster {args}")).expect_code(0),
+            expiry_date(),
+        );
+        assert!(
+            output.stdout.contains(&before) || output.stdout.contains(&after),
+            "{output:?}"
+        );
         let name = format!("{member}/member.crt");
         assert_eq!(valid_days(&dir, &name), [-1, days], "{args}");
         let certificate = read_certificate(&dir, &name);
         let certificate = EndEntityCert::try_from(&certificate).unwrap();
         let hosts = Vec::from_iter(certificate.valid_dns_names());
-        assert_eq!(hosts, [host, "raftlookupd.internal"], "{args}");
+        assert_eq!(hosts, [host, "raftlookupd.internal", "localhost"], "{args}");
     }
     assert_eq!(valid_days(&dir, "ca.crt"), [-1, 3650]);
+    init(&dir, "cluster --renew --expires=3650d").expect_stdout(0, "The CA expires at");
+}
+
+#[test]
+fn certificates_have_p256_keys_and_the_names_that_clients_use() {
+    let dir = new_cluster();
+    let config = read(&dir, "a/raftlookupd.toml").replace("\"host1\"", "\"Balancer.example\"");
+    write(&dir, "a/raftlookupd.toml", &config);
+    for (args, member) in [
+        ("--renew", "a"),
+        ("--add d=host4", "d"),
+        ("--replace a=host5", "a"),
+    ] {
+        init(&dir, &format!("cluster {args}")).expect_code(0);
+        let certificate = read_certificate(&dir, &format!("{member}/member.crt"));
+        let certificate = EndEntityCert::try_from(&certificate).unwrap();
+        let is_valid = |host: &str| {
+            certificate
+                .verify_is_valid_for_subject_name(&host.try_into().unwrap())
+                .is_ok()
+        };
+        assert_eq!(
+            ["balancer.example", "127.0.0.1", "::1", "10.0.0.2"].map(is_valid),
+            [true, true, true, false],
+            "{args}"
+        );
+    }
+    for name in ["ca.key", "d/member.key"] {
+        let key = rcgen::KeyPair::from_pem(&read(&dir, name)).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}
+
+#[test]
+fn nothing_is_issued_while_a_member_uses_another_ca() {
+    let other_cluster = new_cluster();
+    CertificateAuthority::new(other_cluster.path(), "company").issue("c");
+    let (ca, certificate) = (
+        read(&other_cluster, "../company.pem"),
+        read(&other_cluster, "../c.crt"),
+    );
+    for (name, content, also_trusted) in [
+        ("c/member.crt", &certificate, ""),
+        ("c/member.crt", &certificate, &ca),
+        ("c/member.crt", &read(&other_cluster, "c/member.crt"), ""),
+        ("c/ca.crt", &ca, ""),
+    ] {
+        let dir = new_cluster();
+        write(&dir, name, content);
+        write(&dir, "ca.crt", &(read(&dir, "ca.crt") + also_trusted));
+        let before = private_files(dir.path());
+        for args in ["--renew", "--add d=host4", "--replace c=host4"] {
+            init(&dir, &format!("cluster {args}")).expect_stderr(1, name);
+        }
+        assert_eq!(private_files(dir.path()), before);
+        fs::remove_file(dir.path().join("cluster").join(name)).unwrap();
+        init(&dir, "cluster --renew").expect_code(0);
+    }
 }
 
 #[test]
@@ -421,5 +497,5 @@ fn a_refusal_is_one_line_and_changes_nothing() {
 
     let key = "cluster/ca.key";
     fs::copy(new_cluster().path().join(key), dir.path().join(key)).unwrap();
-    refuses("cluster --renew", 1, "would refuse this certificate");
+    refuses("cluster --renew", 1, "ca.key is not the key");
 }

@@ -128,6 +128,13 @@ impl ClusterDirectory {
         Ok(text.into())
     }
 
+    pub(super) fn read_if_present(&self, name: PathBuf) -> Result<Option<String>, CliError> {
+        self.path(&name)
+            .exists()
+            .then(|| self.read(name))
+            .transpose()
+    }
+
     fn entries(&self) -> io::Result<Vec<String>> {
         fs::read_dir(&self.root)?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into()))

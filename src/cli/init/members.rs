@@ -119,7 +119,7 @@ fn parse_peer_port(text: &str, ports: Ports) -> Result<u16, String> {
 }
 
 /// Returns the canonical spelling of a host, so that two spellings of one host are noticed.
-fn parse_host(text: &str) -> Result<String, String> {
+pub(super) fn parse_host(text: &str) -> Result<String, String> {
     let unbracketed = text
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'));

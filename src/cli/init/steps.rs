@@ -9,9 +9,15 @@ use crate::cli::init::members::{Member, Ports, initial_cluster};
 use crate::cli::output::{pluralize, shell_quote};
 use crate::net::address::join_host_port;
 
-pub(super) fn new_cluster(root: &Path, members: &[Member], has_allow_lists: bool) -> String {
+pub(super) fn new_cluster(
+    root: &Path,
+    members: &[Member],
+    has_allow_lists: bool,
+    expiry: &str,
+) -> String {
     let mut text = format!(
         "Wrote the files of {count} to {root}. Keep this directory private, and do not lose {CA_KEY}.
+{expiry}
 
 1. Copy each member's directory to its machine:
 {copy}
@@ -52,6 +58,7 @@ pub(super) fn new_member(
     member: &Member,
     model: &Member,
     members: &[Member],
+    expiry: &str,
 ) -> String {
     let name = &member.name;
     let address = shell_quote(&member.peer_address());
@@ -63,6 +70,7 @@ pub(super) fn new_member(
     let new = std::slice::from_ref(member);
     format!(
         "Wrote {directory} with the settings of {model}, and updated the list of members in the other configurations and in {VARIABLES}.
+{expiry}
 
 1. Copy the member's directory to its machine:
 {copy}
@@ -90,7 +98,7 @@ pub(super) fn new_member(
     )
 }
 
-pub(super) fn renewal(root: &Path, members: &[Member]) -> String {
+pub(super) fn renewal(root: &Path, members: &[Member], expiry: &str) -> String {
     let install = |name: &str| {
         format!(
             "install -o raftlookupd -m 600 -t /etc/raftlookupd {name}/{CERTIFICATE} {name}/{KEY}"
@@ -98,6 +106,7 @@ pub(super) fn renewal(root: &Path, members: &[Member]) -> String {
     };
     format!(
         "Renewed the certificates of {count} in {root}.
+{expiry}
 
 1. Copy each member's directory to its machine:
 {copy}
