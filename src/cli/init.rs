@@ -15,7 +15,7 @@ mod issuer;
 mod members;
 mod steps;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -82,7 +82,7 @@ struct Plan {
 /// Writes the files, and prints the remaining steps.
 pub(super) fn run(command: &InitCommand) -> Result<(), CliError> {
     let directory = ClusterDirectory::new(&command.directory);
-    let plan = if let Some(member) = &command.add {
+    let mut plan = if let Some(member) = &command.add {
         plan_addition(&directory, member, command.expires)?
     } else if let Some(member) = &command.replace {
         plan_replacement(&directory, member, command.expires)?
@@ -91,6 +91,11 @@ pub(super) fn run(command: &InitCommand) -> Result<(), CliError> {
     } else {
         plan_cluster(&directory, command)?
     };
+    let gitignore = directory.path(file::GITIGNORE);
+    if !gitignore.exists() {
+        plan.files
+            .insert(0, (gitignore, contents::GITIGNORE.into()));
+    }
     private_files::write_all(&plan.files)?;
     print_text(&plan.steps)
 }
@@ -198,6 +203,7 @@ fn plan_member(
     for other in others {
         let config = directory.config(&other.name)?.with_members(&members);
         files.push((directory.path(&other.name).join(file::CONFIG), config));
+        files.extend(updated_installer(directory, other));
     }
     let variables = contents::with_endpoints(&directory.read(file::VARIABLES)?, &members);
     files.push((directory.path(file::VARIABLES), variables));
@@ -218,9 +224,16 @@ fn plan_renewal(directory: &ClusterDirectory, lifetime: Duration) -> Result<Plan
     for member in &members {
         let config = directory.config(&member.name)?;
         files.extend(issuer.issue(member, config.string("broadcast_address"))?);
+        files.extend(updated_installer(directory, member));
     }
     let steps = steps::renewal(directory.root(), &members, &issuer.describe_expiry());
     Ok(Plan { files, steps })
+}
+
+fn updated_installer(directory: &ClusterDirectory, member: &Member) -> Option<PrivateFile> {
+    let name = Path::new(&member.name).join(file::INSTALLER);
+    contents::is_outdated_installer(&directory.read(&name).ok()?)
+        .then(|| (directory.path(name), contents::INSTALLER.into()))
 }
 
 /// The contents of the files that must be the same on all members.

@@ -107,11 +107,13 @@ fn members_get_neither_the_key_of_the_ca_nor_a_token() {
     let files = private_files(&dir.path().join("cluster"));
     assert_eq!(
         Vec::from_iter(files.keys().cloned()).join(" "),
-        "a/auth.toml a/ca.crt a/cluster.secret a/install.sh a/member.crt a/member.key a/raftlookupd.toml \
+        ".gitignore \
+         a/auth.toml a/ca.crt a/cluster.secret a/install.sh a/member.crt a/member.key a/raftlookupd.toml \
          admin.env admin.token \
          b/auth.toml b/ca.crt b/cluster.secret b/install.sh b/member.crt b/member.key b/raftlookupd.toml \
          ca.crt ca.key nsqadmin.token"
     );
+    assert_eq!(files[".gitignore"].lines().last(), Some("*"));
     let everything = String::from_iter(files.values().cloned()) + &first.stdout + &second.stdout;
     for (name, copies) in [
         ("ca.key", 1),
@@ -446,6 +448,36 @@ fn later_runs_overwrite_only_what_was_requested() {
     assert!(files["d/raftlookupd.toml"].contains(list));
     assert_eq!(files["d/cluster.secret"], files["a/cluster.secret"]);
     assert_eq!(files["d/auth.toml"], files["a/auth.toml"]);
+}
+
+/// The fixture has P-384 keys, and certificates that have expired.
+#[test]
+fn a_directory_of_0_6_0_keeps_working_and_gets_the_current_installer() {
+    let installer = read(&new_cluster(), "a/install.sh");
+    let fixture = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/fixtures/init-0.6.0.tar.gz"
+    );
+    for args in ["--renew", "--add d=host4", "--replace c=host4"] {
+        let dir = tempfile::tempdir().unwrap();
+        let unpacked = Command::new("tar")
+            .args(["--no-same-owner", "-xzf", fixture])
+            .current_dir(&dir)
+            .status();
+        assert!(unpacked.unwrap().success());
+        write(
+            &dir,
+            "b/install.sh",
+            &(read(&dir, "b/install.sh") + "# edited\n"),
+        );
+        let overwritten = overwritten_by(&dir, args);
+        assert!(
+            !overwritten.contains("ca.") && !overwritten.contains("b/install.sh"),
+            "{overwritten}"
+        );
+        assert_eq!(read(&dir, "a/install.sh"), installer);
+        assert!(dir.path().join("cluster/.gitignore").exists());
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use toml::{Spanned, Value};
 
+use crate::auth::{hex, sha256};
 use crate::cli::init::file::{ADMIN_TOKEN, AUTH, CA, CERTIFICATE, KEY, SECRET};
 use crate::cli::init::members::{Member, Ports, initial_cluster};
 use crate::cli::output::shell_quote;
@@ -15,6 +16,17 @@ use crate::text::toml_file::explain_error;
 
 /// The script that copies a member's files to where its configuration expects them.
 pub(super) const INSTALLER: &str = include_str!("install.sh");
+
+/// The SHA-256 hash of the script of version 0.6.0, which replaces files before it checks them.
+const OUTDATED_INSTALLER_HASH: &str =
+    "5d1078335c31a5032293e3809b8b7a35731d4d4e86ede2d97be92bd6a1ebfa5b";
+
+pub(super) const GITIGNORE: &str = "# This directory contains keys and tokens.\n*\n";
+
+/// Whether a script is that of an earlier version, without edits of the operator.
+pub(super) fn is_outdated_installer(script: &str) -> bool {
+    hex(&sha256(script)) == OUTDATED_INSTALLER_HASH
+}
 
 /// The configuration of a member of a new cluster.
 pub(super) fn config(member: &Member, members: &[Member], allow: Option<&str>) -> String {

@@ -63,9 +63,15 @@ impl ClusterDirectory {
 
     /// Returns the members in the order of their names, or an error if there is none.
     pub(super) fn members(&self) -> Result<Vec<Member>, CliError> {
-        let entries = self
-            .entries()
-            .map_err(|error| read_error(&self.root, error))?;
+        let entries = self.entries().map_err(|error| {
+            let advice = match error.kind() {
+                ErrorKind::NotFound => {
+                    "; if it is lost, see \"Rebuild a lost directory\" in docs/security.md"
+                }
+                _ => "",
+            };
+            read_error(&self.root, format!("{error}{advice}"))
+        })?;
         let mut members = Vec::new();
         for name in entries {
             let path = self.path(&name).join(file::CONFIG);

@@ -5,6 +5,7 @@ pub(super) const CA_KEY: &str = "ca.key";
 pub(super) const ADMIN_TOKEN: &str = "admin.token";
 pub(super) const NSQADMIN_TOKEN: &str = "nsqadmin.token";
 pub(super) const VARIABLES: &str = "admin.env";
+pub(super) const GITIGNORE: &str = ".gitignore";
 
 // For the operator, and for each member.
 pub(super) const CA: &str = "ca.crt";
