@@ -4,7 +4,16 @@
 //! holds for (producer, this member) are *recorded*. The reconciler compares the two and proposes the difference
 //! whenever a batch has room. A name that is no longer wanted when the batch is built is not proposed, and its claim is
 //! withdrawn from a batch that has to be sent again. Only commands that were answered on receipt have a queue of
-//! events. A change is *undecided* until this member has applied it.
+//! events.
+//!
+//! # The life of a REGISTER
+//!
+//! 1. Its name becomes wanted, and the change is *undecided* until this member has applied it.
+//! 2. Usually, a batch is committed in time, and the change is *applied*.
+//! 3. Otherwise, the name becomes *pending*: this member adds it to its own responses until the commit.
+//! 4. If the session ends while the name is pending, the name is *orphaned*, and is created later without an nsqd.
+//!
+//! `--nsqd-ack` chooses who waits for step 2 or 3: the nsqd with `commit`, and HTTP requests with `receipt`.
 //!
 //! # The reconciler's cases
 //!
@@ -67,7 +76,7 @@
 //!   every change of that registry.
 //!
 //! # Reading order
-//! - `session` and `producer`: the state, which [`Owner`] holds.
+//! - `session` and `producer`: the state, which [`Owner`] holds. `kept_claims` and `remote_removals` are parts of it.
 //! - `commands` handles the commands of clients, and `replies` completes them. `waiting` decides how long they wait, with
 //!   the help of `budget` and `start`. `receipts` queues the commands that do not wait, `deletions` keeps them ahead
 //!   of deletions, and `wait_share` reports the nsqds that wait too much.
@@ -82,6 +91,7 @@ mod batches;
 mod budget;
 mod commands;
 mod deletions;
+mod kept_claims;
 mod orphans;
 mod outage;
 mod overdue;
@@ -90,6 +100,7 @@ mod producer;
 mod receipts;
 mod reconcile;
 mod recovery;
+mod remote_removals;
 mod replies;
 mod session;
 mod start;
@@ -366,7 +377,7 @@ impl Owner {
         let ids: Vec<Arc<ProducerId>> = self.producers.keys().cloned().collect();
         for id in ids {
             if let Some(producer) = self.producers.get_mut(&id) {
-                producer.keep_claims_until = producer.keep_claims_until.map(|_| until);
+                producer.kept_claims.postpone(until);
             }
             self.enqueue(&id);
         }

@@ -551,8 +551,7 @@ impl Owner {
         let mut ids: Vec<Arc<ProducerId>> = known.map(|(id, _)| id.clone()).collect();
         // Other producers have no recorded claim on the name, but may have an undecided one.
         let unsettled = self.producers.iter().filter(|(_, producer)| {
-            producer.all_removed_remotely
-                || !producer.removed_remotely.is_empty()
+            !producer.remote_removals.is_empty()
                 || producer.full_scan.is_some()
                 || !producer.is_settled()
         });
@@ -564,7 +563,7 @@ impl Owner {
             let is_deleted = |(other, sub): &SharedRegistrationKey| {
                 other == topic && channel.is_none_or(|channel| sub.as_ref() == Some(channel))
             };
-            producer.removed_remotely.retain(|name| !is_deleted(name));
+            producer.remote_removals.take_names(is_deleted);
             for session in producer.sessions.clone() {
                 let Some(session) = self.sessions.get_mut(&session) else {
                     continue;
@@ -592,18 +591,12 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(&id) else {
             return;
         };
-        producer.needs_restore = true;
-        producer.removed_remotely_at = producer.removed_remotely_at.max(at);
+        producer
+            .remote_removals
+            .record(name.clone(), at, !producer.sessions.is_empty());
         for session in &producer.sessions {
             if let Some(session) = self.sessions.get_mut(session) {
                 session.recorded_until = None;
-            }
-        }
-        match &name {
-            // Without a session, there is nothing to record again.
-            None => producer.all_removed_remotely = !producer.sessions.is_empty(),
-            Some(name) => {
-                producer.removed_remotely.insert(name.clone());
             }
         }
         // An nsqd that was heard since is alive, and must not be unlisted until the next check.

@@ -8,6 +8,7 @@ use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistration
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use super::Owner;
+use super::kept_claims::KeptClaims;
 use super::orphans::is_listed;
 use super::producer::{AbsentScan, ProducerState, WaitCondition, Withdrawal};
 use super::session::Session;
@@ -45,19 +46,20 @@ impl Owner {
         let started_at = self
             .local
             .map_or(now.monotonic, |local| local.started_at.max(now.monotonic));
-        let keep_claims_until = started_at + self.settings.inactive_producer_timeout;
+        let until = started_at + self.settings.inactive_producer_timeout;
         let state = self
             .producers
             .get_or_insert_with(id.clone(), || ProducerState {
                 // An earlier incarnation may have recorded names that the nsqd is about to register again.
-                keep_claims_until: Some(keep_claims_until),
+                kept_claims: KeptClaims::Inherited { until },
                 is_active: true,
                 ..ProducerState::default()
             });
-        if state.sessions.is_empty() && state.keep_claims_until.is_none() {
+        if state.sessions.is_empty() && state.kept_claims.is_none() {
             // Its recorded claims were about to be released.
-            state.keep_claims_until = Some(now.monotonic + RECONNECT_GRACE_PERIOD);
-            state.is_reconnecting = true;
+            state.kept_claims = KeptClaims::Reconnecting {
+                until: now.monotonic + RECONNECT_GRACE_PERIOD,
+            };
         }
         state.sessions.push(session);
         let opened = Session::new(id.clone(), remote_address, info, now.cluster, now.monotonic);
@@ -99,8 +101,8 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
-        let is_topic_restored = producer.removed_remotely.remove(&name) && channel.is_none();
-        if std::mem::take(&mut producer.all_removed_remotely) || is_topic_restored {
+        let is_topic_restored = producer.remote_removals.take_name(&name) && channel.is_none();
+        if producer.remote_removals.take_attachment() || is_topic_restored {
             // The command proves that the nsqd is alive. More than this name was removed, and has to be restored.
             producer.start_full_scan();
         }
@@ -169,7 +171,7 @@ impl Owner {
             withdrawn.channels = channels.unwrap_or_default();
         }
         if let Some(producer) = self.producers.get_mut(&id)
-            && std::mem::take(&mut producer.all_removed_remotely)
+            && producer.remote_removals.take_attachment()
         {
             producer.start_full_scan();
             self.enqueue(&id);
@@ -201,36 +203,29 @@ impl Owner {
             cursor: producer.absent_scan.take().and_then(|scan| scan.cursor),
         });
         let mut changed = false;
-        if producer.keep_claims_until.take().is_some() {
+        if std::mem::take(&mut producer.kept_claims).is_some() {
             // nsqd registers all its names before its first PING, so the kept names that it has not repeated can go.
-            producer.is_reconnecting = false;
             producer.start_full_scan();
             changed = true;
         }
-        if std::mem::take(&mut producer.all_removed_remotely) {
+        if producer.remote_removals.take_attachment() {
             producer.start_full_scan();
             changed = true;
         }
-        if !producer.removed_remotely.is_empty() {
-            let wanted: Vec<SharedRegistrationKey> = producer
-                .removed_remotely
-                .iter()
-                .filter(|(topic, channel)| state.claims.contains(topic, channel.as_deref()))
-                .cloned()
-                .collect();
-            for name in wanted {
-                producer.removed_remotely.remove(&name);
-                if let (_, None) = name {
-                    // The topic's channels were removed with it.
-                    producer.start_full_scan();
-                }
-                producer.registered.insert(name);
-                changed = true;
+        let wanted = producer
+            .remote_removals
+            .take_names(|(topic, channel)| state.claims.contains(topic, channel.as_deref()));
+        for name in wanted {
+            if let (_, None) = name {
+                // The topic's channels were removed with it.
+                producer.start_full_scan();
             }
-            if producer.sessions.len() == 1 {
-                // No other session can want the remaining names.
-                producer.removed_remotely.clear();
-            }
+            producer.registered.insert(name);
+            changed = true;
+        }
+        if producer.sessions.len() == 1 {
+            // No other session can want the remaining names.
+            producer.remote_removals.clear();
         }
         let reactivates = !producer.is_active;
         if is_first {
@@ -379,16 +374,16 @@ impl Owner {
             let newest_pinged =
                 newest.and_then(|newest| Some(self.sessions.get(&newest)?.has_pinged));
             let is_reconnecting = newest > Some(session) && newest_pinged == Some(false);
-            if is_reconnecting && producer.keep_claims_until.is_none() {
+            if is_reconnecting && producer.kept_claims.is_none() {
                 // The newer session may not have repeated all names yet. Releasing them now would briefly unlist the
                 // nsqd.
-                producer.keep_claims_until = Some(self.now.monotonic + RECONNECT_GRACE_PERIOD);
-                producer.is_reconnecting = true;
+                producer.kept_claims = KeptClaims::Reconnecting {
+                    until: self.now.monotonic + RECONNECT_GRACE_PERIOD,
+                };
             }
-            if producer.is_reconnecting && newest_pinged != Some(false) {
+            if producer.kept_claims.is_reconnecting() && newest_pinged != Some(false) {
                 // No session is still repeating its names, so there is no reason left to keep the old ones.
-                producer.is_reconnecting = false;
-                producer.keep_claims_until = None;
+                producer.kept_claims = KeptClaims::None;
                 producer.start_full_scan();
             }
             producer.withdraw_all(closed.claims);

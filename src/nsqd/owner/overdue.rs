@@ -237,9 +237,9 @@ impl Owner {
             return;
         };
         let now = self.now.monotonic;
-        producer.needs_restore &= producer.all_removed_remotely
-            || !producer.removed_remotely.is_empty()
-            || producer.is_reconciling();
+        if !producer.is_reconciling() {
+            producer.remote_removals.on_reconciled();
+        }
         producer.needs_repair_since =
             needs_repair.then(|| producer.needs_repair_since.unwrap_or(now));
         let is_late = producer

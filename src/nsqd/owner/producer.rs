@@ -8,7 +8,9 @@ use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use super::session::{Channels, Claims, Session};
+use super::kept_claims::KeptClaims;
+use super::remote_removals::RemoteRemovals;
+use super::session::{Channels, Claims};
 use super::{MonotonicTime, SessionId, Ticket, Verdict};
 
 /// Limit of names queued for comparison. Beyond it, a full scan replaces the queue.
@@ -17,9 +19,6 @@ pub(super) const MAX_QUEUED_NAMES: usize = 50_000;
 /// The size of an event without its names.
 pub(super) const EVENT_OVERHEAD_BYTES: usize = 64;
 
-/// Members adopt the leader's time, so their clocks differ by the network delay. In milliseconds.
-const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
-
 /// The owner's state for one producer.
 #[derive(Debug, Default)]
 pub(super) struct ProducerState {
@@ -27,22 +26,8 @@ pub(super) struct ProducerState {
     pub(super) sessions: Vec<SessionId>,
     /// When the last session ended, on the cluster's clock.
     pub(super) disconnected_at: UnixMillis,
-    /// Until when recorded but unwanted claims are kept: those of earlier incarnations, or those of
-    /// ended sessions of a reconnecting nsqd. `None` if there are none, or the nsqd has sent a
-    /// PING.
-    pub(super) keep_claims_until: Option<MonotonicTime>,
-    /// Whether the kept claims belong to ended sessions of this incarnation: the nsqd has
-    /// reconnected but not sent its first PING, so it may not have registered everything.
-    pub(super) is_reconnecting: bool,
-    /// Claims that another member's event removed. They are recorded again at the next PING of a
-    /// session that wants them.
-    pub(super) removed_remotely: BTreeSet<SharedRegistrationKey>,
-    /// Whether the attachment was removed with all claims.
-    pub(super) all_removed_remotely: bool,
-    /// When the nsqd did what caused the latest of these removals, on the cluster's clock.
-    pub(super) removed_remotely_at: UnixMillis,
-    /// Whether the attachment or claims were removed, and may not be recorded again yet.
-    pub(super) needs_restore: bool,
+    pub(super) kept_claims: KeptClaims,
+    pub(super) remote_removals: RemoteRemovals,
     /// Since when the registry has failed to show the attachment, or names that were confirmed earlier.
     pub(super) needs_repair_since: Option<MonotonicTime>,
     /// The comparison with the topics of absent attachments, if one is due since the last PING.
@@ -244,7 +229,7 @@ impl ProducerState {
     /// Whether the producer can be forgotten.
     pub(super) fn is_idle(&self) -> bool {
         self.sessions.is_empty()
-            && self.keep_claims_until.is_none()
+            && self.kept_claims.is_none()
             && self.undecided.is_empty()
             && !self.is_queued
             && self.retry_at.is_none()
@@ -256,19 +241,6 @@ impl ProducerState {
                 .into_topics()
                 .map(|(topic, channels)| Withdrawal::session_ended(topic, channels)),
         );
-    }
-
-    /// Whether another member's event removed the name, or its topic.
-    pub(super) fn is_removed_remotely(&self, name: &SharedRegistrationKey) -> bool {
-        let (topic, _) = name;
-        !self.removed_remotely.is_empty()
-            && (self.removed_remotely.contains(name)
-                || self.removed_remotely.contains(&(topic.clone(), None)))
-    }
-
-    /// Whether the session has shown that the nsqd is alive, after whatever made another member remove its claims.
-    pub(super) fn was_heard_after_removal(&self, session: &Session) -> bool {
-        session.last_heard.saturating_sub(CLOCK_SKEW_TOLERANCE_MS) > self.removed_remotely_at
     }
 
     /// Whether the registry does not show yet that the last session has ended, or that a name was unregistered.
@@ -285,8 +257,7 @@ impl ProducerState {
         self.blocked.registered.clear();
         self.unregistered.clear();
         self.full_scan = None;
-        self.removed_remotely.clear();
-        self.all_removed_remotely = false;
+        self.remote_removals.clear();
         self.withdrawn
             .drain(..)
             .chain(self.blocked.withdrawn.drain(..))

@@ -292,7 +292,7 @@ impl Owner {
         db: &RegistrationDb,
     ) -> bool {
         self.producers.get(id).is_some_and(|producer| {
-            producer.keep_claims_until.is_some() && !producer.undecided.contains(name)
+            producer.kept_claims.is_some() && !producer.undecided.contains(name)
         }) && self.is_recorded(id, name, db)
     }
 

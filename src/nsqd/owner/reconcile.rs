@@ -14,6 +14,7 @@ use raftlookupd_raft::storage::registry::db::{
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
 use super::audit::Audit;
+use super::kept_claims::KeptClaims;
 use super::producer::{
     FullScan, ProducerState, ProposedChange, WaitCondition, Withdrawal, claim_event, release_event,
 };
@@ -87,7 +88,9 @@ impl Reconciler<'_> {
             }
             // The cluster believes that the nsqd has stopped. The connection may be half-open, so only a command or a
             // PING proves otherwise.
-            (Some(_), _) if self.producer.all_removed_remotely => ReconcileStep::Idle,
+            (Some(_), _) if self.producer.remote_removals.is_attachment_removed() => {
+                ReconcileStep::Idle
+            }
             // A read-only member cannot attach, but must still unlist what the nsqd no longer has.
             (Some(_), known) if self.removals_only => known
                 .and_then(|known| self.reconcile_activity(known.active))
@@ -261,8 +264,7 @@ impl Reconciler<'_> {
     fn attach(&mut self, newest: &Session, is_new: bool) -> ReconcileStep {
         if is_new {
             // Earlier incarnations have recorded nothing.
-            self.producer.keep_claims_until = None;
-            self.producer.is_reconnecting = false;
+            self.producer.kept_claims = KeptClaims::None;
         }
         self.producer.was_attach_proposed = true;
         self.producer.is_active = true;
@@ -315,8 +317,7 @@ impl Reconciler<'_> {
         self.producer.unregistered.clear();
         self.producer.registered.clear();
         self.producer.full_scan = None;
-        self.producer.removed_remotely.clear();
-        self.producer.all_removed_remotely = false;
+        self.producer.remote_removals.clear();
         if !self.producer.undecided.attachment
             && self.db.recorded_attachment(self.member, self.id).is_none()
         {
@@ -364,7 +365,7 @@ impl Reconciler<'_> {
 
     /// Whether recorded but unwanted claims are kept, because the nsqd may still register them.
     fn keeps_unwanted_claims(&self) -> bool {
-        self.producer.keep_claims_until.is_some()
+        self.producer.kept_claims.is_some()
     }
 
     fn has_live_session(&self) -> bool {
@@ -439,7 +440,7 @@ impl Reconciler<'_> {
 
     fn scan_wanted_name(&mut self, name: SharedRegistrationKey, is_audit: bool) {
         let is_undecided =
-            self.producer.undecided.contains(&name) || self.producer.is_removed_remotely(&name);
+            self.producer.undecided.contains(&name) || self.producer.remote_removals.covers(&name);
         if is_undecided || self.is_recorded(&name) || self.is_implied_by_channel(&name) {
             return;
         }
@@ -458,7 +459,8 @@ impl Reconciler<'_> {
                 .any(|first| {
                     !self
                         .producer
-                        .is_removed_remotely(&(topic.clone(), Some(first.clone())))
+                        .remote_removals
+                        .covers(&(topic.clone(), Some(first.clone())))
                 })
     }
 }

@@ -205,7 +205,7 @@ impl Owner {
         if !producer.has_withdrawn_all() {
             return;
         }
-        if producer.sessions.is_empty() && producer.keep_claims_until.is_none() {
+        if producer.sessions.is_empty() && producer.kept_claims.is_none() {
             // The commit of the `Detach` completes the wait.
             return;
         }

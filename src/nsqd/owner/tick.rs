@@ -9,6 +9,7 @@ use raftlookupd_raft::owner::DisconnectTimes;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
+use crate::nsqd::owner::kept_claims::KeptClaims;
 use crate::nsqd::owner::producer::{AbsentScan, ProducerState, Withdrawal};
 use crate::nsqd::owner::session::Session;
 use crate::nsqd::owner::{CloseReason, Effect, MonotonicTime, Now};
@@ -101,15 +102,11 @@ impl Owner {
         };
         let mut should_enqueue = producer.retry_at.take_if(|at| *at <= now).is_some();
         let has_sessions = !producer.sessions.is_empty();
-        // Inherited names do not time out while the nsqd has a session: its first PING decides about them.
-        if !has_sessions || producer.is_reconnecting {
-            let is_gone =
-                !has_sessions && (1..=self.grace_cutoff).contains(&producer.disconnected_at);
-            let inherits = producer
-                .keep_claims_until
-                .take_if(|until| *until <= now || is_gone);
-            should_enqueue |= inherits.is_some();
-            if inherits.is_some() && std::mem::take(&mut producer.is_reconnecting) {
+        let is_gone = !has_sessions && (1..=self.grace_cutoff).contains(&producer.disconnected_at);
+        if is_gone || producer.kept_claims.have_timed_out(now, has_sessions) {
+            let released = std::mem::take(&mut producer.kept_claims);
+            should_enqueue |= released.is_some();
+            if released.is_reconnecting() {
                 producer.start_full_scan();
             }
         }
@@ -178,7 +175,7 @@ impl Owner {
             return;
         }
         self.discarded.extend(producer.clear_queued_names());
-        producer.keep_claims_until = None;
+        producer.kept_claims = KeptClaims::None;
         producer.retry_at = None;
         producer.is_queued = false;
     }
@@ -251,7 +248,7 @@ impl Owner {
         if !producer.sessions.is_empty() || producer.undecided.attachment {
             return false;
         }
-        producer.keep_claims_until = None;
+        producer.kept_claims = KeptClaims::None;
         producer.disconnected_at = disconnected_at;
         let is_new = !producer.is_queued;
         self.enqueue(id);
@@ -346,7 +343,5 @@ impl Owner {
 
 /// Whether the last session has ended, and its names are not kept for a reconnect.
 fn has_disconnected(producer: &ProducerState) -> bool {
-    producer.sessions.is_empty()
-        && producer.keep_claims_until.is_none()
-        && producer.disconnected_at > 0
+    producer.sessions.is_empty() && producer.kept_claims.is_none() && producer.disconnected_at > 0
 }

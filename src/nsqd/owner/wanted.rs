@@ -62,7 +62,8 @@ impl WantedView<'_> {
             return is_ephemeral(topic) || self.db.shared_key(topic, channel.as_deref()).is_some();
         }
         self.producer.is_none_or(|producer| {
-            !producer.is_removed_remotely(name) || producer.was_heard_after_removal(session)
+            !producer.remote_removals.covers(name)
+                || producer.remote_removals.are_refuted_by(session)
         })
     }
 
@@ -98,10 +99,10 @@ impl WantedView<'_> {
             || self.is_held_back
             || member.is_some_and(|member| member.away.is_some())
             || self.producer.is_some_and(|producer| {
-                let mut removed = producer.removed_remotely.iter();
+                let mut removed = producer.remote_removals.names();
                 producer.undecided.attachment
                     || producer.undecided.activity
-                    || producer.needs_restore && producer.is_reconciling()
+                    || producer.remote_removals.needs_restore() && producer.is_reconciling()
                     || removed.any(|name| self.is_served(name))
             })
     }
@@ -127,11 +128,11 @@ impl Owner {
         db: &'a RegistrationDb,
     ) -> Option<WantedView<'a>> {
         let producer = self.producers.get(id);
-        let removed = producer.filter(|producer| producer.all_removed_remotely);
+        let removed = producer.filter(|producer| producer.remote_removals.is_attachment_removed());
         let sessions: Vec<&Session> = self
             .served_sessions_of(id)
             .filter(|session| !self.is_silent(session))
-            .filter(|session| removed.is_none_or(|it| it.was_heard_after_removal(session)))
+            .filter(|session| removed.is_none_or(|it| it.remote_removals.are_refuted_by(session)))
             .collect();
         // A member without an id has no registry either, so no id has any claims.
         let member = self.local.map_or(0, |local| local.member);

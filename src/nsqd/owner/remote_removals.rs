@@ -1,0 +1,103 @@
+//! Remembers what the events of other members have removed of a producer that has sessions here.
+//!
+//! Such a session may be half-open. So what was removed is recorded again only after a command or a PING has shown that the
+//! nsqd is alive.
+
+use std::collections::BTreeSet;
+
+use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
+use raftlookupd_raft::storage::registry::values::UnixMillis;
+
+use super::session::Session;
+
+/// Members adopt the leader's time, so their clocks differ by the network delay. In milliseconds.
+const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
+
+#[derive(Debug, Default)]
+pub(super) struct RemoteRemovals {
+    names: BTreeSet<SharedRegistrationKey>,
+    /// Whether the attachment was removed with all claims.
+    is_attachment_removed: bool,
+    /// When the nsqd did what caused the latest removal, on the cluster's clock.
+    caused_at: UnixMillis,
+    /// Whether something that was removed may not be recorded again yet. This outlasts the two fields at the top.
+    needs_restore: bool,
+}
+
+impl RemoteRemovals {
+    /// Records the removal of a name or, without one, of the attachment.
+    pub(super) fn record(
+        &mut self,
+        name: Option<SharedRegistrationKey>,
+        caused_at: UnixMillis,
+        has_sessions: bool,
+    ) {
+        self.needs_restore = true;
+        self.caused_at = self.caused_at.max(caused_at);
+        match name {
+            // Without a session, there is nothing to record again.
+            None => self.is_attachment_removed = has_sessions,
+            Some(name) => {
+                self.names.insert(name);
+            }
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.is_attachment_removed && self.names.is_empty()
+    }
+
+    pub(super) fn is_attachment_removed(&self) -> bool {
+        self.is_attachment_removed
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &SharedRegistrationKey> {
+        self.names.iter()
+    }
+
+    /// Whether the name, or its topic, was removed.
+    pub(super) fn covers(&self, name: &SharedRegistrationKey) -> bool {
+        let (topic, _) = name;
+        !self.names.is_empty()
+            && (self.names.contains(name) || self.names.contains(&(topic.clone(), None)))
+    }
+
+    /// Whether the session has shown that the nsqd is alive, after whatever caused the removals.
+    pub(super) fn are_refuted_by(&self, session: &Session) -> bool {
+        session.last_heard.saturating_sub(CLOCK_SKEW_TOLERANCE_MS) > self.caused_at
+    }
+
+    /// Allows the attachment to be recorded again, and returns whether it was removed.
+    pub(super) fn take_attachment(&mut self) -> bool {
+        std::mem::take(&mut self.is_attachment_removed)
+    }
+
+    /// Allows a name to be recorded again, and returns whether it was removed.
+    pub(super) fn take_name(&mut self, name: &SharedRegistrationKey) -> bool {
+        self.names.remove(name)
+    }
+
+    /// Forgets the removals of the matching names, and returns these names.
+    pub(super) fn take_names(
+        &mut self,
+        matches: impl Fn(&SharedRegistrationKey) -> bool,
+    ) -> BTreeSet<SharedRegistrationKey> {
+        let taken: BTreeSet<_> = self.names().filter(|name| matches(name)).cloned().collect();
+        self.names.retain(|name| !taken.contains(name));
+        taken
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.names.clear();
+        self.is_attachment_removed = false;
+    }
+
+    pub(super) fn needs_restore(&self) -> bool {
+        self.needs_restore
+    }
+
+    /// Notes that the reconciler has recorded everything that it was allowed to.
+    pub(super) fn on_reconciled(&mut self) {
+        self.needs_restore &= !self.is_empty();
+    }
+}
