@@ -76,6 +76,10 @@ scp() { # [FLAGS] FILE HOST:
   tar --create --directory "$(dirname "$file")" "$(basename "$file")" | execute "${target%:}" tar --extract
 }
 
+ssh() { # root@HOST COMMAND...
+  execute "${1#root@}" "${@:2}"
+}
+
 # --- The cluster
 
 # Follows docs/installation.md.

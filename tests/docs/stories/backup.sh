@@ -18,13 +18,20 @@ shows '--dry-run' billing
 run '--topic=orders'
 has_channel
 
+# Rehearse a restore
+background '--name=rehearsal'
+eventually raftlookupd health --endpoint=127.0.0.1:6161 --probe=sync
+run 'diff <('
+eventually raftlookupd topic create invoices
+shows 'diff <(' '> invoices'
+
 # Restore
 lose host1 host2 host3
 each boot
 from docs/installation.md run 'scp -r'
 each run 'install.sh'
 run 'scp raftlookupd.backup'
-each run 'raftlookupd restore'
+each run 'to-restore'
 each run 'systemctl enable'
 healthy a b c
 has_channel

@@ -10,10 +10,28 @@ for flag in cluster-secret-file peer-tls-cert tls-cert auth-file tcp-allow http-
 done
 
 # Tokens for HTTP
-run 'raftlookupd token'
-from docs/installation.md run 'scp -r'
-each run 'sh a/install.sh'
-eventually raftlookupd topic create invoices --token-file=deploy.token
+install_without_restart() {
+  run 'sh a/install.sh'
+  if grep restart "$output"; then exit 1; fi
+}
+install_changes() {
+  from docs/installation.md run 'scp -r'
+  each install_without_restart
+}
+accepts() { raftlookupd topic create invoices --endpoints="https://$host:4163" --token-file="$1"; } # TOKEN_FILE
+run 'raftlookupd token deploy'
+shows 'raftlookupd token deploy' 'cannot overwrite'
+install_changes
+each eventually accepts cluster/deploy.token
+
+# Add an operator
+run 'raftlookupd token oncall'
+install_changes
+mv cluster/oncall ~
+shows '~/oncall/token' -x healthy
+eventually raftlookupd topic create alerts
+raftlookupd events --topic=alerts | grep oncall >/dev/null
+from docs/operations.md run 'admin.env'
 
 # Networks
 enter 'announce_allow'
@@ -25,7 +43,7 @@ serves_its_certificate() {
   openssl s_client -connect "$host:4163" </dev/null | openssl x509 | cmp - "cluster/$name/member.crt"
 }
 renew() {
-  run '--renew'
+  run 'cluster --renew'
   each run 'a/member.key'
   each eventually serves_its_certificate
   healthy a b c
@@ -33,18 +51,44 @@ renew() {
 renew
 
 # Replace the CA
-install_ca() { execute "$host" tee /etc/raftlookupd/ca.crt <cluster/ca.crt >/dev/null; }
+reload_count() {
+  execute "$host" sh -c 'cat /var/raftlookupd.log 2>/dev/null || journalctl --unit=raftlookupd' | grep -c 'using the changed files'
+}
+install_ca() {
+  local before
+  before=$(reload_count)
+  run 'install -m 644 ca.crt'
+  until [ "$(reload_count)" -gt "$before" ]; do pause; done
+}
+switch_to_new_ca() {
+  cp cluster/a/member.crt old.crt
+  run 'scp cluster/ca.crt'
+  each install_ca
+  renew
+  run 'mv cluster/new-ca.crt'
+  run 'scp cluster/ca.crt'
+  each install_ca
+  if openssl verify -CAfile cluster/c/ca.crt old.crt >/dev/null 2>&1; then exit 1; fi
+  execute host3 systemctl restart raftlookupd
+  healthy a b c
+}
 run 'next/ca.key'
-each install_ca
-renew
-cp next/ca.crt cluster/ca.crt
-each install_ca
-execute host3 systemctl restart raftlookupd
-healthy a b c
+switch_to_new_ca
+
+# Rebuild a lost directory
+mv cluster lost
+run 'ssh "root@'
+run 'raftlookupd token admin'
+install_changes
+from docs/operations.md run 'admin.env'
+each eventually accepts cluster/admin.token
+switch_to_new_ca
+each eventually accepts lost/deploy.token
+{ on host1 accepts lost/admin.token 2>&1 || true; } | grep token >/dev/null
 
 # nsqadmin, while the first member's machine is down
 needs nginx nsqadmin
-sed "s/rlk_\.\.\./$(<cluster/nsqadmin.token)/" "$REPOSITORY/docs/examples/nginx.conf" >proxy.conf
+sed "s/rlk_\.\.\./$(<lost/nsqadmin.token)/" "$REPOSITORY/docs/examples/nginx.conf" >proxy.conf
 cp cluster/ca.crt .
 echo 'daemon off; pid nginx.pid; events {} http { access_log off; include proxy.conf; }' >nginx.conf
 spawn nginx -p "$PWD" -c "$PWD/nginx.conf" -e stderr
