@@ -19,12 +19,13 @@ declare -gA first_process=()
 # host5 is the new machine of b.
 declare -gA member_on=([host1]=a [host2]=b [host3]=c [host4]=d [host5]=b)
 
-printf '%s\n' '127.0.0.1 localhost' '::1 localhost ip6-localhost ip6-loopback' '10.0.0.100 nsqd1' >"$world/hosts"
+printf '%s\n' '127.0.0.1 localhost' '::1 localhost ip6-localhost ip6-loopback' '10.0.0.100 nsqd1' '10.0.0.101 nsqd2' >"$world/hosts"
 for number in 1 2 3 4 5; do echo "10.0.0.$number host$number"; done >>"$world/hosts"
 mount --bind "$world/hosts" /etc/hosts
 # A bridge without an address of its own takes that of a port, and changes it when the port goes.
 ip link add switch address 02:00:00:00:01:00 up type bridge
 ip address add 10.0.0.100/24 dev switch
+ip address add 10.0.0.101/24 dev switch
 
 # --- In place of the functions of shell.sh
 
