@@ -145,7 +145,9 @@ fn plan_addition(
     lifetime: Duration,
 ) -> Result<Plan, CliError> {
     let existing = directory.members()?;
-    let member = &parse_member(text, Ports::of_added_member(&existing))?;
+    // `members` never returns an empty list.
+    let model = &existing[0];
+    let member = &parse_member(text, model.ports.inherited())?;
     let path = directory.path(&member.name);
     if path.exists() {
         return Err(CliError::other(format!(
@@ -153,8 +155,7 @@ fn plan_addition(
             path.display()
         )));
     }
-    // `members` never returns an empty list.
-    plan_member(directory, member, &existing[0], &existing, lifetime)
+    plan_member(directory, member, model, &existing, lifetime)
 }
 
 fn plan_replacement(
@@ -166,7 +167,10 @@ fn plan_replacement(
     let old = existing
         .iter()
         .find(|old| text.split('=').next() == Some(&old.name));
-    let member = &parse_member(text, old.map_or(Ports::DEFAULT, |old| old.ports))?;
+    let member = &parse_member(
+        text,
+        old.map_or(Ports::DEFAULT, |old| old.ports.inherited()),
+    )?;
     let Some(old) = old else {
         let reason = format!(
             "{} has no member {}: use --add for a new name",

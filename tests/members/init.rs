@@ -252,7 +252,11 @@ fn a_replacement_keeps_the_edits_of_the_operator() {
         ("b/raftlookupd.toml", "log_level = 'warn'\n"),
         ("admin.env", "export OWN=1\n"),
     ] {
-        write(&dir, name, &(read(&dir, name) + line));
+        write(
+            &dir,
+            name,
+            &(read(&dir, name).replace("host1:4163", "host1:9163") + line),
+        );
     }
     init(&dir, "cluster --replace b=host5").expect_code(0);
     let is_edited = |member| read_config(&dir, member).contains_key("log_level");
@@ -261,7 +265,7 @@ fn a_replacement_keeps_the_edits_of_the_operator() {
     assert_eq!(
         Vec::from_iter(read(&dir, "admin.env").replace('\'', "").lines().skip(1)),
         [
-            "export RAFTLOOKUPD_ENDPOINTS=https://host1:4163,https://host5:4163,https://[fd00::3]:4163",
+            "export RAFTLOOKUPD_ENDPOINTS=https://host1:9163,https://host5:4163,https://[fd00::3]:4163",
             &format!("export RAFTLOOKUPD_CA_FILE={}/ca.crt", cluster.display()),
             &format!(
                 "export RAFTLOOKUPD_TOKEN_FILE={}/admin.token",

@@ -101,7 +101,7 @@ pub(super) fn variables(directory: &Path, members: &[Member]) -> String {
          {}\n\
          export {CA_FILE_VAR}={}\n\
          export {TOKEN_FILE_VAR}={}\n",
-        endpoints_line(members),
+        endpoints_line(members, ""),
         path(CA),
         path(ADMIN_TOKEN)
     )
@@ -112,14 +112,22 @@ pub(super) fn with_endpoints(variables: &str, members: &[Member]) -> String {
     let prefix = format!("export {ENDPOINTS_VAR}=");
     let mut lines = Vec::from_iter(variables.lines().map(String::from));
     match lines.iter_mut().rfind(|line| line.starts_with(&prefix)) {
-        Some(line) => *line = endpoints_line(members),
-        None => lines.push(endpoints_line(members)),
+        Some(line) => *line = endpoints_line(members, line),
+        None => lines.push(endpoints_line(members, "")),
     }
     lines.join("\n") + "\n"
 }
 
-fn endpoints_line(members: &[Member]) -> String {
-    let url = |member: &Member| format!("https://{}", member.address(member.ports.https));
+/// A port that was edited only in the previous line, such as a forwarded one, stays.
+fn endpoints_line(members: &[Member], previous: &str) -> String {
+    let url = |member: &Member| {
+        let prefix = format!("https://{}", join_host_port(&member.host, ""));
+        let edited = previous
+            .split(['=', ',', '\'', '"'])
+            .find_map(|url| url.strip_prefix(&prefix)?.parse().ok())
+            .filter(|_| member.ports.https == Ports::DEFAULT.https);
+        format!("{prefix}{}", edited.unwrap_or(member.ports.https))
+    };
     let urls = Vec::from_iter(members.iter().map(url)).join(",");
     format!("export {ENDPOINTS_VAR}={}", shell_quote(&urls))
 }

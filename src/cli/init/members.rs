@@ -35,17 +35,17 @@ impl Ports {
         }
     }
 
-    /// The ports of a member that is added with the configuration of the first of these members. A peer port that they
-    /// do not share is a property of one machine.
-    pub(super) fn of_added_member(existing: &[Member]) -> Ports {
-        let mut ports = existing.first().map_or(Ports::DEFAULT, |first| first.ports);
-        if existing
-            .iter()
-            .any(|member| member.ports.peer != ports.peer)
-        {
-            ports.peer = Ports::DEFAULT.peer;
+    /// The ports of a new machine that gets this member's configuration. Unless the cluster has moved off the default
+    /// ports, another peer port belongs to one machine, and scripts expect the default for the next.
+    pub(super) fn inherited(self) -> Ports {
+        if self.tcp == Ports::DEFAULT.tcp {
+            Ports {
+                peer: Ports::DEFAULT.peer,
+                ..self
+            }
+        } else {
+            self
         }
-        ports
     }
 }
 
