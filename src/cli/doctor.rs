@@ -49,7 +49,7 @@ Each finding comes with advice, and ends with one of these kinds:
   another-nsqd       Another nsqd responds at the announced address.
   http-unreachable   An nsqd cannot be identified through its HTTP port.
   one-address        Several nsqds may announce the same address.
-  one-member         An nsqd is connected to only one member, and not through their load balancer.
+  one-member         An nsqd is connected to only one member, and not through a name that all announce.
   no-member          An nsqd is still listed, but connected to no reachable member.
   hidden             An nsqd is no longer listed, because all its members are down.
   tombstoned         Tombstones hide all nsqds of a topic.

@@ -49,7 +49,7 @@ impl Survey {
     }
 
     /// Whether an nsqd depends on the one member to which it is connected, although there are more. It does not if it
-    /// dials the name that all members announce, which is that of their load balancer.
+    /// dials the name that all members announce, such as that of their load balancer.
     fn needs_second_member(&self, nsqd: &SurveyedNsqd) -> bool {
         let announced = Vec::from_iter(self.reports().map(|report| &report.http_address));
         let is_shared =

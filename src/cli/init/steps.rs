@@ -83,7 +83,7 @@ pub(super) fn new_member(
      . {variables}
      raftlookupd nsqds update --replace --yes
 
-5. Set this list in /etc/{CONFIG} on the other machines, and restart their members one by one:
+5. Copy and install the other members' directories, and restart those members one by one. They get this list:
      initial_cluster = \"{list}\"
 
 {flags}

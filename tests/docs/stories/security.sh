@@ -84,7 +84,8 @@ from docs/operations.md run 'admin.env'
 each eventually accepts cluster/admin.token
 switch_to_new_ca
 each eventually accepts lost/deploy.token
-{ on host1 accepts lost/admin.token 2>&1 || true; } | grep token >/dev/null
+refuses() { ! accepts "$1" 2>refusal && grep 'the token is not known' refusal; }
+each eventually refuses lost/admin.token
 
 # nsqadmin, while the first member's machine is down
 needs nginx nsqadmin
