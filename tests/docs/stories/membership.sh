@@ -55,6 +55,7 @@ execute host5 systemctl disable --now raftlookupd 2>/dev/null
 execute host5 tar --create --directory /var/lib raftlookupd | execute host2 tar --extract --directory /var/lib
 on host2 run 'b/install.sh'
 from docs/operations.md run 'admin.env'
+from docs/operations.md shows 'raftlookupd status' host2:4162
 healthy a b c
 
 # Replace a member that is still running
