@@ -16,7 +16,8 @@ const STAND_INS: &str = r#"
 id() { if [ "$1" = -u ]; then echo 0; else test -e "$ROOT/user-$1"; fi; }
 systemctl() { test -e "$ROOT/started" && { test "$1" = is-active || cat "$ROOT/started"; }; }
 mv() { test ! -e "$ROOT/cannot-move-${2#new/}" && command mv "$@"; }
-runuser() { echo "$PATH" | grep -q /usr/sbin && test "$1 $2 $3 $4" = "-u raftlookupd -- raftlookupd" && shift 4 && "$PROGRAM" "$@"; }
+raftlookupd() { "$PROGRAM" "$@"; }
+runuser() { echo "$PATH" | grep -q /usr/sbin && test "$1 $2 $3" = "-u raftlookupd --" && shift 3 && "$@"; }
 install() {
     case "$*" in *"-o raftlookupd "*) printf '%s\n' "$@" | sed 's|.*/||' >>"$ROOT/owned" ;; esac
     for arg; do
@@ -182,6 +183,30 @@ fn no_file_is_replaced_if_one_is_invalid_or_missing() {
         machine.write(&path, &content);
     }
     machine.install().expect_stdout(0, &FILES.join(" "));
+}
+
+#[test]
+fn a_configuration_that_cannot_use_the_data_path_is_refused() {
+    let machine = Machine::new();
+    machine.install().expect_code(0);
+    let data_path = machine.path("data");
+    let config = machine
+        .read(CONFIG)
+        .replace("/var/lib/raftlookupd", data_path.to_str().unwrap());
+    machine.write(CONFIG, &config);
+    machine
+        .install()
+        .expect_stderr(1, "cannot write to the data_path");
+    fs::create_dir_all(data_path.join("log")).unwrap();
+    machine.install().expect_code(0);
+
+    machine.write(CONFIG, &config.replace("\"a", "\"b"));
+    machine
+        .install()
+        .expect_stderr(1, "the data of the member a");
+    assert_eq!(machine.read("etc/raftlookupd.toml"), config);
+    fs::remove_dir(data_path.join("log")).unwrap();
+    machine.install().expect_code(0);
 }
 
 #[test]

@@ -30,6 +30,23 @@ has_old_copy() { # NAME
     [ -e "old/$1" ] || [ -L "old/$1" ]
 }
 
+setting() { # KEY FILE
+    sed -n "s/^[[:space:]]*$1[[:space:]]*=[[:space:]]*[\"']\([^\"']*\).*/\1/p" "$2"
+}
+
+# check-config does not look at the data path.
+check_data_path() {
+    data_path=$(setting data_path new/$config)
+    old_name=$(setting name "/etc/$config")
+    if [ "$data_path" != "$(setting data_path "/etc/$config")" ]; then
+        # systemd creates the default directory.
+        [ "$data_path" = /var/lib/raftlookupd ] || runuser -u raftlookupd -- test -w "$data_path" ||
+            fail "the user raftlookupd cannot write to the data_path \"$data_path\": correct it, or create the directory"
+    elif [ -n "$old_name" ] && [ "$old_name" != "$(setting name new/$config)" ] && [ -d "$data_path/log" ]; then
+        fail "this machine has the data of the member $old_name: install that member's directory, or empty the data path"
+    fi
+}
+
 # Whether a running member has read another configuration, also if an earlier run has installed this one.
 needs_restart() {
     systemctl is-active --quiet raftlookupd 2>/dev/null || return 1
@@ -71,6 +88,7 @@ for name in $private_files ca.crt; do
     sed -i "s|\([\"']\)$directory/$name\1|\1new/$name\1|" $config
 done
 runuser -u raftlookupd -- raftlookupd check-config --config=$config
+[ ! -e "/etc/$config" ] || check_data_path
 if needs_restart; then restart=true; else restart=false; fi
 sync new/*
 
