@@ -23,7 +23,7 @@ use raftlookupd_raft::Networks;
 
 use crate::auth::{Scope, hex};
 use crate::cli::authority::{Authority, CA_LIFETIME};
-use crate::cli::output::print_text;
+use crate::cli::output::{print_note, print_text};
 use crate::cli::private_files::{self, PrivateFile};
 use crate::cli::token;
 use crate::error::{CliError, FailureKind};
@@ -211,6 +211,12 @@ fn plan_member(
     }
     let variables = contents::with_endpoints(&directory.read(file::VARIABLES)?, &members);
     files.push((directory.path(file::VARIABLES), variables));
+    for setting in model_config.foreign_addresses(model) {
+        print_note(&format!(
+            "warning: {} has inherited {setting}: edit that unless it is right for {}",
+            member.name, member.host
+        ));
+    }
     let steps = steps::new_member(
         directory.root(),
         member,

@@ -11,7 +11,7 @@ use crate::cli::init::file::{ADMIN_TOKEN, AUTH, CA, CERTIFICATE, KEY, SECRET};
 use crate::cli::init::members::{Member, Ports, initial_cluster};
 use crate::cli::output::shell_quote;
 use crate::config::{CA_FILE_VAR, ENDPOINTS_VAR, TOKEN_FILE_VAR, parse_initial_cluster};
-use crate::net::address::{join_host_port, split_host_port};
+use crate::net::address::{is_loopback_host, join_host_port, split_host_port};
 use crate::text::toml_file::explain_error;
 
 /// The script that copies a member's files to where its configuration expects them.
@@ -199,6 +199,19 @@ impl ConfigFile {
         })
     }
 
+    /// The settings that `adapt` leaves with the address of another host. It may be a load balancer, or the model's machine.
+    pub(super) fn foreign_addresses(&self, model: &Member) -> Vec<String> {
+        let keys = self.values.keys().filter(|key| key.ends_with("_address"));
+        keys.filter_map(|key| {
+            let value = self.string(key)?;
+            let host = split_host_port(value).map_or(value, |(host, _)| host);
+            let fits_any_machine =
+                ["", "-", "0.0.0.0", "::"].contains(&host) || is_loopback_host(host);
+            (!fits_any_machine && host != model.host).then(|| format!("{key} = {value:?}"))
+        })
+        .collect()
+    }
+
     /// Changes only the list of members.
     pub(super) fn with_members(&self, members: &[Member]) -> String {
         self.replace_strings(|key, _| (key == "initial_cluster").then(|| initial_cluster(members)))
@@ -234,6 +247,10 @@ mod tests {
             config.member().unwrap(),
             Member::parse("b=fd00::2", Ports::DEFAULT).unwrap(),
         ];
+        assert_eq!(
+            config.foreign_addresses(&members[0]),
+            ["broadcast_address = \"balancer\""]
+        );
         assert_eq!(
             config.adapt(&members[0], &members[1], &members),
             "name=\"b\" # the first\n\

@@ -80,7 +80,7 @@ impl<'a> Issuer<'a> {
     fn check_no_other_ca(&self, member: &Path) -> Result<(), CliError> {
         let refuse = |name, problem: &str| {
             Err(CliError::other(format!(
-                "{} {problem} {}: see \"Use your own CA\" or \"Replace the CA\" in docs/security.md, or move the file away \
+                "{} {problem} {}: see \"Use your own CA\" or \"Replace the CA\" in docs/security.md, or move the member's file away \
                  to let init replace it",
                 self.directory.path(member).join(name).display(),
                 self.directory.path(file::CA).display()

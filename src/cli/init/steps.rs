@@ -22,7 +22,8 @@ pub(super) fn new_cluster(
 1. Copy each member's directory to its machine:
 {copy}
 2. On each machine, install the raftlookupd package, and run as root:
-{install}
+{install}   If nsqlookupd uses the same ports there, follow \"Swap in place\" in docs/migration.md instead.
+
 3. Check the cluster from this machine:
      . {variables}
      raftlookupd status
