@@ -21,6 +21,7 @@ has_channel
 # Rehearse a restore
 background '--name=rehearsal'
 eventually raftlookupd health --endpoint=127.0.0.1:6161 --probe=sync
+[ -z "$(ss --no-header --listening --tcp not src 127.0.0.1)" ]
 run 'diff <('
 eventually raftlookupd topic create invoices
 shows 'diff <(' '> invoices'

@@ -28,7 +28,7 @@ each eventually accepts cluster/deploy.token
 run 'raftlookupd token oncall'
 install_changes
 mv cluster/oncall ~
-shows '~/oncall/token' -x healthy
+shows '~/oncall/token' 'bytes, cluster'
 eventually raftlookupd topic create alerts
 raftlookupd events --topic=alerts | grep oncall >/dev/null
 from docs/operations.md run 'admin.env'
