@@ -47,7 +47,8 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::Instant;
 
-use actions::{Conditions, TimedAction, generate_actions};
+use actions::{Conditions, TimedAction, generate_actions, generate_racing_deletions};
+use raftlookupd::config::NsqdAck;
 use world::Violation;
 
 /// Default number of seeds, which take some seconds without optimization.
@@ -120,6 +121,21 @@ fn the_registry_matches_the_open_sessions() {
     if let Some(seed) = failed.first() {
         shrink_and_print(*seed);
         panic!("seed {seed} does not fail every time");
+    }
+}
+
+#[test]
+fn no_deletion_overtakes_a_register_that_was_answered_on_receipt() {
+    for seed in 0..20 {
+        let conditions = Conditions {
+            nsqd_ack: NsqdAck::Receipt,
+            ..Conditions::from_seed(seed)
+        };
+        if let Some(Violation { kind, text }) =
+            failure_of(conditions, &generate_racing_deletions(seed))
+        {
+            panic!("seed {seed}: {kind}: {text}");
+        }
     }
 }
 

@@ -419,3 +419,25 @@ fn on_receipt_a_backlog_that_has_expired_does_not_grow() {
     let reply = owner.register(now, cluster.session, register("next", None), db, true);
     assert!(matches!(reply, CommandReply::Wait(..)), "{reply:?}");
 }
+
+#[test]
+fn a_deletion_does_not_wait_for_registers_after_its_first_poll() {
+    let mut cluster = Cluster::with_settings(NsqdAck::Receipt, false);
+    let (now, member) = (cluster.now(), &mut cluster.member);
+    let [first, second] = ["billing", "shipping"].map(|channel| {
+        let command = register("orders", Some(channel));
+        member
+            .owner
+            .register(now, cluster.session, command, member.db.as_ref(), true);
+        member
+            .owner
+            .undecided_registers("orders", None, u64::MAX)
+            .unwrap()
+    });
+    let poll = |through| {
+        member
+            .owner
+            .undecided_registers("orders", Some("shipping"), through)
+    };
+    assert_eq!([first, second].map(poll), [None, Some(second)]);
+}

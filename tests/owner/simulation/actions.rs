@@ -160,6 +160,28 @@ pub fn generate_actions(seed: u64) -> Vec<TimedAction> {
     actions
 }
 
+/// Generates only deletions that closely follow a REGISTER of their name. Among faults, all members are too rarely healthy
+/// for such a deletion to be promised anything.
+pub fn generate_racing_deletions(seed: u64) -> Vec<TimedAction> {
+    let mut rng = Random::new(seed, 1);
+    let mut actions = vec![(4_000, Action::RogueConnect(0, rng.index(MEMBER_COUNT)))];
+    for at in (10_000..60_000).step_by(2_000) {
+        let name = random_name(&mut rng);
+        let register = |name| Action::RogueSend(0, RogueCommand::Register(name));
+        let deleted = rng.pick(&[name, name.topic()]);
+        actions.extend([
+            // The batch of this name holds up the next.
+            (at, register(random_name(&mut rng))),
+            (at + 2, register(name)),
+            (
+                at + rng.between(4, 20),
+                Action::Http(rng.index(MEMBER_COUNT), HttpRequest::Delete, deleted),
+            ),
+        ]);
+    }
+    actions
+}
+
 /// Generates restarts after which a member no longer knows what its nsqds have sent to it.
 fn generate_restarts(rng: &mut Random, at: u64, actions: &mut Vec<TimedAction>) {
     let member = rng.index(MEMBER_COUNT);
