@@ -49,8 +49,8 @@ traffic() {
   until [ -e stop ]; do
     round=$((round + 1))
     create_channels nsqd1:4151 "topic$round"
-    # nsqd registers in the background.
-    until [ "$(curl -s host{1,2,3}":4161/channels?topic=topic$round" | grep -oE 'first|second' | wc -l)" -ge 5 ]; do pause; done
+    # nsqd registers in the background, and one lookupd may be down.
+    until [ "$(curl -s -w '\n' host{1,2,3}":4161/channels?topic=topic$round" | grep first | grep -c second)" -ge 2 ]; do pause; done
     reaches_both_channels "topic$round"
     post 'nsqd1:4151/pub?topic=orders' --data "$round"
     echo "$round" >>published
@@ -74,9 +74,12 @@ connected=
 for machine in host1 host2 host3; do
   # Only this nsqlookupd knows these channels.
   for topic in swapped back; do create_channels $machine:4161 $topic-$machine; done
-  run 'import --from host1'
-  on $machine run 'disable --now nsqlookupd'
+  run 'import --from host1:4161,'
+  [ -n "$connected" ] || run '--to host2:4161'
+  # The topic's first messages arrive at the worst moment of the swap.
+  execute $machine systemctl stop nsqlookupd
   reaches_both_channels swapped-$machine
+  on $machine run 'disable --now nsqlookupd'
   connected+=${connected:+, }${member_on[$machine]}
   for nsqd in nsqd1 nsqd2; do shows 'status && raftlookupd nsqds' "$nsqd:4150  $(nsqd --version | grep -oP ' v\K\S+')    $connected"; done
 done
