@@ -67,9 +67,10 @@ async fn check_peer_allow(config: &Config) {
     };
     let checks = members.iter().map(|(name, address)| async move {
         let mut found = lookup_host(address).await.into_iter().flatten();
-// The others have the same list, so this member's own address counts too, unless /etc/hosts has made it loopback.
-let is_refused = |ip: IpAddr| !(allowed.contains(ip) || name == config.name() && ip.is_loopback());
-if let Some(refused) = found.find(|found| is_refused(found.ip())) {
+        // The others have the same list, so this member's own address counts too, unless /etc/hosts has made it loopback.
+        let is_refused =
+            |ip: IpAddr| !(allowed.contains(ip) || name == config.name() && ip.is_loopback());
+        if let Some(refused) = found.find(|found| is_refused(found.ip())) {
             tracing::warn!(
                 "--peer-allow excludes {}, which is an address of the member {name} ({address}): add its network to the \
                  list of every member",
