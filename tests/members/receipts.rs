@@ -40,8 +40,8 @@ fn a_graceful_stop_commits_what_got_ok() {
     // The paused leader keeps the commands in the follower's queue until that follower is stopping.
     cluster.members[0].pause();
     let lines = (0..CHANNELS).map(|number| format!("REGISTER orders c{number}"));
-    let responses = nsqd.pipeline(lines).unwrap();
-    assert!(responses.iter().all(|response| response == "OK"));
+    let refused = nsqd.pipeline(lines).unwrap();
+    assert!(refused.is_empty(), "{refused:?}");
     cluster.members[2].signal("TERM");
     cluster.members[2].wait_for_log("TCP: closing");
     cluster.members[0].resume();
@@ -84,12 +84,8 @@ fn a_client_that_runs_ahead_of_the_cluster_is_not_read_from() {
     let mut nsqd = cluster.members[0].register_nsqd("h1", "orders", "");
     cluster.members[1].pause();
     let lines = (0..2_000).map(|number| format!("REGISTER orders {number:064}"));
-    let responses = nsqd.pipeline(lines).unwrap();
+    let refused = nsqd.pipeline(lines).unwrap();
     // The throttled command expires, and the later ones find a member that cannot commit.
-    let accepted = responses
-        .iter()
-        .filter(|response| *response == "OK")
-        .count();
-    assert!(accepted < responses.len());
+    assert!(!refused.is_empty());
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
 }
