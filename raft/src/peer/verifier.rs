@@ -192,8 +192,10 @@ impl PeerVerifier {
         state.is_dirty |= is_raised;
     }
 
-    /// Records the process that was reached at a member's address as verified. The record is durable when this returns,
-    /// since a later rollback of that process must be detectable.
+    /// Records the process that was reached at a member's address as verified.
+    ///
+    /// Only the first call for a process waits for the disk, and fails with it. Otherwise, a full or hung disk would cut
+    /// this member off from every peer that restarts. The next [`persist`](Self::persist) repeats a failed write.
     pub(crate) async fn record_verified(
         self: &Arc<Self>,
         id: MemberId,
@@ -208,7 +210,7 @@ impl PeerVerifier {
         let is_new = self
             .known_peers()
             .record_process(id, boot_id, name, address);
-        // The record is stored before the process is accepted, or a crash here would hide its later rollback.
+        // Until the record is stored, a crash of this member would hide a later rollback of that process.
         if is_new {
             self.state.lock().is_dirty = true;
             let verifier = self.clone();

@@ -7,9 +7,9 @@
 //! such a record was rolled back. A process that was restored with its memory, from a snapshot of a virtual machine, may
 //! still have the recorded boot id. So a process also remembers the highest watermark that it has acknowledged itself.
 //!
-//! Three cases go undetected: acknowledgements in the last two seconds before their only witness crashed,
-//! acknowledgements made only to members that are lost, and a process that was restored with its memory, keeps its boot
-//! id, and follows a newer leader before it meets a witness.
+//! Three cases go undetected: acknowledgements that their only witness had not stored when it crashed (with a working
+//! disk, those of the last two seconds), acknowledgements made only to members that are lost, and a process that was
+//! restored with its memory, keeps its boot id, and follows a newer leader before it meets a witness.
 //!
 //! A rolled-back data path can recover if all other voters are reachable: see [`BootHistory::relearn`]. That is safe
 //! only while its log is a part of their logs, which is no longer true after its first election: see

@@ -101,7 +101,7 @@ impl KnownPeers {
     }
 
     /// Records the process that was reached at a member's address and passed the rollback check. Returns whether the
-    /// record is new. A new record must be stored before the process is accepted.
+    /// record is new, and so has to be stored.
     pub(crate) fn record_process(
         &mut self,
         id: MemberId,

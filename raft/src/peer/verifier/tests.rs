@@ -108,7 +108,7 @@ async fn nothing_is_sent_on_the_idle_connection_to_a_superseded_process() {
 }
 
 #[tokio::test]
-async fn a_record_that_cannot_be_stored_is_an_error_and_is_stored_later() {
+async fn a_record_that_cannot_be_stored_fails_one_connection_and_is_stored_later() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
     let load = || {
@@ -121,6 +121,8 @@ async fn a_record_that_cannot_be_stored_is_an_error_and_is_stored_later() {
     let (verifier, peer) = (load(), local_identity(2).identity());
     verifier.record_verified(2, &peer, "2").await.unwrap_err();
     assert!(!verifier.is_verified(2, peer.boot_id));
+    verifier.record_verified(2, &peer, "2").await.unwrap();
+    assert!(verifier.is_verified(2, peer.boot_id));
     std::fs::create_dir(&path).unwrap();
     verifier.persist().unwrap();
     assert_eq!(load().peer_record(2).unwrap().boot_id, peer.boot_id);
