@@ -31,7 +31,7 @@ use crate::text::durations::parse_duration_with_days;
 use contents::ConfigFile;
 use directory::ClusterDirectory;
 use issuer::Issuer;
-use members::{DEFAULT_BASE_PORT, Member, Ports};
+use members::{DEFAULT_BASE_PORT, Member, MemberSpec, Ports};
 
 /// Writes the configuration, certificates and tokens of a secure cluster
 ///
@@ -101,10 +101,11 @@ pub(super) fn run(command: &InitCommand) -> Result<(), CliError> {
 }
 
 fn plan_cluster(directory: &ClusterDirectory, command: &InitCommand) -> Result<Plan, CliError> {
+    let ports = Ports::from_base(command.base_port);
     let members = command
         .members
         .iter()
-        .map(|text| parse_member(text, Ports::from_base(command.base_port)))
+        .map(|text| Member::parse(text, ports).map_err(invalid_member(text)))
         .collect::<Result<Vec<_>, _>>()?;
     directory.check_unused()?;
     let allow = command.allow.as_deref();
@@ -144,10 +145,13 @@ fn plan_addition(
     text: &str,
     lifetime: Duration,
 ) -> Result<Plan, CliError> {
+    let spec = MemberSpec::parse(text).map_err(invalid_member(text))?;
     let existing = directory.members()?;
     // `members` never returns an empty list.
     let model = &existing[0];
-    let member = &parse_member(text, model.ports.inherited())?;
+    let member = &spec
+        .with_ports(model.ports.inherited())
+        .map_err(invalid_member(text))?;
     let path = directory.path(&member.name);
     if path.exists() {
         return Err(CliError::other(format!(
@@ -163,22 +167,19 @@ fn plan_replacement(
     text: &str,
     lifetime: Duration,
 ) -> Result<Plan, CliError> {
+    let spec = MemberSpec::parse(text).map_err(invalid_member(text))?;
     let existing = directory.members()?;
-    let old = existing
-        .iter()
-        .find(|old| text.split('=').next() == Some(&old.name));
-    let member = &parse_member(
-        text,
-        old.map_or(Ports::DEFAULT, |old| old.ports.inherited()),
-    )?;
-    let Some(old) = old else {
+    let Some(old) = existing.iter().find(|old| old.name == spec.name) else {
         let reason = format!(
             "{} has no member {}: use --add for a new name",
             directory.root().display(),
-            member.name
+            spec.name
         );
         return Err(CliError::new(FailureKind::NotFound, reason));
     };
+    let member = &spec
+        .with_ports(old.ports.inherited())
+        .map_err(invalid_member(text))?;
     plan_member(directory, member, old, &existing, lifetime)
 }
 
@@ -272,9 +273,8 @@ fn member_files(
     Ok(files)
 }
 
-fn parse_member(text: &str, ports: Ports) -> Result<Member, CliError> {
-    Member::parse(text, ports)
-        .map_err(|reason| usage_error(format!("invalid member {text:?}: {reason}")))
+fn invalid_member(text: &str) -> impl Fn(String) -> CliError {
+    move |reason| usage_error(format!("invalid member {text:?}: {reason}"))
 }
 
 fn parse_networks(text: &str) -> Result<String, String> {

@@ -505,6 +505,8 @@ fn a_refusal_is_one_line_and_changes_nothing() {
     refuses("cluster --add a=host4", 1, "already exists");
     refuses("cluster --add d=host1", 2, "the same host");
     refuses("cluster --replace d=host4", 5, "has no member d");
+    refuses("missing --add d", 2, "write NAME=HOST");
+    refuses("missing --replace d", 2, "write NAME=HOST");
     refuses("cluster/a --renew", 1, "contains no members");
     refuses("cluster --replace b=host1", 2, "the same host");
     refuses("new a=10.2.0.1 --allow=10.1.0.0/16", 2, "allowed networks");

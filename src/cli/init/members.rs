@@ -6,10 +6,13 @@ use raftlookupd_raft::Networks;
 use rustls::pki_types::DnsName;
 
 use crate::cli::init::file;
+use crate::config::DEFAULT_PEER_PORT;
 use crate::net::address::{host_defect, is_loopback_host, join_host_port, split_host_port};
 
 /// The first of the ports on which a member listens by default.
 pub(super) const DEFAULT_BASE_PORT: u16 = 4160;
+
+const _: () = assert!(Ports::DEFAULT.peer == DEFAULT_PEER_PORT);
 
 /// The limit of a certificate's common name (RFC 5280, appendix A).
 const MAX_NAME_LEN: usize = 64;
@@ -58,9 +61,17 @@ pub(super) struct Member {
     pub(super) ports: Ports,
 }
 
-impl Member {
-    /// Parses `NAME=HOST`, or `NAME=HOST:PORT` as in `--initial-cluster`, whose port replaces the peer port.
-    pub(super) fn parse(text: &str, ports: Ports) -> Result<Member, String> {
+/// A member as the operator writes it. Its other ports depend on the cluster.
+#[derive(Debug)]
+pub(super) struct MemberSpec {
+    pub(super) name: String,
+    host: String,
+    peer_port: Option<u16>,
+}
+
+impl MemberSpec {
+    /// Parses `NAME=HOST`, or `NAME=HOST:PORT` as in `--initial-cluster`.
+    pub(super) fn parse(text: &str) -> Result<MemberSpec, String> {
         if text.contains(',') {
             return Err("separate the members with spaces, not with commas".into());
         }
@@ -71,15 +82,38 @@ impl Member {
         if address.contains('/') {
             return Err("write only the host, and not a URL".into());
         }
-        let (host, peer) = match split_host_port(address) {
-            Ok((host, port)) => (host, parse_peer_port(port, ports)?),
-            Err(_) => (address, ports.peer),
+        let (host, peer_port) = match split_host_port(address) {
+            Ok((host, port)) => (host, Some(parse_port(port)?)),
+            Err(_) => (address, None),
         };
-        Ok(Member {
+        Ok(MemberSpec {
             name: name.into(),
             host: parse_host(host)?,
+            peer_port,
+        })
+    }
+
+    /// Gives the member these ports, apart from a peer port that it has itself.
+    pub(super) fn with_ports(self, ports: Ports) -> Result<Member, String> {
+        if let Some(port) = self.peer_port
+            && [ports.tcp, ports.http, ports.https].contains(&port)
+        {
+            return Err(format!(
+                "port {port} is for clients, but a port here is for the other members: leave it out"
+            ));
+        }
+        let peer = self.peer_port.unwrap_or(ports.peer);
+        Ok(Member {
+            name: self.name,
+            host: self.host,
             ports: Ports { peer, ..ports },
         })
+    }
+}
+
+impl Member {
+    pub(super) fn parse(text: &str, ports: Ports) -> Result<Member, String> {
+        MemberSpec::parse(text)?.with_ports(ports)
     }
 
     pub(super) fn address(&self, port: u16) -> String {
@@ -108,11 +142,8 @@ fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn parse_peer_port(text: &str, ports: Ports) -> Result<u16, String> {
+fn parse_port(text: &str) -> Result<u16, String> {
     match text.parse() {
-        Ok(port) if [ports.tcp, ports.http, ports.https].contains(&port) => Err(format!(
-            "port {text} is for clients, but a port here is for the other members: leave it out"
-        )),
         Ok(port @ 1..) => Ok(port),
         _ => Err(format!("the port must be 1 to 65535, not {text:?}")),
     }
