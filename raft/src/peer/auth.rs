@@ -591,6 +591,18 @@ mod record_tests {
     }
 
     #[tokio::test]
+    async fn an_oversized_record_is_refused_by_its_header() {
+        for (length, expected) in [
+            (MAX_RECORD_BYTES, io::ErrorKind::UnexpectedEof),
+            (MAX_RECORD_BYTES + 1, io::ErrorKind::InvalidData),
+        ] {
+            let header = u16::try_from(length).unwrap().to_be_bytes();
+            let read = server_receiving(&header).await.read_u8().await;
+            assert_eq!(read.unwrap_err().kind(), expected);
+        }
+    }
+
+    #[tokio::test]
     async fn a_changed_or_cut_record_ends_the_connection() {
         let (client, mut wire) = duplex(1000);
         let mut client = end(client, Side::Client);

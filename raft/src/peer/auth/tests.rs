@@ -364,4 +364,13 @@ mod proof {
             );
         }
     }
+
+    #[tokio::test]
+    async fn a_server_that_returns_the_proof_of_the_client_is_refused() {
+        let (client, server) = duplex(1000);
+        let (mut received, mut sent) = tokio::io::split(server);
+        tokio::spawn(async move { tokio::io::copy(&mut received, &mut sent).await });
+        let refused = authenticate_as_client(client, &secret("a")).await;
+        assert!(matches!(refused, Err(AuthError::SecretMismatch)));
+    }
 }
