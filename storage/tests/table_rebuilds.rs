@@ -14,7 +14,7 @@ use raftlookupd_storage::{Error, Result};
 use raftlookupd_test_kit::random::Random;
 use raftlookupd_test_kit::skip::skip;
 use raftlookupd_test_kit::small_disk::SmallDisk;
-use support::{RegistryDriver, append, attach, claim, copy_dir, entry, load, remove};
+use support::{RegistryDriver, append, attach, claim, copy_dir, entry, load, modify_file, remove};
 use tempfile::TempDir;
 
 /// The tests take turns, because the `mount` process would briefly inherit the other test's file locks.
@@ -139,6 +139,31 @@ impl Fixture {
         assert_eq!(loaded.rebuild_reason, None);
         assert_eq!(loaded.db.state_hash(), expected);
         fs::remove_dir_all(path).unwrap();
+    }
+}
+
+/// Shrinking removes the old tables first, so a crash would lose the purged entries.
+#[test]
+fn a_start_does_not_shrink_tables_that_are_the_only_copy() {
+    let _turn = TURN.lock();
+    let fixture = Fixture::write();
+    for is_only_copy in [false, true] {
+        let path = fixture.path("started");
+        let damage_snapshots = || {
+            for file in fs::read_dir(path.join("snapshots"))
+                .unwrap()
+                .filter(|_| is_only_copy)
+            {
+                modify_file(&file.unwrap().path(), |bytes| {
+                    *bytes.last_mut().unwrap() ^= 1
+                });
+            }
+        };
+        fixture
+            .rebuild(Rebuild::ShrinkAtStart, &path, damage_snapshots)
+            .unwrap();
+        assert_eq!(path.join(GARBAGE).exists(), is_only_copy);
+        fixture.check_recovery(Rebuild::ShrinkAtStart, &path);
     }
 }
 

@@ -50,6 +50,26 @@ fn a_damaged_snapshot_file_is_replaced_while_the_member_runs() {
 }
 
 #[test]
+fn a_backup_is_not_taken_from_a_damaged_snapshot_file() {
+    let mut cluster = Cluster::start(2, &["--scrub-interval=0s"]);
+    cluster.members[0].create_topic("orders");
+    // Without a quorum, the member soon applies nothing more, and so each backup reuses the last snapshot.
+    cluster.kill_majority();
+    let member = &cluster.members[0];
+    let file = member.data_path.with_file_name("backup");
+    wait_until("a backup finds the damage", || {
+        if let Some(newest) = member.snapshot_files().pop() {
+            flip_bit(&newest, std::fs::metadata(&newest).unwrap().len() / 2);
+        }
+        // The command verifies what it has received.
+        member
+            .cli(&format!("backup --stale {}", file.display()))
+            .expect_code(0);
+        has_found_damage(member, "snapshot")
+    });
+}
+
+#[test]
 fn a_damaged_wal_file_is_removed_after_a_snapshot() {
     let mut cluster = Cluster::start(3, &SCRUB_FLAGS);
     cluster.members[0].create_topics(0..20);

@@ -109,3 +109,27 @@ impl UncommittedDisconnects {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outdated_file_that_cannot_be_replaced_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(own_files::UNCOMMITTED_DISCONNECTS_FILE);
+        let nsqd = ProducerId {
+            broadcast_address: "h1".into(),
+            tcp_port: 4150,
+        };
+        let stored: StoredDisconnects = vec![(nsqd, 1)];
+        RecordFile::new(&path)
+            .save(&encode(DESCRIPTION, &stored).unwrap())
+            .unwrap();
+        // This owner has no disconnects, as if the nsqd had reconnected.
+        let disconnects = UncommittedDisconnects::load(dir.path(), SharedOwner::default());
+        std::fs::create_dir(path.with_extension("tmp")).unwrap();
+        disconnects.persist_all().unwrap_err();
+        assert!(!path.exists());
+    }
+}

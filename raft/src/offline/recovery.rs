@@ -348,4 +348,20 @@ mod tests {
         let error = check_space(dir.path(), u64::MAX).unwrap_err().to_string();
         assert!(error.ends_with("Nothing was changed"), "{error}");
     }
+
+    #[tokio::test]
+    async fn a_member_that_has_never_joined_does_not_become_a_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), 3, Event::Sweep).await;
+        let (file, mut identity) = IdentityFile::read(dir.path()).unwrap();
+        identity.membership = None;
+        file.save(&identity).unwrap();
+        let error = force_new_cluster(dir.path()).await.unwrap_err().to_string();
+        assert!(error.contains("never belonged to a cluster"), "{error}");
+        let contents = inspect(dir.path()).unwrap();
+        assert_eq!(
+            (contents.cluster_node_id, contents.last_entry),
+            (None, (1, 1))
+        );
+    }
 }

@@ -234,6 +234,7 @@ mod tests {
 
     use std::collections::BTreeSet;
 
+    use raftlookupd_storage::backup::encode_header;
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom;
     use rand::{Rng, SeedableRng};
@@ -404,5 +405,39 @@ mod tests {
         std::fs::write(dir.path().join("identity"), "").unwrap();
         let error = check_unused(dir.path()).unwrap_err().to_string();
         assert!(error.contains("the data of a member (identity)"), "{error}");
+    }
+
+    #[test]
+    fn a_wrong_name_or_header_is_refused_before_anything_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let random = &mut StdRng::seed_from_u64(0);
+        let (store, db) = (
+            Store::open(&dir.path().join("old")).unwrap(),
+            RegistrationDb::default(),
+        );
+        let last = LogId::new(LeaderId::new(1, 1), 50);
+        initialize_data_path(&store, &db, last, Membership::default(), 1).unwrap();
+        let (mut origin, mut plan) = (random_old_cluster(random).origin, plan(random));
+        plan.data_path = dir.path().join("new");
+        let listed = plan.name.clone();
+        let mut restore_as = |name: &str, index| {
+            let (snapshot, header) = store.snapshots().open_checked(last.index).unwrap();
+            (origin.index, origin.state_hash) = (index, header.state_hash);
+            let header = encode_header("", &origin, snapshot.metadata().unwrap().len()).unwrap();
+            plan.name = name.into();
+            restore(
+                BackupReader::open(header.chain(snapshot), dir.path()).unwrap(),
+                &plan,
+            )
+        };
+        for (name, index, cause) in [
+            ("z", 50, "no member of the new cluster is called"),
+            (&listed, 51, "names a different log entry"),
+        ] {
+            let error = restore_as(name, index).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+            assert!(!dir.path().join("new").exists());
+        }
+        restore_as(&listed, 50).unwrap();
     }
 }

@@ -437,6 +437,7 @@ fn invalid(reason: impl Into<String>) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::registry::fixture::producer;
 
     #[test]
     fn damaged_rows_are_not_converted() {
@@ -451,5 +452,46 @@ mod tests {
             let error = LegacyRegistry::from_rows(&rows, 1).err().unwrap();
             assert!(error.to_string().contains(cause), "{error}");
         }
+    }
+
+    #[test]
+    fn events_of_replaced_sessions_and_removed_members_have_no_effect() {
+        let attach = |number| {
+            let session = LegacySession(1, number);
+            LegacyEvent::Attach(
+                producer("h1"),
+                session,
+                String::new(),
+                PeerInfo::default(),
+                1,
+            )
+        };
+        let claim =
+            |number, topic: &str| LegacyEvent::Claim(LegacySession(1, number), topic.into(), None);
+        let mut registry = LegacyRegistry::default();
+        let entries = [
+            (vec![attach(1), attach(3), claim(1, "replaced")], None),
+            (vec![attach(2), claim(2, "late"), claim(3, "newest")], None),
+            (Vec::new(), Some(LegacyEvent::RemoveMember(1))),
+            (vec![LegacyEvent::CreateTopic("removed".into())], None),
+        ];
+        for (sequence, (events, leader_event)) in (1..).zip(entries) {
+            let batches = vec![LegacyBatch {
+                member: 1,
+                incarnation: 1,
+                sequence,
+                events,
+            }];
+            let leader_events = Vec::from_iter(leader_event);
+            registry
+                .apply(LegacyProposal {
+                    batches,
+                    leader_events,
+                })
+                .unwrap();
+        }
+        let db = registry.finish().unwrap();
+        assert_eq!(Vec::from_iter(db.topics()), ["newest"]);
+        assert!(db.member(1).unwrap().removed);
     }
 }

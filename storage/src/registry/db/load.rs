@@ -402,6 +402,7 @@ impl Topic {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::registry::fixture::Fixture;
 
     #[test]
     fn a_topic_with_a_duplicate_is_refused() {
@@ -439,5 +440,26 @@ mod tests {
             let error = load(&[damaged]).unwrap_err().to_string();
             assert!(error.contains("out of order"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_row_with_a_number_that_was_never_assigned_is_refused() {
+        let mut fixture = Fixture::new();
+        fixture.attach(1, "h1");
+        let error_with = |extra: Row| {
+            let mut loader = Loader::default();
+            for row in fixture.db.rows().chain([extra]) {
+                loader.add_row(&row.key(), &row.value().unwrap()).unwrap();
+            }
+            loader.finish().err().unwrap().to_string()
+        };
+        let error = error_with(Row::Vacant(9, 1));
+        assert!(error.contains("the end of a session"), "{error}");
+        let attachment = fixture.db.attachments.values().next().unwrap();
+        let error = error_with(Row::Attachment(
+            MAX_ASSIGNED_NUMBER + 1,
+            attachment.row.clone(),
+        ));
+        assert!(error.contains("a number"), "{error}");
     }
 }
