@@ -6,6 +6,7 @@ use super::membership::{add, move_to, remove};
 use super::play;
 use super::steps::{act_as, play_idle};
 use crate::context::{FOREVER, HostId, SECOND, name};
+use crate::disk::Space;
 use crate::operator::REMOVED_ERROR;
 use crate::world::{CLIENT_TIMEOUT, World};
 
@@ -164,5 +165,59 @@ fn a_member_that_is_elected_during_its_removal_hands_over_instead_of_removing_it
         world.run_until(|world| world.count_voters(a) == 3);
         assert_ne!(world.status_of(a).leader, Some(world.status_of(leaving).id));
         world.require_exit(leaving, REMOVED_ERROR);
+    });
+}
+
+#[test]
+fn a_transfer_that_another_member_wins_is_no_success() {
+    play_idle(|world, leader, [transferee, other]| {
+        let (index, to) = (world.last_log_index(leader), Some(name(transferee)));
+        let response = world.request_change(leader, MembershipChange::TransferLeader { to });
+        world.run_until(|world| world.last_log_index(leader) > index);
+        world.block(transferee, leader);
+        world.block(transferee, other);
+        let result = world.wait_for(response).unwrap();
+        // A refusal would say that nothing has changed.
+        assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
+    });
+}
+
+#[test]
+fn a_leader_without_a_successor_is_not_removed_even_by_force() {
+    play_idle(|world, leader, followers| {
+        for host in followers {
+            world.fill_disk(host, Space::AlmostFull);
+        }
+        world.run_for(3 * SECOND);
+        let reason = world.rejection(leader, remove(leader, true));
+        assert!(reason.contains("cannot transfer leadership"), "{reason}");
+        assert_eq!(world.voter_ids(leader), [1, 2, 3]);
+    });
+}
+
+#[test]
+fn a_change_that_has_to_wait_for_a_slow_one_is_repeated_and_not_refused() {
+    play_idle(|world, leader, followers| {
+        for host in followers {
+            world.slow_disk(host, 700);
+        }
+        let responses = [3, 4].map(|host| world.request_change(leader, add(host, host)));
+        let mut ids = responses.map(|response| world.wait_for(response).unwrap().unwrap().id);
+        ids.sort_unstable();
+        assert_eq!(ids, [4, 5]);
+    });
+}
+
+#[test]
+fn a_replacement_that_loses_its_disk_too_leaves_no_learner_behind() {
+    play_idle(|world, leader, [original, _]| {
+        world.stop(original);
+        world.start_namesake(original);
+        world.run_until(|world| world.status_of(leader).members.len() == 4);
+        world.wipe(3);
+        world.run_until(|world| world.voter_ids(leader).contains(&5));
+        // The promotion itself removes it, and not a later check for interrupted changes.
+        world.run_for(50);
+        assert_eq!(world.status_of(leader).members.len(), 3);
     });
 }
