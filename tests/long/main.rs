@@ -19,6 +19,7 @@ mod catch_up;
 mod certificates;
 mod client_libraries;
 mod cluster_command;
+mod command_timeouts;
 mod comparison;
 mod data_paths;
 mod explain;

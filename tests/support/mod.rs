@@ -13,6 +13,7 @@ pub mod faults;
 pub mod http;
 pub mod imitated_nsqd;
 pub mod member;
+pub mod mock_cluster;
 pub mod mock_http;
 pub mod nsq_programs;
 pub mod nsqd;
@@ -20,6 +21,7 @@ pub mod proxy;
 pub mod strace;
 pub mod timing;
 pub mod traffic;
+pub mod update_scenario;
 pub mod watcher;
 
 use std::collections::BTreeMap;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use super::serve;
 use crate::support::cli::{program_command, run_cli, run_command, run_program};
+use crate::support::mock_cluster::serve;
 
 const BACKUP: &[u8] = include_bytes!("../../fixtures/format-1.backup");
 

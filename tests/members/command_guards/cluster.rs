@@ -5,8 +5,8 @@ use std::sync::mpsc;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{STATUS, member, serve};
 use crate::support::cli::{CommandOutput, run_cluster_command};
+use crate::support::mock_cluster::{STATUS, member, serve, serve_members};
 
 const ADD: &str = "/cluster/add?name=c&address=127.0.0.1%3A3";
 const REMOVE: &str = "/cluster/remove?name=2&force=false";
@@ -15,18 +15,7 @@ const REMOVE: &str = "/cluster/remove?name=2&force=false";
 #[track_caller]
 fn run(args: &str, others: &[Value], changes: &[&str]) -> CommandOutput {
     let members = [&[member(1, "a", "voter")], others].concat();
-    let (status, (sender, requested)) = (&*STATUS, mpsc::channel());
-    let port = serve(move |request, _| {
-        if let Some(change) = request.strip_prefix("POST ") {
-            sender.send(change.to_string()).unwrap();
-        }
-        match request {
-            "GET /cluster/members" => json!({"leader": 1, "feature_level": 3, "members": members}),
-            "GET /cluster/status" => status.clone(),
-            _ => json!({"id": 3, "name": "c", "nsqds": []}),
-        }
-        .to_string()
-    });
+    let (port, requested) = serve_members(Some(1), &members);
     let output = run_cluster_command(&[port], &Vec::from_iter(args.split(' ')));
     assert_eq!(Vec::from_iter(requested.try_iter()), changes, "{output:?}");
     output
