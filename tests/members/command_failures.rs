@@ -213,3 +213,17 @@ fn changes_warn_once_of_endpoints_in_different_clusters() {
     assert_eq!(count_warnings(&[one, free_port()], "mails"), 0);
     assert_eq!(count_warnings(&[one, free_port(), two], "orders"), 1);
 }
+
+#[test]
+fn an_unusable_token_file_is_refused_before_any_request_and_is_not_quoted() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("token");
+    let flag = format!("--token-file={}", file.display());
+    let run = || run_cli(&[free_port()], &["topic", "delete", "orders", &flag]);
+    run().expect_stderr(1, "cannot read the token");
+    for content in ["", "hunter2\nhunter3"] {
+        std::fs::write(&file, content).unwrap();
+        let output = run().expect_stderr(1, "must contain one line with a token");
+        assert!(!output.stderr.contains("hunter"), "{output:?}");
+    }
+}

@@ -189,6 +189,59 @@ fn an_nsqd_that_appears_meanwhile_is_changed_too() {
 }
 
 #[test]
+fn a_command_that_cannot_keep_up_with_new_nsqds_fails() {
+    /// Starts an nsqd that starts another such nsqd when it is changed.
+    fn start_chain(port: u16, started: mpsc::Sender<ImitatedNsqd>) {
+        let (nsqd, next) = (
+            ImitatedNsqd::start_at(port, &["orders/old"]),
+            started.clone(),
+        );
+        nsqd.intercept(move |path, _| {
+            if path.starts_with("/channel/") {
+                start_chain(port, next.clone());
+            }
+            None
+        });
+        started.send(nsqd).unwrap();
+    }
+    for command in ["channel create orders new --on-nsqds", DELETE] {
+        let ((member, _), (started, _nsqds)) = (start(), mpsc::channel());
+        start_chain(member.tcp_port, started);
+        member
+            .cli(command)
+            .expect_stderr(1, "nsqds keep connecting");
+    }
+}
+
+#[test]
+fn a_name_that_a_client_creates_again_is_deleted_only_once_and_stays_listed() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders"]);
+    nsqd.intercept(|path, state| {
+        (path == "/topic/delete").then(|| {
+            state.create("orders", "");
+            (200, String::new())
+        })
+    });
+    member
+        .cli("topic delete orders --on-nsqds --force")
+        .expect_stderr(1, "it has created the name again");
+    assert_eq!(nsqd.state().requests.concat().matches("POST").count(), 1);
+    assert_eq!(member.lookup("orders").unwrap(), ["127.0.0.1"]);
+}
+
+#[test]
+fn an_ephemeral_channel_is_not_created_without_its_consumer() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders"]);
+    member
+        .cli("channel create orders tail#ephemeral --on-nsqds")
+        .expect_stderr(6, "only its consumer");
+    assert!(!nsqd.was_changed());
+    assert_eq!(channels(&member), "");
+}
+
+#[test]
 fn a_restored_copy_does_not_touch_the_nsqds_of_the_original() {
     let (original, apply) = start();
     let nsqd = ImitatedNsqd::start(&original, &["orders/old"]);
