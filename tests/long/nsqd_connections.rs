@@ -2,12 +2,14 @@
 //! time.
 
 use std::io::ErrorKind;
+use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::faults::workload::NSQD_COMMAND_TIMEOUT;
+use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::timing::assert_within;
-use crate::support::{assert_contains, wait_for, wait_until};
+use crate::support::{WAIT_TIMEOUT, assert_contains, wait_for, wait_until};
 
 /// Asserts that every member lists these producers for a topic.
 #[track_caller]
@@ -167,4 +169,21 @@ fn register_until_closed(mut nsqd: FakeNsqd) -> usize {
         assert!(round < 5_000, "a million is not too much");
     }
     unreachable!("it is closed before");
+}
+
+#[test]
+fn only_an_unidentified_client_must_complete_its_command_within_a_minute() {
+    let member = Member::start_single(&[]);
+    let mut nsqd = member.register_nsqd("h1", "orders", "");
+    nsqd.send(b"PI").unwrap();
+    let (started, minute) = (Instant::now(), Duration::from_secs(60));
+    let mut stranger = FakeNsqd::connect(member.tcp_port).unwrap();
+    stranger.send(b"PI").unwrap();
+    stranger.set_timeout(minute + WAIT_TIMEOUT).unwrap();
+    assert_eq!(
+        stranger.read_response().unwrap_err().kind(),
+        ErrorKind::UnexpectedEof
+    );
+    assert!(started.elapsed() >= minute);
+    assert_eq!(nsqd.command("NG").unwrap(), "OK");
 }
