@@ -150,13 +150,12 @@ fn a_start_does_not_shrink_tables_that_are_the_only_copy() {
     for is_only_copy in [false, true] {
         let path = fixture.path("started");
         let damage_snapshots = || {
-            for file in fs::read_dir(path.join("snapshots"))
-                .unwrap()
-                .filter(|_| is_only_copy)
-            {
-                modify_file(&file.unwrap().path(), |bytes| {
-                    *bytes.last_mut().unwrap() ^= 1
-                });
+            if is_only_copy {
+                for file in fs::read_dir(path.join("snapshots")).unwrap() {
+                    modify_file(&file.unwrap().path(), |bytes| {
+                        *bytes.last_mut().unwrap() ^= 1;
+                    });
+                }
             }
         };
         fixture

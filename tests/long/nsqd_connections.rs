@@ -176,6 +176,8 @@ fn only_an_unidentified_client_must_complete_its_command_within_a_minute() {
     let member = Member::start_single(&[]);
     let mut nsqd = member.register_nsqd("h1", "orders", "");
     nsqd.send(b"PI").unwrap();
+    // If the nsqd had a deadline too, it would pass well before that of the stranger.
+    std::thread::sleep(Duration::from_secs(1));
     let (started, minute) = (Instant::now(), Duration::from_secs(60));
     let mut stranger = FakeNsqd::connect(member.tcp_port).unwrap();
     stranger.send(b"PI").unwrap();

@@ -44,8 +44,8 @@ pub fn serve<R: IntoResponse + 'static>(
     port
 }
 
-/// Starts a cluster whose members never change, although it accepts every change as one of `c` with id 3. Returns its
-/// port, and the targets of the requested changes.
+/// Starts a cluster whose members never change. It responds to every change as if that had affected the member `c`
+/// (id 3). Returns its port, and the targets of the requested changes.
 pub fn serve_members(leader: Option<u64>, members: &[Value]) -> (u16, Receiver<String>) {
     let members = json!({"leader": leader, "feature_level": 3, "members": members});
     let (status, (sender, requested)) = (&*STATUS, mpsc::channel());

@@ -194,8 +194,9 @@ impl PeerVerifier {
 
     /// Records the process that was reached at a member's address as verified.
     ///
-    /// Only the first call for a process waits for the disk, and fails with it. Otherwise, a full or hung disk would cut
-    /// this member off from every peer that restarts. The next [`persist`](Self::persist) repeats a failed write.
+    /// Only the call that changes the record waits for the write, and fails if the write fails. Concurrent and later
+    /// calls do not, because a full or hung disk would then cut this member off from every peer that restarts. The next
+    /// [`persist`](Self::persist) repeats a failed write.
     pub(crate) async fn record_verified(
         self: &Arc<Self>,
         id: MemberId,

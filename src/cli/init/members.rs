@@ -93,7 +93,7 @@ impl MemberSpec {
         })
     }
 
-    /// Gives the member these ports, apart from a peer port that it has itself.
+    /// Gives the member these ports. A port in the specification overrides the peer port.
     pub(super) fn with_ports(self, ports: Ports) -> Result<Member, String> {
         if let Some(port) = self.peer_port
             && [ports.tcp, ports.http, ports.https].contains(&port)

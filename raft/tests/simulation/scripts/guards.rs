@@ -199,6 +199,7 @@ fn a_leader_without_a_successor_is_not_removed_even_by_force() {
 fn a_change_that_has_to_wait_for_a_slow_one_is_repeated_and_not_refused() {
     play_idle(|world, leader, followers| {
         for host in followers {
+            // The first change then holds the lock for longer than `CHANGE_LOCK_TIMEOUT`.
             world.slow_disk(host, 700);
         }
         let responses = [3, 4].map(|host| world.request_change(leader, add(host, host)));
@@ -214,9 +215,10 @@ fn a_replacement_that_loses_its_disk_too_leaves_no_learner_behind() {
         world.stop(original);
         world.start_namesake(original);
         world.run_until(|world| world.status_of(leader).members.len() == 4);
+        // The first replacement has the id 4, and the second one on its host gets 5.
         world.wipe(3);
         world.run_until(|world| world.voter_ids(leader).contains(&5));
-        // The promotion itself removes it, and not a later check for interrupted changes.
+        // The promotion itself removes the first one, and not a later check for interrupted changes.
         world.run_for(50);
         assert_eq!(world.status_of(leader).members.len(), 3);
     });

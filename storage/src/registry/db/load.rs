@@ -460,6 +460,6 @@ mod tests {
             MAX_ASSIGNED_NUMBER + 1,
             attachment.row.clone(),
         ));
-        assert!(error.contains("a number"), "{error}");
+        assert!(error.contains("count of its kind"), "{error}");
     }
 }
