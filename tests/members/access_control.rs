@@ -271,9 +271,12 @@ fn all_members_record_who_requested_each_change() {
         ("backup", "ops", "ok"),
         ("log level debug", "anonymous", "ok"),
     ] {
+        let (by, result) = (format!(" by={by} "), format!(" result={result}"));
         let is_line = |line: &&str| {
             line.contains("change requested over HTTP")
-                && [change, by, result].iter().all(|word| line.contains(word))
+                && [change, &by, &result]
+                    .iter()
+                    .all(|word| line.contains(word))
         };
         let count = || member.log().lines().filter(is_line).count();
         wait_until(&format!("{change} is logged"), || count() > 0);
