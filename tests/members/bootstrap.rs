@@ -33,7 +33,7 @@ fn members_of_two_clusters_refuse_each_other() {
             && other.members[2].log().contains(message)
     });
     let _nsqd = one.members[0].register_nsqd("h1", "orders", "");
-    assert_eq!(one.members[1].lookup("orders").unwrap(), ["h1"]);
+    assert_eq!(one.members[1].linearizable_lookup("orders"), ["h1"]);
 }
 
 #[test]
@@ -44,5 +44,5 @@ fn a_running_member_is_not_replaced_by_one_with_its_name() {
     let mut duplicate = Member::new("b", dir.path());
     duplicate.args.clone_from(&cluster.members[1].args);
     assert_start_fails(&mut duplicate, 1, "a member called b is running");
-    assert_eq!(cluster.members[0].lookup("orders").unwrap(), ["h1"]);
+    assert_eq!(cluster.members[0].linearizable_lookup("orders"), ["h1"]);
 }

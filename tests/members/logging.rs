@@ -91,8 +91,9 @@ fn shared_log_lines_have_nsqlookupds_wording() {
     });
     let (remote, elapsed) = request_line.unwrap_or_else(|| panic!("{log}"));
     assert!(remote.starts_with("127.0.0.1:"), "{remote}");
+    let unit = elapsed.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
     assert!(
-        elapsed.ends_with("µs") || elapsed.ends_with("ms"),
+        unit != elapsed && ["µs", "ms", "s"].contains(&unit),
         "{elapsed}"
     );
 }

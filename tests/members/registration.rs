@@ -1,6 +1,6 @@
 //! Tests that registrations at one member are visible at every member.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
@@ -18,13 +18,18 @@ fn an_nsqd_at_all_members_is_one_producer() {
         session.register_with_retry("orders", "");
     }
     for member in &cluster.members {
-        assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
+        assert_eq!(member.linearizable_lookup("orders"), ["h1"]);
     }
     for (left, session) in sessions.into_iter().enumerate() {
+        let started = Instant::now();
         session.disconnect();
+        // The member commits the release before it closes the connection, unless that takes a second.
+        if started.elapsed() >= Duration::from_secs(1) {
+            cluster.members[left].wait_until_nothing_is_pending();
+        }
         let expected: &[&str] = if left < 2 { &["h1"] } else { &[] };
         for member in &cluster.members {
-            assert_eq!(member.lookup("orders").unwrap(), expected);
+            assert_eq!(member.linearizable_lookup("orders"), expected);
         }
     }
 }
@@ -65,8 +70,7 @@ fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
     cluster.members[0].restart_and_wait();
 
     let mut nsqd = cluster.members[0].register_nsqd("h1", "kept", "");
-    cluster.members[1].wait_ready();
-    assert_eq!(cluster.members[1].lookup("dropped").unwrap(), ["h1"]);
+    assert_eq!(cluster.members[1].linearizable_lookup("dropped"), ["h1"]);
     nsqd.command_with_retry("PING");
     cluster.members[1].wait_until_lists("dropped", &[]);
     assert_eq!(cluster.members[1].lookup("kept").unwrap(), ["h1"]);

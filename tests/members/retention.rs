@@ -18,8 +18,18 @@ fn names_without_nsqds_are_removed_after_the_retention() {
         run("topic pin kept").code == Some(0)
     });
     run("topic pin unknown").expect_code(5);
-    run("channel create orders archive").expect_code(0);
+    // On a busy machine, a name can expire before the test has seen that it is idle.
+    let create_if_missing = |list: &str, name: &str, command: &str| {
+        if !cluster.members[0].get_with_retry(list).body.contains(name) {
+            run(command).expect_code(0);
+        }
+    };
     let would_expire = wait_for("a dry run lists the channel", || {
+        create_if_missing(
+            "/channels?topic=orders",
+            "archive",
+            "channel create orders archive",
+        );
         let listed = run("idle --dry-run=1ms").expect_code(0).stdout;
         listed.contains("archive").then_some(listed)
     });
@@ -27,8 +37,8 @@ fn names_without_nsqds_are_removed_after_the_retention() {
     assert!(!would_expire.contains("billing"), "{would_expire}");
 
     run("channel create orders archive").expect_code(0);
-    run("topic create gone").expect_code(0);
     wait_until("the topic is found idle", || {
+        create_if_missing("/topics", "gone", "topic create gone");
         let idle = cluster.members[0].get("/idle").unwrap().json();
         let mut names = idle["idle"].as_array().unwrap().iter();
         names.any(|name| name["topic"] == "gone" && name["since_ms"].is_u64())

@@ -10,8 +10,8 @@ use crate::support::cli::spawn_cli;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
-use crate::support::wait_until;
 use crate::support::watcher::Watcher;
+use crate::support::{wait_for, wait_until};
 
 #[test]
 fn watchers_follow_a_topic_through_the_death_of_the_leader() {
@@ -56,8 +56,6 @@ fn watchers_follow_a_topic_through_the_death_of_the_leader() {
         lost.next_event().is_none(),
         "nothing was repeated before the end"
     );
-    // Without a leader, no stream begins.
-    cluster.members[other].wait_ready();
     let mut resumed = Watcher::start(ports[2], "orders", &lost.last_event_id);
     let mut fresh = Watcher::start(ports[2], "orders", "");
     assert_eq!(fresh.wait_for_producers(&["h1"]), 1);
@@ -123,8 +121,9 @@ fn a_stream_ends_if_its_client_disconnects_before_a_large_event() {
 fn a_long_poll_shows_that_its_member_has_lost_the_quorum() {
     let cluster = Cluster::start(3, &[]);
     let port = cluster.members[0].http_port;
-    let listed = http::request(port, "GET", "/topics?wait=1m").unwrap();
-    assert!(!listed.is_stale());
+    let listed = wait_for("a read is confirmed", || {
+        Some(cluster.members[0].get_with_retry("/topics?wait=1m")).filter(|it| !it.is_stale())
+    });
     let index = listed.header("X-Raftlookupd-Index").unwrap();
     let target = format!("/topics?wait=3s&index={index}");
     let poll = std::thread::spawn(move || http::get_with_long_timeout(port, &target).unwrap());

@@ -438,17 +438,28 @@ impl Member {
     /// Returns the sorted broadcast addresses listed for a topic; `None` unless the status is 200.
     pub fn lookup(&self, topic: &str) -> Option<Vec<String>> {
         let response = self.get(&format!("/lookup?topic={topic}"))?;
-        (response.status == 200).then(|| {
-            let json = response.json();
-            let producers = json["producers"].as_array().unwrap();
-            let mut hosts: Vec<String> = producers
-                .iter()
-                .map(|producer| producer["broadcast_address"].as_str().unwrap().into())
-                .collect();
-            hosts.sort();
-            hosts
-        })
+        (response.status == 200).then(|| producer_hosts(&response))
     }
+
+    /// Like [`lookup`](Self::lookup), but never stale, as that can be on a busy machine. The topic must exist.
+    #[track_caller]
+    pub fn linearizable_lookup(&self, topic: &str) -> Vec<String> {
+        let target = format!("/lookup?topic={topic}&consistency=linearizable");
+        let response = wait_for(&target, || self.get(&target).filter(|it| it.status != 503));
+        assert_eq!(response.status, 200, "{target}: {}", response.body);
+        producer_hosts(&response)
+    }
+}
+
+fn producer_hosts(response: &Response) -> Vec<String> {
+    let json = response.json();
+    let producers = json["producers"].as_array().unwrap();
+    let mut hosts: Vec<String> = producers
+        .iter()
+        .map(|producer| producer["broadcast_address"].as_str().unwrap().into())
+        .collect();
+    hosts.sort();
+    hosts
 }
 
 impl Drop for Member {

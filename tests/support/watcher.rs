@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, channel};
 
 use serde_json::Value;
 
-use super::WAIT_TIMEOUT;
+use super::{WAIT_TIMEOUT, wait_for};
 
 /// A server-sent event.
 #[derive(Debug, Clone)]
@@ -24,16 +24,21 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Watches a topic, with this index as `Last-Event-ID`. Panics unless the member responds with 200.
+    /// Watches a topic, with this index as `Last-Event-ID`. Retries while the member cannot confirm a read.
     pub fn start(port: u16, topic: &str, last_event_id: &str) -> Watcher {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         // In HTTP/1.0, a stream has no chunks.
         let request =
             format!("GET /watch?topic={topic} HTTP/1.0\r\nLast-Event-ID: {last_event_id}\r\n\r\n");
-        stream.write_all(request.as_bytes()).unwrap();
-        let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
-        let status = lines.next().unwrap().unwrap();
-        assert_eq!(status.split(' ').nth(1), Some("200"), "{status}");
+        let (stream, lines) = wait_for("the stream begins", || {
+            let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            stream.write_all(request.as_bytes()).unwrap();
+            let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
+            match lines.next().unwrap().unwrap().split(' ').nth(1) {
+                Some("200") => Some((stream, lines)),
+                Some("503") => None,
+                status => panic!("{status:?}"),
+            }
+        });
         let (sender, events) = channel();
         std::thread::spawn(move || {
             let mut id = String::new();
