@@ -15,6 +15,7 @@ mod issuer;
 mod members;
 mod steps;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ pub(super) struct InitCommand {
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_BASE_PORT)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=65532), conflicts_with_all = ["add", "replace", "renew"])]
     base_port: u16,
-    /// Write the directory of a new member, with the settings of the existing members, and add it to their lists
+    /// Write the directory of a new member, with the settings of the first member, and add it to the list of each
     #[arg(long, value_name = "NAME=HOST", group = "action")]
     add: Option<String>,
     /// Overwrite the directory of a member that gets a new machine or address
@@ -212,6 +213,7 @@ fn plan_member(
     }
     let variables = contents::with_endpoints(&directory.read(file::VARIABLES)?, &members);
     files.push((directory.path(file::VARIABLES), variables));
+    warn_of_missing_members(directory, existing)?;
     for setting in model_config.foreign_addresses(model) {
         print_note(&format!(
             "warning: {} has inherited {setting}: edit that unless it is right for {}",
@@ -237,8 +239,31 @@ fn plan_renewal(directory: &ClusterDirectory, lifetime: Duration) -> Result<Plan
         files.extend(issuer.issue(member, config.string("broadcast_address"))?);
         files.extend(updated_installer(directory, member));
     }
+    warn_of_missing_members(directory, &members)?;
     let steps = steps::renewal(directory.root(), &members, &issuer.describe_expiry());
     Ok(Plan { files, steps })
+}
+
+/// A directory that was moved to its machine, instead of copied, looks like that of a removed member.
+fn warn_of_missing_members(
+    directory: &ClusterDirectory,
+    members: &[Member],
+) -> Result<(), CliError> {
+    let mut missing = BTreeSet::new();
+    for member in members {
+        let listed = directory.config(&member.name)?.listed_members();
+        missing.extend(listed.map_err(CliError::other)?.into_keys());
+    }
+    missing.retain(|name| members.iter().all(|member| member.name != *name));
+    for name in missing {
+        let path = directory.path(&name).join(file::CONFIG);
+        print_note(&format!(
+            "warning: the member {name} was left out, because {} is missing; unless you have removed that member, put \
+             its directory back, and repeat the command (with --replace for --add)",
+            path.display()
+        ));
+    }
+    Ok(())
 }
 
 fn updated_installer(directory: &ClusterDirectory, member: &Member) -> Option<PrivateFile> {

@@ -218,7 +218,7 @@ fn every_form_keeps_the_chosen_and_the_edited_ports() {
     write(&dir, "b/raftlookupd.toml", &edited);
     init(&dir, "cluster --add c=host3:5161").expect_stderr(2, "is for clients");
     printed += &init(&dir, "cluster --add c=host3")
-        .expect_stdout(0, "cluster add c host3:5162")
+        .expect_stdout(0, "admin.env\n     raftlookupd cluster add c host3:5162")
         .expect_stdout(0, "--lookupd-tcp-address=host3:5160")
         .stdout;
     printed += &init(&dir, "cluster --replace b=host5")
@@ -455,6 +455,17 @@ fn later_runs_overwrite_only_what_was_requested() {
 }
 
 /// The fixture has P-384 keys, and certificates that have expired.
+#[test]
+fn a_listed_member_without_a_directory_is_not_left_out_silently() {
+    for args in ["--renew", "--add d=host4", "--replace a=host4"] {
+        let (complete, dir, args) = (new_cluster(), new_cluster(), format!("cluster {args}"));
+        assert_eq!(init(&complete, &args).expect_code(0).stderr, "");
+        fs::rename(dir.path().join("cluster/c"), dir.path().join("c")).unwrap();
+        let output = init(&dir, &args).expect_stderr(0, "warning: the member c was left out");
+        assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
+    }
+}
+
 #[test]
 fn a_directory_of_0_6_0_keeps_working_and_gets_the_current_installer() {
     let installer = read(&new_cluster(), "a/install.sh");

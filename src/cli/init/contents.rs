@@ -149,15 +149,21 @@ impl ConfigFile {
         self.values.get(key)?.get_ref().as_str()
     }
 
+    fn required(&self, key: &str) -> Result<&str, String> {
+        self.string(key)
+            .ok_or(format!("{key} must be set to a string"))
+    }
+
+    /// The names and peer addresses in `initial_cluster`.
+    pub(super) fn listed_members(&self) -> Result<BTreeMap<String, String>, String> {
+        parse_initial_cluster(self.required("initial_cluster")?)
+    }
+
     /// The member that this file configures. Its host is the one that its peers dial, because the broadcast address may
     /// be that of a load balancer.
     pub(super) fn member(&self) -> Result<Member, String> {
-        let required = |key| {
-            self.string(key)
-                .ok_or(format!("{key} must be set to a string"))
-        };
-        let name = required("name")?;
-        let listed = parse_initial_cluster(required("initial_cluster")?)?;
+        let name = self.required("name")?;
+        let listed = self.listed_members()?;
         let address = listed
             .get(name)
             .ok_or(format!("initial_cluster does not list {name:?}"))?;

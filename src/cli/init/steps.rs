@@ -75,13 +75,13 @@ pub(super) fn new_member(
 
 1. Copy the member's directory to its machine:
 {copy}
-2. Announce the member, unless it moves with its data. The command waits for the next step:
+2. Load the variables. Unless the member moves with its data, announce it. That command waits for the next step:
+     . {variables}
      raftlookupd cluster {announce}
 
 3. On the machine, install the raftlookupd package, and run as root:
 {install}
 4. Tell the running nsqds, and then give their configuration and the consumers the flags below:
-     . {variables}
      raftlookupd nsqds update --replace --yes
 
 5. Copy and install the other members' directories, and restart those members one by one. They get this list:
