@@ -134,6 +134,10 @@ const MAX_CONNECTIONS_PER_INTERFACE: u64 = 16_384;
 const MIN_RESERVED_FILES: u64 = 32;
 const MAX_RESERVED_FILES: u64 = 512;
 
+/// A member has about 25 files open, and a busy leader of three also has about 40 outgoing connections. If an eighth is
+/// less than this, up to a third is reserved.
+const WANTED_RESERVED_FILES: u64 = 96;
+
 /// An eighth of the rest, within these bounds, is reserved for connections of other members.
 const MIN_PEER_CONNECTIONS: u64 = 8;
 const MAX_PEER_CONNECTIONS: u64 = 256;
@@ -167,7 +171,8 @@ pub fn raise_open_file_limit() -> ConnectionLimits {
 }
 
 fn connection_limits(files: u64) -> ConnectionLimits {
-    let free = files.saturating_sub((files / 8).clamp(MIN_RESERVED_FILES, MAX_RESERVED_FILES));
+    let reserved = WANTED_RESERVED_FILES.clamp(files / 8, files / 3);
+    let free = files.saturating_sub(reserved.clamp(MIN_RESERVED_FILES, MAX_RESERVED_FILES));
     let peers = (free / 8).clamp(MIN_PEER_CONNECTIONS, MAX_PEER_CONNECTIONS);
     let free = free.saturating_sub(peers);
     let share =
@@ -188,6 +193,8 @@ mod tests {
         for (files, tcp, http, peers) in [
             (0, 1, 1, 8),
             (48, 6, 2, 8),
+            (150, 66, 22, 12),
+            (300, 132, 44, 25),
             (1024, 588, 196, 112),
             (4096, 2496, 832, 256),
             (1_048_576, 16_384, 16_384, 256),
