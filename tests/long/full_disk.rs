@@ -139,7 +139,6 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=50"]);
     cluster.members[0].data_path = disk.dir.join("data");
     cluster.start_and_wait();
-    cluster.transfer_leadership_to(0);
     let mut topic = 0;
     let mut create = |member: &Member| {
         topic += 1;
@@ -148,11 +147,20 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
         assert!([200, 503].contains(&created.status), "{created:?}");
         created
     };
-    assert_eq!(create(&cluster.members[1]).status, 200);
-    disk.fill(2 << 20);
-    wait_until("another member leads", || {
-        create(&cluster.members[1]);
-        cluster.leader() != 0
+    // On a busy machine, the leader may step down for being slow before it notices its disk.
+    wait_until("the leader hands over because of its disk", || {
+        cluster.transfer_leadership_to(0);
+        disk.fill(2 << 20);
+        wait_until("another member leads", || {
+            create(&cluster.members[1]);
+            cluster.leader() != 0
+        });
+        wait_until_read_only_is(&cluster.members[0], true);
+        let has_handed_over = cluster.members[0].log().contains("transferred leadership");
+        if !has_handed_over {
+            disk.free_space();
+        }
+        has_handed_over
     });
     for member in &cluster.members[1..] {
         wait_until("a write where there is space", || {
@@ -161,7 +169,6 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
     }
     let refused = create(&cluster.members[0]);
     assert_eq!(refused.body, r#"{"message":"DISK_FULL"}"#);
-    cluster.members[0].wait_for_log("transferred leadership");
     disk.free_space();
     wait_until("it is writable", || {
         create(&cluster.members[0]).status == 200

@@ -104,7 +104,7 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
     assert_eq!(sorted_lines(&import().expect_code(0)), expected);
     assert_eq!(diff(), remain);
 
-    only_old.disconnect();
+    old.disconnect_nsqd(only_old);
     new.post_ok("/topic/delete?topic=fresh");
     let after = run("diff", &from, &to, &[]);
     let after = after.expect_stderr(0, "no differences: topics 2, channels 3");

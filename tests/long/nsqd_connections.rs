@@ -15,7 +15,7 @@ use crate::support::{WAIT_TIMEOUT, assert_contains, wait_for, wait_until};
 #[track_caller]
 fn assert_all_members_list(cluster: &Cluster, topic: &str, expected: &[&str]) {
     for member in &cluster.members {
-        let listed = member.lookup(topic).unwrap();
+        let listed = member.linearizable_lookup(topic);
         assert_eq!(listed, expected, "{topic}, {}", member.name);
     }
 }
@@ -32,8 +32,8 @@ fn a_topic_registered_while_another_connection_ends_stays() {
             newer.register_with_retry(&topic, "billing");
         });
         assert_eq!(member.lookup(&topic).unwrap(), ["h1"], "{topic}");
-        newer.disconnect();
-        assert!(member.lists(&topic, &[]), "{topic}");
+        member.disconnect_nsqd(newer);
+        assert!(member.linearizable_lookup(&topic).is_empty(), "{topic}");
     }
 }
 
@@ -59,7 +59,7 @@ fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
     cluster.members[0].expect_log_count(message, 1);
     let surplus = cluster.members[0].metric("nsqlookup_nsqd_sessions_surplus");
     assert_eq!(surplus, 1);
-    one.disconnect();
+    cluster.members[0].disconnect_nsqd(one);
     assert_all_members_list(&cluster, "orders", &[]);
     assert_all_members_list(&cluster, "mails", &["h1"]);
 }
@@ -70,9 +70,18 @@ fn a_silent_connection_is_closed_if_another_one_is_active() {
     let member = &cluster.members[0];
     let mut silent = member.register_nsqd("h1", "orders", "");
     silent.register_with_retry("dropped", "");
-    let mut nsqd = member.register_nsqd("h1", "orders", "");
+    // On a busy machine, the registrations can take longer than the timeout.
     assert_eq!(silent.command("PING").unwrap(), "OK");
-    assert_all_members_list(&cluster, "dropped", &["h1"]);
+    let mut nsqd = member.register_nsqd("h1", "orders", "");
+    wait_until("the names of both connections are listed", || {
+        for connection in [&mut silent, &mut nsqd] {
+            assert_eq!(connection.command("PING").unwrap(), "OK");
+        }
+        cluster
+            .members
+            .iter()
+            .all(|member| member.lists("dropped", &["h1"]))
+    });
     wait_until("what only the silent connection has is gone", || {
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
         assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
@@ -115,8 +124,8 @@ fn identify_succeeds_before_the_cluster_is_bootstrapped() {
         member.wait_until_lists("orders", &["h1"]);
     }
     nsqd.register_with_retry("orders", "billing");
-    nsqd.disconnect();
-    assert!(cluster.members[1].lists("orders", &[]));
+    cluster.members[0].disconnect_nsqd(nsqd);
+    assert_all_members_list(&cluster, "orders", &[]);
 }
 
 #[test]

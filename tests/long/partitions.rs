@@ -61,23 +61,27 @@ fn delete_with_unknown_outcome(
 ) {
     const LINK_DELAY: Duration = Duration::from_millis(80);
     let members = &faulty.cluster.members;
+    // On an idle machine, the event is on its way after one round trip.
+    let mut isolate_after = LINK_DELAY * 5 / 2;
     wait_until("the delete is sent, but does not arrive", || {
-        members[leader].post_ok(&format!("/topic/create?topic={topic}"));
+        members[leader].create_topic(topic);
+        // The barrier of the delete must not have to wait for this entry.
+        members[isolated].wait_ready();
         let slow = LinkState::Slow(LINK_DELAY);
         faulty.links.set_links_of(isolated, slow, slow);
         let deleted = std::thread::scope(|scope| {
             let delete = || members[isolated].post(&format!("/topic/delete?topic={topic}"));
             let deleted = scope.spawn(delete);
-            // The barrier takes one round trip. Then the event is on its way.
-            std::thread::sleep(LINK_DELAY * 5 / 2);
+            std::thread::sleep(isolate_after);
             faulty.isolate(isolated);
             deleted.join().unwrap().unwrap().status
         });
         let listed = members[leader].get(&format!("/lookup?topic={topic}"));
         let was_lost = deleted == 504 && listed.unwrap().status == 200;
         if !was_lost {
+            let was_too_early = deleted == 503;
+            isolate_after = isolate_after.mul_f32(if was_too_early { 1.3 } else { 0.85 });
             faulty.links.heal();
-            members[isolated].wait_ready();
         }
         was_lost
     });

@@ -1,6 +1,6 @@
 //! Tests that registrations at one member are visible at every member.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
@@ -21,12 +21,7 @@ fn an_nsqd_at_all_members_is_one_producer() {
         assert_eq!(member.linearizable_lookup("orders"), ["h1"]);
     }
     for (left, session) in sessions.into_iter().enumerate() {
-        let started = Instant::now();
-        session.disconnect();
-        // The member commits the release before it closes the connection, unless that takes a second.
-        if started.elapsed() >= Duration::from_secs(1) {
-            cluster.members[left].wait_until_nothing_is_pending();
-        }
+        cluster.members[left].disconnect_nsqd(session);
         let expected: &[&str] = if left < 2 { &["h1"] } else { &[] };
         for member in &cluster.members {
             assert_eq!(member.linearizable_lookup("orders"), expected);

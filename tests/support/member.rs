@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicIsize, Ordering};
+use std::time::{Duration, Instant};
 
 use raftlookupd::server::system_limits::raise_open_file_limit;
 use raftlookupd_test_kit::copy::copy_dir;
@@ -423,6 +424,19 @@ impl Member {
         let mut nsqd = self.connect_nsqd(host);
         nsqd.register_with_retry(topic, channel);
         nsqd
+    }
+
+    /// Ends a session, and returns once its claims are released.
+    pub fn disconnect_nsqd(&self, nsqd: FakeNsqd) {
+        let started = Instant::now();
+        nsqd.disconnect();
+        // The member must commit the release before it closes the connection, unless that takes a second.
+        if started.elapsed() >= Duration::from_secs(1) {
+            // The release may be in the next batch, and between two batches nothing is pending for a moment.
+            self.wait_until_nothing_is_pending();
+            self.wait_ready();
+            self.wait_until_nothing_is_pending();
+        }
     }
 
     /// Whether the topic exists, and has exactly these producers.
