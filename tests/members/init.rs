@@ -454,7 +454,6 @@ fn later_runs_overwrite_only_what_was_requested() {
     assert_eq!(files["d/auth.toml"], files["a/auth.toml"]);
 }
 
-/// The fixture has P-384 keys, and certificates that have expired.
 #[test]
 fn a_listed_member_without_a_directory_is_not_left_out_silently() {
     for args in ["--renew", "--add d=host4", "--replace a=host4"] {
@@ -466,6 +465,7 @@ fn a_listed_member_without_a_directory_is_not_left_out_silently() {
     }
 }
 
+/// The fixture has P-384 keys, and certificates that have expired.
 #[test]
 fn a_directory_of_0_6_0_keeps_working_and_gets_the_current_installer() {
     let installer = read(&new_cluster(), "a/install.sh");
