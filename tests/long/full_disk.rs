@@ -139,6 +139,7 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=50"]);
     cluster.members[0].data_path = disk.dir.join("data");
     cluster.start_and_wait();
+    cluster.transfer_leadership_to(0);
     let mut topic = 0;
     let mut create = |member: &Member| {
         topic += 1;
@@ -147,9 +148,9 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
         assert!([200, 503].contains(&created.status), "{created:?}");
         created
     };
+    assert_eq!(create(&cluster.members[1]).status, 200);
     // On a busy machine, the leader may step down for being slow before it notices its disk.
     wait_until("the leader hands over because of its disk", || {
-        cluster.transfer_leadership_to(0);
         disk.fill(2 << 20);
         wait_until("another member leads", || {
             create(&cluster.members[1]);
@@ -159,6 +160,7 @@ fn a_leader_whose_disk_fills_transfers_leadership() {
         let has_handed_over = cluster.members[0].log().contains("transferred leadership");
         if !has_handed_over {
             disk.free_space();
+            cluster.transfer_leadership_to(0);
         }
         has_handed_over
     });

@@ -66,7 +66,7 @@ fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
 
     let mut nsqd = cluster.members[0].register_nsqd("h1", "kept", "");
     assert_eq!(cluster.members[1].linearizable_lookup("dropped"), ["h1"]);
-    nsqd.command_with_retry("PING");
+    assert_eq!(nsqd.command("PING").unwrap(), "OK");
     cluster.members[1].wait_until_lists("dropped", &[]);
     assert_eq!(cluster.members[1].lookup("kept").unwrap(), ["h1"]);
 }
