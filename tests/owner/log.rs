@@ -59,14 +59,17 @@ impl Log {
         row.is_some_and(|row| row.away.is_some())
     }
 
-    /// Whether a batch would be applied, rather than recognized as a duplicate.
     pub fn is_new(&self, batch: &MemberBatch) -> bool {
-        let known = self.registry.member(batch.member);
-        known.is_none_or(|known| {
-            let last = (known.incarnation, known.sequence);
-            !known.removed && (batch.incarnation, batch.sequence) > last
-        })
+        is_new(&self.registry, batch)
     }
+}
+
+/// Whether a batch would be applied, rather than recognized as a duplicate.
+pub fn is_new(db: &RegistrationDb, batch: &MemberBatch) -> bool {
+    db.member(batch.member).is_none_or(|known| {
+        let last = (known.incarnation, known.sequence);
+        !known.removed && (batch.incarnation, batch.sequence) > last
+    })
 }
 
 pub fn entry_of(batches: Vec<MemberBatch>) -> Rc<Proposal> {

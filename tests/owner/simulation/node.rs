@@ -353,12 +353,12 @@ impl World {
             return;
         }
         while self.nodes[node_index].member.applied < until {
+            let entry = self.log.entry(self.nodes[node_index].member.applied);
+            self.record_exemptions(node_index, &entry);
             let member = &mut self.nodes[node_index].member;
-            let entry = self.log.entry(member.applied);
             member.apply(now, &entry);
             let applied = member.applied;
             let hash = member.db.as_ref().map(|db| db.state_hash());
-            self.record_exemptions(node_index, &entry);
             if applied.is_multiple_of(ENTRIES_PER_CHECKPOINT) {
                 self.write_checkpoint(node_index);
             }

@@ -14,6 +14,7 @@ use super::connection::Connection;
 use super::names::{NAME_COUNT, Name};
 use super::oracle::Wanted;
 use super::world::{TOMBSTONE_LIFETIME, Time, World};
+use crate::log::is_new;
 
 /// Time within which a member notices, without a refused command, that it cannot commit. The owner has to check the
 /// producer twice, and does so at every second tick.
@@ -60,10 +61,15 @@ pub fn is_persistent(name: Name) -> bool {
 }
 
 impl World {
-    /// Records the events of an applied entry that justify a missing name.
+    /// Records the events that justify a missing name, before their entry is applied.
     pub fn record_exemptions(&mut self, node_index: usize, entry: &Proposal) {
         let node = &mut self.nodes[node_index];
-        let batches = entry.batches.iter();
+        let db = node.member.db.as_ref();
+        // A repeated batch deletes nothing.
+        let batches = entry
+            .batches
+            .iter()
+            .filter(|batch| db.is_none_or(|db| is_new(db, batch)));
         let events =
             batches.flat_map(|batch| batch.events.iter().map(|event| (Some(batch.member), event)));
         for (member, event) in events.chain(entry.leader_events.iter().map(|event| (None, event))) {
