@@ -171,7 +171,7 @@ impl OwnerHandle {
         self.pending.changed.send_if_modified(update);
     }
 
-    /// Handles IDENTIFY. Waits briefly for the attachment.
+    /// Handles IDENTIFY. With `--nsqd-ack=commit`, waits briefly for the attachment.
     pub(crate) async fn identify(
         &self,
         producer: ProducerId,
@@ -185,10 +185,11 @@ impl OwnerHandle {
             state.sync_clock(node.as_ref());
             let now = state.now();
             let can_commit = can_commit(node.as_ref(), ChangeKind::Addition, now);
-            let (session, reply) =
+            let (session, reply) = read_if_loaded(node.as_ref(), |db| {
                 state
                     .owner
-                    .identify(now, producer, info, remote_address, can_commit);
+                    .identify(now, producer, info, remote_address, db, can_commit)
+            });
             state.connections.insert(session, close);
             (session, self.prepare_wait(state, reply, None))
         };
@@ -386,10 +387,9 @@ impl OwnerHandle {
         let mut state = self.lock();
         let now = state.now();
         let can_commit = can_commit(node.as_ref(), change, now);
-        let reply = match &node {
-            Some(node) => node.read(|db| command(&mut state.owner, now, Some(db), can_commit)),
-            None => command(&mut state.owner, now, None, can_commit),
-        };
+        let reply = read_if_loaded(node.as_ref(), |db| {
+            command(&mut state.owner, now, db, can_commit)
+        });
         self.prepare_wait(state, reply, None)
     }
 
@@ -602,9 +602,16 @@ pub(crate) fn read_or_empty<T>(
     node: Option<&NodeHandle>,
     query: impl FnOnce(&RegistrationDb) -> T,
 ) -> T {
+    read_if_loaded(node, |db| query(db.unwrap_or(&EMPTY_REGISTRY)))
+}
+
+fn read_if_loaded<T>(
+    node: Option<&NodeHandle>,
+    query: impl FnOnce(Option<&RegistrationDb>) -> T,
+) -> T {
     match node {
-        Some(node) => node.read(query),
-        None => query(&EMPTY_REGISTRY),
+        Some(node) => node.read(|db| query(Some(db))),
+        None => query(None),
     }
 }
 
@@ -859,7 +866,7 @@ mod tests {
             topic: &str,
             node: watch::Receiver<Option<NodeHandle>>,
         ) -> Self {
-            let (mut state, ..) = identified();
+            let (mut state, ..) = identified(NsqdAck::Receipt);
             state.on_loaded(1, 1, &EMPTY_REGISTRY);
             let session = *state.connections.keys().next().unwrap();
             let (now, db) = (state.now(), &*EMPTY_REGISTRY);
@@ -889,13 +896,15 @@ mod tests {
     }
 
     /// Creates an owner with one session. Also returns the receivers of the session's end, and of IDENTIFY's verdict.
-    fn identified() -> (
+    fn identified(
+        nsqd_ack: NsqdAck,
+    ) -> (
         OwnerState,
         oneshot::Receiver<CloseReason>,
         oneshot::Receiver<Verdict>,
     ) {
         let settings = OwnerSettings {
-            nsqd_ack: NsqdAck::Receipt,
+            nsqd_ack,
             ..OwnerSettings::with_timeout(Duration::from_secs(300))
         };
         let mut state = OwnerState::new(settings, Arc::new(Metrics::new()));
@@ -904,22 +913,22 @@ mod tests {
             tcp_port: 4150,
         };
         let (now, info) = (state.now(), PeerInfo::default());
-        let (session, reply) = state
-            .owner
-            .identify(now, producer, info, "h1:50000".into(), true);
-        let CommandReply::Wait(ticket, _) = reply else {
-            panic!("IDENTIFY does not wait for its commit");
-        };
+        let (session, reply) =
+            state
+                .owner
+                .identify(now, producer, info, "h1:50000".into(), None, true);
         let (close, closed) = oneshot::channel();
         state.connections.insert(session, close);
         let (sender, verdict) = oneshot::channel();
-        state.tickets.insert(ticket, sender);
+        if let CommandReply::Wait(ticket, _) = reply {
+            state.tickets.insert(ticket, sender);
+        }
         (state, closed, verdict)
     }
 
     #[test]
     fn sessions_outlive_the_loading_of_the_registry_but_not_its_replacement() {
-        let (mut state, mut closed, _verdict) = identified();
+        let (mut state, mut closed, _verdict) = identified(NsqdAck::Commit);
         state.on_loaded(1, 1, &EMPTY_REGISTRY);
         assert_eq!(closed.try_recv().ok(), None);
         state.on_replaced(1, 2, &EMPTY_REGISTRY);
@@ -933,7 +942,7 @@ mod tests {
             (1, vec![], None),
             (2, vec![(0, Refusal::NotAttached)], None),
         ] {
-            let (mut state, _closed, mut verdict) = identified();
+            let (mut state, _closed, mut verdict) = identified(NsqdAck::Commit);
             state.on_loaded(1, 2, &EMPTY_REGISTRY);
             let now = unix_millis();
             assert!(state.propose(1, 2, now, BUDGET, &EMPTY_REGISTRY).is_empty());
@@ -950,7 +959,7 @@ mod tests {
 
     #[test]
     fn the_batcher_learns_which_events_are_obsolete() {
-        let (state, ..) = identified();
+        let (state, ..) = identified(NsqdAck::Commit);
         let topic = "orders".into();
         assert!(state.is_obsolete(&Event::CreateTopic { topic }));
         assert!(!state.is_obsolete(&Event::Sweep));

@@ -96,7 +96,7 @@ fn a_large_producer_is_audited_incrementally() {
 fn an_nsqd_that_reconnects_while_its_member_loads_is_not_disconnected() {
     let mut owner = new_member().owner;
     let (nsqd, info) = (producer("back"), PeerInfo::default());
-    owner.identify(at_second(1), nsqd, info, "1:2".into(), false);
+    owner.identify(at_second(1), nsqd, info, "1:2".into(), None, false);
     let earlier = ["back", "gone"].map(|host| (Arc::new(producer(host)), 500));
     owner.restore_disconnects(earlier.into());
     let departed: Vec<_> = owner.uncommitted_disconnects().into_keys().collect();
@@ -110,8 +110,14 @@ fn many_pending_registrations_are_found_in_short_steps() {
     owner.begin_incarnation(at_second(0), 1, 1, false);
     for number in 0..1_500 {
         let nsqd = producer(&format!("h{number}"));
-        let (session, _) =
-            owner.identify(at_second(0), nsqd, PeerInfo::default(), "1:2".into(), false);
+        let (session, _) = owner.identify(
+            at_second(0),
+            nsqd,
+            PeerInfo::default(),
+            "1:2".into(),
+            None,
+            false,
+        );
         // Some nsqds have several pages of channels, or exactly one.
         let channels = match number % 500 {
             0 => 1_300,

@@ -221,7 +221,9 @@ impl Member {
     /// Opens a session of the nsqd on this host, while the member can commit.
     pub fn identify(&mut self, now: Now, host: &str) -> SessionId {
         let (nsqd, info) = (producer(host), PeerInfo::default());
-        let (session, _) = self.owner.identify(now, nsqd, info, "1:2".into(), true);
+        let (session, _) =
+            self.owner
+                .identify(now, nsqd, info, "1:2".into(), self.db.as_ref(), true);
         session
     }
 

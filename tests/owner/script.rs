@@ -25,7 +25,7 @@
 //! | `2 is away`, `2 is not away` | expects this in the registry |
 //! | `limits 1000 2000` | at the start: limits of undecided bytes, per session and in total |
 //! | `answering on receipt` | at the start: `--nsqd-ack=receipt` |
-//! | `1 delays requests for t` | expects HTTP requests about a topic to wait for a receipt; also `serves`, and `/channels for t` |
+//! | `1 delays requests for t` | expects HTTP requests about a topic to wait for a receipt; also `serves`, `/channels for t` and `requests for /nodes` |
 //! | `1 delays deleting t/c` | expects a deletion at any member to wait for member 1; also `allows` |
 //! | `after 10s` | advances time, and settles each second; the leader records absences |
 //! | `t: h1 h2` | expects lookups to list these nsqds for a topic; also `nobody`, `not listed` |
@@ -289,6 +289,7 @@ impl Scenario {
                 topic,
             ] => {
                 let scope = match *kind {
+                    "requests" if *topic == "/nodes" => ReceiptScope::All,
                     "requests" => ReceiptScope::Topic(topic),
                     _ => ReceiptScope::Channels(topic),
                 };
@@ -339,8 +340,8 @@ impl Scenario {
     fn identify(&mut self, client: &str, host: &str, at: MemberId) {
         let (now, quorum) = (self.now(), self.can_commit(at));
         let (remote, info) = (format!("10.0.0.1:{client}"), PeerInfo::default());
-        let owner = &mut self.member(at).owner;
-        let (id, reply) = owner.identify(now, producer(host), info, remote, quorum);
+        let Member { owner, db, .. } = self.member(at);
+        let (id, reply) = owner.identify(now, producer(host), info, remote, db.as_ref(), quorum);
         let opened = Client {
             member: at,
             id,

@@ -89,7 +89,7 @@ impl Cluster {
             let mut nsqd = producer(&format!("other{}", self.millis));
             nsqd.tcp_port = tcp_port;
             let (now, owner) = (self.now(), &mut self.member.owner);
-            owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), true);
+            owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), None, true);
         }
     }
 
@@ -258,6 +258,7 @@ fn a_new_nsqd_waits_only_once_for_a_disk_that_has_begun_to_hang() {
         producer("new"),
         PeerInfo::default(),
         "1:2".into(),
+        None,
         true,
     );
     cluster.session = session;

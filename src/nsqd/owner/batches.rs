@@ -14,9 +14,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::budget::LatencyTracker;
 use super::orphans::is_listed;
-use super::producer::{
-    EVENT_OVERHEAD_BYTES, ProposedChange, Withdrawal, claim_event, name_event_size,
-};
+use super::producer::{EVENT_OVERHEAD_BYTES, ProposedChange, Withdrawal, claim_event, event_size};
 use super::receipts::Receipt;
 use super::reconcile::{ReconcileStep, Reconciler};
 use super::{Effect, Now, Ticket, Verdict};
@@ -263,43 +261,6 @@ impl Owner {
     }
 }
 
-/// The approximate size of an event.
-fn event_size(event: &Event) -> usize {
-    let (producer, names) = match event {
-        Event::Attach {
-            producer,
-            remote_address,
-            info,
-            ..
-        } => {
-            let texts = [
-                remote_address,
-                &info.hostname,
-                &info.version,
-                &info.topology_zone,
-                &info.topology_region,
-            ];
-            (producer, texts.into_iter().map(String::len).sum())
-        }
-        Event::Claim {
-            producer,
-            topic,
-            channel,
-        }
-        | Event::Release {
-            producer,
-            topic,
-            channel,
-        } => return name_event_size(producer, topic, channel.as_deref()),
-        Event::Detach { producer, .. }
-        | Event::Vacate { producer, .. }
-        | Event::SetActive { producer, .. } => (producer, 0),
-        // The owner proposes no other events.
-        _ => return EVENT_OVERHEAD_BYTES,
-    };
-    producer.broadcast_address.len() + names + EVENT_OVERHEAD_BYTES
-}
-
 impl Owner {
     /// Replies to the commands that wait for a batch that is now committed.
     pub fn committed(&mut self, now: Now, sequence: u64, rejected: &[(u32, Refusal)]) {
@@ -451,6 +412,9 @@ impl Owner {
         let mut disagrees = false;
         producer.undecided.remove(&change);
         match change {
+            // The registry may already show the `Attach` of a receipt that follows.
+            ProposedChange::Detached(_) | ProposedChange::Vacated(_)
+                if producer.undecided.attach => {}
             ProposedChange::Attached(_) => {
                 disagrees = recorded().is_none_or(|known| known.incarnation != local.incarnation);
             }

@@ -27,14 +27,15 @@ const MAX_SESSIONS_PER_PRODUCER: usize = 64;
 const DUPLICATE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Owner {
-    /// Handles IDENTIFY, which starts a session. The response does not depend on the outcome, but waiting gives the
-    /// attachment time to be recorded first.
+    /// Handles IDENTIFY, which starts a session. The response does not depend on the outcome. With `commit`, waiting
+    /// gives the attachment time to be recorded first.
     pub fn identify(
         &mut self,
         now: Now,
         producer: ProducerId,
         info: PeerInfo,
         remote_address: String,
+        db: Option<&RegistrationDb>,
         can_commit: bool,
     ) -> (SessionId, CommandReply) {
         let can_commit = self.begin_command(now, can_commit);
@@ -68,7 +69,12 @@ impl Owner {
         self.report_duplicate(&id);
         self.enforce_session_limit(&id);
         self.enqueue(&id);
-        let reply = self.wait_for_commit(session, &id, WaitCondition::Attached, can_commit);
+        let facts = CommandFacts {
+            can_queue_receipt: self.local.is_some() && db.is_some() && self.accepts_receipts(&id),
+            ..CommandFacts::needing_commit(can_commit)
+        };
+        let wait = self.decide_wait(session, &WaitCondition::Attached, facts);
+        let reply = self.begin_wait(session, &id, WaitCondition::Attached, wait, db);
         (session, reply)
     }
 

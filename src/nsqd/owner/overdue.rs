@@ -268,7 +268,7 @@ impl Owner {
         };
         let stays_recorded = |name: &SharedRegistrationKey| {
             let (topic, channel) = name;
-            !producer.undecided.attachment
+            !producer.undecided.has_attachment()
                 && !producer.undecided.contains(name)
                 && db.is_claim_recorded(local.member, id, topic, channel.as_deref())
         };

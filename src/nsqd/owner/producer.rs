@@ -10,7 +10,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::kept_claims::KeptClaims;
 use super::remote_removals::RemoteRemovals;
-use super::session::{Channels, Claims};
+use super::session::{Channels, Claims, Session};
 use super::{MonotonicTime, SessionId, Ticket, Verdict};
 
 /// Limit of names queued for comparison. Beyond it, a full scan replaces the queue.
@@ -43,8 +43,6 @@ pub(super) struct ProducerState {
     /// The comparison of all names, if one is in progress.
     pub(super) full_scan: Option<FullScan>,
     pub(super) undecided: UndecidedChanges,
-    /// Whether the attachment's last proposed change is an `Attach`.
-    pub(super) was_attach_proposed: bool,
     /// The size of the receipts that are not in a batch yet.
     pub(super) queued_receipt_bytes: usize,
     pub(super) waiters: BTreeMap<WaitCondition, Vec<Ticket>>,
@@ -127,7 +125,9 @@ pub(super) struct AbsentScan {
 /// Changes that were proposed, or queued as receipts, but not applied here yet.
 #[derive(Debug, Default)]
 pub(super) struct UndecidedChanges {
-    pub(super) attachment: bool,
+    /// A `Detach` or a `Vacate`. If an `Attach` is undecided too, the `Attach` is the later change.
+    pub(super) detach: bool,
+    pub(super) attach: bool,
     pub(super) activity: bool,
     /// The number of claims of each name, and of releases of each channel.
     names: BTreeMap<SharedRegistrationKey, usize>,
@@ -138,9 +138,8 @@ pub(super) struct UndecidedChanges {
 impl UndecidedChanges {
     pub(super) fn insert(&mut self, change: &ProposedChange) {
         match change {
-            ProposedChange::Attached(_)
-            | ProposedChange::Detached(_)
-            | ProposedChange::Vacated(_) => self.attachment = true,
+            ProposedChange::Attached(_) => self.attach = true,
+            ProposedChange::Detached(_) | ProposedChange::Vacated(_) => self.detach = true,
             ProposedChange::Active(..) => self.activity = true,
             ProposedChange::Released(_, (topic, None)) => {
                 *self.topics.entry(topic.clone()).or_default() += 1;
@@ -153,9 +152,8 @@ impl UndecidedChanges {
 
     pub(super) fn remove(&mut self, change: &ProposedChange) {
         match change {
-            ProposedChange::Attached(_)
-            | ProposedChange::Detached(_)
-            | ProposedChange::Vacated(_) => self.attachment = false,
+            ProposedChange::Attached(_) => self.attach = false,
+            ProposedChange::Detached(_) | ProposedChange::Vacated(_) => self.detach = false,
             ProposedChange::Active(..) => self.activity = false,
             ProposedChange::Released(_, (topic, None)) => decrement(&mut self.topics, topic),
             ProposedChange::Claimed(_, name) | ProposedChange::Released(_, name) => {
@@ -164,13 +162,18 @@ impl UndecidedChanges {
         }
     }
 
+    /// Whether a change of the attachment is undecided.
+    pub(super) fn has_attachment(&self) -> bool {
+        self.attach || self.detach
+    }
+
     /// Whether a release of the whole topic is undecided.
     pub(super) fn releases_topic(&self, topic: &str) -> bool {
         self.topics.contains_key(topic)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        !self.attachment && !self.activity && self.names.is_empty() && self.topics.is_empty()
+        !self.has_attachment() && !self.activity && self.names.is_empty() && self.topics.is_empty()
     }
 
     /// Whether a change of the name is undecided.
@@ -235,6 +238,15 @@ impl ProducerState {
             && self.retry_at.is_none()
     }
 
+    /// Prepares for an `Attach`. `is_new` means that the registry has no attachment of the producer at this member.
+    pub(super) fn begin_attachment(&mut self, is_new: bool) {
+        if is_new {
+            // Earlier incarnations have recorded nothing.
+            self.kept_claims = KeptClaims::None;
+        }
+        self.is_active = true;
+    }
+
     pub(super) fn withdraw_all(&mut self, claims: Claims) {
         self.withdrawn.extend(
             claims
@@ -246,7 +258,7 @@ impl ProducerState {
     /// Whether the registry does not show yet that the last session has ended, or that a name was unregistered.
     pub(super) fn has_unapplied_removals(&self) -> bool {
         let has_ended = self.sessions.is_empty()
-            && (self.is_queued || self.undecided.attachment || self.queued_receipt_bytes > 0);
+            && (self.is_queued || self.undecided.has_attachment() || self.queued_receipt_bytes > 0);
         has_ended || !self.unregistered.is_empty() || !self.undecided.topics.is_empty()
     }
 
@@ -344,12 +356,59 @@ impl ProposedChange {
     }
 }
 
+/// The approximate size of an event.
+pub(super) fn event_size(event: &Event) -> usize {
+    let (producer, names) = match event {
+        Event::Attach {
+            producer,
+            remote_address,
+            info,
+            ..
+        } => {
+            let texts = [
+                remote_address,
+                &info.hostname,
+                &info.version,
+                &info.topology_zone,
+                &info.topology_region,
+            ];
+            (producer, texts.into_iter().map(String::len).sum())
+        }
+        Event::Claim {
+            producer,
+            topic,
+            channel,
+        }
+        | Event::Release {
+            producer,
+            topic,
+            channel,
+        } => return name_event_size(producer, topic, channel.as_deref()),
+        Event::Detach { producer, .. }
+        | Event::Vacate { producer, .. }
+        | Event::SetActive { producer, .. } => (producer, 0),
+        // The owner proposes no other events.
+        _ => return EVENT_OVERHEAD_BYTES,
+    };
+    producer.broadcast_address.len() + names + EVENT_OVERHEAD_BYTES
+}
+
 /// The approximate size of a `Claim` or a `Release` of this name.
 pub(super) fn name_event_size(producer: &ProducerId, topic: &str, channel: Option<&str>) -> usize {
     producer.broadcast_address.len()
         + topic.len()
         + channel.map_or(0, str::len)
         + EVENT_OVERHEAD_BYTES
+}
+
+/// The event that records the attachment of a session's producer.
+pub(super) fn attach_event(session: &Session) -> Event {
+    Event::Attach {
+        producer: (*session.producer).clone(),
+        remote_address: session.remote_address.clone(),
+        info: session.info.clone(),
+        at: session.identified_at,
+    }
 }
 
 /// The event that records a name for a producer.

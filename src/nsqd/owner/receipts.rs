@@ -1,7 +1,7 @@
 //! Queues the commands that got `OK` before their commit, with `--nsqd-ack=receipt`. PURE.
 //!
-//! A *receipt* is such a REGISTER or UNREGISTER. It is *settled* once it is applied here or pending, and an HTTP
-//! request waits until the earlier receipts that can affect it are settled. Receipts are settled in order.
+//! A *receipt* is such an IDENTIFY, REGISTER or UNREGISTER. It is *settled* once it is applied here or pending, and an
+//! HTTP request waits until the earlier receipts that can affect it are settled. Receipts are settled in order.
 //!
 //! | what happens | the receipt |
 //! |---|---|
@@ -30,7 +30,8 @@ use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistration
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::producer::{
-    ProducerState, ProposedChange, WaitCondition, claim_event, name_event_size, release_event,
+    ProducerState, ProposedChange, WaitCondition, attach_event, claim_event, event_size,
+    name_event_size, release_event,
 };
 use super::{MAX_IN_FLIGHT_BATCHES, MonotonicTime, Now, Owner, SessionId};
 use crate::config::NsqdAck;
@@ -76,47 +77,69 @@ pub(super) struct Receipt {
     id: ReceiptId,
     session: SessionId,
     producer: Arc<ProducerId>,
-    name: SharedRegistrationKey,
-    is_claim: bool,
-    /// Whether it repeats a recorded name, and has no event.
-    is_repetition: bool,
+    kind: ReceiptKind,
     /// The last REGISTER up to this command.
     last_register: u64,
     received_at: MonotonicTime,
 }
 
+#[derive(Debug, Clone)]
+enum ReceiptKind {
+    /// An IDENTIFY, with its event, because its session may end before the next batch.
+    Attach(Box<Event>),
+    Claim(SharedRegistrationKey),
+    /// A REGISTER that repeats a recorded name, and has no event.
+    Repetition(SharedRegistrationKey),
+    Release(SharedRegistrationKey),
+}
+
 impl Receipt {
     pub(super) fn event(&self) -> Option<Event> {
-        if self.is_repetition {
-            None
-        } else if self.is_claim {
-            Some(claim_event(&self.producer, &self.name))
-        } else {
-            Some(release_event(&self.producer, &self.name))
+        match &self.kind {
+            ReceiptKind::Attach(event) => Some((**event).clone()),
+            ReceiptKind::Claim(name) => Some(claim_event(&self.producer, name)),
+            ReceiptKind::Repetition(_) => None,
+            ReceiptKind::Release(name) => Some(release_event(&self.producer, name)),
         }
     }
 
     /// The approximate size of its event.
     pub(super) fn bytes(&self) -> usize {
-        if self.is_repetition {
-            return REPETITION_BYTES;
+        match &self.kind {
+            ReceiptKind::Attach(event) => event_size(event),
+            ReceiptKind::Repetition(_) => REPETITION_BYTES,
+            ReceiptKind::Claim((topic, channel)) | ReceiptKind::Release((topic, channel)) => {
+                name_event_size(&self.producer, topic, channel.as_deref())
+            }
         }
-        let (topic, channel) = &self.name;
-        name_event_size(&self.producer, topic, channel.as_deref())
     }
 
     fn change(&self) -> ProposedChange {
-        if self.is_claim {
-            ProposedChange::Claimed(self.producer.clone(), self.name.clone())
-        } else {
-            ProposedChange::Released(self.producer.clone(), self.name.clone())
+        let producer = self.producer.clone();
+        match &self.kind {
+            ReceiptKind::Attach(_) => ProposedChange::Attached(producer),
+            ReceiptKind::Claim(name) | ReceiptKind::Repetition(name) => {
+                ProposedChange::Claimed(producer, name.clone())
+            }
+            ReceiptKind::Release(name) => ProposedChange::Released(producer, name.clone()),
         }
     }
 
-    /// The topic, which a claim of a channel implies.
-    fn topic_name(&self) -> SharedRegistrationKey {
-        let (topic, _) = &self.name;
-        (topic.clone(), None)
+    fn has_event(&self) -> bool {
+        !matches!(self.kind, ReceiptKind::Repetition(_))
+    }
+
+    /// Whether it lists something, which a read-only member cannot commit.
+    fn is_addition(&self) -> bool {
+        !matches!(self.kind, ReceiptKind::Release(_))
+    }
+
+    /// The name of a REGISTER.
+    fn registered_name(&self) -> Option<&SharedRegistrationKey> {
+        match &self.kind {
+            ReceiptKind::Claim(name) | ReceiptKind::Repetition(name) => Some(name),
+            ReceiptKind::Attach(_) | ReceiptKind::Release(_) => None,
+        }
     }
 }
 
@@ -145,6 +168,24 @@ impl ReceiptQueue {
 
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    fn push(&mut self, receipt: Receipt) {
+        self.last = receipt.id;
+        if let ReceiptKind::Claim((topic, channel))
+        | ReceiptKind::Repetition((topic, channel))
+        | ReceiptKind::Release((topic, channel)) = &receipt.kind
+        {
+            let last = self.last_by_topic.entry(topic.clone()).or_default();
+            last.topic = receipt.id;
+            // nsqd registers a new topic while it requests the topic's channels, and holds up the publisher meanwhile.
+            // The UNREGISTER of a topic does count, because it removes ephemeral channels.
+            if channel.is_some() || !receipt.is_addition() {
+                last.channels = receipt.id;
+            }
+        }
+        self.bytes += receipt.bytes();
+        self.queue.push_back(receipt);
     }
 
     fn settle(&mut self, through: ReceiptId) {
@@ -205,19 +246,13 @@ impl Owner {
         self.receipts.bytes = 0;
     }
 
-    /// Whether receipts are enabled, the queue has room, and the producer will be attached when the next batch is
-    /// applied. The last holds after every IDENTIFY that was committed in time.
+    /// Whether a REGISTER or UNREGISTER can become a receipt.
     pub(super) fn can_queue_receipt(&self, id: &ProducerId, db: Option<&RegistrationDb>) -> bool {
-        if self.settings.nsqd_ack != NsqdAck::Receipt {
-            return false;
-        }
-        let will_be_attached = self.producers.get(id).is_some_and(|producer| {
-            if producer.undecided.attachment {
-                producer.was_attach_proposed
-            } else {
-                db.is_some_and(|db| self.is_attachment_current(id, db))
-            }
-        });
+        self.accepts_receipts(id) && self.will_be_attached(id, db)
+    }
+
+    /// Whether receipts are enabled, and the queue has room.
+    pub(super) fn accepts_receipts(&self, id: &ProducerId) -> bool {
         // Behind a backlog that expires, every command would wait for the whole timeout, and the queue would keep
         // growing. The budget of the ordinary wait prevents both.
         let has_expired = self
@@ -225,7 +260,16 @@ impl Owner {
             .queue
             .front()
             .is_some_and(|first| first.id <= self.receipts.settled);
-        will_be_attached && !(has_expired && self.has_receipt_backlog(id))
+        self.settings.nsqd_ack == NsqdAck::Receipt && !(has_expired && self.has_receipt_backlog(id))
+    }
+
+    /// Whether the producer will be attached when a receipt that is queued now is applied.
+    fn will_be_attached(&self, id: &ProducerId, db: Option<&RegistrationDb>) -> bool {
+        self.producers.get(id).is_some_and(|producer| {
+            producer.undecided.attach
+                || !producer.undecided.detach
+                    && db.is_some_and(|db| self.is_attachment_current(id, db))
+        })
     }
 
     /// Whether the producer, or all producers together, send faster than the cluster commits.
@@ -235,7 +279,7 @@ impl Owner {
             || self.receipts.bytes >= TOTAL_THROTTLE_BYTES
     }
 
-    /// Queues the change of a REGISTER or UNREGISTER, if it has one.
+    /// Queues the change of a command, if it has one.
     pub(super) fn queue_receipt(
         &mut self,
         session: SessionId,
@@ -243,45 +287,54 @@ impl Owner {
         condition: WaitCondition,
         db: Option<&RegistrationDb>,
     ) -> Option<ReceiptId> {
-        let is_claim = matches!(condition, WaitCondition::Claim(_));
-        let (WaitCondition::Claim(name) | WaitCondition::Release(name)) = condition else {
-            return None;
-        };
-        let (topic, channel) = &name;
-        // A session withdraws only its own claim, and another session of the producer still has one.
-        if !is_claim && self.is_wanted(id, topic, channel.as_deref()) {
-            return None;
-        }
-        let is_repetition = is_claim && db.is_some_and(|db| self.is_repetition(id, &name, db));
-        self.begin_work();
-        let producer = self.producers.get_mut(id)?;
-        self.receipts.last.0 += 1;
-        let last = self
-            .receipts
-            .last_by_topic
-            .entry(topic.clone())
-            .or_default();
-        last.topic = self.receipts.last;
-        // nsqd registers a new topic while it requests the topic's channels, and holds up the publisher meanwhile. The
-        // UNREGISTER of a topic does count, because it removes ephemeral channels.
-        if channel.is_some() || !is_claim {
-            last.channels = self.receipts.last;
-        }
         let receipt = Receipt {
-            id: self.receipts.last,
+            id: ReceiptId(self.receipts.last.0 + 1),
             session,
             producer: id.clone(),
-            name,
-            is_claim,
-            is_repetition,
+            kind: self.receipt_kind(session, id, condition, db)?,
             last_register: self.last_register,
             received_at: self.now.monotonic,
         };
+        self.begin_work();
+        let producer = self.producers.get_mut(id)?;
+        if let (ReceiptKind::Attach(_), Some((local, db))) = (&receipt.kind, self.local.zip(db)) {
+            producer.begin_attachment(db.recorded_attachment(local.member, id).is_none());
+        }
         producer.undecided.insert(&receipt.change());
         producer.queued_receipt_bytes += receipt.bytes();
-        self.receipts.bytes += receipt.bytes();
-        self.receipts.queue.push_back(receipt);
+        self.receipts.push(receipt);
         Some(self.receipts.last)
+    }
+
+    /// Returns `None` if the command changes nothing.
+    fn receipt_kind(
+        &self,
+        session: SessionId,
+        id: &ProducerId,
+        condition: WaitCondition,
+        db: Option<&RegistrationDb>,
+    ) -> Option<ReceiptKind> {
+        match condition {
+            WaitCondition::Attached if self.will_be_attached(id, db) => None,
+            WaitCondition::Attached => {
+                let event = attach_event(self.sessions.get(&session)?);
+                Some(ReceiptKind::Attach(Box::new(event)))
+            }
+            WaitCondition::Claim(name)
+                if db.is_some_and(|db| self.is_repetition(id, &name, db)) =>
+            {
+                Some(ReceiptKind::Repetition(name))
+            }
+            WaitCondition::Claim(name) => Some(ReceiptKind::Claim(name)),
+            // A session withdraws only its own claim, and another session of the producer still has one.
+            WaitCondition::Release((topic, channel))
+                if self.is_wanted(id, &topic, channel.as_deref()) =>
+            {
+                None
+            }
+            WaitCondition::Release(name) => Some(ReceiptKind::Release(name)),
+            WaitCondition::Active | WaitCondition::SessionEnded => None,
+        }
     }
 
     /// Whether a REGISTER repeats a name that was kept for a reconnecting nsqd.
@@ -292,7 +345,10 @@ impl Owner {
         db: &RegistrationDb,
     ) -> bool {
         self.producers.get(id).is_some_and(|producer| {
-            producer.kept_claims.is_some() && !producer.undecided.contains(name)
+            // An undecided `Detach` is about to remove what the registry still shows.
+            producer.kept_claims.is_some()
+                && !producer.undecided.detach
+                && !producer.undecided.contains(name)
         }) && self.is_recorded(id, name, db)
     }
 
@@ -305,9 +361,13 @@ impl Owner {
         // The process may have been suspended since the last tick.
         self.expire_late_receipts(Some(db));
         if budget.removals_only
-            && let Some(last_claim) = self.receipts.queue.iter().rfind(|receipt| receipt.is_claim)
+            && let Some(last) = self
+                .receipts
+                .queue
+                .iter()
+                .rfind(|receipt| receipt.is_addition())
         {
-            self.expire_receipts(self.now, last_claim.id, Some(db));
+            self.expire_receipts(self.now, last.id, Some(db));
         }
         let share = |limit: usize| limit - limit / RECONCILER_SHARE_DIVISOR;
         let mut taken = Vec::new();
@@ -322,21 +382,39 @@ impl Owner {
             if let Some(producer) = self.producers.get_mut(&receipt.producer) {
                 producer.queued_receipt_bytes -= receipt.bytes();
             }
-            let (topic, channel) = &receipt.name;
-            // After an outage, the claim would list an nsqd that has stopped, or bring back a deleted name.
-            let is_obsolete = receipt.id <= self.receipts.settled
-                && !self.is_wanted(&receipt.producer, topic, channel.as_deref());
-            if receipt.is_claim && (is_obsolete || budget.removals_only) {
+            if receipt.is_addition() && (budget.removals_only || self.is_outdated(&receipt)) {
                 self.on_change_applied(receipt.change(), true, receipt.last_register, db);
                 self.on_producer_changes_applied(Some(receipt.producer));
-            } else {
-                // A batch without events would not be sent.
-                receipt.is_repetition &= events > 0;
-                events += usize::from(!receipt.is_repetition);
-                taken.push(receipt);
+                continue;
             }
+            match &mut receipt.kind {
+                // During an outage, the nsqd may have been restarted with other settings.
+                ReceiptKind::Attach(event) => {
+                    if let Some(newest) = self.sessions_of(&receipt.producer).last() {
+                        **event = attach_event(newest);
+                    }
+                }
+                // A batch without events would not be sent.
+                ReceiptKind::Repetition(name) if events == 0 => {
+                    receipt.kind = ReceiptKind::Claim(name.clone());
+                }
+                _ => {}
+            }
+            events += usize::from(receipt.has_event());
+            taken.push(receipt);
         }
         taken
+    }
+
+    /// Whether an IDENTIFY or a REGISTER has expired, and was undone since. After an outage, its event would list an
+    /// nsqd that has stopped, or bring back a deleted name.
+    fn is_outdated(&self, receipt: &Receipt) -> bool {
+        let id = &receipt.producer;
+        receipt.id <= self.receipts.settled
+            && match receipt.registered_name() {
+                Some((topic, channel)) => !self.is_wanted(id, topic, channel.as_deref()),
+                None => self.sessions_of(id).next().is_none(),
+            }
     }
 
     /// Whether the last batch has a receipt that has not expired, even if the process was suspended since the last tick.
@@ -361,12 +439,12 @@ impl Owner {
         let receipts = std::mem::take(&mut batch.receipts);
         let events = receipts
             .iter()
-            .filter(|receipt| !receipt.is_repetition)
+            .filter(|receipt| receipt.has_event())
             .count();
         let mut positions = batch.first_position - events..;
         for receipt in &receipts {
-            let is_rejected = if receipt.is_repetition {
-                !self.is_recorded(&receipt.producer, &receipt.name, db)
+            let is_rejected = if let ReceiptKind::Repetition(name) = &receipt.kind {
+                !self.is_recorded(&receipt.producer, name, db)
             } else {
                 let position = positions.next();
                 rejected
@@ -376,18 +454,21 @@ impl Owner {
             if is_rejected && receipt.id > self.receipts.settled {
                 self.make_pending(receipt, Some(db));
             }
-            if receipt.is_claim && !is_rejected {
+            if let Some((topic, _)) = receipt.registered_name()
+                && !is_rejected
+            {
                 // If the channel was unregistered since, its topic is what is left of the REGISTER.
                 self.update_session(receipt.session, |session| {
-                    session.confirm(&receipt.topic_name(), receipt.last_register);
+                    session.confirm(&(topic.clone(), None), receipt.last_register);
                 });
             }
             self.on_change_applied(receipt.change(), is_rejected, receipt.last_register, db);
-            // Usually nothing has waited for the receipt, and the reconciler's turn would be wasted.
-            if self
-                .producers
-                .get(&receipt.producer)
-                .is_some_and(ProducerState::waits_for_undecided)
+            // Usually nothing has waited for a name, and the reconciler's turn would be wasted.
+            if matches!(receipt.kind, ReceiptKind::Attach(_))
+                || self
+                    .producers
+                    .get(&receipt.producer)
+                    .is_some_and(ProducerState::waits_for_undecided)
             {
                 self.on_producer_changes_applied(Some(receipt.producer.clone()));
             }
@@ -399,19 +480,28 @@ impl Owner {
 
     /// Treats a receipt like a command that has timed out, as far as later commands have not undone it.
     fn make_pending(&mut self, receipt: &Receipt, db: Option<&RegistrationDb>) {
-        if !receipt.is_claim {
-            let condition = WaitCondition::Release(receipt.name.clone());
-            return self.mark_overdue(receipt.session, &receipt.producer, &condition);
-        }
-        for name in [receipt.topic_name(), receipt.name.clone()] {
+        let id = &receipt.producer;
+        let name = match &receipt.kind {
+            ReceiptKind::Claim(name) | ReceiptKind::Repetition(name) => name,
+            ReceiptKind::Release(name) => {
+                let condition = WaitCondition::Release(name.clone());
+                return self.mark_overdue(receipt.session, id, &condition);
+            }
+            ReceiptKind::Attach(_) => {
+                // Later sessions of the producer rely on the same receipt.
+                for session in self.session_ids(id) {
+                    self.mark_overdue(session, id, &WaitCondition::Attached);
+                }
+                return;
+            }
+        };
+        // A claim of a channel implies its topic.
+        let (topic, _) = name;
+        for name in [(topic.clone(), None), name.clone()] {
             let (topic, channel) = &name;
             let session = self.sessions.get(&receipt.session);
             if session.is_some_and(|session| session.claims.contains(topic, channel.as_deref())) {
-                self.mark_overdue(
-                    receipt.session,
-                    &receipt.producer,
-                    &WaitCondition::Claim(name),
-                );
+                self.mark_overdue(receipt.session, id, &WaitCondition::Claim(name));
             } else {
                 self.keep_orphans(vec![name], db);
             }
@@ -431,8 +521,7 @@ impl Owner {
             .filter(|batch| batch.committed_at.is_none())
             .flat_map(|batch| &batch.receipts)
             .chain(&self.receipts.queue)
-            .filter(|receipt| receipt.is_claim)
-            .map(|receipt| (&receipt.name, receipt.last_register))
+            .filter_map(|receipt| Some((receipt.registered_name()?, receipt.last_register)))
     }
 
     /// The receipts in batches and in the queue, the oldest first.

@@ -14,9 +14,9 @@ use raftlookupd_raft::storage::registry::db::{
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
 use super::audit::Audit;
-use super::kept_claims::KeptClaims;
 use super::producer::{
-    FullScan, ProducerState, ProposedChange, WaitCondition, Withdrawal, claim_event, release_event,
+    FullScan, ProducerState, ProposedChange, WaitCondition, Withdrawal, attach_event, claim_event,
+    release_event,
 };
 use super::session::Session;
 use super::{MonotonicTime, SessionId, Ticket};
@@ -69,7 +69,7 @@ impl Reconciler<'_> {
     }
 
     fn find_change(&mut self) -> ReconcileStep {
-        if self.producer.undecided.attachment {
+        if self.producer.undecided.has_attachment() {
             // Every other change depends on the attachment, and the registry does not show its next state yet.
             return ReconcileStep::Idle;
         }
@@ -262,24 +262,13 @@ impl Reconciler<'_> {
     }
 
     fn attach(&mut self, newest: &Session, is_new: bool) -> ReconcileStep {
-        if is_new {
-            // Earlier incarnations have recorded nothing.
-            self.producer.kept_claims = KeptClaims::None;
-        }
-        self.producer.was_attach_proposed = true;
-        self.producer.is_active = true;
-        let event = Event::Attach {
-            producer: (**self.id).clone(),
-            remote_address: newest.remote_address.clone(),
-            info: newest.info.clone(),
-            at: newest.identified_at,
-        };
+        self.producer.begin_attachment(is_new);
+        let event = attach_event(newest);
         ReconcileStep::Change(Box::new(event), ProposedChange::Attached(self.id.clone()))
     }
 
     fn detach(&mut self) -> ReconcileStep {
         self.clear_queued_names();
-        self.producer.was_attach_proposed = false;
         let event = Event::Detach {
             producer: (**self.id).clone(),
             at: match self.producer.disconnected_at {
@@ -293,7 +282,6 @@ impl Reconciler<'_> {
     /// Records the end of the last session although its claims are kept: this member may stop before
     /// it removes them.
     fn vacate(&mut self) -> ReconcileStep {
-        self.producer.was_attach_proposed = false;
         let event = Event::Vacate {
             producer: (**self.id).clone(),
             at: self.producer.disconnected_at,
@@ -318,7 +306,7 @@ impl Reconciler<'_> {
         self.producer.registered.clear();
         self.producer.full_scan = None;
         self.producer.remote_removals.clear();
-        if !self.producer.undecided.attachment
+        if !self.producer.undecided.has_attachment()
             && self.db.recorded_attachment(self.member, self.id).is_none()
         {
             self.complete_waiters(&WaitCondition::SessionEnded);

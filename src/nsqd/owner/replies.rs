@@ -273,7 +273,7 @@ impl Owner {
         let Some(producer) = self.producers.get(id) else {
             return false;
         };
-        !producer.undecided.attachment
+        !producer.undecided.has_attachment()
             && self.is_recorded(id, name, db)
             && !producer.undecided.contains(name)
             && self.is_attachment_current(id, db)
@@ -299,7 +299,7 @@ impl Owner {
         let (Some(producer), Some(local)) = (self.producers.get(id), self.local) else {
             return true;
         };
-        let is_undecided = producer.undecided.attachment || producer.undecided.affects(name);
+        let is_undecided = producer.undecided.has_attachment() || producer.undecided.affects(name);
         !self.is_wanted(id, topic, channel)
             && (is_undecided
                 || db.is_claim_recorded(local.member, id, topic, channel)

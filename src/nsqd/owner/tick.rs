@@ -245,7 +245,7 @@ impl Owner {
                 is_active: true,
                 ..ProducerState::default()
             });
-        if !producer.sessions.is_empty() || producer.undecided.attachment {
+        if !producer.sessions.is_empty() || producer.undecided.has_attachment() {
             return false;
         }
         producer.kept_claims = KeptClaims::None;

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | the member knows that it cannot commit | is refused at once, and becomes pending |
 //! | `--nsqd-ack=receipt`, and the change can be queued as a [receipt](super::receipts) | gets `OK` at once, unless it is far ahead of the cluster |
+//! | `--nsqd-ack=receipt`, and an IDENTIFY cannot be queued | gets its response at once, and becomes pending |
 //! | `--fast-nsqd-start=on`, and a [starting](super::start) nsqd registers a listed name | is deferred at once, and becomes pending |
 //! | a REGISTER follows an IDENTIFY that has timed out, and is still not committed | is refused at once, and becomes pending |
 //! | the cluster is slow, and the session has spent its [budget](super::budget) | is refused at once, and becomes pending |
@@ -18,6 +19,7 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::producer::{ProducerState, WaitCondition};
 use super::{MonotonicTime, Now, Owner, SessionId, Ticket};
+use crate::config::NsqdAck;
 
 /// How long a closing session waits for the release of its claims before the connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,7 +39,7 @@ pub(super) struct CommandFacts {
     pub(super) changes_nothing: bool,
     /// Whether a starting nsqd that has waited long enough registers a name that is listed.
     pub(super) is_deferrable: bool,
-    /// See [`Owner::can_queue_receipt`].
+    /// Whether the command can become a [receipt](super::receipts).
     pub(super) can_queue_receipt: bool,
 }
 
@@ -83,6 +85,10 @@ impl Owner {
             let is_throttled = self.has_receipt_backlog(&session.producer);
             return Wait::Receipt { is_throttled };
         }
+        // Until nsqd has greeted all its lookupds, it creates topics without asking for their channels.
+        if self.settings.nsqd_ack == NsqdAck::Receipt && *condition == WaitCondition::Attached {
+            return Wait::Refused;
+        }
         // nsqd registers every name twice when it starts, so even the barrier for a recorded name is skipped.
         if self.settings.fast_nsqd_start && facts.is_deferrable {
             return Wait::Deferred;
@@ -114,9 +120,7 @@ impl Owner {
 
     /// Whether commits are slow, and the producer's attachment still waits for one.
     fn is_attachment_stuck(&self, id: &ProducerId) -> bool {
-        let is_attaching = |producer: &ProducerState| {
-            producer.undecided.attachment && producer.was_attach_proposed
-        };
+        let is_attaching = |producer: &ProducerState| producer.undecided.attach;
         !self.commit_latency.is_fast()
             && self.producers.get(id).is_some_and(is_attaching)
             && self

@@ -100,7 +100,7 @@ impl WantedView<'_> {
             || member.is_some_and(|member| member.away.is_some())
             || self.producer.is_some_and(|producer| {
                 let mut removed = producer.remote_removals.names();
-                producer.undecided.attachment
+                producer.undecided.has_attachment()
                     || producer.undecided.activity
                     || producer.remote_removals.needs_restore() && producer.is_reconciling()
                     || removed.any(|name| self.is_served(name))

@@ -194,8 +194,11 @@ impl World {
             };
             let remote = format!("10.0.0.1:{connection}");
             let node = &mut self.nodes[node_index];
-            let owner = &mut node.member.owner;
-            let (session, reply) = owner.identify(now, producer, info, remote, can_add);
+            let db = node.member.db.as_ref();
+            let (session, reply) = node
+                .member
+                .owner
+                .identify(now, producer, info, remote, db, can_add);
             receiving.session = Some(session);
             node.sessions.insert(session, connection);
             self.checker
