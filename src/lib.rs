@@ -16,6 +16,7 @@
 //!   all connections have registered.
 //! - [`http`] serves consumers and operators, with the JSON types of [`api`], which the commands also read. `auth`
 //!   authorizes requests by their tokens.
+//! - `http_client` sends the requests of commands, and those of members to nsqds.
 //! - `security` loads certificates, the cluster secret and tokens, and reloads them when their files change.
 //! - `metrics` exposes metrics for Prometheus.
 //! - `text` parses and formats durations, JSON and TOML, and escapes untrusted text.
@@ -34,6 +35,7 @@ pub mod error;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod http;
+mod http_client;
 pub mod logging;
 mod metrics;
 mod net;

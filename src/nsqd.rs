@@ -7,6 +7,7 @@
 //! - `shared_scans` shares the search for pending registrations between HTTP requests.
 //! - [`owner`] tracks what the sessions of this member have registered, compares that with what the registry records,
 //!   and proposes the difference. PURE.
+//! - `client` sends requests to the HTTP port of an nsqd, for commands and for members.
 
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ use crate::nsqd::handle::OwnerHandle;
 use crate::security::socket::ClientTlsAcceptor;
 use crate::version;
 
+pub(crate) mod client;
 pub(crate) mod connection;
 pub(crate) mod handle;
 pub mod owner;

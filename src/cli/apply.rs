@@ -15,7 +15,7 @@ use raftlookupd_raft::storage::registry::values::RegistrationKey;
 use serde_json::{Value, json};
 
 use crate::api::PinnedName;
-use crate::cli::client::http::for_each_concurrent;
+use crate::cli::client::concurrent::for_each_concurrent;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::client::{ClientArgs, ClusterClient};
 use crate::cli::fleet::comparison::group_names;

@@ -23,12 +23,12 @@ use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use crate::cli::client::DEFAULT_ENDPOINTS;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
-use crate::cli::client::http::StreamingResponse;
 use crate::cli::client::token::Token;
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
 use crate::cli::recover::{chown_to_owner, warn_of_original_nsqds};
 use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};
 use crate::error::{CliError, Error, FailureKind};
+use crate::http_client::StreamingResponse;
 use crate::text::typing_mistakes::check_new_data_path;
 
 /// The file name that means standard input or output.

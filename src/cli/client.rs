@@ -10,19 +10,17 @@
 //!
 //! - `routes` has a typed method for the routes that commands use.
 //! - `response` interprets what an endpoint has sent. PURE.
-//! - `nsqd` is the client of one nsqd, and `nsqd_stats` parses its statistics.
-//! - `http`, `dial`, `address`, `credentials`, `token` and `retry` are the transport below both clients.
+//! - `transport`, `address`, `credentials` and `token` say how to reach a member.
+//! - `retry` repeats requests, and `concurrent` sends many at a time.
 
 pub(super) mod address;
+pub(super) mod concurrent;
 pub(super) mod credentials;
-pub(super) mod dial;
-pub(super) mod http;
-pub(super) mod nsqd;
-pub(super) mod nsqd_stats;
 mod response;
 pub(super) mod retry;
 mod routes;
 pub(super) mod token;
+pub(super) mod transport;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,12 +38,12 @@ use tokio::task::JoinSet;
 
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
-use crate::cli::client::http::{BufferedResponse, HttpClient, StreamingResponse};
 use crate::cli::client::retry::{Throttle, rate_limit_delay};
 use crate::cli::client::token::Token;
 use crate::cli::output::{OutputFormat, print_note};
 use crate::config::ENDPOINTS_VAR;
 use crate::error::{CliError, FailureKind};
+use crate::http_client::{BufferedResponse, HttpClient, StreamingResponse};
 pub(super) use response::combine_failures;
 use response::{
     EndpointResponse, Freshness, classify_request_error, decode_change, decode_json, interpret,
@@ -123,7 +121,7 @@ impl ClusterClient {
             .client_config(&endpoints)
             .map_err(CliError::other)?;
         Ok(ClusterClient {
-            http: HttpClient::new(tls, CONNECT_TIMEOUT, headers).with_token(token),
+            http: transport::member_client(tls, CONNECT_TIMEOUT, headers, token),
             endpoints,
             response_timeout: RESPONSE_TIMEOUT,
             throttle: Throttle::default(),

@@ -19,8 +19,6 @@ use crate::api::{
 };
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
-use crate::cli::client::dial::resolve;
-use crate::cli::client::nsqd::{STEP_TIMEOUT, try_addresses};
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::cluster::CombinedView;
 use crate::cli::fleet::Fleet;
@@ -29,7 +27,9 @@ use crate::cli::nsqds::is_stranded;
 use crate::cli::output::{OutputFormat, pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
 use crate::error::{CliError, FailureKind};
+use crate::http_client::dial::resolve;
 use crate::net::address::{is_loopback, join_host_port, split_host_port};
+use crate::nsqd::client::{STEP_TIMEOUT, try_addresses};
 use crate::text::escape::escape;
 use findings::{
     ChannelsError, Finding, MemberReport, ProbeResult, Survey, SurveyedMember, SurveyedNsqd,

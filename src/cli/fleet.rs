@@ -23,11 +23,11 @@ use rustls::ClientConfig;
 use crate::api::RegisteredNsqd;
 use crate::cli::client::ClusterClient;
 use crate::cli::client::credentials::NsqdTlsArgs;
-use crate::cli::client::nsqd::{NsqdClient, NsqdError};
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::output::{join_some, print_note};
 use crate::cli::progress::Progress;
 use crate::error::CliError;
+use crate::nsqd::client::{NsqdClient, NsqdError};
 use crate::text::escape::escape;
 pub(super) use delete::Deletion;
 

@@ -17,7 +17,7 @@ use rustls::ClientConfig;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{TlsArgs, read_flag_file};
 use crate::cli::client::endpoints_from_environment;
-use crate::cli::client::http::HttpClient;
+use crate::cli::client::transport::member_client;
 use crate::cli::output::{print_note, print_text};
 use crate::cli::{CliAction, parse_args};
 use crate::config;
@@ -85,7 +85,7 @@ pub(super) async fn run(health: HealthCommand) -> std::result::Result<(), CliErr
         }
     };
     let tls = tls.map_err(CliError::other)?;
-    let client = HttpClient::new(tls, RESPONSE_TIMEOUT, HeaderMap::new());
+    let client = member_client(tls, RESPONSE_TIMEOUT, HeaderMap::new(), None);
     let url = match health.probe {
         Probe::Live => endpoint.url("/livez", &[]),
         Probe::Ready => endpoint.url("/readyz", &[]),

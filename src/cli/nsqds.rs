@@ -27,13 +27,13 @@ use tokio::task::{JoinSet, LocalSet};
 use crate::api::{self, RegisteredNsqd};
 use crate::cli::client::address::parse_nsqd_address;
 use crate::cli::client::credentials::NsqdTlsArgs;
-use crate::cli::client::nsqd::{NsqdClient, NsqdError, check_connect, try_addresses};
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::output::{
     OutputFormat, format_table, join_or, pluralize, print_note, print_result,
 };
 use crate::error::{CliError, FailureKind};
+use crate::nsqd::client::{NsqdClient, NsqdError, check_connect, try_addresses};
 use crate::text::escape::escape;
 pub(super) use lookupds::LookupdClassifier;
 use lookupds::resolve_lookupd;

@@ -19,10 +19,10 @@ use tokio::time::{sleep, timeout};
 use crate::api::ClusterHealth;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
-use crate::cli::client::http::StreamingResponse;
 use crate::cli::client::token::Token;
 use crate::cli::client::{ClusterClient, combine_failures};
 use crate::error::{CliError, FailureKind};
+use crate::http_client::StreamingResponse;
 use crate::text::escape::escape;
 
 /// Timeout of the check that a member does not hang, if there are other endpoints to try.

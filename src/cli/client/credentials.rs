@@ -106,14 +106,7 @@ impl NsqdTlsArgs {
             read_named_file("--nsqd-cert-file", certificate, NSQD_CERT_FILE_VAR)?,
             || read_named_file("--nsqd-key-file", key.or(certificate), NSQD_KEY_FILE_VAR),
         )?;
-        // The errors name the flags for members, which differ from ours only in this prefix.
-        tls::cli_client_config(ca.as_deref(), identity).map_err(|reason| {
-            ["ca-file", "cert-file", "key-file"]
-                .iter()
-                .fold(reason, |reason, flag| {
-                    reason.replace(&format!("--{flag}"), &format!("--nsqd-{flag}"))
-                })
-        })
+        tls::cli_client_config(ca.as_deref(), identity)
     }
 }
 

@@ -12,9 +12,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use crate::api::ErrorMessage;
-use crate::cli::client::http::{BufferedResponse, RequestError};
 use crate::cli::client::token::TOKEN_ADVICE;
 use crate::error::{CliError, FailureKind, code};
+use crate::http_client::{BufferedResponse, RequestError};
 use crate::text::escape::escape;
 
 /// How much of a parser's error is shown, in characters. It may quote the response.

@@ -94,7 +94,7 @@ mod tests {
     use std::rc::Rc;
 
     use super::*;
-    use crate::cli::client::http::for_each_concurrent;
+    use crate::cli::client::concurrent::for_each_concurrent;
 
     fn delay(is_served: &bool) -> Option<Duration> {
         (!is_served).then_some(MIN_RATE_LIMIT_DELAY)

@@ -16,6 +16,7 @@ use crate::cli::client::credentials::path_in;
 use crate::cli::output::print_note;
 use crate::config::{CA_FILE_VAR, ENDPOINTS_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
 use crate::error::CliError;
+use crate::http_client::Authorization;
 use crate::text::user_file;
 
 /// How to give a token, for the errors of commands.
@@ -51,17 +52,18 @@ impl Token {
             required_by: Arc::default(),
         }))
     }
+}
 
-    /// The header for the first attempt of a request; `None` if the token is withheld.
-    pub(super) fn header_for(&self, method: &Method, url: &Uri) -> Option<&HeaderValue> {
+impl Authorization for Token {
+    fn header_for(&self, method: &Method, url: &Uri) -> Option<&HeaderValue> {
         let is_sent = !self.prefers_https
             || url.scheme() == Some(&Scheme::HTTPS)
             || self.required_by.lock().contains(&Route::new(method, url));
         is_sent.then_some(&self.header)
     }
 
-    /// The header for repeating a request that got 401 because the token was withheld. Warns once.
-    pub(super) fn header_after_401(&self, method: &Method, url: &Uri) -> &HeaderValue {
+    /// Warns once.
+    fn header_after_401(&self, method: &Method, url: &Uri) -> &HeaderValue {
         let mut required_by = self.required_by.lock();
         if required_by.is_empty() {
             let address = url.authority().map_or("", Authority::as_str);

@@ -10,9 +10,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::api::ClusterStatus;
-use crate::cli::client::http::HttpClient;
 use crate::cli::client::token::Token;
+use crate::cli::client::transport::member_client;
 use crate::cli::dev::plan::ClusterPlan;
+use crate::http_client::HttpClient;
 use crate::security::tls;
 
 /// Rounds without a leader before it is reported; an election takes fewer.
@@ -223,7 +224,7 @@ pub(super) async fn poll_members(
     let mut headers = HeaderMap::new();
     // Use a new connection each time: a persistent one would not show that a member was restarted.
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
-    let client = HttpClient::new(tls, RESPONSE_TIMEOUT, headers).with_token(token);
+    let client = member_client(tls, RESPONSE_TIMEOUT, headers, token);
     loop {
         let mut requests = JoinSet::new();
         for (index, port) in http_ports.iter().copied().enumerate() {

@@ -5,14 +5,14 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::findings::{ProbeResult, SurveyedNsqd};
-use crate::cli::client::dial::resolve;
-use crate::cli::client::nsqd::{
-    NsqdClient, NsqdError, STEP_TIMEOUT, check_connect, is_unusable, try_addresses,
-};
 use crate::cli::fleet::survey::FleetSurvey;
 use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::nsqds::LookupdClassifier;
 use crate::cli::output::print_note;
+use crate::http_client::dial::resolve;
+use crate::nsqd::client::{
+    NsqdClient, NsqdError, STEP_TIMEOUT, check_connect, is_unusable, try_addresses,
+};
 
 /// Timeout for all probes together. The nsqds that have not been probed by then are not evaluated.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde::Serialize;
 
-use crate::cli::client::nsqd_stats::{NsqdStats, TopicStats};
+use crate::nsqd::client::stats::{NsqdStats, TopicStats};
 
 /// Topics, each with some of its channels.
 pub(in crate::cli) type Names = BTreeMap<String, BTreeSet<String>>;

@@ -3,30 +3,23 @@
 //! The registry has the channels before any nsqd is asked. An nsqd shows a new topic before it requests the topic's
 //! channels, so it either reports the topic here, or gets the channels from the registry.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
-use raftlookupd_raft::storage::registry::values::{RegistrationKey, is_ephemeral};
+use raftlookupd_raft::storage::registry::values::RegistrationKey;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::comparison::{
-    Names, Queue, QueueProblem, Registry, compare, contains, format_name, group_names,
-};
+use super::comparison::{Names, Queue, QueueProblem, Registry, contains, format_name};
 use super::hints::RECONNECT_ADVICE;
 use super::outcome::Outcome;
 use super::survey::FleetSurvey;
 use super::{Fleet, MAX_ROUNDS, REGISTRATION_DELAY, visit_each};
 use crate::api::RegisteredNsqd;
-use crate::cli::client::nsqd::{NsqdClient, NsqdError};
-use crate::cli::client::nsqd_stats::{NsqdStats, TopicStats};
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::output::{join_some, print_note};
 use crate::error::CliError;
+use crate::nsqd::client::NsqdError;
+use crate::nsqd::client::channels::{ChannelPlan, PlanError, PlanObserver};
+use crate::nsqd::client::stats::NsqdStats;
 use crate::text::escape::escape;
-
-const MAX_ATTEMPTS: usize = 3;
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const INTERRUPTED: &str = "the command was interrupted";
 
@@ -46,10 +39,7 @@ impl Fleet<'_> {
             self.warn_of_hidden().await;
             let creation = Creation {
                 fleet: self,
-                wanted: Registry {
-                    declared: wanted,
-                    ..Registry::default()
-                },
+                wanted,
                 listed: registry.listed.clone(),
                 is_dry_run,
                 interrupted: catch_signals()?,
@@ -63,8 +53,8 @@ impl Fleet<'_> {
 
 struct Creation<'a> {
     fleet: &'a Fleet<'a>,
-    /// Declares the channels to create, and no others.
-    wanted: Registry,
+    /// The channels to create.
+    wanted: Names,
     /// What `/channels` returns for their topics.
     listed: Names,
     is_dry_run: bool,
@@ -131,75 +121,32 @@ impl Creation<'_> {
     ) -> Result<NsqdStats, NsqdError> {
         self.check_interrupted()?;
         let client = self.fleet.connect(nsqd).await?;
-        let topics = &self.wanted.declared;
+        let topics = &self.wanted;
         let only_topic = topics.keys().next().filter(|_| topics.len() == 1);
         let stats = client.stats(only_topic.map(String::as_str)).await?;
-        let address = nsqd.producer.address();
-        let missing = compare(&self.wanted, [(&address, &stats)])
-            .into_iter()
-            .filter(|queue| queue.has(QueueProblem::Missing))
-            .map(|queue| (queue.topic.into(), queue.channel.map(String::from)));
-        let mut missing = group_names(missing);
         for topic in &stats.topics {
-            if let Some(channels) = missing.remove(&topic.name) {
+            let (Some(wanted), Some(listed)) =
+                (topics.get(&topic.name), self.listed.get(&topic.name))
+            else {
+                continue;
+            };
+            let plan = ChannelPlan::new(topic, wanted, listed);
+            let mut recorder = Recorder {
+                topic: &topic.name,
+                created,
+            };
+            if self.is_dry_run {
+                plan.channels
+                    .iter()
+                    .for_each(|channel| recorder.on_created(channel));
+            } else if !plan.channels.is_empty() {
+                // A signal does not end a plan, because the channels that were left out would miss the waiting messages.
                 self.check_interrupted()?;
-                match self.complete_topic(&client, topic, channels, created).await {
-                    // The topic was deleted meanwhile. If it returns, it gets its channels from the registry.
-                    Ok(()) | Err(NsqdError::NotFound) => {}
-                    Err(error) => return Err(error),
-                }
+                let result = client.create_channels(&plan, &mut recorder).await;
+                result.map_err(|error| describe_failure(&topic.name, &error))?;
             }
         }
         Ok(stats)
-    }
-
-    /// A signal does not end this step, because the channels that were left out would miss the waiting messages for good.
-    async fn complete_topic(
-        &self,
-        client: &NsqdClient,
-        topic: &TopicStats,
-        mut channels: BTreeSet<String>,
-        created: &mut Vec<RegistrationKey>,
-    ) -> Result<(), NsqdError> {
-        let name = &topic.name;
-        // A topic without channels keeps its messages, and its first channel would take them all. So it gets every
-        // channel that a new topic would have got, while it is paused.
-        if topic.channels.is_empty() {
-            let listed = self.listed.get(name).into_iter().flatten();
-            channels.extend(listed.filter(|channel| !is_ephemeral(channel)).cloned());
-        }
-        let needs_pause =
-            topic.channels.is_empty() && channels.len() > 1 && !topic.paused && !self.is_dry_run;
-        let create = async {
-            if needs_pause {
-                client.pause(name).await?;
-            }
-            for channel in channels {
-                if !self.is_dry_run {
-                    let create = async || client.create_channel(name, &channel).await;
-                    // After the unpause, another run could not give the channel the waiting messages.
-                    if needs_pause {
-                        with_retries(
-                            create,
-                            &format!("{name}/{channel} can miss the waiting messages"),
-                        )
-                        .await?;
-                    } else {
-                        create().await?;
-                    }
-                }
-                created.push((name.clone(), Some(channel)));
-            }
-            Ok(())
-        };
-        let result = create.await;
-        // Also if the pause has failed, because only its response may have been lost.
-        if needs_pause {
-            let consequence =
-                format!("topic {name} may still be paused, so unpause it in nsqadmin");
-            with_retries(async || client.unpause(name).await, &consequence).await?;
-        }
-        result
     }
 
     /// Warns of what keeps messages from the consumers of the wanted names, and cannot be mended by creating them.
@@ -254,26 +201,32 @@ impl Creation<'_> {
     }
 
     fn is_wanted(&self, queue: &Queue<'_>) -> bool {
-        contains(&self.wanted.declared, queue.topic, queue.channel)
+        contains(&self.wanted, queue.topic, queue.channel)
     }
 }
 
-/// Repeats a request whose failure has a lasting consequence, which the error then states.
-async fn with_retries(
-    request: impl AsyncFn() -> Result<(), NsqdError>,
-    consequence: &str,
-) -> Result<(), NsqdError> {
-    let mut attempts = 1;
-    loop {
-        match request().await {
-            result @ (Ok(()) | Err(NsqdError::NotFound)) => return result,
-            Err(error) if attempts == MAX_ATTEMPTS => {
-                return Err(format!("{error}; {consequence}").into());
-            }
-            Err(_) => attempts += 1,
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
+/// Collects the channels that were created on one nsqd.
+struct Recorder<'a> {
+    topic: &'a str,
+    created: &'a mut Vec<RegistrationKey>,
+}
+
+impl PlanObserver for Recorder<'_> {
+    fn on_created(&mut self, channel: &str) {
+        self.created.push((self.topic.into(), Some(channel.into())));
     }
+}
+
+/// States the cause of a failure, and its lasting consequences.
+fn describe_failure(topic: &str, error: &PlanError) -> String {
+    let mut text = error.cause.to_string();
+    if let Some(channel) = &error.missed_channel {
+        text += &format!("; {topic}/{channel} can miss the waiting messages");
+    }
+    if error.may_stay_paused {
+        text += &format!("; topic {topic} may still be paused, so unpause it in nsqadmin");
+    }
+    text
 }
 
 /// From now on, the signals that would end the process cancel the token instead, so that no topic stays paused.

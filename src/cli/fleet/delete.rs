@@ -9,10 +9,10 @@ use super::outcome::{Outcome, failure_lines};
 use super::survey::FleetSurvey;
 use super::{Fleet, MAX_ROUNDS, REGISTRATION_DELAY, visit_each};
 use crate::api::RegisteredNsqd;
-use crate::cli::client::nsqd::NsqdError;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::output::{pluralize, print_note};
 use crate::error::{CliError, FailureKind};
+use crate::nsqd::client::NsqdError;
 
 /// A deletion with `--on-nsqds`.
 pub(in crate::cli) struct Deletion<'a> {

@@ -7,9 +7,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::comparison::{Names, Queue, QueueProblem, Registry, compare, group_names};
 use super::{Fleet, REGISTRATION_DELAY, visit_each};
 use crate::api::RegisteredNsqd;
-use crate::cli::client::http::MAX_IN_FLIGHT_REQUESTS;
-use crate::cli::client::nsqd_stats::NsqdStats;
+use crate::cli::client::concurrent::MAX_IN_FLIGHT_REQUESTS;
 use crate::error::{CliError, FailureKind};
+use crate::nsqd::client::stats::NsqdStats;
 
 /// Both sides of the comparison.
 #[derive(Default)]

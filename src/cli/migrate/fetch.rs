@@ -6,8 +6,8 @@ use std::path::Path;
 use crate::api::{Channels, Nodes, Topics};
 use crate::cli::backup::load_registry;
 use crate::cli::client::address::Address;
+use crate::cli::client::concurrent::for_each_concurrent;
 use crate::cli::client::credentials::TlsArgs;
-use crate::cli::client::http::for_each_concurrent;
 use crate::cli::client::token::{TOKEN_ADVICE, Token};
 use crate::cli::client::{
     ClientArgs, LOCAL_ENDPOINT, MAX_RESPONSE_BYTES, endpoints_from_environment,

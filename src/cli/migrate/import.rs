@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde_json::Value;
 
-use crate::cli::client::http::for_each_concurrent;
+use crate::cli::client::concurrent::for_each_concurrent;
 use crate::cli::fleet::hints::{CREATE_ADVICE, RECONNECT_ADVICE};
 use crate::cli::migrate::ImportArgs;
 use crate::cli::migrate::client::LookupdClient;

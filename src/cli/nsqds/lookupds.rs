@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use super::plan::{AssignableMembers, LookupdEntry};
 use super::target::{EntryTarget, MemberAddresses, entry_target};
 use crate::api::Producer;
-use crate::cli::client::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
-use crate::cli::client::nsqd::{NsqdClient, NsqdError, check_connect};
+use crate::http_client::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
 use crate::net::address::split_host_port;
+use crate::nsqd::client::{NsqdClient, NsqdError, check_connect};
 
 /// Tells the members from the other entries of a list.
 pub(in crate::cli) struct LookupdClassifier {

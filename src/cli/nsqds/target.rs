@@ -14,8 +14,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::cli::client::nsqd::is_unusable;
 use crate::net::address::is_loopback;
+use crate::nsqd::client::is_unusable;
 
 /// What the address of each member resolves to on this machine, by the member's name.
 pub(super) type MemberAddresses = BTreeMap<String, Vec<SocketAddr>>;

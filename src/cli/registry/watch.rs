@@ -9,9 +9,9 @@ use serde_json::Value;
 
 use crate::api::Lookup;
 use crate::cli::client::ClusterClient;
-use crate::cli::client::http::StreamingResponse;
 use crate::cli::output::{OutputFormat, PipeState, format_utc, print_note, write_stdout};
 use crate::error::{CliError, FailureKind};
+use crate::http_client::StreamingResponse;
 use crate::net::address::join_host_port;
 use crate::text::durations::unix_millis;
 use crate::text::escape::escape;

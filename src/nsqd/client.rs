@@ -2,25 +2,30 @@
 //!
 //! Anybody may have registered these addresses, so they are untrusted: requests carry no token, and are never sent to
 //! an address that serves cloud credentials.
+//!
+//! `stats` parses an nsqd's statistics, and `channels` creates channels without losing waiting messages.
+
+pub(crate) mod channels;
+pub(crate) mod stats;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use hyper::Method;
+use hyper::{HeaderMap, Method};
 use rustls::ClientConfig;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::dial::{RESOLVE_TIMEOUT, resolve};
-use super::http::{BufferedResponse, HttpClient};
-use super::nsqd_stats::NsqdStats;
 use crate::api::Producer;
+use crate::http_client::dial::{Dialer, RESOLVE_TIMEOUT, resolve};
+use crate::http_client::{BufferedResponse, HttpClient, RequestError};
 use crate::net::address::{is_loopback, join_host_port};
+use stats::NsqdStats;
 
 /// Timeout for each step: resolving the name, connecting, and the response. Consumers wait about as long.
-pub(in crate::cli) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for /stats and for changes, which can wait for the nsqd's disk.
 const WORK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,7 +69,7 @@ struct Refusal {
 
 /// Why an nsqd did not serve a request.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(in crate::cli) enum NsqdError {
+pub(crate) enum NsqdError {
     /// With its HTTPS port, if it has one.
     #[error("it runs with --tls-required, but does not serve HTTPS")]
     TlsRequired(Option<u16>),
@@ -77,13 +82,16 @@ pub(in crate::cli) enum NsqdError {
     OtherNsqd(String),
     #[error("it does not have the topic or channel")]
     NotFound,
+    /// The request may have arrived, or may still arrive.
+    #[error("{0}")]
+    ResponseLost(String),
     #[error("{0}")]
     Other(String),
 }
 
 /// A client of an nsqd that has responded as the one that has registered.
 #[derive(Clone)]
-pub(in crate::cli) struct NsqdClient {
+pub(crate) struct NsqdClient {
     http: HttpClient,
     tls: ClientConfig,
     ip: IpAddr,
@@ -92,7 +100,7 @@ pub(in crate::cli) struct NsqdClient {
 
 impl NsqdClient {
     /// Connects to the address that an nsqd announces, and verifies that this nsqd responds there.
-    pub(in crate::cli) async fn connect(
+    pub(crate) async fn connect(
         nsqd: &Producer,
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
@@ -125,7 +133,12 @@ impl NsqdClient {
 
     fn new(ip: IpAddr, base_url: String, tls: &ClientConfig) -> NsqdClient {
         NsqdClient {
-            http: HttpClient::for_nsqd(ip, tls.clone(), STEP_TIMEOUT),
+            http: HttpClient::new(
+                Dialer::with_fixed_ip(ip),
+                tls.clone(),
+                STEP_TIMEOUT,
+                HeaderMap::new(),
+            ),
             tls: tls.clone(),
             ip,
             base_url,
@@ -155,24 +168,24 @@ impl NsqdClient {
 
     /// Whether the nsqd runs on this machine. A container's port can be published on loopback, but its own connections
     /// then come from another address.
-    pub(in crate::cli) fn is_local(&self, nsqd: &Producer) -> bool {
+    pub(crate) fn is_local(&self, nsqd: &Producer) -> bool {
         let origin = nsqd.remote_address.parse::<SocketAddr>();
         is_loopback(self.ip) && origin.is_ok_and(|origin| is_loopback(origin.ip()))
     }
 
     /// A copy that shares no connection. A command that keeps a client for each nsqd would run out of files.
-    pub(in crate::cli) fn detached(&self) -> NsqdClient {
+    pub(crate) fn detached(&self) -> NsqdClient {
         NsqdClient::new(self.ip, self.base_url.clone(), &self.tls)
     }
 
     /// The nsqd's lookupds, as `host:port`.
-    pub(in crate::cli) async fn lookupds(&self) -> Result<Vec<String>, NsqdError> {
+    pub(crate) async fn lookupds(&self) -> Result<Vec<String>, NsqdError> {
         let list: Option<Vec<String>> = self.get(LOOKUPDS_PATH).await?;
         Ok(list.unwrap_or_default())
     }
 
     /// Replaces the nsqd's list of lookupds. The change lasts until the nsqd restarts.
-    pub(in crate::cli) async fn set_lookupds(&self, list: &[String]) -> Result<(), NsqdError> {
+    pub(crate) async fn set_lookupds(&self, list: &[String]) -> Result<(), NsqdError> {
         let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
         self.send(
             Method::PUT,
@@ -186,7 +199,7 @@ impl NsqdClient {
     }
 
     /// The queues of one topic, or of all.
-    pub(in crate::cli) async fn stats(&self, topic: Option<&str>) -> Result<NsqdStats, NsqdError> {
+    pub(crate) async fn stats(&self, topic: Option<&str>) -> Result<NsqdStats, NsqdError> {
         let mut target = String::from("/stats?format=json&include_clients=false&include_mem=false");
         target.extend(topic.map(|topic| format!("&{}", name_query(topic, None))));
         let body = self
@@ -203,30 +216,22 @@ impl NsqdClient {
     }
 
     /// Creates a channel. Unlike a consumer's subscription, this never creates the topic.
-    pub(in crate::cli) async fn create_channel(
-        &self,
-        topic: &str,
-        channel: &str,
-    ) -> Result<(), NsqdError> {
+    async fn create_channel(&self, topic: &str, channel: &str) -> Result<(), NsqdError> {
         self.post("/channel/create", topic, Some(channel)).await
     }
 
     /// Deletes a topic or one of its channels, with the messages.
-    pub(in crate::cli) async fn delete(
-        &self,
-        topic: &str,
-        channel: Option<&str>,
-    ) -> Result<(), NsqdError> {
+    pub(crate) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<(), NsqdError> {
         let path = channel.map_or("/topic/delete", |_| "/channel/delete");
         self.post(path, topic, channel).await
     }
 
     /// Makes a topic keep its messages, instead of copying them to its channels.
-    pub(in crate::cli) async fn pause(&self, topic: &str) -> Result<(), NsqdError> {
+    async fn pause(&self, topic: &str) -> Result<(), NsqdError> {
         self.post("/topic/pause", topic, None).await
     }
 
-    pub(in crate::cli) async fn unpause(&self, topic: &str) -> Result<(), NsqdError> {
+    async fn unpause(&self, topic: &str) -> Result<(), NsqdError> {
         self.post("/topic/unpause", topic, None).await
     }
 
@@ -268,12 +273,12 @@ impl NsqdClient {
         let sent = self
             .http
             .request_with_body(&method, &url, body.into(), max_bytes, timeout);
-        successful_body(sent.await.map_err(|error| error.to_string())?)
+        successful_body(sent.await?)
     }
 }
 
 /// Tries the usable addresses in order, as Go's clients do. Returns the first success, or else the first error.
-pub(in crate::cli) async fn try_addresses<T, E: From<String>, F: Future<Output = Result<T, E>>>(
+pub(crate) async fn try_addresses<T, E: From<String>, F: Future<Output = Result<T, E>>>(
     addresses: &[SocketAddr],
     attempt: impl Fn(SocketAddr) -> F,
 ) -> Result<T, E> {
@@ -292,7 +297,7 @@ pub(in crate::cli) async fn try_addresses<T, E: From<String>, F: Future<Output =
 }
 
 /// Checks that an address accepts connections.
-pub(in crate::cli) async fn check_connect(address: SocketAddr) -> Result<(), String> {
+pub(crate) async fn check_connect(address: SocketAddr) -> Result<(), String> {
     match timeout(STEP_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
@@ -301,7 +306,7 @@ pub(in crate::cli) async fn check_connect(address: SocketAddr) -> Result<(), Str
 }
 
 /// Whether an address has no meaning on other machines, or serves credentials.
-pub(in crate::cli) fn is_unusable(ip: IpAddr) -> bool {
+pub(crate) fn is_unusable(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let is_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
@@ -333,6 +338,15 @@ fn successful_body(response: BufferedResponse) -> Result<Vec<u8>, NsqdError> {
 
 fn shorten(text: &str) -> String {
     text.chars().take(MAX_QUOTED_CHARS).collect()
+}
+
+impl From<RequestError> for NsqdError {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::ResponseLost(reason) => NsqdError::ResponseLost(reason),
+            other => NsqdError::Other(other.to_string()),
+        }
+    }
 }
 
 impl From<String> for NsqdError {

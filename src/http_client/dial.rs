@@ -1,7 +1,7 @@
-//! Resolves host names for commands, and connects to their addresses.
+//! Resolves host names, and connects to their addresses.
 //!
 //! A name is resolved before the timeout of a request starts. The system's resolver takes five seconds for each name
-//! server that is down, and that says nothing about the member.
+//! server that is down, and that says nothing about the server.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,14 +18,14 @@ use tokio::net::{TcpStream, lookup_host};
 use crate::text::durations::format_duration;
 
 /// Long enough for the system's resolver to reach the last of its three name servers.
-pub(in crate::cli) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How many addresses of one name are tried.
 const MAX_ADDRESSES: usize = 8;
 
 /// Why a name has no addresses.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::cli) enum ResolveError {
+pub(crate) enum ResolveError {
     #[error("the resolver did not respond within {}", format_duration(*.0))]
     Timeout(Duration),
     #[error(transparent)]
@@ -33,7 +33,7 @@ pub(in crate::cli) enum ResolveError {
 }
 
 /// Returns the distinct addresses of a host, in the resolver's order.
-pub(in crate::cli) async fn resolve(
+pub(crate) async fn resolve(
     host: &str,
     port: u16,
     timeout: Duration,
@@ -52,7 +52,7 @@ pub(in crate::cli) async fn resolve(
 
 /// Connects to the hosts of URLs, and keeps their addresses until it is told to forget them. Clones share the addresses.
 #[derive(Debug, Clone, Default)]
-pub(in crate::cli) struct Dialer {
+pub(crate) struct Dialer {
     addresses: Arc<Mutex<HashMap<HostPort, Vec<SocketAddr>>>>,
     /// Replaces the resolver.
     fixed_ip: Option<IpAddr>,
@@ -62,7 +62,7 @@ type HostPort = (String, u16);
 
 impl Dialer {
     /// Creates a dialer that connects to this address, whatever the URL's host resolves to by then.
-    pub(super) fn with_fixed_ip(ip: IpAddr) -> Dialer {
+    pub(crate) fn with_fixed_ip(ip: IpAddr) -> Dialer {
         Dialer {
             fixed_ip: Some(ip),
             ..Dialer::default()
@@ -70,7 +70,7 @@ impl Dialer {
     }
 
     /// Returns the addresses of a URL's host.
-    pub(in crate::cli) async fn resolve(&self, url: &Uri) -> io::Result<Vec<SocketAddr>> {
+    pub(crate) async fn resolve(&self, url: &Uri) -> io::Result<Vec<SocketAddr>> {
         let key = host_port(url);
         if let Some(addresses) = self.addresses.lock().get(&key) {
             return Ok(addresses.clone());
@@ -87,14 +87,14 @@ impl Dialer {
     }
 
     /// Connects to any address of a URL's host.
-    pub(in crate::cli) async fn connect(&self, url: &Uri) -> io::Result<TcpStream> {
+    pub(crate) async fn connect(&self, url: &Uri) -> io::Result<TcpStream> {
         let stream = connect_to_any(&self.resolve(url).await?, TcpStream::connect).await?;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
 
     /// Makes the next request resolve the URL's host again, because the server may have moved.
-    pub(in crate::cli) fn forget(&self, url: &Uri) {
+    pub(crate) fn forget(&self, url: &Uri) {
         self.addresses.lock().remove(&host_port(url));
     }
 }

@@ -7,27 +7,27 @@ use crate::nsqd::protocol::is_valid_name;
 
 /// The queues of one nsqd. All names are valid, and none occurs twice.
 #[derive(Debug, Deserialize)]
-pub(in crate::cli) struct NsqdStats {
+pub(crate) struct NsqdStats {
     #[serde(deserialize_with = "list_or_null")]
-    pub(in crate::cli) topics: Vec<TopicStats>,
+    pub(crate) topics: Vec<TopicStats>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(in crate::cli) struct TopicStats {
+pub(crate) struct TopicStats {
     #[serde(rename = "topic_name")]
-    pub(in crate::cli) name: String,
+    pub(crate) name: String,
     /// The messages that the topic has not copied to its channels yet.
-    pub(in crate::cli) depth: u64,
+    pub(crate) depth: u64,
     #[serde(default)]
-    pub(in crate::cli) paused: bool,
+    pub(crate) paused: bool,
     #[serde(deserialize_with = "list_or_null")]
-    pub(in crate::cli) channels: Vec<ChannelStats>,
+    pub(crate) channels: Vec<ChannelStats>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(in crate::cli) struct ChannelStats {
+pub(crate) struct ChannelStats {
     #[serde(rename = "channel_name")]
-    pub(in crate::cli) name: String,
+    pub(crate) name: String,
     /// Includes the messages on disk.
     depth: u64,
     #[serde(default)]
@@ -38,15 +38,12 @@ pub(in crate::cli) struct ChannelStats {
     /// Old versions of nsqd send this list instead of the count.
     clients: Option<Vec<IgnoredAny>>,
     #[serde(default)]
-    pub(in crate::cli) paused: bool,
+    pub(crate) paused: bool,
 }
 
 impl NsqdStats {
     /// Parses a response, and keeps this topic, or all.
-    pub(in crate::cli) fn parse(
-        body: &[u8],
-        only_topic: Option<&str>,
-    ) -> Result<NsqdStats, String> {
+    pub(crate) fn parse(body: &[u8], only_topic: Option<&str>) -> Result<NsqdStats, String> {
         let mut stats: NsqdStats =
             serde_json::from_slice(body).map_err(|error| error.to_string())?;
         stats
@@ -59,14 +56,14 @@ impl NsqdStats {
         Ok(stats)
     }
 
-    pub(in crate::cli) fn topic(&self, name: &str) -> Option<&TopicStats> {
+    pub(crate) fn topic(&self, name: &str) -> Option<&TopicStats> {
         let index = self.topics.binary_search_by_key(&name, |topic| &topic.name);
         self.topics.get(index.ok()?)
     }
 }
 
 impl TopicStats {
-    pub(in crate::cli) fn has_channel(&self, name: &str) -> bool {
+    pub(crate) fn has_channel(&self, name: &str) -> bool {
         self.channels
             .binary_search_by_key(&name, |channel| &channel.name)
             .is_ok()
@@ -75,13 +72,13 @@ impl TopicStats {
 
 impl ChannelStats {
     /// The messages that no consumer has finished.
-    pub(in crate::cli) fn messages(&self) -> u64 {
+    pub(crate) fn messages(&self) -> u64 {
         self.depth
             .saturating_add(self.in_flight_count)
             .saturating_add(self.deferred_count)
     }
 
-    pub(in crate::cli) fn consumers(&self) -> u64 {
+    pub(crate) fn consumers(&self) -> u64 {
         self.client_count
             .unwrap_or(self.clients.as_ref().map_or(0, Vec::len) as u64)
     }
