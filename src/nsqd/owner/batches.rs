@@ -416,7 +416,9 @@ impl Owner {
             ProposedChange::Detached(_) | ProposedChange::Vacated(_)
                 if producer.undecided.attach => {}
             ProposedChange::Attached(_) => {
-                disagrees = recorded().is_none_or(|known| known.incarnation != local.incarnation);
+                // Without a session, there is no `Attach` to retry.
+                disagrees = !producer.sessions.is_empty()
+                    && recorded().is_none_or(|known| known.incarnation != local.incarnation);
             }
             ProposedChange::Detached(_) => {
                 disagrees = recorded().is_some();
