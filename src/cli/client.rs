@@ -29,7 +29,6 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use hyper::header::{ACCEPT, HeaderMap, HeaderValue};
 use raftlookupd_raft::health::human_duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -44,6 +43,7 @@ use crate::cli::output::{OutputFormat, print_note};
 use crate::config::ENDPOINTS_VAR;
 use crate::error::{CliError, FailureKind};
 use crate::http_client::{BufferedResponse, HttpClient, StreamingResponse};
+use crate::nsqd::client::nsq_headers;
 pub(super) use response::combine_failures;
 use response::{
     EndpointResponse, Freshness, classify_request_error, decode_change, decode_json, interpret,
@@ -113,15 +113,11 @@ impl ClusterClient {
         tls_args: &TlsArgs,
         token: Option<Token>,
     ) -> Result<ClusterClient, CliError> {
-        let mut headers = HeaderMap::new();
-        // Before 1.0, nsqlookupd answered in another form unless it was asked for this one.
-        let accept = HeaderValue::from_static("application/vnd.nsq; version=1.0");
-        headers.insert(ACCEPT, accept);
         let tls = tls_args
             .client_config(&endpoints)
             .map_err(CliError::other)?;
         Ok(ClusterClient {
-            http: transport::member_client(tls, CONNECT_TIMEOUT, headers, token),
+            http: transport::member_client(tls, CONNECT_TIMEOUT, nsq_headers(), token),
             endpoints,
             response_timeout: RESPONSE_TIMEOUT,
             throttle: Throttle::default(),

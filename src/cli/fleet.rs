@@ -117,7 +117,8 @@ impl<'a> Fleet<'a> {
                 "it is not connected to any member at the moment; see raftlookupd doctor".into(),
             ));
         }
-        NsqdClient::connect(&nsqd.producer, &self.tls).await
+        let connected = NsqdClient::connect(&nsqd.producer, &self.tls).await;
+        connected.map_err(|error| error.with_tls_advice("--nsqd-ca-file and --nsqd-cert-file"))
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,30 +55,30 @@ pub(crate) async fn resolve(
 pub(crate) struct Dialer {
     addresses: Arc<Mutex<HashMap<HostPort, Vec<SocketAddr>>>>,
     /// Replaces the resolver.
-    fixed_ip: Option<IpAddr>,
+    fixed_address: Option<SocketAddr>,
 }
 
 type HostPort = (String, u16);
 
 impl Dialer {
-    /// Creates a dialer that connects to this address, whatever the URL's host resolves to by then.
-    pub(crate) fn with_fixed_ip(ip: IpAddr) -> Dialer {
+    /// Creates a dialer that connects to this address, whatever the URL says.
+    pub(crate) fn with_fixed_address(address: SocketAddr) -> Dialer {
         Dialer {
-            fixed_ip: Some(ip),
+            fixed_address: Some(address),
             ..Dialer::default()
         }
     }
 
     /// Returns the addresses of a URL's host.
     pub(crate) async fn resolve(&self, url: &Uri) -> io::Result<Vec<SocketAddr>> {
+        if let Some(address) = self.fixed_address {
+            return Ok(vec![address]);
+        }
         let key = host_port(url);
         if let Some(addresses) = self.addresses.lock().get(&key) {
             return Ok(addresses.clone());
         }
         let (host, port) = &key;
-        if let Some(ip) = self.fixed_ip {
-            return Ok(vec![SocketAddr::new(ip, *port)]);
-        }
         let addresses = resolve(host, *port, RESOLVE_TIMEOUT)
             .await
             .map_err(|error| io::Error::other(format!("cannot resolve {host}: {error}")))?;

@@ -11,7 +11,8 @@ pub(crate) mod stats;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use hyper::{HeaderMap, Method};
+use hyper::Method;
+use hyper::header::{ACCEPT, HeaderMap, HeaderValue};
 use rustls::ClientConfig;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -21,7 +22,7 @@ use tokio::time::timeout;
 use crate::api::Producer;
 use crate::http_client::dial::{Dialer, RESOLVE_TIMEOUT, resolve};
 use crate::http_client::{BufferedResponse, HttpClient, RequestError};
-use crate::net::address::{is_loopback, join_host_port};
+use crate::net::address::{host_defect, is_loopback, join_host_port};
 use stats::NsqdStats;
 
 /// Timeout for each step: resolving the name, connecting, and the response. Consumers wait about as long.
@@ -68,25 +69,44 @@ struct Refusal {
 }
 
 /// Why an nsqd did not serve a request.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NsqdError {
     /// With its HTTPS port, if it has one.
     #[error("it runs with --tls-required, but does not serve HTTPS")]
     TlsRequired(Option<u16>),
-    #[error(
-        "it runs with --tls-required, and HTTPS fails: {0}; see --nsqd-ca-file and --nsqd-cert-file"
-    )]
+    #[error("it runs with --tls-required, and HTTPS fails: {0}")]
     HttpsFails(String),
     /// With a description of that nsqd.
     #[error("another nsqd responds at that address")]
     OtherNsqd(String),
     #[error("it does not have the topic or channel")]
     NotFound,
+    /// The request was not sent.
+    #[error("{0}")]
+    Unreachable(String),
     /// The request may have arrived, or may still arrive.
     #[error("{0}")]
     ResponseLost(String),
+    #[error("its response is larger than the limit of {0} bytes")]
+    ResponseTooLarge(usize),
     #[error("{0}")]
     Other(String),
+}
+
+impl NsqdError {
+    /// Adds the names of the caller's settings for TLS, if they may be the cause.
+    pub(crate) fn with_tls_advice(self, flags: &str) -> NsqdError {
+        match self {
+            NsqdError::HttpsFails(reason) => {
+                NsqdError::HttpsFails(format!("{reason}; see {flags}"))
+            }
+            other => other,
+        }
+    }
+
+    fn is_unanswered(&self) -> bool {
+        matches!(self, NsqdError::Unreachable(_) | NsqdError::ResponseLost(_))
+    }
 }
 
 /// A client of an nsqd that has responded as the one that has registered.
@@ -94,7 +114,7 @@ pub(crate) enum NsqdError {
 pub(crate) struct NsqdClient {
     http: HttpClient,
     tls: ClientConfig,
-    ip: IpAddr,
+    address: SocketAddr,
     base_url: String,
 }
 
@@ -104,11 +124,20 @@ impl NsqdClient {
         nsqd: &Producer,
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
-        // An nsqd can announce any number. Nothing listens on port 0.
-        let port = u16::try_from(nsqd.http_port).unwrap_or_default();
-        let addresses = resolve(&nsqd.broadcast_address, port, RESOLVE_TIMEOUT).await;
-        let connect = |address| NsqdClient::connect_at(address, nsqd, tls);
-        try_addresses(&addresses.map_err(|error| error.to_string())?, connect).await
+        let addresses = resolve(&nsqd.broadcast_address, http_port(nsqd), RESOLVE_TIMEOUT).await;
+        NsqdClient::connect_to_any(&addresses.map_err(|error| error.to_string())?, nsqd, tls).await
+    }
+
+    /// Connects to the first of these addresses at which this nsqd responds.
+    pub(crate) async fn connect_to_any(
+        addresses: &[SocketAddr],
+        nsqd: &Producer,
+        tls: &ClientConfig,
+    ) -> Result<NsqdClient, NsqdError> {
+        try_addresses(addresses, |address| {
+            NsqdClient::connect_at(address, nsqd, tls)
+        })
+        .await
     }
 
     async fn connect_at(
@@ -116,12 +145,11 @@ impl NsqdClient {
         nsqd: &Producer,
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
-        let mut client = NsqdClient::new(address.ip(), format!("http://{address}"), tls);
+        let mut client = NsqdClient::new(address, base_url("http", nsqd, address), tls);
         let info = match client.get("/info").await {
             Err(NsqdError::TlsRequired(Some(port @ 1..))) => {
-                // The certificate must be valid for the name at which consumers reach the nsqd.
-                client.base_url =
-                    format!("https://{}", join_host_port(&nsqd.broadcast_address, port));
+                let address = SocketAddr::new(address.ip(), port);
+                client = NsqdClient::new(address, base_url("https", nsqd, address), tls);
                 let info = client.get("/info").await;
                 info.map_err(|error| NsqdError::HttpsFails(error.to_string()))
             }
@@ -131,16 +159,12 @@ impl NsqdClient {
         Ok(client)
     }
 
-    fn new(ip: IpAddr, base_url: String, tls: &ClientConfig) -> NsqdClient {
+    fn new(address: SocketAddr, base_url: String, tls: &ClientConfig) -> NsqdClient {
+        let dialer = Dialer::with_fixed_address(address);
         NsqdClient {
-            http: HttpClient::new(
-                Dialer::with_fixed_ip(ip),
-                tls.clone(),
-                STEP_TIMEOUT,
-                HeaderMap::new(),
-            ),
+            http: HttpClient::new(dialer, tls.clone(), STEP_TIMEOUT, nsq_headers()),
             tls: tls.clone(),
-            ip,
+            address,
             base_url,
         }
     }
@@ -151,7 +175,7 @@ impl NsqdClient {
             info.tcp_port = announced;
         }
         // An nsqd on another machine that announces a loopback address must not be taken for one on this machine.
-        let is_other_machine = is_loopback(self.ip)
+        let is_other_machine = is_loopback(self.address.ip())
             && !self.is_local(nsqd)
             && info
                 .hostname
@@ -170,12 +194,12 @@ impl NsqdClient {
     /// then come from another address.
     pub(crate) fn is_local(&self, nsqd: &Producer) -> bool {
         let origin = nsqd.remote_address.parse::<SocketAddr>();
-        is_loopback(self.ip) && origin.is_ok_and(|origin| is_loopback(origin.ip()))
+        is_loopback(self.address.ip()) && origin.is_ok_and(|origin| is_loopback(origin.ip()))
     }
 
     /// A copy that shares no connection. A command that keeps a client for each nsqd would run out of files.
     pub(crate) fn detached(&self) -> NsqdClient {
-        NsqdClient::new(self.ip, self.base_url.clone(), &self.tls)
+        NsqdClient::new(self.address, self.base_url.clone(), &self.tls)
     }
 
     /// The nsqd's lookupds, as `host:port`.
@@ -200,16 +224,19 @@ impl NsqdClient {
 
     /// The queues of one topic, or of all.
     pub(crate) async fn stats(&self, topic: Option<&str>) -> Result<NsqdStats, NsqdError> {
+        self.stats_up_to(topic, MAX_STATS_BYTES).await
+    }
+
+    /// Like [`stats`](Self::stats), with another limit for the size of the response.
+    pub(crate) async fn stats_up_to(
+        &self,
+        topic: Option<&str>,
+        max_bytes: usize,
+    ) -> Result<NsqdStats, NsqdError> {
         let mut target = String::from("/stats?format=json&include_clients=false&include_mem=false");
         target.extend(topic.map(|topic| format!("&{}", name_query(topic, None))));
         let body = self
-            .send(
-                Method::GET,
-                &target,
-                Vec::new(),
-                MAX_STATS_BYTES,
-                WORK_TIMEOUT,
-            )
+            .send(Method::GET, &target, Vec::new(), max_bytes, WORK_TIMEOUT)
             .await?;
         NsqdStats::parse(&body, topic)
             .map_err(|reason| format!("its statistics are invalid: {}", shorten(&reason)).into())
@@ -273,8 +300,35 @@ impl NsqdClient {
         let sent = self
             .http
             .request_with_body(&method, &url, body.into(), max_bytes, timeout);
-        successful_body(sent.await?)
+        // Commands know an nsqd by its TCP port, which may well be open.
+        let at_port = |reason| format!("HTTP port {}: {reason}", self.address.port());
+        successful_body(sent.await.map_err(|error| match error {
+            RequestError::NotSent(reason) => NsqdError::Unreachable(at_port(reason)),
+            RequestError::ResponseLost(reason) => NsqdError::ResponseLost(at_port(reason)),
+            RequestError::BodyTooLarge(_, limit) => NsqdError::ResponseTooLarge(limit),
+        })?)
     }
+}
+
+/// The headers of a request to an nsqd or a lookupd. Before 1.0, both wrap their responses unless they get this one.
+pub(crate) fn nsq_headers() -> HeaderMap {
+    let version = HeaderValue::from_static("application/vnd.nsq; version=1.0");
+    HeaderMap::from_iter([(ACCEPT, version)])
+}
+
+/// The port that an nsqd announces for HTTP. It can announce any number, and nothing listens on port 0.
+pub(crate) fn http_port(nsqd: &Producer) -> u16 {
+    u16::try_from(nsqd.http_port).unwrap_or_default()
+}
+
+/// The start of the URLs of an nsqd at this address. Certificates and proxies expect the name that the nsqd announces.
+fn base_url(scheme: &str, nsqd: &Producer, address: SocketAddr) -> String {
+    let host = &nsqd.broadcast_address;
+    // Other text could change the path of the URL.
+    if host.is_empty() || !host.is_ascii() || host_defect(host).is_some() {
+        return format!("{scheme}://{address}");
+    }
+    format!("{scheme}://{}", join_host_port(host, address.port()))
 }
 
 /// Tries the usable addresses in order, as Go's clients do. Returns the first success, or else the first error.
@@ -340,15 +394,6 @@ fn shorten(text: &str) -> String {
     text.chars().take(MAX_QUOTED_CHARS).collect()
 }
 
-impl From<RequestError> for NsqdError {
-    fn from(error: RequestError) -> Self {
-        match error {
-            RequestError::ResponseLost(reason) => NsqdError::ResponseLost(reason),
-            other => NsqdError::Other(other.to_string()),
-        }
-    }
-}
-
 impl From<String> for NsqdError {
     fn from(reason: String) -> Self {
         NsqdError::Other(reason)
@@ -376,6 +421,27 @@ mod tests {
             ("255.255.255.255", true),
         ] {
             assert_eq!(is_unusable(ip.parse().unwrap()), expected, "{ip}");
+        }
+    }
+
+    #[test]
+    fn a_url_has_the_announced_host_unless_that_is_no_host_name() {
+        for (host, expected) in [
+            ("nsqd1.example", "http://nsqd1.example:4151"),
+            ("2001:db8::7", "http://[2001:db8::7]:4151"),
+            ("other:22/admin#", "http://10.0.0.7:4151"),
+            ("user@other", "http://10.0.0.7:4151"),
+            ("bücher", "http://10.0.0.7:4151"),
+            ("", "http://10.0.0.7:4151"),
+        ] {
+            let nsqd = Producer {
+                broadcast_address: host.into(),
+                ..Producer::default()
+            };
+            assert_eq!(
+                base_url("http", &nsqd, "10.0.0.7:4151".parse().unwrap()),
+                expected
+            );
         }
     }
 

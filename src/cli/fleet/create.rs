@@ -17,7 +17,7 @@ use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::output::{join_some, print_note};
 use crate::error::CliError;
 use crate::nsqd::client::NsqdError;
-use crate::nsqd::client::channels::{ChannelPlan, PlanError, PlanObserver};
+use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanError, PlanObserver};
 use crate::nsqd::client::stats::NsqdStats;
 use crate::text::escape::escape;
 
@@ -143,7 +143,7 @@ impl Creation<'_> {
                 // A signal does not end a plan, because the channels that were left out would miss the waiting messages.
                 self.check_interrupted()?;
                 let result = client.create_channels(&plan, &mut recorder).await;
-                result.map_err(|error| describe_failure(&topic.name, &error))?;
+                result.map_err(|error| describe_failure(&plan, &error))?;
             }
         }
         Ok(stats)
@@ -218,12 +218,15 @@ impl PlanObserver for Recorder<'_> {
 }
 
 /// States the cause of a failure, and its lasting consequences.
-fn describe_failure(topic: &str, error: &PlanError) -> String {
+fn describe_failure(plan: &ChannelPlan, error: &PlanError) -> String {
+    let topic = &plan.topic;
     let mut text = error.cause.to_string();
-    if let Some(channel) = &error.missed_channel {
+    if let Some(channel) = &error.channel
+        && plan.needs_pause
+    {
         text += &format!("; {topic}/{channel} can miss the waiting messages");
     }
-    if error.may_stay_paused {
+    if error.pause != PauseState::None {
         text += &format!("; topic {topic} may still be paused, so unpause it in nsqadmin");
     }
     text

@@ -22,6 +22,7 @@ pub(crate) struct ChannelPlan {
     /// The channels to create.
     pub(crate) channels: BTreeSet<String>,
     pub(crate) needs_pause: bool,
+    pub(crate) needs_unpause: bool,
 }
 
 impl ChannelPlan {
@@ -46,132 +47,143 @@ impl ChannelPlan {
                     .cloned(),
             );
         }
+        // A topic that somebody else has paused stays paused.
+        let needs_pause = has_waiting_messages && channels.len() > 1 && !topic.paused;
         ChannelPlan {
             topic: topic.name.clone(),
-            // A topic that somebody else has paused stays paused.
-            needs_pause: has_waiting_messages && channels.len() > 1 && !topic.paused,
             channels,
+            needs_pause,
+            needs_unpause: needs_pause,
         }
     }
 }
 
 /// Follows the execution of a plan.
 pub(crate) trait PlanObserver {
+    /// Whether the caller returns to a topic that stays paused, and then creates its channels before it unpauses it.
+    const RESUMES_LATER: bool = false;
+
     /// Whether the channel is still to be created. Asked right before each attempt.
     async fn is_wanted(&mut self, _channel: &str) -> bool {
         true
     }
 
     fn on_created(&mut self, channel: &str);
-
-    /// Reports each failed request at once, also if the request is then repeated.
-    fn on_error(&mut self, _error: &NsqdError) {}
 }
 
 /// Why a plan was not completed.
 #[derive(Debug)]
 pub(crate) struct PlanError {
     pub(crate) cause: NsqdError,
-    /// Whether the topic may be paused now, or by a request that is still on its way.
-    pub(crate) may_stay_paused: bool,
-    /// The channel that could not be created during the pause, and so can miss the waiting messages.
-    pub(crate) missed_channel: Option<String>,
+    pub(crate) pause: PauseState,
+    /// The channel that could not be created.
+    pub(crate) channel: Option<String>,
+}
+
+/// What a failed plan has left of its pause, from the least to the most doubtful.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PauseState {
+    /// There was no pause, or it has ended.
+    None,
+    /// The nsqd has not confirmed an unpause.
+    MayRemain,
+    /// The pause got no response, so it can arrive even after an unpause.
+    MayArriveLate,
 }
 
 impl NsqdClient {
     /// Executes a plan. A topic that is deleted meanwhile is no error: if it returns, it asks for its channels again.
     ///
     /// The caller must not cancel the future, or the topic stays paused.
-    pub(crate) async fn create_channels(
+    pub(crate) async fn create_channels<O: PlanObserver>(
         &self,
         plan: &ChannelPlan,
-        observer: &mut impl PlanObserver,
+        observer: &mut O,
     ) -> Result<(), PlanError> {
-        if !plan.needs_pause {
-            return self
-                .create_each(plan, 1, observer)
-                .await
-                .map_err(|error| PlanError {
-                    missed_channel: None,
-                    ..error
-                });
-        }
-        let created = match self.pause(&plan.topic).await {
-            // After the unpause, nobody could give a channel the waiting messages any more, so these requests are repeated.
-            Ok(()) => self.create_each(plan, MAX_ATTEMPTS, observer).await,
-            Err(NsqdError::NotFound) => return Ok(()),
-            Err(cause) => {
-                observer.on_error(&cause);
-                // The unpause can overtake a pause that has got no response.
-                let may_stay_paused = matches!(cause, NsqdError::ResponseLost(_));
-                Err(PlanError {
-                    cause,
-                    may_stay_paused,
-                    missed_channel: None,
-                })
-            }
+        let created = match self.pause_if_needed(plan).await {
+            Ok(()) => self.create_each(plan, observer).await,
+            failed => failed,
         };
-        // Also if the pause has failed, because a proxy may have passed it on.
-        match self.unpause_with_retries(&plan.topic, observer).await {
-            Ok(()) => created,
-            Err(cause) => Err(PlanError {
-                cause,
-                may_stay_paused: true,
-                missed_channel: created.err().and_then(|error| error.missed_channel),
-            }),
+        if !plan.needs_unpause {
+            return created;
         }
+        let unpaused = match &created {
+            // Once the nsqd responds again, an unpause that is sent now could overtake the missing channels.
+            Err(error) if O::RESUMES_LATER && error.cause.is_unanswered() => {
+                Err(error.cause.clone())
+            }
+            // Also if the pause was refused, because a proxy may have passed it on.
+            _ => self.unpause_with_retries(&plan.topic).await,
+        };
+        let Err(cause) = unpaused else {
+            return created;
+        };
+        let mut error = created.err().unwrap_or(PlanError {
+            cause,
+            pause: PauseState::None,
+            channel: None,
+        });
+        error.pause = error.pause.max(PauseState::MayRemain);
+        Err(error)
     }
 
-    async fn create_each(
+    async fn pause_if_needed(&self, plan: &ChannelPlan) -> Result<(), PlanError> {
+        if !plan.needs_pause {
+            return Ok(());
+        }
+        let (cause, pause) = match self.pause(&plan.topic).await {
+            Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
+            Err(cause @ NsqdError::ResponseLost(_)) => (cause, PauseState::MayArriveLate),
+            Err(cause) => (cause, PauseState::None),
+        };
+        Err(PlanError {
+            cause,
+            pause,
+            channel: None,
+        })
+    }
+
+    async fn create_each<O: PlanObserver>(
         &self,
         plan: &ChannelPlan,
-        max_attempts: usize,
-        observer: &mut impl PlanObserver,
+        observer: &mut O,
     ) -> Result<(), PlanError> {
         for channel in &plan.channels {
-            let mut attempt = 1;
+            let mut attempts = 0;
             while observer.is_wanted(channel).await {
-                match self.create_channel(&plan.topic, channel).await {
+                attempts += 1;
+                let cause = match self.create_channel(&plan.topic, channel).await {
                     Ok(()) => {
                         observer.on_created(channel);
                         break;
                     }
                     Err(NsqdError::NotFound) => return Ok(()),
-                    Err(cause) => {
-                        observer.on_error(&cause);
-                        if attempt == max_attempts {
-                            return Err(PlanError {
-                                cause,
-                                may_stay_paused: false,
-                                missed_channel: Some(channel.clone()),
-                            });
-                        }
-                    }
+                    Err(cause) => cause,
+                };
+                // After the unpause, nobody could give the channel the waiting messages any more.
+                let is_last_chance =
+                    plan.needs_unpause && !(O::RESUMES_LATER && cause.is_unanswered());
+                if !is_last_chance || attempts == MAX_ATTEMPTS {
+                    return Err(PlanError {
+                        cause,
+                        pause: PauseState::None,
+                        channel: Some(channel.clone()),
+                    });
                 }
-                attempt += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
         Ok(())
     }
 
-    async fn unpause_with_retries(
-        &self,
-        topic: &str,
-        observer: &mut impl PlanObserver,
-    ) -> Result<(), NsqdError> {
-        let mut attempt = 1;
+    async fn unpause_with_retries(&self, topic: &str) -> Result<(), NsqdError> {
+        let mut attempts = 1;
         loop {
             match self.unpause(topic).await {
                 Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
-                Err(error) => {
-                    observer.on_error(&error);
-                    if attempt == MAX_ATTEMPTS {
-                        return Err(error);
-                    }
-                }
+                Err(error) if attempts == MAX_ATTEMPTS => return Err(error),
+                Err(_) => attempts += 1,
             }
-            attempt += 1;
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
