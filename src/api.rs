@@ -701,6 +701,35 @@ pub struct ClusterStatus {
     pub feature_level: u32,
     /// All members of the cluster.
     pub members: Vec<StatusMember>,
+    /// The member's repairs of channels. `null` without `--repair-channels=on`.
+    #[serde(default)]
+    pub repairs: Option<RepairStatus>,
+}
+
+/// The state of a member's repairs of channels.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(JsonSchema))]
+pub struct RepairStatus {
+    /// The number of registrations that are not listed until their topic has its channels on the nsqd.
+    pub withheld_registrations: usize,
+    /// The number of topics that the member may have paused on nsqds, and is going to unpause.
+    pub paused_topics: usize,
+    /// The number of connected nsqds that the member has not tried to reach yet. It does so within about 30 seconds.
+    pub unchecked_nsqds: usize,
+    /// The number of connected nsqds whose channels the member cannot repair.
+    pub unreachable_nsqds: usize,
+    /// Up to 100 of these nsqds.
+    pub unreachable: Vec<UnreachableNsqd>,
+}
+
+/// An nsqd whose channels a member cannot repair.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(test, derive(JsonSchema))]
+pub struct UnreachableNsqd {
+    /// The nsqd's address and TCP port.
+    pub nsqd: String,
+    /// The error of the last attempt.
+    pub reason: String,
 }
 
 /// A member, as the responding member sees it.

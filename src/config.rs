@@ -303,6 +303,10 @@ mod tests {
             "a" for tls-root-ca-file: requires tls-client-auth-policy=require-verify
             $ --peer-tls-cert=c --peer-tls-key=k
             "k" for peer-tls-key: requires peer-tls-cert and peer-tls-root-ca-file
+            $ --nsqd-tls-cert=c
+            "c" for nsqd-tls-cert: requires nsqd-tls-key
+            $ --nsqd-tls-key=k
+            "k" for nsqd-tls-key: requires nsqd-tls-cert
             $ --backup-interval=1h
             "1h0m0s" for backup-interval: requires backup-folder
             $ --backup-keep=3

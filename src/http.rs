@@ -55,6 +55,7 @@ use crate::logging::upstream;
 use crate::metrics::Metrics;
 use crate::net::accept::{ConnectionLimiter, accept_loop};
 use crate::nsqd::handle::OwnerHandle;
+use crate::nsqd::repair::ChannelRepair;
 use crate::security::socket::ClientTlsAcceptor;
 use crate::text::durations::to_millis;
 use cache::ResponseCache;
@@ -249,6 +250,8 @@ pub(crate) struct AppState {
     pub(crate) backup_permits: Arc<Semaphore>,
     /// The sessions of nsqds.
     pub(crate) owner: OwnerHandle,
+    /// `None` if repairs are off.
+    pub(crate) repair: Option<Arc<ChannelRepair>>,
     /// The Raft node, once its registry has loaded.
     pub(crate) node: watch::Receiver<Option<NodeHandle>>,
     /// Reports what the member is waiting for while the registry loads.

@@ -10,6 +10,7 @@ pub(crate) mod cluster;
 mod encode;
 mod http;
 mod process;
+mod repairs;
 mod sessions;
 
 use std::collections::BTreeMap;
@@ -26,10 +27,12 @@ use crate::net::accept::ConnectionLimiter;
 use encode::Encoder;
 use http::HttpMetrics;
 use process::BackupMetrics;
+use repairs::RepairMetrics;
 use sessions::{CommandMetrics, SessionMetrics};
 
 pub(crate) use encode::MetricsFormat;
 pub(crate) use http::ReadKind;
+pub(crate) use repairs::{RepairCounts, RepairResult};
 pub(crate) use sessions::{CommandKind, CommandResult, SessionCounts, SessionEvent};
 
 /// How long a scrape waits for an earlier scrape: less than Prometheus' scrape timeout.
@@ -42,6 +45,7 @@ pub(crate) struct Metrics {
     pub(crate) backups: BackupMetrics,
     sessions: SessionMetrics,
     commands: CommandMetrics,
+    repairs: RepairMetrics,
     started_at: SystemTime,
     /// By the flag that names the file, in seconds.
     certificate_expiries: Mutex<BTreeMap<&'static str, u64>>,
@@ -58,6 +62,8 @@ pub(crate) struct ScrapeInput<'a> {
     /// Also found in advance.
     pub(crate) gaps: &'a Gaps,
     pub(crate) sessions: SessionCounts,
+    /// `None` if repairs are off.
+    pub(crate) repairs: Option<RepairCounts>,
     /// The connection slots of each interface.
     pub(crate) connections: [(&'static str, &'a ConnectionLimiter); 2],
     /// The slots of clients that wait for changes.
@@ -78,6 +84,7 @@ impl Metrics {
             http: HttpMetrics::default(),
             sessions: SessionMetrics::default(),
             commands: CommandMetrics::default(),
+            repairs: RepairMetrics::default(),
             started_at: SystemTime::now(),
             backups: BackupMetrics::default(),
             certificate_expiries: Mutex::default(),
@@ -87,6 +94,10 @@ impl Metrics {
 
     pub(crate) fn record_session_event(&self, event: SessionEvent) {
         self.sessions.record(event);
+    }
+
+    pub(crate) fn record_repair(&self, result: RepairResult) {
+        self.repairs.record(result);
     }
 
     /// Counts a command of an nsqd that was valid.
@@ -141,6 +152,7 @@ impl Metrics {
         process::encode_io_errors(&mut encoder, IoErrorCounts::current());
         self.sessions.encode(&mut encoder, input.sessions);
         self.commands.encode(&mut encoder);
+        self.repairs.encode(&mut encoder, input.repairs);
         self.http.encode(&mut encoder, input);
         self.backups.encode(&mut encoder);
         process::encode_certificates(&mut encoder, self.certificate_expiries());

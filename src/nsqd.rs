@@ -7,14 +7,16 @@
 //! - `shared_scans` shares the search for pending registrations between HTTP requests.
 //! - [`owner`] tracks what the sessions of this member have registered, compares that with what the registry records,
 //!   and proposes the difference. PURE.
+//! - `repair` stands between the connections and the owner, and gives new topics their channels before they are listed.
 //! - `client` sends requests to the HTTP port of an nsqd, for commands and for members.
 
 use std::sync::Arc;
 
-use crate::config::AnnounceAllowList;
+use crate::config::{AnnounceAllowList, NsqdAck};
 use crate::metrics::Metrics;
 use crate::net::accept::ConnectionLimiter;
 use crate::nsqd::handle::OwnerHandle;
+use crate::nsqd::repair::ChannelRepair;
 use crate::security::socket::ClientTlsAcceptor;
 use crate::version;
 
@@ -23,6 +25,7 @@ pub(crate) mod connection;
 pub(crate) mod handle;
 pub mod owner;
 pub mod protocol;
+pub(crate) mod repair;
 pub(crate) mod shared_scans;
 
 /// The state that all V1 connections of a member share.
@@ -36,6 +39,10 @@ pub(crate) struct TcpState {
     pub(crate) metrics: Arc<Metrics>,
     /// The owner of the sessions.
     pub(crate) owner: OwnerHandle,
+    /// The value of `--nsqd-ack`.
+    pub(crate) nsqd_ack: NsqdAck,
+    /// `None` if repairs are off.
+    pub(crate) repair: Option<Arc<ChannelRepair>>,
     /// Sent in response to IDENTIFY.
     pub(crate) identify_response: IdentifyResponse,
     /// `None` if TLS is not configured.

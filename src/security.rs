@@ -5,6 +5,7 @@
 //! - `tls`: builds rustls configurations, and checks the member's own certificate. `pem` parses the files, and
 //!   `verifiers` has the rules that rustls lacks.
 //! - `x509` reads the validity of a certificate, `chain` finds the expiries that matter, and `expiry` warns about them.
+//! - `system_cas` reads the CAs that the operating system trusts.
 //! - `issuers`: tells `init` which CA has issued a certificate.
 //! - `handshake`: accepts TLS handshakes. `describe` explains their errors.
 //! - `socket`: the connections of clients and members.
@@ -19,6 +20,7 @@ mod pem;
 mod reload;
 pub(crate) mod settings_exchange;
 pub(crate) mod socket;
+pub(crate) mod system_cas;
 pub(crate) mod tls;
 mod verifiers;
 mod x509;
@@ -26,6 +28,7 @@ mod x509;
 use std::sync::Arc;
 
 use raftlookupd_raft::{ClusterSecret, Security as PeerSecurity, UnusableFiles};
+use rustls::ClientConfig;
 use rustls::pki_types::UnixTime;
 
 use crate::auth::{AccessRules, AuthFile, Scope};
@@ -44,6 +47,8 @@ pub(crate) struct InterfaceSecurity {
     pub(crate) client_tls: Option<ClientTlsAcceptor>,
     /// The tokens of HTTP clients; `None` if everybody may do everything.
     pub(crate) auth: Option<Arc<AuthFile>>,
+    /// TLS for requests to nsqds; `None` if repairs are off.
+    pub(crate) nsqd_tls: Option<tokio::sync::watch::Receiver<ClientConfig>>,
     /// Changed files that could not be reloaded.
     pub(crate) unusable_files: UnusableFiles,
     reloadables: Vec<Box<dyn Reload>>,
@@ -56,6 +61,7 @@ impl InterfaceSecurity {
             peers: PeerSecurity::default(),
             client_tls: None,
             auth: None,
+            nsqd_tls: None,
             unusable_files: UnusableFiles::default(),
             reloadables: Vec::new(),
         };
@@ -87,7 +93,40 @@ impl InterfaceSecurity {
             let rules = security.watch(files, metrics, parse_access_rules)?;
             security.auth = Some(Arc::new(AuthFile::new(rules)));
         }
+        if config.repair_channels {
+            security.nsqd_tls = Some(security.watch_nsqd_tls(config, metrics)?);
+        }
         Ok(security)
+    }
+
+    fn watch_nsqd_tls(
+        &mut self,
+        config: &Config,
+        metrics: &Arc<Metrics>,
+    ) -> Result<tokio::sync::watch::Receiver<ClientConfig>> {
+        let files = [
+            ("nsqd-tls-cert", &config.nsqd_tls_cert),
+            ("nsqd-tls-key", &config.nsqd_tls_key),
+            ("nsqd-tls-root-ca-file", &config.nsqd_tls_root_ca_file),
+        ];
+        let files = files
+            .into_iter()
+            .filter_map(|(flag, file)| Some((flag, file.clone()?)))
+            .collect();
+        self.watch(files, metrics, |contents, _| {
+            // The certificate and its key are set together, or not at all.
+            let (identity, ca_file) = match contents {
+                [certificate, key, ca_file @ ..] => {
+                    (Some((certificate.clone(), key.clone())), ca_file)
+                }
+                ca_file => (None, ca_file),
+            };
+            let ca_file = ca_file
+                .first()
+                .cloned()
+                .or_else(system_cas::default_cas_for_nsqds);
+            tls::nsqd_client_config(ca_file.as_deref(), identity, UnixTime::now())
+        })
     }
 
     /// Loads a value from its files, and keeps it up to date.

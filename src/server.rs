@@ -42,6 +42,8 @@ use crate::net::address::join_host_port;
 use crate::net::listen;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
+use crate::nsqd::repair::ChannelRepair;
+use crate::nsqd::repair::live::LiveEnvironment;
 use crate::nsqd::{IdentifyResponse, TcpState, connection};
 use crate::security::InterfaceSecurity;
 use crate::security::settings_exchange::LocalSecuritySettings;
@@ -79,8 +81,8 @@ async fn run_with(
     let panics = PanicMonitor::install();
     let (mut security, metrics) = preflight::prepare(&config)?;
     let listeners = Listeners::bind(&config)?;
-    let limits = raise_open_file_limit();
-    let mut member = Member::new(config, metrics, &security, &mut tasks);
+    let limits = raise_open_file_limit(config.repair_channels);
+    let mut member = Member::new(config, metrics, &security, limits, &mut tasks);
     let (tcp_state, app_state) = member.server_states(&listeners, limits, &security, log)?;
     let peer_address = listeners.peers.as_ref().map(local_address).transpose()?;
     if let Some(address) = peer_address {
@@ -131,6 +133,7 @@ struct Member {
     config: Config,
     metrics: Arc<Metrics>,
     owner: OwnerHandle,
+    repair: Option<Arc<ChannelRepair>>,
     security_settings: LocalSecuritySettings,
     /// The Raft node, as soon as it runs.
     started: Option<NodeHandle>,
@@ -144,6 +147,7 @@ impl Member {
         config: Config,
         metrics: Arc<Metrics>,
         security: &InterfaceSecurity,
+        limits: ConnectionLimits,
         tasks: &mut Tasks,
     ) -> Member {
         let (loaded, node) = watch::channel(None);
@@ -160,12 +164,26 @@ impl Member {
         }
         let owner = OwnerHandle::new(owner_settings, node, metrics.clone());
         tasks.spawn(owner.clone().run(timeout));
+        let repair = security.nsqd_tls.clone().map(|tls| {
+            tracing::info!("TCP: repairing the channels of nsqds");
+            let environment = LiveEnvironment::new(
+                owner.clone(),
+                loaded.subscribe(),
+                tls,
+                config.repair_allow.clone(),
+            );
+            let repair =
+                ChannelRepair::new(environment, limits.visits, rand::random(), metrics.clone());
+            tasks.spawn(repair.clone().run());
+            repair
+        });
         let security_settings =
             LocalSecuritySettings::new(&config, security.auth.clone(), metrics.clone());
         Member {
             config,
             metrics,
             owner,
+            repair,
             security_settings,
             started: None,
             loaded,
@@ -194,6 +212,8 @@ impl Member {
             announce_allow: config.announce_allow.clone(),
             metrics: metrics.clone(),
             owner: owner.clone(),
+            nsqd_ack: config.nsqd_ack,
+            repair: self.repair.clone(),
             identify_response: IdentifyResponse {
                 broadcast_address: config.broadcast_address().into(),
                 hostname: config.hostname.clone(),
@@ -218,6 +238,7 @@ impl Member {
             cache: ResponseCache::default(),
             backup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
             owner: owner.clone(),
+            repair: self.repair.clone(),
             watch_limiter: watch_limiter(limits.http),
             tcp_limiter,
             http_limiter,
@@ -234,10 +255,13 @@ impl Member {
         peers: &PeerInterface,
     ) -> Result<NodeHandle> {
         let config = |data_path| node_config(&self.config, peers, data_path);
-        let (node, lock) = start_node(data_path, config, &self.owner, &peers.startup).await?;
+        let (node, dir, lock) = start_node(data_path, config, &self.owner, &peers.startup).await?;
         self.service_lock = lock;
         self.security_settings.publish(&node);
         self.started = Some(node.clone());
+        if let Some(repair) = &self.repair {
+            repair.open_data_path(&dir).await;
+        }
         let serve_in = OLD_REGISTRY_DELAY.saturating_sub(peers.startup.elapsed());
         tokio::select! {
             () = node.wait_until_caught_up() => {}
@@ -268,6 +292,9 @@ impl Member {
         is_requested: bool,
     ) {
         drop(self.service_lock);
+        if let Some(repair) = self.repair.as_ref().filter(|_| is_requested) {
+            repair.stop().await;
+        }
         if let Some(node) = &self.started {
             node.announce_shutdown();
         }
@@ -392,7 +419,7 @@ async fn start_node(
     config: impl Fn(PathBuf) -> Result<MemberConfig>,
     owner: &OwnerHandle,
     startup: &StartupStatus,
-) -> Result<(NodeHandle, Option<ServiceLock>)> {
+) -> Result<(NodeHandle, PathBuf, Option<ServiceLock>)> {
     let has_waited_for_space = AtomicBool::new(false);
     let start = async |dir: &Path| loop {
         let started = NodeHandle::start(config(dir.into())?, owner.shared_owner());
@@ -436,7 +463,7 @@ async fn start_node(
         .fallback
         .as_ref()
         .and_then(|_| ServiceLock::acquire(dir));
-    Ok((node, lock))
+    Ok((node, dir.clone(), lock))
 }
 
 /// Waits until another start is worth trying. The member keeps running, because it can list its nsqds without a disk.

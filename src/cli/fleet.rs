@@ -1,7 +1,7 @@
 //! Visits the nsqds of a cluster, compares their queues with the registry, and mends the difference.
 //!
 //! A channel gets messages only on the nsqds that have it, and an nsqd asks the registry only when it creates the topic.
-//! Members never connect to nsqds, so everything that needs the nsqds themselves happens in commands.
+//! Members can create missing channels too, but only commands delete anything on an nsqd.
 //!
 //! - `comparison` compares the registry with what nsqds report. PURE.
 //! - `survey` collects both sides for it.

@@ -26,6 +26,7 @@ pub(super) const NSQLOOKUPD_HEADING: &str = "nsqlookupd";
 const CLUSTER_HEADING: &str = "Member and cluster";
 const PEER_SECURITY_HEADING: &str = "Security between members";
 const CLIENT_SECURITY_HEADING: &str = "Security for nsqds and HTTP clients";
+const REPAIR_HEADING: &str = "Repairing channels on nsqds";
 const DATA_HEADING: &str = "Retention, backups and storage";
 const LIMITS_HEADING: &str = "Limits";
 const TIMING_HEADING: &str = "Latency and timeouts";
@@ -149,6 +150,25 @@ pub struct Config {
     /// or networks as addresses (default: any)
     #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = AnnounceAllowList::parse)]
     pub(crate) announce_allow: Option<AnnounceAllowList>,
+
+    /// list an nsqd for a new topic only once the topic has its channels there, and create the declared channels that
+    /// nsqds lack. The member connects to the nsqds' HTTP ports. Set it on every member
+    #[arg(long, value_name = "on|off", help_heading = REPAIR_HEADING, value_parser = parse_on_off)]
+    #[arg(default_value = "off", action = ArgAction::Set)]
+    pub(crate) repair_channels: bool,
+    /// networks in which the member may connect to the broadcast address of an nsqd that is behind a load balancer or
+    /// proxy (default: none; it connects only to the address that the nsqd connects from)
+    #[arg(long, value_name = "string", help_heading = REPAIR_HEADING, value_parser = Networks::parse)]
+    pub(crate) repair_allow: Option<Networks>,
+    /// CA certificate for verifying nsqds that run with --tls-required (default: the system's CAs)
+    #[arg(long, value_name = "string", help_heading = REPAIR_HEADING, value_parser = parse_file)]
+    pub(crate) nsqd_tls_root_ca_file: Option<PathBuf>,
+    /// client certificate for nsqds that require one, as a PEM file
+    #[arg(long, value_name = "string", help_heading = REPAIR_HEADING, value_parser = parse_file)]
+    pub(crate) nsqd_tls_cert: Option<PathBuf>,
+    /// private key for --nsqd-tls-cert
+    #[arg(long, value_name = "string", help_heading = REPAIR_HEADING, value_parser = parse_file)]
+    pub(crate) nsqd_tls_key: Option<PathBuf>,
 
     /// how long topics and channels are kept after their last nsqd is gone; 0s keeps them
     /// indefinitely

@@ -144,6 +144,7 @@ impl Config {
         self.hostname = hostname.into();
         self.check_tls()?;
         self.check_peer_tls()?;
+        self.check_nsqd_tls()?;
         self.check_backups()?;
         self.check_http()?;
         self.check_timing()?;
@@ -189,6 +190,18 @@ impl Config {
                     file.display(),
                     &format!("requires {}", others.join(" and ")),
                 )
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_nsqd_tls(&self) -> Result<()> {
+        match (&self.nsqd_tls_cert, &self.nsqd_tls_key) {
+            (Some(file), None) => {
+                invalid_setting("nsqd-tls-cert", file.display(), "requires nsqd-tls-key")
+            }
+            (None, Some(file)) => {
+                invalid_setting("nsqd-tls-key", file.display(), "requires nsqd-tls-cert")
             }
             _ => Ok(()),
         }

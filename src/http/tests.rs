@@ -55,6 +55,7 @@ impl TestMember {
             watch_limiter: ConnectionLimiter::new("watchers", 1),
             request_limiter: None,
             auth: None,
+            repair: None,
             log,
             metrics: metrics.clone(),
             response_pools: ResponsePools::default(),

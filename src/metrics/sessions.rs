@@ -138,7 +138,7 @@ pub(crate) enum CommandResult {
     Ok,
     /// It could not be committed in time.
     Unavailable,
-    /// It was answered before its commit, because its nsqd is starting.
+    /// It was answered before its commit, because its nsqd is starting or its topic waits for a repair.
     Deferred,
 }
 
@@ -178,7 +178,7 @@ impl CommandMetrics {
         let commands = || COMMAND_LABELS.into_iter().zip(&self.0);
         let mut counts = encoder.counter_family(
             "nsqlookup_nsqd_commands_total",
-            "nsqd commands by result: ok, unavailable (recorded later), deferred (by --fast-nsqd-start)",
+            "nsqd commands by result: ok, unavailable (recorded later), deferred (by --fast-nsqd-start or --repair-channels)",
         );
         for (command, stats) in commands() {
             for (result, count) in RESULT_LABELS.into_iter().zip(&stats.results) {

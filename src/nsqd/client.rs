@@ -23,6 +23,7 @@ use crate::api::Producer;
 use crate::http_client::dial::{Dialer, RESOLVE_TIMEOUT, resolve};
 use crate::http_client::{BufferedResponse, HttpClient, RequestError};
 use crate::net::address::{host_defect, is_loopback, join_host_port};
+use channels::TopicRequests;
 use stats::NsqdStats;
 
 /// Timeout for each step: resolving the name, connecting, and the response. Consumers wait about as long.
@@ -242,24 +243,10 @@ impl NsqdClient {
             .map_err(|reason| format!("its statistics are invalid: {}", shorten(&reason)).into())
     }
 
-    /// Creates a channel. Unlike a consumer's subscription, this never creates the topic.
-    async fn create_channel(&self, topic: &str, channel: &str) -> Result<(), NsqdError> {
-        self.post("/channel/create", topic, Some(channel)).await
-    }
-
     /// Deletes a topic or one of its channels, with the messages.
     pub(crate) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<(), NsqdError> {
         let path = channel.map_or("/topic/delete", |_| "/channel/delete");
         self.post(path, topic, channel).await
-    }
-
-    /// Makes a topic keep its messages, instead of copying them to its channels.
-    async fn pause(&self, topic: &str) -> Result<(), NsqdError> {
-        self.post("/topic/pause", topic, None).await
-    }
-
-    async fn unpause(&self, topic: &str) -> Result<(), NsqdError> {
-        self.post("/topic/unpause", topic, None).await
     }
 
     async fn post(&self, path: &str, topic: &str, channel: Option<&str>) -> Result<(), NsqdError> {
@@ -307,6 +294,21 @@ impl NsqdClient {
             RequestError::ResponseLost(reason) => NsqdError::ResponseLost(at_port(reason)),
             RequestError::BodyTooLarge(_, limit) => NsqdError::ResponseTooLarge(limit),
         })?)
+    }
+}
+
+impl TopicRequests for NsqdClient {
+    async fn create_channel(&self, topic: &str, channel: &str) -> Result<(), NsqdError> {
+        self.post("/channel/create", topic, Some(channel)).await
+    }
+
+    async fn set_paused(&self, topic: &str, is_paused: bool) -> Result<(), NsqdError> {
+        let path = if is_paused {
+            "/topic/pause"
+        } else {
+            "/topic/unpause"
+        };
+        self.post(path, topic, None).await
     }
 }
 

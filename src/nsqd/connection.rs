@@ -7,18 +7,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::coop::consume_budget;
 use tokio_util::sync::CancellationToken;
 
+use crate::config::NsqdAck;
 use crate::logging::upstream;
 use crate::metrics::{CommandKind, CommandResult, Metrics, SessionEvent};
 use crate::net::accept::{ConnectionPermit, accept_loop};
 use crate::nsqd::TcpState;
 use crate::nsqd::handle::{CommandOutcome, OpenSession};
-use crate::nsqd::owner::{CloseReason, Register, Verdict};
+use crate::nsqd::owner::{CloseReason, Register, SessionId, Verdict};
 use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
+use crate::nsqd::repair::Target;
 use crate::security::socket::Socket;
 
 /// Once this many commands of a client await a response, no more input is read.
@@ -94,6 +97,9 @@ async fn serve(
         if let Some(OpenSession { session, .. }) = connection.open_session {
             let state = &connection.state;
             state.metrics.record_session_event(SessionEvent::Detached);
+            if let Some(repair) = &state.repair {
+                repair.close(session);
+            }
             state.owner.close(session).await;
         }
         if let Some(mut stream) = stream {
@@ -280,32 +286,20 @@ impl Connection {
             }
             (Action::Ping, None) => Some(QueuedResponse::Body(OK.to_vec())),
             (Action::Attach(producer, info), _) => {
-                self.permit.mark_used();
-                let CommandTimer(command, started_at) = timer(CommandKind::Identify);
-                let remote = self.remote.to_string();
-                upstream::identified(&remote, &producer, &info);
-                metrics.record_session_event(SessionEvent::Attached);
-                self.open_session = Some(owner.identify(producer, info, remote).await);
-                metrics.record_command(command, CommandResult::Ok, started_at.elapsed());
+                self.identify(producer, info).await;
                 Some(QueuedResponse::Body(self.state.identify_response.body()))
             }
             (Action::Claim(topic, channel), Some(session)) => {
-                let timer = timer(CommandKind::Register);
-                let channel = channel.as_deref();
-                upstream::registration(self.remote, RegistrationVerb::Register, &topic, channel);
-                let command = Register {
-                    topic: &topic,
-                    channel,
-                    is_pipelined: !self.responses.is_empty() || self.decoder.has_buffered_input(),
-                };
-                let outcome = owner.register(session, command);
-                Some(QueuedResponse::Verdict(timer, outcome))
+                Some(self.register(session, &topic, channel.as_deref()))
             }
             (Action::Release(topic, channel), Some(session)) => {
                 let timer = timer(CommandKind::Unregister);
                 self.must_drain_responses = true;
                 let channel = channel.as_deref();
                 upstream::registration(self.remote, RegistrationVerb::Unregister, &topic, channel);
+                if let Some(repair) = &self.state.repair {
+                    repair.unregister(session, &topic, channel);
+                }
                 let outcome = owner.unregister(session, &topic, channel);
                 Some(QueuedResponse::Verdict(timer, outcome))
             }
@@ -325,6 +319,57 @@ impl Connection {
                 None
             }
         }
+    }
+
+    async fn identify(&mut self, producer: ProducerId, info: PeerInfo) {
+        let started_at = Instant::now();
+        let state = &self.state;
+        self.permit.mark_used();
+        let remote = self.remote.to_string();
+        upstream::identified(&remote, &producer, &info);
+        state.metrics.record_session_event(SessionEvent::Attached);
+        let repair = state
+            .repair
+            .as_ref()
+            .map(|repair| (repair, Target::new(&producer, &info, &remote)));
+        let opened = state.owner.identify(producer, info, remote).await;
+        if let Some((repair, target)) = repair {
+            repair.open(opened.session, target);
+        }
+        self.open_session = Some(opened);
+        state.metrics.record_command(
+            CommandKind::Identify,
+            CommandResult::Ok,
+            started_at.elapsed(),
+        );
+    }
+
+    fn register(&self, session: SessionId, topic: &str, channel: Option<&str>) -> QueuedResponse {
+        let timer = CommandTimer(CommandKind::Register, Instant::now());
+        let state = &self.state;
+        upstream::registration(self.remote, RegistrationVerb::Register, topic, channel);
+        if state
+            .repair
+            .as_ref()
+            .is_some_and(|repair| repair.withholds(session, topic, channel))
+        {
+            let (result, response) = match state.nsqd_ack {
+                NsqdAck::Receipt => (CommandResult::Ok, OK.to_vec()),
+                // `OK` would promise that every member lists the nsqd.
+                NsqdAck::Commit => (CommandResult::Deferred, ProtocolError::Withheld.to_bytes()),
+            };
+            let CommandTimer(command, started_at) = timer;
+            state
+                .metrics
+                .record_command(command, result, started_at.elapsed());
+            return QueuedResponse::Body(response);
+        }
+        let command = Register {
+            topic,
+            channel,
+            is_pipelined: !self.responses.is_empty() || self.decoder.has_buffered_input(),
+        };
+        QueuedResponse::Verdict(timer, state.owner.register(session, command))
     }
 
     async fn next_wakeup(
@@ -489,6 +534,8 @@ mod tests {
         Arc::new(TcpState {
             limiter: ConnectionLimiter::new("TCP", 10),
             announce_allow: None,
+            nsqd_ack: NsqdAck::Commit,
+            repair: None,
             owner: OwnerHandle::new(settings, node, metrics.clone()),
             metrics,
             identify_response: IdentifyResponse {

@@ -291,6 +291,11 @@ impl OwnerHandle {
         Some(state.now().monotonic.saturating_sub(last_ping))
     }
 
+    /// Whether a session has registered a topic.
+    pub(crate) fn has_topic(&self, session: SessionId, topic: &str) -> bool {
+        self.lock().owner.has_topic(session, topic)
+    }
+
     /// The remote addresses of a producer's connections to this member.
     pub(crate) fn remote_addresses(&self, producer: &ProducerId) -> Vec<String> {
         self.lock().owner.remote_addresses(producer)

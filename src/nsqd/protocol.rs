@@ -309,8 +309,7 @@ pub(crate) fn write_frame(body: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(body);
 }
 
-/// An error sent to a client. All except [`ProtocolError::Unavailable`] and [`ProtocolError::Deferred`] close the
-/// connection.
+/// An error sent to a client. All except those with `E_UNAVAILABLE` close the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProtocolError {
     /// The first four bytes are not `"  V1"`.
@@ -347,6 +346,8 @@ pub enum ProtocolError {
     Unavailable,
     /// The REGISTER of a starting nsqd was answered before its commit, although nothing is wrong.
     Deferred,
+    /// The topic is registered once it has its channels on the nsqd.
+    Withheld,
 }
 
 /// How much of an invalid name or command an error message echoes.
@@ -403,6 +404,10 @@ impl ProtocolError {
             ProtocolError::Unavailable => b"E_UNAVAILABLE no quorum, will be retried".to_vec(),
             ProtocolError::Deferred => {
                 b"E_UNAVAILABLE nsqd is starting, will be committed in the background".to_vec()
+            }
+            ProtocolError::Withheld => {
+                b"E_UNAVAILABLE topic has no channels yet, will be committed in the background"
+                    .to_vec()
             }
         }
     }

@@ -274,6 +274,25 @@ pub(crate) fn cli_client_config(
     build_cli_client(trusted, identity)
 }
 
+/// Builds the configuration for a member's requests to nsqds, from the CAs and from an optional certificate with its key.
+/// Also returns when that certificate expires.
+pub(super) fn nsqd_client_config(
+    ca_file: Option<&[u8]>,
+    identity: Option<IdentityFiles>,
+    now: UnixTime,
+) -> Result<Loaded<ClientConfig>, String> {
+    let provider = crypto_provider();
+    let mut expiries = Vec::new();
+    if let Some((certificate_file, key_file)) = &identity {
+        let identity = Identity::parse(certificate_file, key_file, &provider)?;
+        expiries = by_file_index(Expiries::find(&identity, None, &provider, now));
+    }
+    Ok(Loaded {
+        expiries,
+        ..Loaded::new(cli_client_config(ca_file, identity)?)
+    })
+}
+
 /// Describes the blocks of a CA file that [`cli_client_config`] skips.
 pub(crate) fn skipped_ca_blocks(ca_file: &[u8]) -> Vec<String> {
     Authorities::parse(ca_file).map_or(Vec::new(), |authorities| authorities.skipped)

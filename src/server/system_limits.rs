@@ -142,6 +142,9 @@ const WANTED_RESERVED_FILES: u64 = 96;
 const MIN_PEER_CONNECTIONS: u64 = 8;
 const MAX_PEER_CONNECTIONS: u64 = 256;
 
+/// With repairs, a sixteenth of the rest, up to this number, is reserved for visits to nsqds.
+const MAX_VISITS: u64 = 128;
+
 /// The connection limits of the interfaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimits {
@@ -151,10 +154,12 @@ pub struct ConnectionLimits {
     pub http: usize,
     /// For other members.
     pub peers: usize,
+    /// For this member's visits to nsqds; 0 if repairs are off.
+    pub visits: usize,
 }
 
 /// Raises the soft limit of open files to the hard limit, as Go's runtime does, and divides it among the interfaces.
-pub fn raise_open_file_limit() -> ConnectionLimits {
+pub fn raise_open_file_limit(has_repairs: bool) -> ConnectionLimits {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -167,20 +172,27 @@ pub fn raise_open_file_limit() -> ConnectionLimits {
             limit.current
         }
     };
-    connection_limits(files.unwrap_or(u64::MAX))
+    connection_limits(files.unwrap_or(u64::MAX), has_repairs)
 }
 
-fn connection_limits(files: u64) -> ConnectionLimits {
+fn connection_limits(files: u64, has_repairs: bool) -> ConnectionLimits {
     let reserved = WANTED_RESERVED_FILES.clamp(files / 8, files / 3);
     let free = files.saturating_sub(reserved.clamp(MIN_RESERVED_FILES, MAX_RESERVED_FILES));
     let peers = (free / 8).clamp(MIN_PEER_CONNECTIONS, MAX_PEER_CONNECTIONS);
     let free = free.saturating_sub(peers);
+    let visits = if has_repairs {
+        (free / 16).clamp(1, MAX_VISITS)
+    } else {
+        0
+    };
+    let free = free.saturating_sub(visits);
     let share =
         |part: u64| usize::try_from(part.clamp(1, MAX_CONNECTIONS_PER_INTERFACE)).unwrap_or(1);
     ConnectionLimits {
         tcp: share(free / 4 * 3),
         http: share(free / 4),
         peers: share(peers),
+        visits: usize::try_from(visits).unwrap_or(1),
     }
 }
 
@@ -200,8 +212,27 @@ mod tests {
             (1_048_576, 16_384, 16_384, 256),
             (u64::MAX, 16_384, 16_384, 256),
         ] {
-            let shares = ConnectionLimits { tcp, http, peers };
-            assert_eq!(connection_limits(files), shares, "{files}");
+            let shares = ConnectionLimits {
+                tcp,
+                http,
+                peers,
+                visits: 0,
+            };
+            assert_eq!(connection_limits(files, false), shares, "{files}");
+        }
+    }
+
+    #[test]
+    fn visits_to_nsqds_have_files_of_their_own() {
+        for (files, tcp, http, visits) in
+            [(0, 1, 1, 1), (1024, 549, 183, 49), (4096, 2400, 800, 128)]
+        {
+            let limits = connection_limits(files, true);
+            assert_eq!(
+                (limits.tcp, limits.http, limits.visits),
+                (tcp, http, visits),
+                "{files}"
+            );
         }
     }
 }

@@ -33,6 +33,10 @@ pub const KNOWN_PEERS_FILE: &str = "peers";
 /// The record with the nsqds whose disconnects could not be recorded in the log.
 pub const UNCOMMITTED_DISCONNECTS_FILE: &str = "departed";
 
+/// The record with the topics that the member may have paused on nsqds. It is not among the member's data: the topics have
+/// to be unpaused even if that data is set aside or replaced.
+pub const PAUSED_TOPICS_FILE: &str = "paused-topics";
+
 /// The prefix of a conversion's work directory. Only a directory with a marker file belongs to raftlookupd.
 pub(super) const CONVERSION_DIR_PREFIX: &str = "raftlookupd-conversion";
 

@@ -47,7 +47,7 @@ impl Member {
     /// Prepares a member with its data and log in this directory.
     pub fn new(name: &str, dir: &Path) -> Member {
         // Concurrent tests share the file descriptors of one process, and some hold hundreds of connections.
-        raise_open_file_limit();
+        raise_open_file_limit(false);
         Member {
             name: name.to_string(),
             tcp_port: free_port(),

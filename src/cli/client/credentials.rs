@@ -10,17 +10,9 @@ use crate::config::{
     CA_FILE_VAR, CERT_FILE_VAR, KEY_FILE_VAR, NSQD_CA_FILE_VAR, NSQD_CERT_FILE_VAR,
     NSQD_KEY_FILE_VAR,
 };
+use crate::security::system_cas::{default_cas, default_cas_for_nsqds};
 use crate::security::tls::{self, IdentityFiles};
 use crate::text::user_file;
-
-/// Replaces the system's bundle of trusted CAs, as in OpenSSL and Go.
-const CA_BUNDLE_VAR: &str = "SSL_CERT_FILE";
-
-/// The system's bundle of trusted CAs: on Debian and Alpine, and on Fedora.
-const SYSTEM_CA_BUNDLES: [&str; 2] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-];
 
 /// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -92,12 +84,7 @@ impl NsqdTlsArgs {
             self.nsqd_ca_file.as_deref(),
             NSQD_CA_FILE_VAR,
         )?;
-        // Most nsqds use no TLS, so a system without CAs is no error.
-        let ca = ca.or_else(|| {
-            default_cas()
-                .ok()
-                .filter(|all| tls::cli_client_config(Some(all), None).is_ok())
-        });
+        let ca = ca.or_else(default_cas_for_nsqds);
         let (certificate, key) = (
             self.nsqd_cert_file.as_deref(),
             self.nsqd_key_file.as_deref(),
@@ -142,21 +129,6 @@ pub(super) fn path_in(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable)
         .filter(|path| !path.is_empty())
         .map(PathBuf::from)
-}
-
-/// The system's CAs, and those in the file that the environment names. The variable may be meant for another program, so
-/// it neither replaces the system's CAs nor has to name a readable file.
-fn default_cas() -> Result<Vec<u8>, String> {
-    let named =
-        std::env::var_os(CA_BUNDLE_VAR).and_then(|file| user_file::read(Path::new(&file)).ok());
-    let system = SYSTEM_CA_BUNDLES
-        .iter()
-        .find_map(|file| std::fs::read(file).ok());
-    let bundles: Vec<Vec<u8>> = named.into_iter().chain(system).collect();
-    if bundles.is_empty() {
-        return Err("https requires --ca-file: the system has no list of trusted CAs".into());
-    }
-    Ok(bundles.join(&b'\n'))
 }
 
 pub(in crate::cli) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {

@@ -17,7 +17,7 @@ use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::output::{join_some, print_note};
 use crate::error::CliError;
 use crate::nsqd::client::NsqdError;
-use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanError, PlanObserver};
+use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanError, PlanObserver, execute};
 use crate::nsqd::client::stats::NsqdStats;
 use crate::text::escape::escape;
 
@@ -142,7 +142,7 @@ impl Creation<'_> {
             } else if !plan.channels.is_empty() {
                 // A signal does not end a plan, because the channels that were left out would miss the waiting messages.
                 self.check_interrupted()?;
-                let result = client.create_channels(&plan, &mut recorder).await;
+                let result = execute(&client, &plan, &mut recorder).await;
                 result.map_err(|error| describe_failure(&plan, &error))?;
             }
         }

@@ -63,6 +63,7 @@ fn scrape(
         producers,
         gaps,
         sessions: state.owner.counts(),
+        repairs: state.repair.as_ref().map(|repair| repair.counts()),
         connections: [("tcp", &state.tcp_limiter), ("http", &state.http_limiter)],
         watchers: &state.watch_limiter,
         responses_in_progress: state.response_pools.builds_in_progress(),

@@ -61,6 +61,7 @@ pub(in crate::http) async fn cluster_status(
         state_hash: status.state_hash,
         pending_events: status.pending_events,
         pending_registrations: state.owner.counts().pending,
+        repairs: state.repair.as_ref().map(|repair| repair.status()),
         committed_events: status.committed_events,
         staleness_ms: node.staleness().as_millis() as u64,
         topics: totals.topics,

@@ -8,12 +8,29 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
+use super::NsqdError;
 use super::stats::TopicStats;
-use super::{NsqdClient, NsqdError};
 
 /// How often a request is sent while the topic is paused.
 const MAX_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The requests that a plan needs. The simulation of repairs replaces them.
+pub(crate) trait TopicRequests: Send + Sync {
+    /// Creates a channel. Unlike a consumer's subscription, this never creates the topic.
+    fn create_channel(
+        &self,
+        topic: &str,
+        channel: &str,
+    ) -> impl Future<Output = Result<(), NsqdError>> + Send;
+
+    /// A paused topic keeps its messages, instead of copying them to its channels.
+    fn set_paused(
+        &self,
+        topic: &str,
+        is_paused: bool,
+    ) -> impl Future<Output = Result<(), NsqdError>> + Send;
+}
 
 /// What to do to one topic.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,6 +73,15 @@ impl ChannelPlan {
             needs_unpause: needs_pause,
         }
     }
+
+    /// Plans to finish an earlier plan that has left the topic paused.
+    pub(crate) fn resuming(topic: &TopicStats, listed: &BTreeSet<String>) -> ChannelPlan {
+        ChannelPlan {
+            needs_pause: false,
+            needs_unpause: true,
+            ..ChannelPlan::new(topic, listed, listed)
+        }
+    }
 }
 
 /// Follows the execution of a plan.
@@ -64,8 +90,8 @@ pub(crate) trait PlanObserver {
     const RESUMES_LATER: bool = false;
 
     /// Whether the channel is still to be created. Asked right before each attempt.
-    async fn is_wanted(&mut self, _channel: &str) -> bool {
-        true
+    fn is_wanted(&mut self, _channel: &str) -> impl Future<Output = bool> + Send {
+        async { true }
     }
 
     fn on_created(&mut self, channel: &str);
@@ -91,101 +117,96 @@ pub(crate) enum PauseState {
     MayArriveLate,
 }
 
-impl NsqdClient {
-    /// Executes a plan. A topic that is deleted meanwhile is no error: if it returns, it asks for its channels again.
-    ///
-    /// The caller must not cancel the future, or the topic stays paused.
-    pub(crate) async fn create_channels<O: PlanObserver>(
-        &self,
-        plan: &ChannelPlan,
-        observer: &mut O,
-    ) -> Result<(), PlanError> {
-        let created = match self.pause_if_needed(plan).await {
-            Ok(()) => self.create_each(plan, observer).await,
-            failed => failed,
-        };
-        if !plan.needs_unpause {
-            return created;
-        }
-        let unpaused = match &created {
-            // Once the nsqd responds again, an unpause that is sent now could overtake the missing channels.
-            Err(error) if O::RESUMES_LATER && error.cause.is_unanswered() => {
-                Err(error.cause.clone())
-            }
-            // Also if the pause was refused, because a proxy may have passed it on.
-            _ => self.unpause_with_retries(&plan.topic).await,
-        };
-        let Err(cause) = unpaused else {
-            return created;
-        };
-        let mut error = created.err().unwrap_or(PlanError {
-            cause,
-            pause: PauseState::None,
-            channel: None,
-        });
-        error.pause = error.pause.max(PauseState::MayRemain);
-        Err(error)
+/// Executes a plan. A topic that is deleted meanwhile is no error: if it returns, it asks for its channels again.
+///
+/// The caller must not cancel the future, or the topic stays paused.
+pub(crate) async fn execute<O: PlanObserver>(
+    nsqd: &impl TopicRequests,
+    plan: &ChannelPlan,
+    observer: &mut O,
+) -> Result<(), PlanError> {
+    let created = match pause_if_needed(nsqd, plan).await {
+        Ok(()) => create_each(nsqd, plan, observer).await,
+        failed => failed,
+    };
+    if !plan.needs_unpause {
+        return created;
     }
+    let unpaused = match &created {
+        // Once the nsqd responds again, an unpause that is sent now could overtake the missing channels.
+        Err(error) if O::RESUMES_LATER && error.cause.is_unanswered() => Err(error.cause.clone()),
+        // Also if the pause was refused, because a proxy may have passed it on.
+        _ => unpause_with_retries(nsqd, &plan.topic).await,
+    };
+    let Err(cause) = unpaused else {
+        return created;
+    };
+    let mut error = created.err().unwrap_or(PlanError {
+        cause,
+        pause: PauseState::None,
+        channel: None,
+    });
+    error.pause = error.pause.max(PauseState::MayRemain);
+    Err(error)
+}
 
-    async fn pause_if_needed(&self, plan: &ChannelPlan) -> Result<(), PlanError> {
-        if !plan.needs_pause {
-            return Ok(());
-        }
-        let (cause, pause) = match self.pause(&plan.topic).await {
-            Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
-            Err(cause @ NsqdError::ResponseLost(_)) => (cause, PauseState::MayArriveLate),
-            Err(cause) => (cause, PauseState::None),
-        };
-        Err(PlanError {
-            cause,
-            pause,
-            channel: None,
-        })
+async fn pause_if_needed(nsqd: &impl TopicRequests, plan: &ChannelPlan) -> Result<(), PlanError> {
+    if !plan.needs_pause {
+        return Ok(());
     }
+    let (cause, pause) = match nsqd.set_paused(&plan.topic, true).await {
+        Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
+        Err(cause @ NsqdError::ResponseLost(_)) => (cause, PauseState::MayArriveLate),
+        Err(cause) => (cause, PauseState::None),
+    };
+    Err(PlanError {
+        cause,
+        pause,
+        channel: None,
+    })
+}
 
-    async fn create_each<O: PlanObserver>(
-        &self,
-        plan: &ChannelPlan,
-        observer: &mut O,
-    ) -> Result<(), PlanError> {
-        for channel in &plan.channels {
-            let mut attempts = 0;
-            while observer.is_wanted(channel).await {
-                attempts += 1;
-                let cause = match self.create_channel(&plan.topic, channel).await {
-                    Ok(()) => {
-                        observer.on_created(channel);
-                        break;
-                    }
-                    Err(NsqdError::NotFound) => return Ok(()),
-                    Err(cause) => cause,
-                };
-                // After the unpause, nobody could give the channel the waiting messages any more.
-                let is_last_chance =
-                    plan.needs_unpause && !(O::RESUMES_LATER && cause.is_unanswered());
-                if !is_last_chance || attempts == MAX_ATTEMPTS {
-                    return Err(PlanError {
-                        cause,
-                        pause: PauseState::None,
-                        channel: Some(channel.clone()),
-                    });
+async fn create_each<O: PlanObserver>(
+    nsqd: &impl TopicRequests,
+    plan: &ChannelPlan,
+    observer: &mut O,
+) -> Result<(), PlanError> {
+    for channel in &plan.channels {
+        let mut attempts = 0;
+        while observer.is_wanted(channel).await {
+            attempts += 1;
+            let cause = match nsqd.create_channel(&plan.topic, channel).await {
+                Ok(()) => {
+                    observer.on_created(channel);
+                    break;
                 }
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        }
-        Ok(())
-    }
-
-    async fn unpause_with_retries(&self, topic: &str) -> Result<(), NsqdError> {
-        let mut attempts = 1;
-        loop {
-            match self.unpause(topic).await {
-                Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
-                Err(error) if attempts == MAX_ATTEMPTS => return Err(error),
-                Err(_) => attempts += 1,
+                Err(NsqdError::NotFound) => return Ok(()),
+                Err(cause) => cause,
+            };
+            // After the unpause, nobody could give the channel the waiting messages any more.
+            let is_last_chance = plan.needs_unpause && !(O::RESUMES_LATER && cause.is_unanswered());
+            if !is_last_chance || attempts == MAX_ATTEMPTS {
+                return Err(PlanError {
+                    cause,
+                    pause: PauseState::None,
+                    channel: Some(channel.clone()),
+                });
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+    Ok(())
+}
+
+async fn unpause_with_retries(nsqd: &impl TopicRequests, topic: &str) -> Result<(), NsqdError> {
+    let mut attempts = 1;
+    loop {
+        match nsqd.set_paused(topic, false).await {
+            Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
+            Err(error) if attempts == MAX_ATTEMPTS => return Err(error),
+            Err(_) => attempts += 1,
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

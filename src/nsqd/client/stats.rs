@@ -1,5 +1,6 @@
 //! Parses the response of nsqd's /stats. PURE.
 
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -63,6 +64,13 @@ impl NsqdStats {
 }
 
 impl TopicStats {
+    /// Whether it has a channel that is not ephemeral.
+    pub(crate) fn has_durable_channel(&self) -> bool {
+        self.channels
+            .iter()
+            .any(|channel| !is_ephemeral(&channel.name))
+    }
+
     pub(crate) fn has_channel(&self, name: &str) -> bool {
         self.channels
             .binary_search_by_key(&name, |channel| &channel.name)

@@ -13,7 +13,7 @@ use crate::nsqd::owner::kept_claims::KeptClaims;
 use crate::nsqd::owner::producer::{AbsentScan, ProducerState, Withdrawal};
 use crate::nsqd::owner::session::Session;
 use crate::nsqd::owner::{CloseReason, Effect, MonotonicTime, Now};
-use crate::nsqd::owner::{LocalMember, Owner};
+use crate::nsqd::owner::{LocalMember, Owner, SessionId};
 use crate::text::durations::to_millis;
 
 /// Minimum number of producers checked per tick.
@@ -76,6 +76,13 @@ impl Owner {
         self.sessions_of(producer)
             .map(|session| session.last_ping)
             .max()
+    }
+
+    /// Whether a session has registered a topic.
+    pub fn has_topic(&self, session: SessionId, topic: &str) -> bool {
+        self.sessions
+            .get(&session)
+            .is_some_and(|session| session.claims.contains(topic, None))
     }
 
     /// The remote addresses of a producer's sessions.

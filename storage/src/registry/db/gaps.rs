@@ -3,6 +3,7 @@
 //! An nsqd asks for channels only when it creates a topic, so such a channel misses that nsqd's messages.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::channels::ChannelRef;
 use super::topic::{Topic, TopicClaim};
@@ -70,6 +71,16 @@ impl GapScan {
 
     /// Examines some more claims. Returns the result once all are examined.
     pub fn step(&mut self, db: &RegistrationDb) -> Option<Gaps> {
+        self.step_with(db, |_, _, _| {})
+    }
+
+    /// Like [`step`](Self::step), and calls `on_gap` with each nsqd, topic and listed channel that the nsqd lacks. The
+    /// channels of an nsqd and a topic come in order.
+    pub fn step_with(
+        &mut self,
+        db: &RegistrationDb,
+        mut on_gap: impl FnMut(&ProducerId, &Arc<str>, &Arc<str>),
+    ) -> Option<Gaps> {
         if self.claim_cursor.is_none() {
             self.page = self.next_page(db);
         }
@@ -78,10 +89,10 @@ impl GapScan {
         };
         let topic = db
             .topics
-            .get(name.as_str())
+            .get_key_value(name.as_str())
             .filter(|_| !channels.is_empty());
-        self.claim_cursor =
-            topic.and_then(|topic| self.examine_claims(db, &name, topic, &channels));
+        self.claim_cursor = topic
+            .and_then(|(name, topic)| self.examine_claims(db, name, topic, &channels, &mut on_gap));
         self.page = Some((name, channels));
         None
     }
@@ -112,9 +123,10 @@ impl GapScan {
     fn examine_claims(
         &mut self,
         db: &RegistrationDb,
-        name: &str,
+        name: &Arc<str>,
         topic: &Topic,
         channels: &[String],
+        on_gap: &mut impl FnMut(&ProducerId, &Arc<str>, &Arc<str>),
     ) -> Option<AttachmentNumber> {
         // A declared channel that was deleted is not listed, and every nsqd lacks it.
         let listed: Vec<Option<ChannelRef<'_>>> = channels
@@ -143,9 +155,14 @@ impl GapScan {
             if lacking.peek().is_some() {
                 let gap = self
                     .found
-                    .entry((name.into(), channel.clone()))
+                    .entry((name.to_string(), channel.clone()))
                     .or_default();
-                lacking.for_each(|suspect| gap.add(suspect));
+                for suspect in lacking {
+                    gap.add(suspect);
+                    if let Some(listed) = listed {
+                        on_gap(&suspect.producer.row.id, name, listed.name);
+                    }
+                }
             }
         }
         next

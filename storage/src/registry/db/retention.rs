@@ -480,6 +480,13 @@ impl RegistrationDb {
             .collect()
     }
 
+    /// Whether any set declares a channel.
+    pub fn is_declared(&self, topic: &str, channel: &str) -> bool {
+        let channels = self.retention.pinned.get(topic);
+        let sets = channels.and_then(|channels| channels.get(&Some(channel.to_string())));
+        sets.is_some_and(|sets| sets.iter().any(Option::is_some))
+    }
+
     /// After how many more milliseconds the next name is removed; `None` if none will be.
     pub fn next_removal_in_ms(&self) -> Option<u64> {
         let clock = self.clock.filter(|clock| clock.retention_ms > 0)?;

@@ -1,0 +1,274 @@
+//! Gives the topics on nsqds their channels, with `--repair-channels=on`.
+//!
+//! nsqd accepts messages before it has greeted its lookupds, and until then it creates topics without asking for their
+//! channels. The messages wait in the topic, and are lost to the other channels only when a lookup sends the first
+//! consumer there. So this member *withholds* the REGISTER of a topic without a *durable* (not ephemeral) channel from
+//! the owner until the topic has its channels. It delays the listing, and never the nsqd. It also closes *gaps*: declared
+//! channels that an nsqd lacks although it has their topic.
+//!
+//! - `scheduler` decides what is withheld, and when to visit which nsqd. PURE.
+//! - `visit` repairs the topics of one nsqd.
+//! - `environment` is all that the repair needs of the rest of the member. `live` implements it with the help of
+//!   `address` and `pause_file`, and the tests simulate it.
+//!
+//! This file shares the scheduler between the connections and the visits. Lock order: the scheduler, then the owner.
+//!
+//! # Invariants
+//! - A member never deletes or empties anything on an nsqd, and creates no topic there.
+//! - A member notes a pause before it requests it, and unpauses only topics that it has noted.
+//! - Every withheld topic is listed in the end, whatever its nsqd does.
+
+mod address;
+mod environment;
+pub(crate) mod live;
+mod pause_file;
+mod scheduler;
+mod visit;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftlookupd_raft::LogRateLimiter;
+use tokio::sync::{Notify, RwLock, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::{RepairStatus, UnreachableNsqd};
+use crate::metrics::{Metrics, RepairCounts, RepairResult};
+use crate::nsqd::owner::SessionId;
+use environment::Environment;
+pub(crate) use scheduler::Target;
+use scheduler::{Decision, PauseNote, Scheduler, Time};
+
+/// The longest time between two looks at the schedule. Only work that is due sooner has to wake the loop.
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+const MIN_GAP_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The search for gaps takes at most one part in this many of the time, however large the registry is.
+const GAP_SCAN_SHARE_DIVISOR: u32 = 20;
+
+/// How long a repair waits for its note to be stored. If the disk hangs, a note in memory is better than no repair.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a stopping member waits for the repairs that have paused a topic.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many unreachable nsqds the status names.
+const MAX_NAMED_NSQDS: usize = 100;
+
+/// The repairs of one member.
+pub(crate) struct ChannelRepair<E = live::LiveEnvironment> {
+    environment: E,
+    scheduler: Mutex<Scheduler>,
+    /// Wakes the loop that starts visits.
+    schedule_changed: Notify,
+    /// The revision of the notes in the scheduler, and of those that the environment was last asked to store.
+    noted: watch::Sender<u64>,
+    saved: watch::Sender<u64>,
+    /// Each repair holds a read lock while it changes a topic, and a stopping member takes the write lock.
+    changes: RwLock<()>,
+    started_at: Instant,
+    metrics: Arc<Metrics>,
+    warnings: LogRateLimiter,
+}
+
+impl<E> std::fmt::Debug for ChannelRepair<E> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("ChannelRepair")
+    }
+}
+
+impl<E: Environment> ChannelRepair<E> {
+    /// `seed` decides the order in which the topics of an nsqd are repaired.
+    pub(crate) fn new(
+        environment: E,
+        max_visits: usize,
+        seed: u64,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
+        Arc::new(ChannelRepair {
+            environment,
+            scheduler: Mutex::new(Scheduler::new(max_visits, seed)),
+            schedule_changed: Notify::new(),
+            noted: watch::Sender::new(0),
+            saved: watch::Sender::new(0),
+            changes: RwLock::new(()),
+            started_at: Instant::now(),
+            metrics,
+            warnings: LogRateLimiter::default(),
+        })
+    }
+
+    /// Handles IDENTIFY.
+    pub(crate) fn open(&self, session: SessionId, target: Target) {
+        self.update(|scheduler, now| scheduler.open(now, session, target));
+    }
+
+    /// Handles REGISTER. Unless it is withheld, the caller passes it to the owner.
+    pub(crate) fn withholds(&self, session: SessionId, topic: &str, channel: Option<&str>) -> bool {
+        let need = || self.environment.need_for_channels(session, topic);
+        let decision =
+            self.update(|scheduler, now| scheduler.register(now, session, topic, channel, need));
+        if decision == Decision::OverLimit {
+            self.record_skipped(topic, "too many topics wait for a repair");
+        }
+        decision == Decision::Withhold
+    }
+
+    /// Handles UNREGISTER, before the owner does.
+    pub(crate) fn unregister(&self, session: SessionId, topic: &str, channel: Option<&str>) {
+        self.update(|scheduler, now| scheduler.unregister(now, session, topic, channel));
+    }
+
+    /// Handles the end of a session, before the owner does.
+    pub(crate) fn close(&self, session: SessionId) {
+        self.update(|scheduler, _| scheduler.close(session));
+    }
+
+    /// Takes over the pauses that an earlier process has noted.
+    fn restore_pauses(&self, notes: Vec<PauseNote>) {
+        self.update(|scheduler, now| scheduler.restore_pauses(now, notes));
+    }
+
+    /// Repairs channels for as long as the member runs.
+    pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(self.start_visits(), self.watch_gaps(), self.save_pauses());
+    }
+
+    /// Gives the repairs in progress time to unpause their topics, and to drop their notes.
+    pub(crate) async fn stop(&self) {
+        self.update(|scheduler, _| scheduler.stop());
+        // The lock is never released, so a visit that is still reading statistics pauses nothing.
+        std::mem::forget(timeout(STOP_TIMEOUT, self.changes.write()).await);
+        self.wait_until_saved().await;
+    }
+
+    pub(crate) fn counts(&self) -> RepairCounts {
+        self.scheduler.lock().counts()
+    }
+
+    pub(crate) fn status(&self) -> RepairStatus {
+        let scheduler = self.scheduler.lock();
+        let counts = scheduler.counts();
+        let unreachable = scheduler
+            .failures()
+            .take(MAX_NAMED_NSQDS)
+            .map(|(target, reason)| UnreachableNsqd {
+                nsqd: target.nsqd.address(),
+                reason: reason.into(),
+            });
+        RepairStatus {
+            withheld_registrations: counts.withheld,
+            paused_topics: counts.paused_topics,
+            unchecked_nsqds: counts.unchecked_nsqds,
+            unreachable_nsqds: counts.unreachable_nsqds,
+            unreachable: unreachable.collect(),
+        }
+    }
+
+    fn now(&self) -> Time {
+        self.started_at.elapsed()
+    }
+
+    /// Calls the scheduler, and carries out what follows from the call.
+    fn update<T>(&self, change: impl FnOnce(&mut Scheduler, Time) -> T) -> T {
+        let mut scheduler = self.scheduler.lock();
+        let next_visit = scheduler.next_visit_at();
+        let result = change(&mut scheduler, self.now());
+        // Still under the lock, so that these REGISTERs reach the owner before any later command of their sessions.
+        for released in scheduler.take_released() {
+            self.environment.register(
+                released.session,
+                &released.topic,
+                released.channel.as_deref(),
+            );
+        }
+        if scheduler.next_visit_at() != next_visit {
+            self.schedule_changed.notify_one();
+        }
+        let revision = scheduler.pause_revision();
+        self.noted
+            .send_if_modified(|known| std::mem::replace(known, revision) != revision);
+        result
+    }
+
+    async fn start_visits(self: &Arc<Self>) {
+        let mut visits = JoinSet::new();
+        loop {
+            while let Some(visit) = self.update(Scheduler::start_visit) {
+                visits.spawn(visit::run(self.clone(), visit));
+            }
+            let next_visit = self.scheduler.lock().next_visit_at();
+            let idle = next_visit.map_or(MAX_IDLE_INTERVAL, |at| at.saturating_sub(self.now()));
+            tokio::select! {
+                biased;
+                Some(ended) = visits.join_next() => {
+                    // Its nsqd would never be visited, or listed, again.
+                    if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
+                        std::panic::resume_unwind(panic);
+                    }
+                }
+                () = self.schedule_changed.notified() => {}
+                () = sleep(idle.min(MAX_IDLE_INTERVAL)) => {}
+            }
+        }
+    }
+
+    async fn watch_gaps(&self) {
+        loop {
+            let started_at = Instant::now();
+            let gaps = self.environment.find_gaps().await;
+            self.update(|scheduler, now| scheduler.set_gaps(now, &gaps));
+            drop(gaps);
+            sleep(MIN_GAP_SCAN_INTERVAL.max(started_at.elapsed() * GAP_SCAN_SHARE_DIVISOR)).await;
+        }
+    }
+
+    /// Stores the notes whenever they have changed. Concurrent repairs share a write.
+    async fn save_pauses(&self) {
+        let mut noted = self.noted.subscribe();
+        // The notes may have changed before this task began.
+        while noted
+            .wait_for(|noted| *noted != *self.saved.borrow())
+            .await
+            .is_ok()
+        {
+            let (revision, notes) = {
+                let scheduler = self.scheduler.lock();
+                (scheduler.pause_revision(), scheduler.pause_notes())
+            };
+            if let Err(error) = self.environment.save_pauses(notes).await
+                && self.warnings.allows("save")
+            {
+                tracing::warn!(
+                    error,
+                    "cannot store which topics are paused for a repair, so a crash can leave them paused"
+                );
+            }
+            self.saved.send_replace(revision);
+        }
+    }
+
+    async fn wait_until_saved(&self) {
+        let revision = *self.noted.borrow();
+        let mut saved = self.saved.subscribe();
+        let _ = timeout(SAVE_TIMEOUT, saved.wait_for(|saved| *saved >= revision)).await;
+    }
+
+    /// Reports a topic that is listed without a repair, although its nsqd may be reachable.
+    fn record_skipped(&self, topic: &str, reason: &'static str) {
+        self.metrics.record_repair(RepairResult::Skipped);
+        if self.warnings.allows(reason) {
+            tracing::warn!(
+                topic,
+                reason,
+                "listing an nsqd for a topic without checking the topic's channels there"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

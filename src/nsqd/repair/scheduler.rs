@@ -1,0 +1,514 @@
+//! Decides which REGISTERs are withheld, and when which nsqd is visited. PURE.
+//!
+//! | a session | the scheduler |
+//! |---|---|
+//! | registers a new topic without a durable channel, and the registry has such channels or has not loaded | withholds the REGISTER, and those of the topic's ephemeral channels |
+//! | then registers a durable channel, which nsqd normally does within milliseconds | passes everything on, and visits nothing |
+//! | then unregisters the topic, or ends | passes on only a topic that the registry may not know, so that its name is created |
+//! | does none of that for 250 ms | has the topic repaired, and passes everything on afterwards |
+//! | has a gap for two seconds | has the gap closed. If the nsqd has the channel already, it is not asked again |
+//! | belongs to an nsqd whose visit has failed | passes everything on, and withholds nothing until a retry has succeeded |
+//! | needs no visit | has its nsqd checked after 30 seconds and every five minutes, so that a firewall shows before it matters |
+//!
+//! A *pause note* says that this member may have paused a topic. It outlives its session and, in a file, the process.
+//!
+//! Checks and retries may take only a quarter of the visits, so that dead nsqds do not hold up the others.
+
+mod nsqd;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, is_ephemeral};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use serde::{Deserialize, Serialize};
+
+use crate::api::Producer;
+use crate::metrics::RepairCounts;
+use crate::nsqd::client::channels::PauseState;
+use crate::nsqd::owner::SessionId;
+use nsqd::{Nsqd, Priority};
+pub(super) use nsqd::{Task, TaskResult};
+
+/// Limits the topics and ephemeral channels that wait for a repair, for one session and for all. A name takes less than
+/// 300 bytes.
+const MAX_NAMES_PER_SESSION: usize = 10_000;
+const MAX_NAMES: usize = 100_000;
+
+/// Beyond this many names, nsqds whose visit has failed keep none, and leave the rest to the nsqds that can be repaired.
+const MAX_NAMES_WITH_FAILURES: usize = MAX_NAMES / 2;
+
+/// Limits the nsqds without a session that are kept for their pause notes.
+const MAX_DISCONNECTED_NSQDS: usize = 1_024;
+
+const BACKGROUND_SHARE_DIVISOR: usize = 4;
+
+/// The time since the member started.
+pub(super) type Time = Duration;
+
+/// For each nsqd and topic, the channels that the nsqd lacks, in order.
+pub(crate) type FoundGaps = BTreeMap<ProducerId, BTreeMap<Arc<str>, Vec<Arc<str>>>>;
+
+/// An nsqd, as one of its sessions has described it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Target {
+    /// With the address that the session comes from.
+    pub(crate) nsqd: Producer,
+}
+
+impl Target {
+    pub(crate) fn new(id: &ProducerId, info: &PeerInfo, remote_address: &str) -> Target {
+        let nsqd = Producer {
+            remote_address: remote_address.into(),
+            hostname: info.hostname.clone(),
+            broadcast_address: id.broadcast_address.clone(),
+            tcp_port: id.tcp_port,
+            http_port: info.http_port,
+            version: info.version.clone(),
+            ..Producer::default()
+        };
+        Target { nsqd }
+    }
+
+    fn producer_id(&self) -> ProducerId {
+        ProducerId {
+            broadcast_address: self.nsqd.broadcast_address.clone(),
+            tcp_port: self.nsqd.tcp_port,
+        }
+    }
+}
+
+/// A topic that this member may have paused. The data path has these in JSON.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PauseNote {
+    #[serde(flatten)]
+    pub(super) target: Target,
+    pub(super) topic: Arc<str>,
+}
+
+/// Whether a topic that a session registers without a durable channel needs channels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// The session has the topic already, or the registry has no durable channel for it.
+    None,
+    Channels,
+    /// The registry has not loaded.
+    Unknown,
+}
+
+/// What happens to a REGISTER.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Decision {
+    Pass,
+    Withhold,
+    /// It passes, although it should be withheld.
+    OverLimit,
+}
+
+/// A REGISTER that is no longer withheld.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Released {
+    pub(super) session: SessionId,
+    pub(super) topic: Arc<str>,
+    pub(super) channel: Option<String>,
+}
+
+/// Identifies an nsqd by its session, which may have ended, or by a note of an earlier process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum NsqdKey {
+    Restored(usize),
+    Session(SessionId),
+}
+
+/// The order to visit an nsqd. It must end with [`Scheduler::end_visit`].
+#[derive(Debug)]
+pub(super) struct Visit {
+    pub(super) key: NsqdKey,
+    pub(super) target: Arc<Target>,
+    /// The topics that were due at the start.
+    pub(super) topics: Vec<Arc<str>>,
+    /// Whether the visit has to connect even if no topic needs that.
+    pub(super) is_check: bool,
+}
+
+/// How a visit has ended.
+#[derive(Debug)]
+pub(super) enum VisitResult {
+    NotNeeded,
+    Succeeded,
+    Failed(String),
+}
+
+/// The repairs that one member has yet to make.
+#[derive(Debug)]
+pub(super) struct Scheduler {
+    nsqds: BTreeMap<NsqdKey, Nsqd>,
+    /// The nsqds without a session, the oldest first.
+    disconnected: BTreeSet<NsqdKey>,
+    /// The nsqds with pause notes.
+    paused: BTreeSet<NsqdKey>,
+    pause_revision: u64,
+    /// The nsqds that are not being visited, by the time of their next visit.
+    urgent: BTreeSet<(Time, NsqdKey)>,
+    background: BTreeSet<(Time, NsqdKey)>,
+    visits: BTreeMap<NsqdKey, Priority>,
+    background_visits: usize,
+    max_visits: usize,
+    /// The sum of [`Nsqd::names`].
+    names: usize,
+    released: Vec<Released>,
+    is_stopping: bool,
+    random: StdRng,
+}
+
+/// The commands of sessions.
+impl Scheduler {
+    pub(super) fn new(max_visits: usize, seed: u64) -> Scheduler {
+        Scheduler {
+            nsqds: BTreeMap::new(),
+            disconnected: BTreeSet::new(),
+            paused: BTreeSet::new(),
+            pause_revision: 0,
+            urgent: BTreeSet::new(),
+            background: BTreeSet::new(),
+            visits: BTreeMap::new(),
+            background_visits: 0,
+            max_visits,
+            names: 0,
+            released: Vec::new(),
+            is_stopping: false,
+            random: StdRng::seed_from_u64(seed),
+        }
+    }
+
+    pub(super) fn open(&mut self, now: Time, session: SessionId, target: Target) {
+        let nsqd = Nsqd::new(now, Some(session), target);
+        // The nsqd is back, and may still have a topic that is paused.
+        for key in self.disconnected.clone() {
+            self.change(key, |earlier, _| {
+                if earlier.id == nsqd.id {
+                    earlier.retry_at(now);
+                }
+            });
+        }
+        self.insert(NsqdKey::Session(session), nsqd);
+    }
+
+    /// Handles REGISTER. `need` is called only for a topic without a durable channel that is not withheld already.
+    pub(super) fn register(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        topic: &str,
+        channel: Option<&str>,
+        need: impl FnOnce() -> Need,
+    ) -> Decision {
+        let key = NsqdKey::Session(session);
+        let Some(nsqd) = self.nsqds.get(&key) else {
+            return Decision::Pass;
+        };
+        let is_known = nsqd.has_new_topic(topic);
+        if channel.is_some_and(|channel| !is_ephemeral(channel)) {
+            if is_known {
+                self.change(key, |nsqd, released| {
+                    nsqd.on_durable_channel(topic, released);
+                });
+            }
+            return Decision::Pass;
+        }
+        let need = if is_known { Need::Channels } else { need() };
+        let max_names = if nsqd.failure().is_some() {
+            MAX_NAMES_WITH_FAILURES
+        } else {
+            MAX_NAMES
+        };
+        if need == Need::None {
+            Decision::Pass
+        } else if self.names >= max_names || nsqd.names() >= MAX_NAMES_PER_SESSION {
+            self.change(key, |nsqd, released| nsqd.release(topic, released));
+            Decision::OverLimit
+        } else if self.change(key, |nsqd, _| nsqd.withhold(now, topic, channel, need)) == Some(true)
+        {
+            Decision::Withhold
+        } else {
+            Decision::Pass
+        }
+    }
+
+    /// Handles UNREGISTER. It lists nothing, and so is never withheld.
+    pub(super) fn unregister(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        topic: &str,
+        channel: Option<&str>,
+    ) {
+        self.change(NsqdKey::Session(session), |nsqd, released| match channel {
+            Some(channel) => nsqd.unregister_channel(now, topic, channel),
+            None => nsqd.unregister_topic(topic, released),
+        });
+    }
+
+    pub(super) fn close(&mut self, session: SessionId) {
+        self.change(NsqdKey::Session(session), Nsqd::disconnect);
+    }
+
+    /// Replaces the gaps with those that the registry shows now.
+    pub(super) fn set_gaps(&mut self, now: Time, found: &FoundGaps) {
+        let affected: Vec<NsqdKey> = self
+            .nsqds
+            .iter()
+            .filter(|(_, nsqd)| {
+                nsqd.is_connected() && (nsqd.has_gaps() || found.contains_key(&nsqd.id))
+            })
+            .map(|(key, _)| *key)
+            .collect();
+        for key in affected {
+            self.change(key, |nsqd, _| nsqd.set_gaps(now, found.get(&nsqd.id)));
+        }
+    }
+
+    /// Returns the REGISTERs that the caller has to pass to the owner, in order.
+    pub(super) fn take_released(&mut self) -> Vec<Released> {
+        std::mem::take(&mut self.released)
+    }
+}
+
+/// The visits.
+impl Scheduler {
+    /// When [`start_visit`](Self::start_visit) may have something to return, unless a visit ends first.
+    pub(super) fn next_visit_at(&self) -> Option<Time> {
+        self.open_queues()
+            .filter_map(BTreeSet::first)
+            .map(|(at, _)| *at)
+            .min()
+    }
+
+    /// The queues from which a visit may start, the more urgent one first.
+    fn open_queues(&self) -> impl Iterator<Item = &BTreeSet<(Time, NsqdKey)>> {
+        let has_room = !self.is_stopping && self.visits.len() < self.max_visits;
+        let max_background_visits = self.max_visits.div_ceil(BACKGROUND_SHARE_DIVISOR);
+        let has_background_room = has_room && self.background_visits < max_background_visits;
+        let urgent = has_room.then_some(&self.urgent);
+        urgent
+            .into_iter()
+            .chain(has_background_room.then_some(&self.background))
+    }
+
+    pub(super) fn start_visit(&mut self, now: Time) -> Option<Visit> {
+        loop {
+            let (_, key) = *self
+                .open_queues()
+                .filter_map(BTreeSet::first)
+                .find(|(at, _)| *at <= now)?;
+            // What the nsqd was scheduled for may have been settled since.
+            let is_due = self.change(key, |nsqd, _| {
+                nsqd.reschedule().is_some_and(|(_, at)| at <= now)
+            });
+            let Some(nsqd) = self.nsqds.get(&key).filter(|_| is_due == Some(true)) else {
+                continue;
+            };
+            let (priority, at) = nsqd.schedule()?;
+            if priority == Priority::Background
+                && !self.open_queues().any(|queue| queue.contains(&(at, key)))
+            {
+                continue;
+            }
+            let mut visit = Visit {
+                key,
+                target: self.target_of(nsqd),
+                topics: nsqd.due_topics(now),
+                is_check: priority == Priority::Background,
+            };
+            // All members visit the nsqd at the same time. In different orders, they share the work instead of repeating it.
+            visit.topics.shuffle(&mut self.random);
+            self.queue(priority).remove(&(at, key));
+            self.visits.insert(key, priority);
+            self.background_visits += usize::from(visit.is_check);
+            return Some(visit);
+        }
+    }
+
+    /// An nsqd with a pause note may have come back at another address.
+    fn target_of(&self, nsqd: &Nsqd) -> Arc<Target> {
+        if nsqd.is_connected() || nsqd.failure().is_none() {
+            return nsqd.target.clone();
+        }
+        let newest = self
+            .nsqds
+            .values()
+            .rfind(|other| other.is_connected() && other.id == nsqd.id);
+        newest.unwrap_or(nsqd).target.clone()
+    }
+
+    /// What a topic needs now; `None` if that has been settled, for example by another member.
+    pub(super) fn task(&self, now: Time, key: NsqdKey, topic: &Arc<str>) -> Option<Task> {
+        self.nsqds
+            .get(&key)
+            .filter(|_| !self.is_stopping)?
+            .task(now, topic)
+    }
+
+    pub(super) fn finish_task(&mut self, now: Time, key: NsqdKey, task: &Task, result: TaskResult) {
+        self.change(key, |nsqd, released| {
+            nsqd.finish_task(now, task, result, released);
+        });
+    }
+
+    /// Returns whether the nsqd has begun to fail, or has recovered.
+    pub(super) fn end_visit(&mut self, now: Time, key: NsqdKey, result: VisitResult) -> bool {
+        let keeps_topics = self.names < MAX_NAMES_WITH_FAILURES;
+        self.background_visits -=
+            usize::from(self.visits.remove(&key) == Some(Priority::Background));
+        let has_changed = self.change(key, |nsqd, released| {
+            let was_failing = nsqd.failure().is_some();
+            match result {
+                VisitResult::NotNeeded => {}
+                VisitResult::Succeeded => nsqd.on_success(now),
+                VisitResult::Failed(reason) => nsqd.on_failure(now, reason, keeps_topics, released),
+            }
+            nsqd.reschedule();
+            nsqd.failure().is_some() != was_failing
+        });
+        has_changed == Some(true)
+    }
+
+    /// Starts no further visit or task.
+    pub(super) fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+}
+
+/// The pause notes.
+impl Scheduler {
+    /// Call this before the pause is requested.
+    pub(super) fn note_pause(&mut self, now: Time, key: NsqdKey, topic: &Arc<str>) {
+        self.change(key, |nsqd, _| nsqd.note_pause(now, topic));
+    }
+
+    /// Records what a plan with an unpause has left behind.
+    pub(super) fn record_pause(&mut self, now: Time, key: NsqdKey, topic: &str, state: PauseState) {
+        self.change(key, |nsqd, _| nsqd.record_pause(now, topic, state));
+    }
+
+    pub(super) fn restore_pauses(&mut self, now: Time, notes: Vec<PauseNote>) {
+        for (index, note) in notes.into_iter().enumerate() {
+            let mut nsqd = Nsqd::new(now, None, note.target);
+            nsqd.note_pause(now, &note.topic);
+            self.insert(NsqdKey::Restored(index), nsqd);
+        }
+    }
+
+    /// Increases whenever the notes change.
+    pub(super) fn pause_revision(&self) -> u64 {
+        self.pause_revision
+    }
+
+    pub(super) fn pause_notes(&self) -> Vec<PauseNote> {
+        self.paused
+            .iter()
+            .filter_map(|key| self.nsqds.get(key))
+            .flat_map(Nsqd::pause_notes)
+            .collect()
+    }
+}
+
+/// The state as a whole.
+impl Scheduler {
+    /// The connected nsqds whose last visit has failed, each with the reason.
+    pub(super) fn failures(&self) -> impl Iterator<Item = (&Target, &str)> {
+        self.nsqds
+            .values()
+            .filter(|nsqd| nsqd.is_connected())
+            .filter_map(|nsqd| Some((&*nsqd.target, nsqd.failure()?)))
+    }
+
+    pub(super) fn counts(&self) -> RepairCounts {
+        let nsqds = || self.nsqds.values();
+        RepairCounts {
+            withheld: nsqds()
+                .filter(|nsqd| nsqd.failure().is_none())
+                .map(Nsqd::withheld)
+                .sum(),
+            paused_topics: nsqds().map(Nsqd::pause_count).sum(),
+            unchecked_nsqds: nsqds().filter(|nsqd| nsqd.is_unchecked()).count(),
+            unreachable_nsqds: self.failures().count(),
+            visits: self.visits.len(),
+        }
+    }
+
+    fn insert(&mut self, key: NsqdKey, nsqd: Nsqd) {
+        self.pause_revision += u64::from(nsqd.pause_count() > 0);
+        self.nsqds.insert(key, nsqd);
+        self.change(key, |nsqd, _| nsqd.reschedule());
+    }
+
+    /// Changes an nsqd, and keeps the queues and the totals up to date.
+    fn change<T>(
+        &mut self,
+        key: NsqdKey,
+        change: impl FnOnce(&mut Nsqd, &mut Vec<Released>) -> T,
+    ) -> Option<T> {
+        let nsqd = self.nsqds.get_mut(&key)?;
+        let old_schedule = nsqd.schedule();
+        let old_pauses = nsqd.pause_count();
+        self.names -= nsqd.names();
+        let result = change(nsqd, &mut self.released);
+        self.names += nsqd.names();
+        self.pause_revision += u64::from(nsqd.pause_count() != old_pauses);
+        set_member(&mut self.paused, key, nsqd.pause_count() > 0);
+        let is_connected = nsqd.is_connected();
+        let schedule = nsqd.schedule();
+        // A visit in progress may still pause a topic.
+        if self.visits.contains_key(&key) {
+            return Some(result);
+        }
+        if let Some((priority, at)) = old_schedule {
+            self.queue(priority).remove(&(at, key));
+        }
+        if !is_connected && !self.paused.contains(&key) {
+            self.remove(key);
+            return Some(result);
+        }
+        if let Some((priority, at)) = schedule {
+            self.queue(priority).insert((at, key));
+        }
+        set_member(&mut self.disconnected, key, !is_connected);
+        if self.disconnected.len() > MAX_DISCONNECTED_NSQDS
+            && let Some(oldest) = self
+                .disconnected
+                .iter()
+                .find(|key| !self.visits.contains_key(key))
+        {
+            self.remove(*oldest);
+        }
+        Some(result)
+    }
+
+    /// Forgets an nsqd that has no session, and is not being visited.
+    fn remove(&mut self, key: NsqdKey) {
+        if let Some((priority, at)) = self.nsqds.remove(&key).and_then(|nsqd| nsqd.schedule()) {
+            self.queue(priority).remove(&(at, key));
+        }
+        self.disconnected.remove(&key);
+        self.pause_revision += u64::from(self.paused.remove(&key));
+    }
+
+    fn queue(&mut self, priority: Priority) -> &mut BTreeSet<(Time, NsqdKey)> {
+        match priority {
+            Priority::Urgent => &mut self.urgent,
+            Priority::Background => &mut self.background,
+        }
+    }
+}
+
+fn set_member(set: &mut BTreeSet<NsqdKey>, key: NsqdKey, is_member: bool) {
+    if is_member {
+        set.insert(key);
+    } else {
+        set.remove(&key);
+    }
+}

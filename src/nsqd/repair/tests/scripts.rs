@@ -1,0 +1,304 @@
+//! Checks single rules of the repair, each with the requests that an nsqd gets.
+
+use std::time::Duration;
+
+use super::world::{Fault, MAX_VISITS, MEMBERS, World};
+
+const REGISTRY: &str = "orders/billing! orders/shipping";
+
+/// Starts an nsqd whose topic has no channel, and connects it to the first member.
+fn start_bare_nsqd(world: &World, fault: Fault) -> usize {
+    let nsqd = world.add_nsqd(fault);
+    world.state().nsqds[nsqd].create_topic("orders", &[]);
+    world.connect_to(nsqd, 0);
+    nsqd
+}
+
+/// Returns the requests since the last call.
+fn take_requests(world: &World, nsqd: usize) -> String {
+    std::mem::take(&mut world.state().nsqds[nsqd].requests).join(", ")
+}
+
+fn assert_no_message_is_missed(world: &World, nsqd: usize) {
+    let state = world.state();
+    let topic = &state.nsqds[nsqd].topics["orders"];
+    let counts: Vec<u64> = topic.channels.values().copied().collect();
+    assert_eq!(counts, [topic.accepted; 2], "{topic:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_is_listed_only_once_it_has_its_channels() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(240).await;
+    assert!(!world.state().is_listed(0, nsqd, "orders"));
+    assert_eq!(take_requests(&world, nsqd), "");
+    world.run_for(1_000).await;
+    assert_eq!(
+        take_requests(&world, nsqd),
+        "info, stats orders, pause orders, create orders/billing, create orders/shipping, unpause orders"
+    );
+    assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_nsqd_that_needs_nothing_is_only_checked_and_not_at_once() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.state().nsqds[nsqd].create_channel("orders", "tail#ephemeral");
+    world.state().nsqds[nsqd].create_topic("unknown", &[]);
+    world.run_for(100).await;
+    assert!(
+        world.state().is_listed(0, nsqd, "unknown") && !world.state().is_listed(0, nsqd, "orders")
+    );
+    world.state().nsqds[nsqd].create_channel("orders", "billing");
+    world.run_for(29_000).await;
+    assert_eq!(
+        world.state().members[0].claims[&(nsqd, "orders".into())].len(),
+        2
+    );
+    assert_eq!(take_requests(&world, nsqd), "");
+    world.state().nsqds[nsqd].fault = Fault::Hangs;
+    world.run_for(7_000).await;
+    assert_eq!(
+        world.repair(0).unwrap().status().unreachable[0].nsqd,
+        "nsqd:0"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_single_channel_needs_no_pause() {
+    let world = World::start(0, "orders/billing");
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(1_000).await;
+    assert_eq!(
+        take_requests(&world, nsqd),
+        "info, stats orders, create orders/billing"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_that_is_given_up_is_passed_on_only_if_its_name_may_be_new() {
+    for (load_time, is_created) in [(Duration::ZERO, false), (Duration::from_secs(2), true)] {
+        let world = World::start(0, REGISTRY);
+        world.kill_member(0);
+        world.start_member(0, load_time);
+        let nsqd = start_bare_nsqd(&world, Fault::None);
+        world.run_for(100).await;
+        world.state().registry.clear();
+        world.state().nsqds[nsqd].delete("orders", None);
+        world.run_for(5_000).await;
+        assert_eq!(world.state().registry.contains_key("orders"), is_created);
+        assert!(!world.state().is_listed(0, nsqd, "orders"));
+        assert_eq!(take_requests(&world, nsqd), "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_registry_is_used_only_if_no_current_member_repairs_first() {
+    for (has_current_member, expected) in [
+        (true, ["billing", "shipping"]),
+        (false, ["billing", "retired"]),
+    ] {
+        let world = World::start(0, "orders/billing orders/retired");
+        let old_registry = world.state().registry.clone();
+        world.state().members[0].old_registry = Some(old_registry);
+        world.state().delete_from_registry("orders", "retired");
+        world
+            .state()
+            .registry
+            .get_mut("orders")
+            .unwrap()
+            .insert("shipping".into(), false);
+        let nsqd = start_bare_nsqd(&world, Fault::None);
+        world.run_for(2_000).await;
+        if has_current_member {
+            world.connect(nsqd);
+        }
+        world.run_for(3_000).await;
+        assert_eq!(world.state().nsqds[nsqd].channels("orders"), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_does_not_load_lists_the_nsqd_unrepaired() {
+    let world = World::start(0, REGISTRY);
+    world.kill_member(0);
+    world.start_member(0, Duration::from_secs(60));
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(3_000).await;
+    assert!(!world.state().is_listed(0, nsqd, "orders"));
+    world.run_for(500).await;
+    assert!(world.state().is_listed(0, nsqd, "orders"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_withheld_from_a_failing_nsqd_and_a_retry_repairs_it() {
+    let world = World::start(0, "orders/billing orders/shipping mails/billing");
+    world.state().has_consumers = false;
+    let nsqd = start_bare_nsqd(&world, Fault::Hangs);
+    world.run_for(5_500).await;
+    world.state().nsqds[nsqd].create_topic("mails", &[]);
+    world.run_for(40).await;
+    assert!(
+        ["orders", "mails"]
+            .iter()
+            .all(|topic| world.state().is_listed(0, nsqd, topic))
+    );
+    world.state().nsqds[nsqd].fault = Fault::None;
+    world.run_for(2_000).await;
+    assert_no_message_is_missed(&world, nsqd);
+    assert_eq!(world.state().nsqds[nsqd].channels("mails"), ["billing"]);
+    assert_eq!(world.repair(0).unwrap().counts().unreachable_nsqds, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_nsqds_do_not_hold_up_a_new_one() {
+    let world = World::start(0, REGISTRY);
+    for _ in 0..4 * MAX_VISITS {
+        start_bare_nsqd(&world, Fault::Hangs);
+    }
+    world.run_for(25_000).await;
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(1_000).await;
+    assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_whose_nsqd_hangs_halfway_stays_paused_until_it_has_all_channels() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::HangsHalfway);
+    world.run_for(15_000).await;
+    assert!(!take_requests(&world, nsqd).contains("unpause"));
+    world.state().nsqds[nsqd].fault = Fault::None;
+    world.run_for(15_000).await;
+    assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_whose_nsqd_refuses_its_channels_is_unpaused() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::RefusesCreations);
+    world.run_for(20_000).await;
+    let state = world.state();
+    let topic = &state.nsqds[nsqd].topics["orders"];
+    assert_eq!(topic.channels["billing"], topic.accepted);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_process_finishes_a_repair_that_was_killed_at_any_moment() {
+    for millis in (240..800).step_by(20) {
+        let world = World::start(millis, REGISTRY);
+        let nsqd = start_bare_nsqd(&world, Fault::None);
+        world.run_for(millis).await;
+        world.kill_member(0);
+        world.start_member(0, Duration::from_millis(500));
+        world.run_for(2_000).await;
+        // The nsqd has not reconnected yet.
+        assert!(!world.state().nsqds[nsqd].topics["orders"].is_paused);
+        world.connect_to(nsqd, 0);
+        world.run_for(2_000).await;
+        assert_no_message_is_missed(&world, nsqd);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_stops_at_any_moment_leaves_no_pause_and_no_note() {
+    for millis in (240..800).step_by(20) {
+        let world = World::start(millis, REGISTRY);
+        let nsqd = start_bare_nsqd(&world, Fault::None);
+        world.run_for(millis).await;
+        world.repair(0).unwrap().stop().await;
+        for _ in 0..10 {
+            assert!(
+                !world.state().nsqds[nsqd].topics["orders"].is_paused
+                    && world.state().members[0].notes.is_empty()
+            );
+            world.run_for(40).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_hangs_only_delays_a_repair() {
+    let world = World::start(0, REGISTRY);
+    world.state().members[0].has_hung_disk = true;
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(2_000).await;
+    assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_is_closed_only_with_a_quorum_and_only_for_a_declared_channel() {
+    let world = World::start(0, "orders/billing! orders/audit! orders/sample");
+    let old_registry = world.state().registry.clone();
+    world.state().members[0].old_registry = Some(old_registry);
+    let nsqd = world.add_nsqd(Fault::None);
+    world.state().nsqds[nsqd].create_topic("orders", &["billing"]);
+    world.connect_to(nsqd, 0);
+    world.run_for(10_000).await;
+    assert_eq!(world.state().nsqds[nsqd].channels("orders"), ["billing"]);
+    world.state().members[0].old_registry = None;
+    world.run_for(3_000).await;
+    assert_eq!(
+        world.state().nsqds[nsqd].channels("orders"),
+        ["audit", "billing"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_nsqd_that_has_an_unregistered_channel_is_asked_again_only_when_it_deletes_it() {
+    let world = World::start(0, "orders/billing! orders/audit!");
+    let nsqd = world.add_nsqd(Fault::None);
+    world.state().nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
+    world.connect_to(nsqd, 0);
+    world.run_for(100).await;
+    world.state().delete_from_registry("orders", "audit");
+    world
+        .state()
+        .registry
+        .get_mut("orders")
+        .unwrap()
+        .insert("audit".into(), true);
+    world.run_for(20_000).await;
+    assert_eq!(take_requests(&world, nsqd), "info, stats orders");
+    world.state().nsqds[nsqd].delete("orders", Some("audit"));
+    world.run_for(4_000).await;
+    assert_eq!(
+        take_requests(&world, nsqd),
+        "info, stats orders, create orders/audit"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_channel_that_is_deleted_at_any_moment_of_a_repair_is_not_requested_afterwards() {
+    for millis in (240..800).step_by(20) {
+        let world = World::start(millis, REGISTRY);
+        let nsqd = start_bare_nsqd(&world, Fault::None);
+        world.connect(nsqd);
+        world.run_for(millis).await;
+        world.state().delete_from_registry("orders", "shipping");
+        take_requests(&world, nsqd);
+        world.run_for(2_000).await;
+        assert!(!take_requests(&world, nsqd).contains("shipping"));
+        assert!((0..MEMBERS).all(|member| world.state().is_listed(member, nsqd, "orders")));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_session_cannot_have_more_than_its_share_withheld() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    for number in 1..10_000 {
+        world.state().nsqds[nsqd].create_channel("orders", &format!("c{number}#ephemeral"));
+    }
+    world.run_for(20).await;
+    assert_eq!(world.repair(0).unwrap().counts().withheld, 10_000);
+    world.state().nsqds[nsqd].create_channel("orders", "last#ephemeral");
+    world.run_for(20).await;
+    assert_eq!(world.repair(0).unwrap().counts().withheld, 0);
+    assert_eq!(
+        world.state().members[0].claims[&(nsqd, "orders".into())].len(),
+        10_000
+    );
+}

@@ -1,0 +1,273 @@
+//! Visits one nsqd, and repairs its topics one at a time.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::ChannelRepair;
+use super::environment::{Environment, NoChannelList};
+use super::scheduler::{Task, TaskResult, Time, Visit, VisitResult};
+use crate::metrics::RepairResult;
+use crate::nsqd::client::NsqdError;
+use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanObserver, execute};
+
+/// After this time, an nsqd with many topics goes to the back of the queue.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a member whose registry may be old leaves a repair to the other members, and tries to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The timeout of one attempt to confirm the registry, and the delay before the next.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How long the result of an attempt is reused while messages wait. A round trip to the leader for each channel would
+/// multiply the time for which an nsqd with many topics stays unlisted.
+const CONFIRMATION_TTL: Duration = Duration::from_millis(250);
+
+/// Carries out a visit, and reports its end to the scheduler.
+pub(super) async fn run<E: Environment>(repair: Arc<ChannelRepair<E>>, visit: Visit) {
+    let mut visitor = Visitor {
+        repair: &repair,
+        visit: &visit,
+        client: None,
+        registry: Confirmation {
+            environment: &repair.environment,
+            last: None,
+        },
+    };
+    let error = visitor.repair_topics().await.err();
+    let result = match &error {
+        Some(error) => VisitResult::Failed(error.to_string()),
+        None if visitor.client.is_some() => VisitResult::Succeeded,
+        None => VisitResult::NotNeeded,
+    };
+    if error.is_some() {
+        repair.metrics.record_repair(RepairResult::Failed);
+    }
+    let has_changed = repair.update(|scheduler, now| scheduler.end_visit(now, visit.key, result));
+    let nsqd = visit.target.nsqd.address();
+    match error {
+        // The limit on the number of keys keeps a firewall in front of a whole fleet from flooding the log.
+        Some(error) if has_changed && repair.warnings.allows(&nsqd) => tracing::warn!(
+            nsqd,
+            %error,
+            "cannot repair the channels of an nsqd, so its new topics can miss messages; listing it all the same, and retrying"
+        ),
+        None if has_changed => {
+            tracing::info!(nsqd, "the channels of an nsqd can be repaired again");
+        }
+        _ => {}
+    }
+}
+
+struct Visitor<'a, E: Environment> {
+    repair: &'a ChannelRepair<E>,
+    visit: &'a Visit,
+    /// With the time at which it connected, which it does only when a topic needs that.
+    client: Option<(Arc<E::Client>, Instant)>,
+    registry: Confirmation<'a, E>,
+}
+
+impl<E: Environment> Visitor<'_, E> {
+    async fn repair_topics(&mut self) -> Result<(), NsqdError> {
+        let repair = self.repair;
+        let key = self.visit.key;
+        if self.visit.is_check {
+            self.connect().await?;
+        }
+        for topic in &self.visit.topics {
+            let task = || repair.update(|scheduler, now| scheduler.task(now, key, topic));
+            if let Some(task) = task().filter(Task::is_urgent) {
+                self.wait_for_registry(task.new_since.unwrap_or(task.started_at))
+                    .await;
+            }
+            // Another member may have repaired the topic meanwhile.
+            let Some(task) = task() else {
+                continue;
+            };
+            let result = self.repair_topic(&task).await?;
+            repair.update(|scheduler, now| scheduler.finish_task(now, key, &task, result));
+            if self
+                .client
+                .as_ref()
+                .is_some_and(|(_, connected_at)| connected_at.elapsed() >= TURN_TIMEOUT)
+            {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// An old registry would bring back a deleted channel, and leave out a new one.
+    async fn wait_for_registry(&mut self, due_at: Time) {
+        while !self.registry.confirm(CONFIRMATION_TTL).await
+            && self.repair.now() < due_at + CATCH_UP_TIMEOUT
+        {
+            sleep(CONFIRM_RETRY_DELAY).await;
+        }
+    }
+
+    async fn connect(&mut self) -> Result<Arc<E::Client>, NsqdError> {
+        if let Some((client, _)) = &self.client {
+            return Ok(client.clone());
+        }
+        let client = Arc::new(self.repair.environment.connect(&self.visit.target).await?);
+        self.client = Some((client.clone(), Instant::now()));
+        Ok(client)
+    }
+
+    async fn repair_topic(&mut self, task: &Task) -> Result<TaskResult, NsqdError> {
+        let environment = &self.repair.environment;
+        let Some(listed) = self.listed_channels(task).await else {
+            return Ok(TaskResult::Postponed);
+        };
+        if listed.is_empty() && task.gap.is_empty() && !task.has_pause_note {
+            return Ok(TaskResult::Done);
+        }
+        let client = self.connect().await?;
+        let Some(stats) = environment.topic_stats(&client, &task.topic).await? else {
+            return Ok(TaskResult::Done);
+        };
+        // The nsqd may have taken seconds, so the registry is read only now.
+        let lacking: Vec<&Arc<str>> = task
+            .gap
+            .iter()
+            .filter(|channel| !stats.has_channel(channel))
+            .collect();
+        let is_confirmed = !lacking.is_empty() && self.registry.confirm(Duration::ZERO).await;
+        let gap: BTreeSet<String> = lacking
+            .iter()
+            .filter(|channel| is_confirmed && is_gap_channel(environment, &task.topic, channel))
+            .map(|channel| channel.to_string())
+            .collect();
+        let listed = self.listed_channels(task).await.unwrap_or_default();
+        let plan = task.plan(&stats, &listed, &gap);
+        let is_gap = stats.has_durable_channel() && !plan.needs_unpause;
+        let created = self.execute(&client, task, &plan, is_gap).await?;
+        let is_complete = lacking
+            .iter()
+            .all(|channel| created.iter().any(|created| **created == ***channel));
+        Ok(if is_complete {
+            TaskResult::Done
+        } else {
+            TaskResult::Postponed
+        })
+    }
+
+    /// Returns `None` if the task has to wait for the registry.
+    async fn listed_channels(&self, task: &Task) -> Option<BTreeSet<String>> {
+        let (listed, reason) = match self.repair.environment.durable_channels(&task.topic).await {
+            Ok(listed) => return Some(listed),
+            Err(NoChannelList::NotLoaded) => (None, "the registry has not loaded"),
+            Err(NoChannelList::TooManyChannels) => {
+                (Some(BTreeSet::new()), "the topic has too many channels")
+            }
+        };
+        if task.new_since.is_some() {
+            self.repair.record_skipped(&task.topic, reason);
+        }
+        listed
+    }
+
+    /// Returns the channels that were created.
+    async fn execute(
+        &mut self,
+        client: &E::Client,
+        task: &Task,
+        plan: &ChannelPlan,
+        is_gap: bool,
+    ) -> Result<Vec<String>, NsqdError> {
+        let repair = self.repair;
+        let key = self.visit.key;
+        let topic = &task.topic;
+        let _change = repair.changes.read().await;
+        if plan.needs_pause {
+            // If this process dies from here on, the next one finishes the repair.
+            repair.update(|scheduler, now| scheduler.note_pause(now, key, topic));
+            repair.wait_until_saved().await;
+        }
+        let mut observer = Observer {
+            registry: &mut self.registry,
+            topic,
+            is_gap,
+            created: Vec::new(),
+        };
+        let result = execute(client, plan, &mut observer).await;
+        if plan.needs_unpause {
+            let state = result
+                .as_ref()
+                .err()
+                .map_or(PauseState::None, |error| error.pause);
+            repair.update(|scheduler, now| scheduler.record_pause(now, key, topic, state));
+        }
+        let created = observer.created;
+        result.map_err(|error| error.cause)?;
+        if plan.needs_unpause || !created.is_empty() {
+            repair.metrics.record_repair(RepairResult::Repaired);
+            let nsqd = self.visit.target.nsqd.address();
+            tracing::info!(
+                nsqd,
+                topic = &**topic,
+                channels = created.join(","),
+                "repaired the channels of a topic on an nsqd"
+            );
+        }
+        Ok(created)
+    }
+}
+
+fn is_gap_channel(environment: &impl Environment, topic: &str, channel: &str) -> bool {
+    environment.is_listed(topic, channel) && environment.is_declared(topic, channel)
+}
+
+/// Confirms this member's registry with a quorum.
+struct Confirmation<'a, E> {
+    environment: &'a E,
+    /// When the last attempt ended, and whether it succeeded.
+    last: Option<(Instant, bool)>,
+}
+
+impl<E: Environment> Confirmation<'_, E> {
+    /// Reuses the result of an attempt that is younger than `max_age`.
+    async fn confirm(&mut self, max_age: Duration) -> bool {
+        if let Some((at, is_confirmed)) = self.last
+            && at.elapsed() < max_age
+        {
+            return is_confirmed;
+        }
+        let is_confirmed = self.environment.confirm_registry(CONFIRM_TIMEOUT).await;
+        self.last = Some((Instant::now(), is_confirmed));
+        is_confirmed
+    }
+}
+
+/// Checks each channel right before its creation, because the nsqd's REGISTER would undo the channel's deletion.
+struct Observer<'a, 'b, E> {
+    registry: &'a mut Confirmation<'b, E>,
+    topic: &'a str,
+    /// Whether the topic has its first channels already, so that no messages wait.
+    is_gap: bool,
+    created: Vec<String>,
+}
+
+impl<E: Environment> PlanObserver for Observer<'_, '_, E> {
+    const RESUMES_LATER: bool = true;
+
+    async fn is_wanted(&mut self, channel: &str) -> bool {
+        let environment = self.registry.environment;
+        if self.is_gap {
+            return self.registry.confirm(Duration::ZERO).await
+                && is_gap_channel(environment, self.topic, channel);
+        }
+        // Without a quorum, this member's own copy is better than losing the waiting messages.
+        self.registry.confirm(CONFIRMATION_TTL).await;
+        environment.is_listed(self.topic, channel)
+    }
+
+    fn on_created(&mut self, channel: &str) {
+        self.created.push(channel.into());
+    }
+}
