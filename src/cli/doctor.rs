@@ -1,10 +1,12 @@
 //! Runs `raftlookupd doctor`: makes the requests that consumers and new nsqds would make, and reports the problems.
 //!
-//! This file queries the members, and `probe` visits the nsqds. `findings` and `queues` (PURE) evaluate the results.
+//! This file queries the members, and `probe` visits the nsqds. `findings`, `queues` and `repairs` (PURE) evaluate the
+//! results.
 
 mod findings;
 mod probe;
 mod queues;
+mod repairs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -56,6 +58,7 @@ Each finding comes with advice, and ends with one of these kinds:
   no-such-topic      The topic is unknown, or has no nsqd.
   declared-missing   A declared topic or channel was deleted.
   channel-gap        An nsqd has a topic, but lacks one of its declared channels.
+  repair-fails       Members cannot reach an nsqd to repair its channels.
   topic-unlisted     An nsqd has a topic for which the registry does not list it.
   names-alike        Two names differ only in case.
   member-silent      An endpoint does not respond.
@@ -73,6 +76,7 @@ These kinds are warnings:
   no-channel         A topic has messages, but no channel.
   paused             A topic or channel is paused.
   dead-lookupd       An nsqd still dials a lookupd that is no member and does not respond.
+  repairs-off        A lookupd lacks --repair-channels=on, although members have it.
 
 Any client can register any address, so the doctor only connects to an nsqd's TCP port and lookupds, and reads
 from its HTTP port. It sends no token, follows no redirects, reads at most 8 MiB, and skips link-local and
@@ -111,8 +115,15 @@ pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliErr
     );
     let mut findings = diagnose(&survey);
     let mut warnings = queues::check_lookupds(&survey.nsqds);
+    findings.extend(repairs::check_unreachable(&survey));
+    warnings.extend(repairs::check_settings(&survey));
     for queue in on_nsqds.queues() {
-        queues::check_queue(&queue, &mut findings, &mut warnings);
+        queues::check_queue(
+            &queue,
+            repairs::has_repairs(&survey),
+            &mut findings,
+            &mut warnings,
+        );
     }
     for (nsqd, gaps) in on_nsqds.unconfirmed_gaps() {
         findings.extend(queues::check_unconfirmed_gaps(nsqd, gaps));
@@ -164,6 +175,9 @@ fn report(
         findings.iter().map(Finding::to_text).collect()
     };
     print_result(output, &json_result, &text)?;
+    if let Some(note) = repairs::note(survey) {
+        print_note(&note);
+    }
     if findings.is_empty() {
         for note in tombstone_notes(survey) {
             print_note(&escape(&note));
@@ -314,6 +328,7 @@ async fn fetch_member_report(
         warnings: health.warnings,
         notices: health.notices,
         http_address,
+        repairs: status.repairs.clone(),
         channels_error: channels.err(),
     })
 }

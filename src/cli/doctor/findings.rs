@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use crate::api::{PinnedName, Producer};
+use crate::api::{PinnedName, Producer, RepairStatus};
 use crate::cli::client::MIXED_CLUSTERS_ADVICE;
 use crate::cli::nsqds::LookupdEntry;
 use crate::cli::output::join_some;
@@ -104,6 +104,8 @@ pub(super) struct MemberReport {
     pub(super) http_address: String,
     /// Why nsqds do not get the channels there.
     pub(super) channels_error: Option<ChannelsError>,
+    /// `None` without `--repair-channels=on`.
+    pub(super) repairs: Option<RepairStatus>,
 }
 
 impl MemberReport {

@@ -9,9 +9,14 @@ use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
 use crate::cli::output::{join_some, shell_quote};
 
-/// Adds a finding or a warning for each problem of a queue.
+/// A member or a command that was lost while it created channels leaves their topic paused.
+const PAUSED_TOPIC_ADVICE: &str = "If that is not intended, first create any channels that the topic lacks there, or they miss its waiting \
+    messages. Then unpause it in nsqadmin.";
+
+/// Adds a finding or a warning for each problem of a queue. `has_repairs` says whether members repair channels.
 pub(super) fn check_queue(
     queue: &Queue<'_>,
+    has_repairs: bool,
     findings: &mut Vec<Finding>,
     warnings: &mut Vec<Finding>,
 ) {
@@ -44,10 +49,7 @@ pub(super) fn check_queue(
                 format!(
                     "is declared, but does not exist on {nsqds}, and misses the messages there"
                 ),
-                format!(
-                    "Run raftlookupd apply FILE --on-nsqds, or {}.",
-                    command("create")
-                ),
+                gap_advice(&command("create"), has_repairs),
             ),
             (QueueProblem::Unlisted, None) => (
                 &mut *findings,
@@ -75,7 +77,13 @@ pub(super) fn check_queue(
                 format!("has messages, but no channel on {nsqds}"),
                 format!("Declare its channels with raftlookupd apply FILE --on-nsqds. {retire}"),
             ),
-            (QueueProblem::Paused, _) => (
+            (QueueProblem::Paused, None) => (
+                &mut *warnings,
+                "paused",
+                format!("is paused on {nsqds}, so consumers get no new messages there"),
+                PAUSED_TOPIC_ADVICE.into(),
+            ),
+            (QueueProblem::Paused, Some(_)) => (
                 &mut *warnings,
                 "paused",
                 format!("is paused on {nsqds}, so consumers get no new messages there"),
@@ -84,6 +92,15 @@ pub(super) fn check_queue(
         };
         list.push(Finding::new(kind, &name, problem, &advice));
     }
+}
+
+fn gap_advice(create_command: &str, has_repairs: bool) -> String {
+    let prevention = if has_repairs {
+        "Members that can reach the nsqd and have a quorum do that within seconds."
+    } else {
+        "With --repair-channels=on, the members do that by themselves."
+    };
+    format!("Run raftlookupd apply FILE --on-nsqds, or {create_command}. {prevention}")
 }
 
 /// Returns a finding for an nsqd that could not be asked, if the registry shows gaps there.

@@ -1,0 +1,189 @@
+//! Evaluates whether the members can repair the channels of the nsqds. PURE.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::findings::{Finding, Survey};
+use crate::cli::output::{join_some, pluralize};
+
+const SETTING: &str = "--repair-channels=on";
+
+/// Returns a finding for each nsqd that members cannot repair.
+pub(super) fn check_unreachable(survey: &Survey) -> Vec<Finding> {
+    let advice = "Let the members reach the nsqd's HTTP port. Behind a load balancer or proxy, they also need \
+                  --repair-allow. Until then, the nsqd's new topics can miss messages.";
+    let mut findings = Vec::new();
+    let mut by_nsqd: BTreeMap<&str, (BTreeSet<&str>, &str)> = BTreeMap::new();
+    for report in survey.reports() {
+        let Some(repairs) = &report.repairs else {
+            continue;
+        };
+        for failure in &repairs.unreachable {
+            let (members, _) = by_nsqd
+                .entry(&failure.nsqd)
+                .or_insert((BTreeSet::new(), &failure.reason));
+            members.insert(&report.name);
+        }
+        if let unnamed @ 1.. = repairs
+            .unreachable_nsqds
+            .saturating_sub(repairs.unreachable.len())
+        {
+            let problem = format!(
+                "cannot repair the channels of {}",
+                pluralize(unnamed, "other nsqd")
+            );
+            findings.push(Finding::new("repair-fails", &report.name, problem, advice));
+        }
+    }
+    for (nsqd, (members, reason)) in by_nsqd {
+        let problem = format!(
+            "its channels cannot be repaired by {}: {reason}",
+            join_some(&members, members.len())
+        );
+        findings.push(Finding::new("repair-fails", nsqd, problem, advice));
+    }
+    findings
+}
+
+/// Returns a warning for each lookupd that lists nsqds without repairing them, if any member does repair them.
+pub(super) fn check_settings(survey: &Survey) -> Vec<Finding> {
+    if !has_repairs(survey) {
+        return Vec::new();
+    }
+    let problem = || {
+        "lists nsqds before their new topics have their channels, so messages can be missed"
+            .to_string()
+    };
+    let members: BTreeSet<&String> = survey
+        .reports()
+        .filter(|report| report.repairs.is_none())
+        .map(|report| &report.name)
+        .collect();
+    let entries = survey.nsqds.iter().flat_map(|nsqd| &nsqd.lookupds);
+    let others: BTreeSet<&String> = entries
+        .filter(|entry| entry.member.is_none() && !entry.is_unreachable && !entry.is_uncertain)
+        .map(|entry| &entry.address)
+        .collect();
+    let member_advice = format!("Restart this member with {SETTING}.");
+    let other_advice = format!(
+        "This lookupd is no member. Unless it runs with {SETTING}, finish the migration to this cluster."
+    );
+    let members = members
+        .into_iter()
+        .map(|name| Finding::new("repairs-off", name, problem(), &member_advice));
+    let others = others
+        .into_iter()
+        .map(|address| Finding::new("repairs-off", address, problem(), &other_advice));
+    members.chain(others).collect()
+}
+
+/// Says what was not checked, or that repairs are off.
+pub(super) fn note(survey: &Survey) -> Option<String> {
+    if !has_repairs(survey) {
+        return Some(format!(
+            "note: without {SETTING} at the members, channels can miss the first messages of a starting nsqd"
+        ));
+    }
+    let unchecked = survey
+        .reports()
+        .flat_map(|report| &report.repairs)
+        .map(|repairs| repairs.unchecked_nsqds)
+        .max()?;
+    (unchecked > 0).then(|| {
+        format!("note: members have not yet tried to reach {}; they do so 30 seconds after an nsqd connects", pluralize(unchecked, "nsqd"))
+    })
+}
+
+/// Whether any member repairs channels.
+pub(super) fn has_repairs(survey: &Survey) -> bool {
+    survey.reports().any(|report| report.repairs.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::findings::{MemberReport, SurveyedMember, SurveyedNsqd};
+    use super::*;
+    use crate::api::{RepairStatus, UnreachableNsqd};
+    use crate::cli::nsqds::LookupdEntry;
+
+    /// A survey of the members a, b and c.
+    fn survey(repairs: [Option<RepairStatus>; 3]) -> Survey {
+        let member = |(name, repairs): (&str, _)| SurveyedMember {
+            endpoint: name.into(),
+            report: Ok(MemberReport {
+                name: name.into(),
+                repairs,
+                ..MemberReport::default()
+            }),
+        };
+        let entry = |address: &str, member: Option<&str>, is_unreachable| LookupdEntry {
+            address: address.into(),
+            member: member.map(String::from),
+            is_unreachable,
+            is_uncertain: false,
+        };
+        let lookupds = vec![
+            entry("a:4160", Some("a"), false),
+            entry("old:4160", None, false),
+            entry("dead:4160", None, true),
+        ];
+        Survey {
+            members: ["a", "b", "c"]
+                .into_iter()
+                .zip(repairs)
+                .map(member)
+                .collect(),
+            nsqds: vec![SurveyedNsqd {
+                lookupds,
+                ..SurveyedNsqd::default()
+            }],
+            ..Survey::default()
+        }
+    }
+
+    fn first_lines(findings: &[Finding]) -> Vec<String> {
+        findings
+            .iter()
+            .map(|finding| finding.to_text().lines().take(1).collect())
+            .collect()
+    }
+
+    #[test]
+    fn lookupds_without_repairs_are_named_only_if_others_have_them() {
+        let on = || Some(RepairStatus::default());
+        let mixed = survey([on(), None, on()]);
+        let warnings = first_lines(&check_settings(&mixed));
+        assert!(
+            matches!(&warnings[..], [b, old] if b.starts_with("b: ") && old.starts_with("old:4160: ")),
+            "{warnings:?}"
+        );
+        assert_eq!(note(&mixed), None);
+        let off = survey([None, None, None]);
+        assert_eq!(check_settings(&off), []);
+        assert!(note(&off).unwrap().contains(SETTING));
+    }
+
+    #[test]
+    fn an_unreachable_nsqd_is_named_once_with_its_members() {
+        let failing = |unreachable_nsqds| {
+            let unreachable = vec![UnreachableNsqd {
+                nsqd: "h1:4150".into(),
+                reason: "refused".into(),
+            }];
+            Some(RepairStatus {
+                unreachable_nsqds,
+                unreachable,
+                unchecked_nsqds: 2,
+                ..RepairStatus::default()
+            })
+        };
+        let survey = survey([failing(1), Some(RepairStatus::default()), failing(4)]);
+        assert_eq!(
+            first_lines(&check_unreachable(&survey)),
+            [
+                "c: cannot repair the channels of 3 other nsqds",
+                "h1:4150: its channels cannot be repaired by a, c: refused"
+            ]
+        );
+        assert!(note(&survey).unwrap().contains("2 nsqds"));
+    }
+}
