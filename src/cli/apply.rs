@@ -38,7 +38,8 @@ const MAX_FILE_MIB: u64 = 16;
 /// gets that message, even if no consumer has connected yet. The names are also kept while no nsqd has
 /// them, for as long as the file declares them.
 ///
-/// An nsqd that already has the topic does not ask again. With --on-nsqds, it gets the channels too.
+/// An nsqd that already has the topic does not ask again. It gets the channels from members that run
+/// with --repair-channels=on, or from this command with --on-nsqds.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -151,7 +152,7 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
         return outcome.print_after(output, json_result, &text);
     }
     print_result(output, &json_result, &text)?;
-    hints::warn_of_gaps(&client, &names).await;
+    hints::warn_of_gaps(&client, &names, apply.dry_run).await;
     Ok(())
 }
 

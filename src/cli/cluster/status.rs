@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use raftlookupd_raft::health::Problem;
 use serde_json::{Value, json};
 
-use crate::api::{ClusterHealth, ClusterStatus, Members};
+use crate::api::{ChannelGap, ClusterHealth, ClusterStatus, Members};
 use crate::cli::client::{ClusterClient, MIXED_CLUSTERS_ADVICE, WithJson};
 use crate::cli::cluster::CombinedView;
+use crate::cli::fleet::hints::describe_gaps;
 use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
@@ -19,7 +20,8 @@ Example:
 STATE: up, unreachable, cut-off (it responds to this command, but not to its peers), behind (it has not caught up),
 alarm (it reports a problem of its own) or not-joined. Only a member in --endpoints can be shown as cut-off.
 JSON fields: those of /cluster/members, and healthy, complaints, warnings, failure_tolerance,
-pending_registrations (a count for each member that has some) and registry {topics, channels, producers}.
+pending_registrations (a count for each member that has some), registry {topics, channels, producers} and
+gaps (those of /gaps, which do not change the exit status; null if they are unknown).
 Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.";
 
 /// Prints the members, the size of the registry, and the problems.
@@ -27,7 +29,11 @@ pub(in crate::cli) async fn status(
     client: &ClusterClient,
     output: OutputFormat,
 ) -> Result<(), CliError> {
-    let report = Report::fetch(client).await?;
+    let mut report = Report::fetch(client).await?;
+    // A stale registry would show gaps that were closed. Members before 0.7.0 lack the route.
+    if report.health.quorum {
+        report.gaps = client.gaps(None).await.ok();
+    }
     let problems = report.problems();
     print_result(
         output,
@@ -67,6 +73,7 @@ struct Report {
     status: ClusterStatus,
     /// By endpoint.
     statuses: BTreeMap<String, ClusterStatus>,
+    gaps: Option<Vec<ChannelGap>>,
 }
 
 impl Report {
@@ -76,6 +83,7 @@ impl Report {
             health: client.health().await?,
             status: client.status().await?,
             statuses: client.statuses().await,
+            gaps: None,
         })
     }
 
@@ -150,6 +158,7 @@ impl Report {
                 "producers": self.status.producers,
             });
             fields.insert("registry".into(), totals);
+            fields.insert("gaps".into(), json!(self.gaps));
         }
         result
     }
@@ -163,6 +172,12 @@ impl Report {
         text.extend(self.members.body.feature_level_line());
         for warning in self.warnings() {
             text += &format!("warning: {}\n", escape(warning));
+        }
+        if let Some(gaps @ [_, ..]) = self.gaps.as_deref() {
+            text += &format!(
+                "warning: {}; see raftlookupd doctor\n",
+                escape(&describe_gaps(gaps))
+            );
         }
         for (name, count) in self.pending_by_member() {
             let count = pluralize(count, "registration");

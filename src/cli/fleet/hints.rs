@@ -2,6 +2,8 @@
 //!
 //! A failed read never fails the command, because a token may allow the change but no reads.
 
+use std::time::{Duration, Instant};
+
 use super::comparison::{Names, contains, format_name};
 use crate::api::ChannelGap;
 use crate::cli::client::ClusterClient;
@@ -15,15 +17,57 @@ pub(in crate::cli) const RECONNECT_ADVICE: &str = "An nsqd registers all its nam
 pub(in crate::cli) const CREATE_ADVICE: &str =
     "To create the channels there, run the command again with --on-nsqds.";
 
-/// Warns of the nsqds that lack one of these declared channels.
-pub(in crate::cli) async fn warn_of_gaps(cluster: &ClusterClient, declared: &Names) {
-    let is_declared = |gap: &ChannelGap| contains(declared, &gap.topic, Some(&gap.channel));
-    print_gaps(
+/// How long `apply` waits for the members to close another gap. They begin after about three seconds.
+const REPAIR_PROGRESS_TIMEOUT: Duration = Duration::from_secs(8);
+
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Warns of the nsqds that lack one of these declared channels, unless the members repair them.
+pub(in crate::cli) async fn warn_of_gaps(
+    cluster: &ClusterClient,
+    declared: &Names,
+    is_dry_run: bool,
+) {
+    let read = async || {
+        let mut gaps = cluster.gaps(None).await?;
+        gaps.retain(|gap| contains(declared, &gap.topic, Some(&gap.channel)));
+        Ok(gaps)
+    };
+    let gaps = read().await;
+    let has_repairs = async || {
         cluster
-            .gaps(None)
+            .status()
             .await
-            .map(|gaps| gaps.into_iter().filter(is_declared).collect()),
-    );
+            .is_ok_and(|status| status.repairs.is_some())
+    };
+    if count_nsqds(&gaps) == 0 || !has_repairs().await {
+        print_gaps(gaps);
+    } else if !is_dry_run {
+        print_note("waiting for the members to create the channels on the nsqds");
+        print_gaps(wait_for_repairs(gaps, read).await);
+    }
+}
+
+/// Returns the gaps that the members do not close.
+async fn wait_for_repairs(mut gaps: GapsResult, read: impl AsyncFn() -> GapsResult) -> GapsResult {
+    let mut fewest = count_nsqds(&gaps);
+    let mut progress_at = Instant::now();
+    while fewest > 0 && progress_at.elapsed() < REPAIR_PROGRESS_TIMEOUT {
+        tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+        gaps = read().await;
+        if count_nsqds(&gaps) < fewest {
+            fewest = count_nsqds(&gaps);
+            progress_at = Instant::now();
+        }
+    }
+    gaps
+}
+
+type GapsResult = Result<Vec<ChannelGap>, CliError>;
+
+/// Counts an nsqd once for each channel that it is known to lack.
+fn count_nsqds(gaps: &GapsResult) -> usize {
+    gaps.iter().flatten().map(|gap| gap.nsqds).sum()
 }
 
 /// Warns of the nsqds that lack a channel, declared or not.
@@ -31,7 +75,7 @@ pub(in crate::cli) async fn warn_of_gap(cluster: &ClusterClient, topic: &str, ch
     print_gaps(cluster.gaps(Some((topic, channel))).await);
 }
 
-fn print_gaps(gaps: Result<Vec<ChannelGap>, CliError>) {
+pub(in crate::cli) fn describe_gaps(gaps: &[ChannelGap]) -> String {
     let describe = |gap: &ChannelGap| {
         format!(
             "{}/{} on {}",
@@ -40,14 +84,17 @@ fn print_gaps(gaps: Result<Vec<ChannelGap>, CliError>) {
             pluralize(gap.nsqds, "nsqd")
         )
     };
+    let names = join_some(gaps.iter().map(describe), gaps.len());
+    format!("some nsqds have not registered these channels, which can miss their messages: {names}")
+}
+
+fn print_gaps(gaps: GapsResult) {
     match gaps {
         Ok(gaps) if gaps.is_empty() => {}
-        Ok(gaps) => {
-            let names = join_some(gaps.iter().map(describe), gaps.len());
-            print_note(&format!(
-                "warning: some nsqds have not registered these channels, which can miss their messages: {names}\n  {CREATE_ADVICE}"
-            ));
-        }
+        Ok(gaps) => print_note(&format!(
+            "warning: {}\n  {CREATE_ADVICE}",
+            describe_gaps(&gaps)
+        )),
         Err(_) => print_note(
             "note: an nsqd that already has the topic gets a new channel only with --on-nsqds",
         ),
