@@ -82,12 +82,12 @@ pub(crate) enum NsqdError {
     OtherNsqd(String),
     #[error("it does not have the topic or channel")]
     NotFound,
-    /// The request was not sent.
-    #[error("{0}")]
-    Unreachable(String),
+    /// The request was not sent. Users know an nsqd by its TCP port, which may well be open, so the text has this port.
+    #[error("HTTP port {port}: {reason}")]
+    Unreachable { port: u16, reason: String },
     /// The request may have arrived, or may still arrive.
-    #[error("{0}")]
-    ResponseLost(String),
+    #[error("HTTP port {port}: {reason}")]
+    ResponseLost { port: u16, reason: String },
     #[error("its response is larger than the limit of {0} bytes")]
     ResponseTooLarge(usize),
     #[error("{0}")]
@@ -106,7 +106,10 @@ impl NsqdError {
     }
 
     fn is_unanswered(&self) -> bool {
-        matches!(self, NsqdError::Unreachable(_) | NsqdError::ResponseLost(_))
+        matches!(
+            self,
+            NsqdError::Unreachable { .. } | NsqdError::ResponseLost { .. }
+        )
     }
 }
 
@@ -287,11 +290,10 @@ impl NsqdClient {
         let sent = self
             .http
             .request_with_body(&method, &url, body.into(), max_bytes, timeout);
-        // Commands know an nsqd by its TCP port, which may well be open.
-        let at_port = |reason| format!("HTTP port {}: {reason}", self.address.port());
+        let port = self.address.port();
         successful_body(sent.await.map_err(|error| match error {
-            RequestError::NotSent(reason) => NsqdError::Unreachable(at_port(reason)),
-            RequestError::ResponseLost(reason) => NsqdError::ResponseLost(at_port(reason)),
+            RequestError::NotSent(reason) => NsqdError::Unreachable { port, reason },
+            RequestError::ResponseLost(reason) => NsqdError::ResponseLost { port, reason },
             RequestError::BodyTooLarge(_, limit) => NsqdError::ResponseTooLarge(limit),
         })?)
     }

@@ -85,6 +85,10 @@ async fn probe(fleet: &Fleet<'_>, nsqd: &SurveyedNsqd) -> Result<Option<NsqdClie
         // Only an nsqd responds like this, and consumers may have certificates that this command lacks.
         Err(NsqdError::TlsRequired(_) | NsqdError::HttpsFails(_)) => Ok(None),
         Err(NsqdError::OtherNsqd(other)) => Err(ProbeResult::OtherNsqd(other)),
+        // The finding names the port itself.
+        Err(NsqdError::Unreachable { reason, .. } | NsqdError::ResponseLost { reason, .. }) => {
+            Err(ProbeResult::HttpUnreachable(reason))
+        }
         Err(error) => Err(ProbeResult::HttpUnreachable(error.to_string())),
     }
 }

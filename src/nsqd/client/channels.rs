@@ -156,7 +156,7 @@ async fn pause_if_needed(nsqd: &impl TopicRequests, plan: &ChannelPlan) -> Resul
     }
     let (cause, pause) = match nsqd.set_paused(&plan.topic, true).await {
         Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
-        Err(cause @ NsqdError::ResponseLost(_)) => (cause, PauseState::MayArriveLate),
+        Err(cause @ NsqdError::ResponseLost { .. }) => (cause, PauseState::MayArriveLate),
         Err(cause) => (cause, PauseState::None),
     };
     Err(PlanError {

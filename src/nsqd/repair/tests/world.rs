@@ -543,14 +543,17 @@ impl SimulatedClient {
             nsqd if nsqd.fault == Fault::Hangs => Err(no_response()),
             nsqd => serve(nsqd),
         };
-        let is_lost = matches!(response, Err(NsqdError::ResponseLost(_)));
+        let is_lost = matches!(response, Err(NsqdError::ResponseLost { .. }));
         sleep(if is_lost { REQUEST_TIMEOUT } else { latency }).await;
         response
     }
 }
 
 fn no_response() -> NsqdError {
-    NsqdError::ResponseLost("no response".into())
+    NsqdError::ResponseLost {
+        port: 4151,
+        reason: "no response".into(),
+    }
 }
 
 impl TopicRequests for SimulatedClient {
