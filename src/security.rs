@@ -93,8 +93,13 @@ impl InterfaceSecurity {
             let rules = security.watch(files, metrics, parse_access_rules)?;
             security.auth = Some(Arc::new(AuthFile::new(rules)));
         }
-        if config.repair_channels {
-            security.nsqd_tls = Some(security.watch_nsqd_tls(config, metrics)?);
+        // A wrong file should show at once, and not only when repairs are switched on.
+        if config.repair_channels
+            || config.nsqd_tls_cert.is_some()
+            || config.nsqd_tls_root_ca_file.is_some()
+        {
+            let current = security.watch_nsqd_tls(config, metrics)?;
+            security.nsqd_tls = config.repair_channels.then_some(current);
         }
         Ok(security)
     }

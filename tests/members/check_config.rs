@@ -60,7 +60,9 @@ impl Files {
     /// Checks a configuration with all protections, which these flags override.
     fn check(&self, flags: &str) -> CommandOutput {
         let all = PROTECTIONS.map(|(_, flags)| flags).join(" ");
-        run_command(&mut self.command(&format!("{all} {flags}")))
+        run_command(&mut self.command(&format!(
+            "{all} --nsqd-tls-cert=a.crt --nsqd-tls-key=a.key {flags}"
+        )))
     }
 }
 
