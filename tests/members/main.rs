@@ -33,6 +33,7 @@ mod real_nsqadmin;
 mod receipts;
 mod recover;
 mod registration;
+mod repairs;
 mod retention;
 mod safety;
 mod scheduled_backups;

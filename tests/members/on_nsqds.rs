@@ -131,7 +131,7 @@ fn each_bad_nsqd_gets_one_line_and_the_others_are_changed() {
         ("/info", other.to_string(), "another nsqd"),
         ("/stats", "{}".into(), "missing field `topics`"),
         ("/stats", bad_name.into(), "a name is invalid"),
-        ("/stats", " ".repeat(9 << 20), "more than 8388608 bytes"),
+        ("/stats", " ".repeat(9 << 20), "limit of 8388608 bytes"),
     ]
     .map(|(route, body, reason)| {
         let nsqd = ImitatedNsqd::start(&member, &["orders/a"]);
@@ -142,7 +142,13 @@ fn each_bad_nsqd_gets_one_line_and_the_others_are_changed() {
     let _hang = hanging.state();
     let output = member
         .cli(&format!("{apply} --on-nsqds --output=json"))
-        .expect_stderr(1, &format!("{}: no response within", hanging.address));
+        .expect_stderr(
+            1,
+            &format!(
+                "{}: HTTP port {}: no response within",
+                hanging.address, hanging.http_port
+            ),
+        );
     assert_eq!(good.depths(), "orders=0 orders/a=0 orders/b=0");
     assert_eq!(output.json()["nsqds"]["left"].as_array().unwrap().len(), 5);
     assert!(

@@ -17,6 +17,7 @@ type Interceptor = dyn FnMut(&str, &mut State) -> Option<(u16, String)> + Send;
 pub struct ImitatedNsqd {
     /// With the TCP port.
     pub address: String,
+    pub http_port: u16,
     state: Arc<Mutex<State>>,
     _listener: TcpListener,
 }
@@ -70,6 +71,7 @@ impl ImitatedNsqd {
         }
         ImitatedNsqd {
             address: address.to_string(),
+            http_port,
             state,
             _listener: listener,
         }
@@ -151,11 +153,15 @@ impl State {
         }
     }
 
+    /// Closes its session for good.
+    pub fn disconnect(&mut self) {
+        self.session = None;
+    }
+
     fn tell_member(&mut self, verb: &str, topic: &str, channel: &str) {
-        self.session
-            .as_mut()
-            .unwrap()
-            .command_with_retry(format!("{verb} {topic} {channel}").trim_end());
+        if let Some(session) = &mut self.session {
+            session.command_with_retry(format!("{verb} {topic} {channel}").trim_end());
+        }
     }
 
     fn respond(&mut self, method: &str, target: &str, tcp_port: u16) -> (u16, String) {

@@ -14,8 +14,12 @@ pub struct FakeNsqd {
 impl FakeNsqd {
     /// Connects, and identifies as an nsqd with these ports on 127.0.0.1, for tests of commands that visit it.
     pub fn announce(port: u16, tcp_port: u16, http_port: u16) -> FakeNsqd {
+        FakeNsqd::announce_host(port, "127.0.0.1", tcp_port, http_port)
+    }
+
+    pub fn announce_host(port: u16, host: &str, tcp_port: u16, http_port: u16) -> FakeNsqd {
         let body = format!(
-            r#"{{"broadcast_address":"127.0.0.1","hostname":"h1","tcp_port":{tcp_port},"http_port":{http_port},"version":"1.3.0"}}"#
+            r#"{{"broadcast_address":"{host}","hostname":"h1","tcp_port":{tcp_port},"http_port":{http_port},"version":"1.3.0"}}"#
         );
         let length = u32::try_from(body.len()).unwrap().to_be_bytes();
         let mut nsqd = FakeNsqd::connect(port).unwrap();

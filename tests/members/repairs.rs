@@ -1,0 +1,234 @@
+//! Tests `--repair-channels` at imitated nsqds. `src/nsqd/repair/tests` simulates the rules in more situations.
+
+use std::net::TcpListener;
+use std::sync::mpsc;
+
+use crate::support::certificates::CertificateAuthority;
+use crate::support::imitated_nsqd::ImitatedNsqd;
+use crate::support::member::Member;
+use crate::support::nsq_programs::{NsqProcess, find_program};
+use crate::support::nsqd::FakeNsqd;
+use crate::support::{WAIT_TIMEOUT, assert_contains, free_port, wait_until};
+
+const REPAIRED: &str = "orders=0 orders/a=5 orders/b=5";
+const FAILURE: &str = "cannot repair the channels of an nsqd";
+const UNREACHABLE_NSQDS: &str = "nsqlookup_channel_repair_unreachable_nsqds";
+
+/// Starts a member that knows the channels `a` and `b` of `orders`.
+fn start(flags: &[&str]) -> Member {
+    let member =
+        Member::start_single(&[&["--repair-channels=on", "--nsqd-ack=receipt"], flags].concat());
+    for channel in ["a", "b"] {
+        member.post_with_retry(&format!("/channel/create?topic=orders&channel={channel}"));
+    }
+    member
+}
+
+/// Creates the topic without a channel, and publishes five messages.
+fn create_topic(nsqd: &ImitatedNsqd) {
+    let mut state = nsqd.state();
+    state.create("orders", "");
+    state.publish("orders", 5);
+}
+
+#[test]
+fn an_nsqd_is_listed_for_a_topic_only_once_it_is_safe_to_consume() {
+    let member = start(&[]);
+    let nsqd = ImitatedNsqd::start(&member, &["unknown"]);
+    let (arrived, arrival) = mpsc::channel();
+    let (release, released) = mpsc::channel::<()>();
+    nsqd.intercept(move |path, _| {
+        if path == "/topic/pause" {
+            arrived.send(()).unwrap();
+            let _ = released.recv();
+        }
+        None
+    });
+    create_topic(&nsqd);
+    arrival.recv_timeout(WAIT_TIMEOUT).unwrap();
+    assert!(member.lists("orders", &[]) && member.lists("unknown", &["127.0.0.1"]));
+    assert_eq!(
+        member.metric("nsqlookup_channel_repair_withheld_registrations"),
+        1
+    );
+    drop(release);
+    member.wait_for_log("repaired the channels of a topic");
+    assert_eq!(nsqd.depths(), format!("{REPAIRED} unknown=0"));
+    member.wait_until_lists("orders", &["127.0.0.1"]);
+    assert_eq!(
+        member.metric("nsqlookup_channel_repairs_total{result=\"repaired\"}"),
+        1
+    );
+}
+
+#[test]
+fn without_the_setting_a_member_visits_no_nsqd() {
+    let member = start(&["--repair-channels=off"]);
+    let nsqd = ImitatedNsqd::start(&member, &["orders"]);
+    member.post_with_retry("/declare?set=shop&topic=orders&channel=a");
+    assert!(member.lists("orders", &["127.0.0.1"]));
+    assert_eq!(member.metric("nsqlookup_channel_repair_enabled"), 0);
+    member.cli("status").expect_stdout(0, "orders/a on 1 nsqd");
+    assert_eq!(nsqd.state().requests, [""; 0]);
+    member
+        .cli("doctor")
+        .expect_stdout(1, "With --repair-channels=on");
+}
+
+#[test]
+fn plain_apply_closes_gaps_and_asks_for_the_flag_only_if_one_stays() {
+    let member = start(&[]);
+    let file = member.data_path.with_file_name("topics.toml");
+    let apply = |channel: &str| {
+        std::fs::write(
+            &file,
+            format!("set = 'shop'\n[topics]\norders = ['{channel}']\n"),
+        )
+        .unwrap();
+        member
+            .cli(&format!("apply {}", file.display()))
+            .expect_code(0)
+            .stderr
+    };
+    // The statistics of this many channels exceed the limit for an ordinary visit.
+    let nsqd = ImitatedNsqd::start(&member, &["orders/a"]);
+    for number in 0..2_000 {
+        nsqd.state()
+            .topic("orders")
+            .channels
+            .entry(format!("c{number}#ephemeral"))
+            .or_default();
+    }
+    let notes = apply("new");
+    assert!(!notes.contains("--on-nsqds"), "{notes}");
+    let depths = nsqd.depths();
+    assert!(depths.contains("orders/new=") && !depths.contains("orders/b="));
+    nsqd.intercept(|_, _| Some((500, String::new())));
+    assert_contains(&apply("refused"), "--on-nsqds");
+}
+
+#[test]
+fn an_nsqd_that_fails_is_listed_and_named_once_until_it_recovers() {
+    let member = start(&[]);
+    let nsqd = ImitatedNsqd::start(&member, &[]);
+    nsqd.intercept(|path, _| (path == "/stats").then(|| (200, "garbage".into())));
+    create_topic(&nsqd);
+    member.wait_until_lists("orders", &["127.0.0.1"]);
+    wait_until("the member has retried", || {
+        member.metric("nsqlookup_channel_repairs_total{result=\"failed\"}") > 1
+    });
+    assert_eq!(member.metric(UNREACHABLE_NSQDS), 1);
+    member.cli("doctor").expect_stdout(
+        1,
+        &format!("{}: its channels cannot be repaired by", nsqd.address),
+    );
+    nsqd.intercept(|_, _| None);
+    member.wait_for_log("can be repaired again");
+    member.expect_log_count(FAILURE, 1);
+    assert_eq!(nsqd.depths(), REPAIRED);
+    assert_eq!(member.metric(UNREACHABLE_NSQDS), 0);
+}
+
+#[test]
+fn with_commit_a_withheld_register_is_not_confirmed() {
+    let member = start(&["--nsqd-ack=commit"]);
+    let mut nsqd = FakeNsqd::announce(member.tcp_port, 1, free_port());
+    assert_contains(
+        &nsqd.register("orders", "").unwrap(),
+        "E_UNAVAILABLE topic has no channels yet",
+    );
+    member.wait_until_lists("orders", &["127.0.0.1"]);
+    nsqd.register_with_retry("orders", "");
+}
+
+#[test]
+fn a_member_that_is_killed_during_a_pause_finishes_the_repair_after_its_restart() {
+    let mut member = start(&[]);
+    let nsqd = ImitatedNsqd::start(&member, &[]);
+    let (arrived, arrival) = mpsc::channel();
+    let (release, released) = mpsc::channel::<()>();
+    nsqd.intercept(move |path, state| {
+        (path == "/channel/create").then(|| {
+            arrived.send(()).unwrap();
+            let _ = released.recv();
+            state.disconnect();
+            (500, String::new())
+        })
+    });
+    create_topic(&nsqd);
+    arrival.recv_timeout(WAIT_TIMEOUT).unwrap();
+    let notes = member.data_path.join("paused-topics");
+    wait_until("the pause is noted", || notes.exists());
+    member.kill();
+    drop(release);
+    nsqd.intercept(|_, _| None);
+    assert_eq!(nsqd.depths(), "orders=5 (paused)");
+    member.start_and_wait();
+    wait_until("the note is dropped", || !notes.exists());
+    assert_eq!(nsqd.depths(), REPAIRED);
+}
+
+#[test]
+fn a_client_cannot_aim_a_member_at_another_host_or_nsqd() {
+    for (flags, is_allowed) in [
+        (&[][..], false),
+        (&["--repair-allow=127.0.0.3"], false),
+        (&["--repair-allow=127.0.0.2"], true),
+    ] {
+        let member = start(flags);
+        let port = free_port();
+        let other_host = TcpListener::bind(("127.0.0.2", port)).unwrap();
+        other_host.set_nonblocking(true).unwrap();
+        let mut client = FakeNsqd::announce_host(member.tcp_port, "127.0.0.2", 1, port);
+        client.register_with_retry("orders", "");
+        member.wait_for_log(FAILURE);
+        assert_eq!(other_host.accept().is_ok(), is_allowed, "{flags:?}");
+    }
+    let member = start(&[]);
+    let unrelated = Member::start_single(&[]);
+    let victim = ImitatedNsqd::start(&unrelated, &["orders"]);
+    let mut client = FakeNsqd::announce(member.tcp_port, 1, victim.http_port);
+    client.register_with_retry("orders", "");
+    member.wait_for_log("another nsqd responds");
+    assert!(!victim.was_changed());
+}
+
+#[test]
+fn a_real_nsqd_that_requires_tls_is_repaired_with_the_members_certificate() {
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let authority = CertificateAuthority::new(directory.path(), "ca");
+    let files = authority.issue("nsqd");
+    let ca = authority.file.display();
+    let certificate = files.certificate.display();
+    let key = files.key.display();
+    let trust = format!("--nsqd-tls-root-ca-file={ca}");
+    let without_certificate = start(&[&trust]);
+    let member = start(&[
+        &trust,
+        &format!("--nsqd-tls-cert={certificate}"),
+        &format!("--nsqd-tls-key={key}"),
+    ]);
+    for (member, expected) in [
+        (without_certificate, "--nsqd-tls-cert"),
+        (member, "channels=a,b"),
+    ] {
+        std::fs::write(
+            directory.path().join("nsqd.dat"),
+            r#"{"topics":[{"name":"orders"}]}"#,
+        )
+        .unwrap();
+        let flags = format!(
+            "--data-path={} --lookupd-tcp-address=127.0.0.1:{} --https-address=127.0.0.1:{} --tls-required=true \
+             --tls-client-auth-policy=require-verify --tls-root-ca-file={ca} --tls-cert={certificate} --tls-key={key}",
+            directory.path().display(),
+            member.tcp_port,
+            free_port()
+        );
+        let _nsqd = NsqProcess::start(&program, flags.split(' ').map(String::from));
+        member.wait_for_log(expected);
+        member.wait_until_lists("orders", &["127.0.0.1"]);
+    }
+}
