@@ -10,6 +10,7 @@ x-member: &member
   environment:
     RAFTLOOKUPD_INITIAL_CLUSTER: a=lookupd-a:4162,b=lookupd-b:4162,c=lookupd-c:4162
     RAFTLOOKUPD_NSQD_ACK: receipt
+    RAFTLOOKUPD_REPAIR_CHANNELS: "on"
 
 services:
   lookupd-a:

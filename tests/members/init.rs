@@ -188,6 +188,7 @@ fn first_and_later_members_get_the_whole_secure_configuration() {
             initial_cluster = "a=host1:5162,b=host5:6162,c=10.1.0.3:4162"
             data_path = "/var/lib/raftlookupd"
             nsqd_ack = "receipt"
+            repair_channels = "on"
             peer_address = peer_address
             cluster_secret_file = "/etc/raftlookupd/cluster.secret"
             peer_tls_cert = "/etc/raftlookupd/member.crt"
@@ -462,6 +463,21 @@ fn a_listed_member_without_a_directory_is_not_left_out_silently() {
         fs::rename(dir.path().join("cluster/c"), dir.path().join("c")).unwrap();
         let output = init(&dir, &args).expect_stderr(0, "warning: the member c was left out");
         assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
+    }
+}
+
+#[test]
+fn a_new_member_does_not_repair_channels_unless_the_others_do() {
+    for (args, member) in [("--add d=host4", "d"), ("--replace c=host4", "c")] {
+        let dir = new_cluster();
+        for name in ["a", "b", "c"].map(|member| format!("{member}/raftlookupd.toml")) {
+            let earlier = read(&dir, &name).replace("repair_channels = \"on\"\n", "");
+            write(&dir, &name, &earlier);
+        }
+        init(&dir, &format!("cluster {args}")).expect_code(0);
+        for member in ["a", member] {
+            assert!(!read_config(&dir, member).contains_key("repair_channels"));
+        }
     }
 }
 
