@@ -64,6 +64,18 @@ fn quorum_checks_are_on_unless_turned_off() {
     assert!(off.contains("minReadySeconds:"), "{off}");
 }
 
+/// `helm upgrade --reuse-values` from 0.7.0 has none of these values.
+#[test]
+fn repairs_are_off_unless_turned_on() {
+    if !has_helm() {
+        return;
+    }
+    let missing = "--set=nsqlookupd.repairChannels=null,nsqlookupd.repairAllow=null \
+        --set=nsqlookupd.secrets.nsqdCa=null,nsqlookupd.secrets.nsqdTls=null";
+    assert_eq!(render(missing), render(""));
+    assert!(!render("").concat().contains("REPAIR"));
+}
+
 #[test]
 fn the_topics_job_visits_nsqds_only_if_asked() {
     if !has_helm() {

@@ -25,6 +25,12 @@ nsqlookupd:
   # upgrade does not change the mode. See "When nsqd gets OK" in docs/behaviour.md.
   nsqdAck: ""
 
+  # Let the members create the channels that nsqds lack, for which they connect to the nsqds' HTTP ports. We recommend it,
+  # but it is off so that an upgrade changes nothing. See "How members repair channels" in docs/topics.md.
+  repairChannels: false
+  # Behind a service mesh or a proxy: the networks of the nsqds' broadcast addresses, such as [10.244.0.0/16].
+  repairAllow: []
+
   # Flags, such as --log-level=debug or --inactive-producer-timeout=1m.
   extraArgs: []
 
@@ -51,6 +57,10 @@ nsqlookupd:
     peerTls:
     # Has `tls.crt` and `tls.key`, for HTTPS, and for nsqds that use TLS.
     tls:
+    # Has `ca.crt`, with which repairs verify nsqds that run with --tls-required.
+    nsqdCa:
+    # Has `tls.crt` and `tls.key`, for repairs of nsqds that require a client certificate.
+    nsqdTls:
 
   # Used only if secrets.tls is set.
   httpsPort: 4163
@@ -59,7 +69,8 @@ nsqlookupd:
   # from here can expire again, and {} withdraws all of them. To remove names, pass your whole values file and omit
   # --reuse-values, which merges the old names back in.
   topics:
-  # Also create the channels on nsqds that already have their topic. The Job then fails unless it reaches every listed nsqd.
+  # Let the Job create the channels on nsqds that already have their topic, and fail unless it reaches every listed nsqd.
+  # With repairChannels, the members create these channels in any case.
   topicsOnNsqds: false
   # If you use tokens: a Secret whose key `token` holds a token with the scopes read and write.
   topicsTokenSecret:

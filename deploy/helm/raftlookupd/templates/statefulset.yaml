@@ -132,6 +132,24 @@ spec:
             - name: RAFTLOOKUPD_NSQD_ACK
               value: {{ . | quote }}
             {{- end }}
+            {{- if $lookupd.repairChannels }}
+            - name: RAFTLOOKUPD_REPAIR_CHANNELS
+              value: "on"
+            {{- end }}
+            {{- with $lookupd.repairAllow }}
+            - name: RAFTLOOKUPD_REPAIR_ALLOW
+              value: {{ join "," . | quote }}
+            {{- end }}
+            {{- if $secrets.nsqdCa }}
+            - name: RAFTLOOKUPD_NSQD_TLS_ROOT_CA_FILE
+              value: /secrets/nsqd-ca/ca.crt
+            {{- end }}
+            {{- if $secrets.nsqdTls }}
+            - name: RAFTLOOKUPD_NSQD_TLS_CERT
+              value: /secrets/nsqd-tls/tls.crt
+            - name: RAFTLOOKUPD_NSQD_TLS_KEY
+              value: /secrets/nsqd-tls/tls.key
+            {{- end }}
             - name: POD_NAME
               valueFrom:
                 fieldRef:
