@@ -1,5 +1,5 @@
 # A single member is enough, and starts faster than a cluster.
-spawn raftlookupd
+spawn raftlookupd --repair-channels=on
 ready host1
 
 needs nsqd
@@ -13,7 +13,10 @@ curl -sf -X POST '127.0.0.1:4151/channel/create?topic=orders&channel=billing'
 # Add a channel
 enter 'set = "shop"'
 echo "$text" >topics.toml
-shows 'raftlookupd apply topics.toml' '+ on 127.0.0.1:4150: orders/shipping'
+shows 'raftlookupd apply topics.toml' 'waiting for the members'
+if grep warning "$output"; then exit 1; fi
+curl -s '127.0.0.1:4151/stats?format=json&topic=orders' | grep '"shipping"' >/dev/null
+shows 'topics.toml --on-nsqds' -x 'nsqds changed: 0, unchanged: 1, left: 0'
 
 # Check the channels
 shows 'raftlookupd queues orders' -x 'messages: 3, nsqds: 1'

@@ -15,21 +15,22 @@ connected
 run 'channel=shipping'
 shows ':4361/lookup' '["billing","shipping"],"producers":[{'
 
-# Channels survive a restart
+# Publish before the cluster starts
+kill -- "-${groups[-1]}"
+until curl -s '127.0.0.1:4361/lookup?topic=orders' | grep -F '"producers":[]' >/dev/null; do pause; done
 stop_all
+background 'nsqd --data-path'
+shows 'order 1' 'OK'
 background 'raftlookupd dev'
 cluster_output=$output
-shows 'raftlookupd channels' 'shipping'
-background 'nsqd --data-path'
-connected
-shows 'order 1' 'OK'
+prints 'repaired the channels of a topic on an nsqd nsqd=127.0.0.1:4150 topic=orders channels=billing,shipping'
 # nsq_tail would look again only after a minute.
 until curl -s '127.0.0.1:4161/lookup?topic=orders' | grep -F '"tcp_port":4150' >/dev/null; do pause; done
 background '--channel=shipping -n 1'
 until [ "$(grep -scx 'order 1' "$output")" = 2 ]; do pause; done
 
 # Add and retire a channel
-shows 'raftlookupd apply -' 'nsqds changed: 1'
+shows 'raftlookupd apply -' 'waiting for the members'
 shows 'raftlookupd queues' '1/1    yes       no consumer on 1 nsqd'
 run 'raftlookupd channel delete'
 
@@ -40,8 +41,8 @@ kill() { builtin kill "${@/PID/$pid}"; }
 run 'kill -9 PID'
 shows 'raftlookupd lookup orders' '127.0.0.1:4150'
 shows 'raftlookupd status' "$leader does not respond to the leader"
-prints "raftlookupd --name=$leader"
-spawn eval "$(grep -rhE "raftlookupd --name=$leader" "$world/output")"
+prints "raftlookupd --repair-channels=on --name=$leader"
+spawn eval "$(grep -rhE "raftlookupd --repair-channels=on --name=$leader" "$world/output")"
 shows 'raftlookupd status' -x 'healthy'
 
 # Find out why an nsqd is not listed
