@@ -288,6 +288,25 @@ groups:
           summary: "nsqds of {{ $labels.job }} lack declared channels, which can miss messages: run raftlookupd doctor"
           runbook: docs/monitoring.md#raftlookupdchannelgap
 
+      # Members retry at least every 30 seconds, and an nsqd that has stopped no longer counts.
+      - alert: RaftlookupdRepairsFail
+        expr: max by (job) (nsqlookup_channel_repair_unreachable_nsqds) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Members of {{ $labels.job }} cannot repair the channels of some nsqds: run raftlookupd doctor"
+          runbook: docs/monitoring.md#raftlookupdrepairsfail
+
+      - alert: RaftlookupdTopicLeftPaused
+        expr: nsqlookup_channel_repair_paused_topics > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A repair by {{ $labels.instance }} may have left a topic paused on an nsqd: run raftlookupd doctor"
+          runbook: docs/monitoring.md#raftlookupdtopicleftpaused
+
       - alert: RaftlookupdBackupOld
         expr: |
           time() - max by (job) (nsqlookup_backup_last_success_timestamp_seconds > 0) > 2 * 86400

@@ -731,3 +731,49 @@ tests:
             exp_annotations:
               summary: "nsqds of raftlookupd lack declared channels, which can miss messages: run raftlookupd doctor"
               runbook: docs/monitoring.md#raftlookupdchannelgap
+
+  - interval: 30s
+    name: Failing repairs fire once for a cluster, and only if they last
+    input_series:
+      - series: 'nsqlookup_channel_repair_unreachable_nsqds{job="raftlookupd",instance="a:4161"}'
+        values: '1x3 0x1 2x14'
+      - series: 'nsqlookup_channel_repair_unreachable_nsqds{job="raftlookupd",instance="b:4161"}'
+        values: '0x5 1x14'
+      - series: 'nsqlookup_channel_repair_unreachable_nsqds{job="raftlookupd",instance="c:4161"}'
+        values: '0x20'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: RaftlookupdRepairsFail
+        exp_alerts: []
+      - eval_time: 9m
+        alertname: RaftlookupdRepairsFail
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+            exp_annotations:
+              summary: "Members of raftlookupd cannot repair the channels of some nsqds: run raftlookupd doctor"
+              runbook: docs/monitoring.md#raftlookupdrepairsfail
+
+  - interval: 30s
+    name: A pause fires only if it lasts
+    input_series:
+      - series: 'nsqlookup_channel_repair_paused_topics{job="raftlookupd",instance="a:4161"}'
+        values: '0x5 1x14'
+      # Many nsqds start, and each repair pauses a topic for a moment.
+      - series: 'nsqlookup_channel_repair_paused_topics{job="raftlookupd",instance="b:4161"}'
+        values: '30x5 0x1 4x5 0x6'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: RaftlookupdTopicLeftPaused
+        exp_alerts: []
+      - eval_time: 9m
+        alertname: RaftlookupdTopicLeftPaused
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+              instance: a:4161
+            exp_annotations:
+              summary: "A repair by a:4161 may have left a topic paused on an nsqd: run raftlookupd doctor"
+              runbook: docs/monitoring.md#raftlookupdtopicleftpaused
