@@ -2,6 +2,7 @@
 
 mod busy_nsqd;
 mod channels;
+mod commands;
 mod failover;
 mod fleet;
 mod nsqd_start;

@@ -3,8 +3,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -13,19 +12,18 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::net::TcpListener;
-use tokio::process::Command;
 use tokio::task::JoinSet;
 
 use super::ScenarioContext;
+use super::commands::run_command;
 use super::registry::wait_for_lookup;
 use super::workers::lookup_path;
 use crate::clients::http::fetch_once;
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
 use crate::load;
-use crate::targets::memory_bytes;
 
 const SCRAPE_WORKLOAD: &str = "channels-scrape";
 const QUEUES_WORKLOAD: &str = "channels-queues";
@@ -41,7 +39,6 @@ const NSQDS_PER_WAVE: usize = 100;
 
 /// Fifteen times as often as is usual for Prometheus.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
-const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Result<()> {
     let http = context.target.members[context.target.follower().await?].http;
@@ -168,66 +165,4 @@ async fn serve_nsqd(listener: TcpListener, tcp_port: u16, stats: Option<Bytes>) 
         });
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), respond));
     }
-}
-
-/// A command that has ended.
-struct CommandRun {
-    result: Value,
-    errors: String,
-    duration: Duration,
-    peak_bytes: u64,
-}
-
-impl CommandRun {
-    /// Checks the length of a list in the result, so that a command that fails early does not count as fast.
-    fn expect_len(&self, pointer: &str, expected: usize) -> Result<()> {
-        let found = self
-            .result
-            .pointer(pointer)
-            .and_then(Value::as_array)
-            .map(Vec::len);
-        if found == Some(expected) {
-            return Ok(());
-        }
-        let reason = format!(
-            "{pointer} has {found:?} entries instead of {expected}: {}",
-            self.errors
-        );
-        Err(Error::io("run a command")(std::io::Error::other(reason)))
-    }
-
-    fn record(&self, context: &mut ScenarioContext<'_>, workload: &str) {
-        context.record(workload, "s", self.duration.as_secs_f64());
-        context.record(workload, "peak MB", self.peak_bytes as f64 / 1e6);
-    }
-}
-
-async fn run_command(
-    context: &ScenarioContext<'_>,
-    endpoint: SocketAddr,
-    args: &[&str],
-) -> Result<CommandRun> {
-    let started = Instant::now();
-    let child = Command::new(&context.target.program)
-        .args(args)
-        .args(["--output=json", &format!("--endpoints={endpoint}")])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(Error::io("start a command"))?;
-    let (pid, mut peak_bytes) = (child.id().unwrap_or_default(), 0);
-    let mut ended = std::pin::pin!(child.wait_with_output());
-    let output = loop {
-        peak_bytes = memory_bytes(pid, "VmHWM:").unwrap_or(peak_bytes);
-        if let Ok(output) = tokio::time::timeout(MEMORY_POLL_INTERVAL, &mut ended).await {
-            break output.map_err(Error::io("run a command"))?;
-        }
-    };
-    Ok(CommandRun {
-        duration: started.elapsed(),
-        result: serde_json::from_slice(&output.stdout).unwrap_or_default(),
-        errors: String::from_utf8_lossy(&output.stderr).into(),
-        peak_bytes,
-    })
 }

@@ -1,0 +1,76 @@
+//! Runs raftlookupd's commands, and measures their time and memory.
+
+use std::net::SocketAddr;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tokio::process::Command;
+
+use super::ScenarioContext;
+use crate::error::{Error, Result};
+use crate::targets::memory_bytes;
+
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A command that has ended.
+pub(super) struct CommandRun {
+    result: Value,
+    errors: String,
+    duration: Duration,
+    peak_bytes: u64,
+}
+
+impl CommandRun {
+    /// Checks the length of a list in the result, so that a command that fails early does not count as fast.
+    pub(super) fn expect_len(&self, pointer: &str, expected: usize) -> Result<()> {
+        let found = self
+            .result
+            .pointer(pointer)
+            .and_then(Value::as_array)
+            .map(Vec::len);
+        if found == Some(expected) {
+            return Ok(());
+        }
+        let reason = format!(
+            "{pointer} has {found:?} entries instead of {expected}: {}",
+            self.errors
+        );
+        Err(Error::io("run a command")(std::io::Error::other(reason)))
+    }
+
+    pub(super) fn record(&self, context: &mut ScenarioContext<'_>, workload: &str) {
+        context.record(workload, "s", self.duration.as_secs_f64());
+        context.record(workload, "peak MB", self.peak_bytes as f64 / 1e6);
+    }
+}
+
+pub(super) async fn run_command(
+    context: &ScenarioContext<'_>,
+    endpoint: SocketAddr,
+    args: &[&str],
+) -> Result<CommandRun> {
+    let started = Instant::now();
+    let child = Command::new(&context.target.program)
+        .args(args)
+        .args(["--output=json", &format!("--endpoints={endpoint}")])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(Error::io("start a command"))?;
+    let (pid, mut peak_bytes) = (child.id().unwrap_or_default(), 0);
+    let mut ended = std::pin::pin!(child.wait_with_output());
+    let output = loop {
+        peak_bytes = memory_bytes(pid, "VmHWM:").unwrap_or(peak_bytes);
+        if let Ok(output) = tokio::time::timeout(MEMORY_POLL_INTERVAL, &mut ended).await {
+            break output.map_err(Error::io("run a command"))?;
+        }
+    };
+    Ok(CommandRun {
+        duration: started.elapsed(),
+        result: serde_json::from_slice(&output.stdout).unwrap_or_default(),
+        errors: String::from_utf8_lossy(&output.stderr).into(),
+        peak_bytes,
+    })
+}
