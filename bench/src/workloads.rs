@@ -5,6 +5,7 @@ mod channels;
 mod commands;
 mod failover;
 mod fleet;
+mod imitated_nsqd;
 mod nsqd_start;
 mod registry;
 mod workers;

@@ -1,28 +1,20 @@
 //! Measures a fleet with declared channels: the commands that visit every nsqd, and lookups while the member looks for
 //! gaps.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
-use serde_json::json;
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::ScenarioContext;
-use super::commands::run_command;
+use super::commands::{declaration, declare, run_command};
+use super::imitated_nsqd::{HANGING_NSQDS, HttpServer, is_hanging, stats_body};
 use super::registry::wait_for_lookup;
-use super::workers::lookup_path;
+use super::workers::{channel_name, lookup_path};
 use crate::clients::http::fetch_once;
 use crate::clients::v1::Session;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::load;
 
 const SCRAPE_WORKLOAD: &str = "channels-scrape";
@@ -32,7 +24,6 @@ pub(super) const WORKLOADS: [&str; 3] = [SCRAPE_WORKLOAD, QUEUES_WORKLOAD, APPLY
 
 const TOPIC: &str = "orders";
 const CHANNELS: usize = 100;
-const HANGING_NSQDS: usize = 10;
 
 /// More nsqds at once would exceed the members' limit of undecided changes.
 const NSQDS_PER_WAVE: usize = 100;
@@ -46,9 +37,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
     let _sessions = connect_fleet(context, nsqds, &mut servers).await?;
     let path = lookup_path(TOPIC);
     wait_for_lookup("the whole fleet", http, &path, |count| count == nsqds).await?;
-    let file = declaration(CHANNELS)?;
-    let declared = run_command(context, http, &["apply", &file.to_string_lossy()]).await?;
-    declared.expect_len("/declared", CHANNELS)?;
+    declare(context, &[TOPIC.into()], CHANNELS).await?;
     if context.is_selected(SCRAPE_WORKLOAD) {
         let paths = [path];
         tokio::select! {
@@ -63,7 +52,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
         run.record(context, QUEUES_WORKLOAD);
     }
     if context.is_selected(APPLY_WORKLOAD) {
-        let file = declaration(CHANNELS + 1)?;
+        let file = declaration(&[TOPIC.into()], CHANNELS + 1)?;
         let run = run_command(
             context,
             http,
@@ -74,18 +63,6 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
         run.record(context, APPLY_WORKLOAD);
     }
     Ok(())
-}
-
-fn channel_names(count: usize) -> impl Iterator<Item = String> {
-    (0..count).map(|number| format!("channel-{number}"))
-}
-
-fn declaration(channels: usize) -> Result<tempfile::TempPath> {
-    let content =
-        json!({"set": "bench", "topics": {TOPIC: Vec::from_iter(channel_names(channels))}});
-    let file = tempfile::NamedTempFile::new().map_err(Error::io("create a file"))?;
-    std::fs::write(&file, content.to_string()).map_err(Error::io("write a file"))?;
-    Ok(file.into_temp_path())
 }
 
 async fn scrape(address: SocketAddr) -> Result<()> {
@@ -102,26 +79,31 @@ async fn connect_fleet(
     servers: &mut JoinSet<()>,
 ) -> Result<Vec<Session>> {
     let is_visited = context.is_selected(QUEUES_WORKLOAD) || context.is_selected(APPLY_WORKLOAD);
-    let (stats, mut sessions, mut wave) = (stats_body(), Vec::new(), Vec::new());
+    let stats = stats_body(TOPIC, 0, false, 0..CHANNELS);
+    let mut sessions = Vec::new();
+    let mut wave = Vec::new();
     for (number, tcp_port) in (0..nsqds).zip(1..=u16::MAX) {
         let mut http_port = tcp_port;
         if is_visited {
-            let listener = TcpListener::bind("127.0.0.1:0")
-                .await
-                .map_err(Error::io("listen"))?;
-            http_port = listener.local_addr().map_err(Error::io("listen"))?.port();
-            // The last ones hang, which is the worst case.
-            let stats = (number + HANGING_NSQDS < nsqds).then(|| stats.clone());
-            servers.spawn(serve_nsqd(listener, tcp_port, stats));
+            let server = HttpServer::bind(tcp_port).await?;
+            http_port = server.port;
+            if is_hanging(number, nsqds) {
+                servers.spawn(server.hang());
+            } else {
+                let stats = stats.clone();
+                servers.spawn(server.serve(move |uri| match uri.path() {
+                    "/stats" => stats.clone(),
+                    _ => Bytes::new(),
+                }));
+            }
         }
         let member = context.target.member_for(number).tcp;
         wave.push(async move {
             let mut session =
                 Session::open_with_ports(member, "127.0.0.1", tcp_port, http_port).await?;
-            let lines = Vec::from_iter(
-                channel_names(CHANNELS).map(|channel| format!("REGISTER {TOPIC} {channel}")),
-            );
-            session.pipeline(lines.into_iter()).await?;
+            let lines =
+                (0..CHANNELS).map(|channel| format!("REGISTER {TOPIC} {}", channel_name(channel)));
+            session.pipeline(lines).await?;
             Ok(session)
         });
         if wave.len() == NSQDS_PER_WAVE || number + 1 == nsqds {
@@ -129,40 +111,4 @@ async fn connect_fleet(
         }
     }
     Ok(sessions)
-}
-
-/// The response to /stats, with the fields of nsqd 1.3.0.
-fn stats_body() -> Bytes {
-    let channel = |name| {
-        json!({
-            "channel_name": name, "depth": 10, "backend_depth": 0, "in_flight_count": 1, "deferred_count": 0,
-            "message_count": 1000, "requeue_count": 0, "timeout_count": 0, "client_count": 1, "clients": null,
-            "paused": false, "e2e_processing_latency": {"count": 0, "percentiles": null},
-        })
-    };
-    let channels = Vec::from_iter(channel_names(CHANNELS).map(channel));
-    json!({"topics": [{"topic_name": TOPIC, "depth": 0, "channels": channels}]})
-        .to_string()
-        .into()
-}
-
-/// Imitates the HTTP interface of an nsqd. Without `stats`, it never responds.
-async fn serve_nsqd(listener: TcpListener, tcp_port: u16, stats: Option<Bytes>) {
-    let Some(stats) = stats else {
-        return std::future::pending().await;
-    };
-    let info = json!({"version": "1.3.0", "broadcast_address": "127.0.0.1", "tcp_port": tcp_port});
-    let info = Bytes::from(info.to_string());
-    while let Ok((stream, _)) = listener.accept().await {
-        let (info, stats) = (info.clone(), stats.clone());
-        let respond = service_fn(move |request: Request<Incoming>| {
-            let body = match request.uri().path() {
-                "/info" => info.clone(),
-                "/stats" => stats.clone(),
-                _ => Bytes::new(),
-            };
-            std::future::ready(Ok::<_, Infallible>(Response::new(Full::new(body))))
-        });
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), respond));
-    }
 }

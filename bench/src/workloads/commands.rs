@@ -4,10 +4,12 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Map, Value, json};
+use tempfile::{NamedTempFile, TempPath};
 use tokio::process::Command;
 
 use super::ScenarioContext;
+use super::workers::channel_name;
 use crate::error::{Error, Result};
 use crate::targets::memory_bytes;
 
@@ -73,4 +75,29 @@ pub(super) async fn run_command(
         errors: String::from_utf8_lossy(&output.stderr).into(),
         peak_bytes,
     })
+}
+
+/// Writes a file for `apply`, in which each topic has this many channels.
+pub(super) fn declaration(topics: &[String], channels: usize) -> Result<TempPath> {
+    let channels: Value = (0..channels).map(channel_name).collect();
+    let topics: Map<_, _> = topics
+        .iter()
+        .map(|topic| (topic.clone(), channels.clone()))
+        .collect();
+    let content = json!({"set": "bench", "topics": topics});
+    let file = NamedTempFile::new().map_err(Error::io("create a file"))?;
+    std::fs::write(&file, content.to_string()).map_err(Error::io("write a file"))?;
+    Ok(file.into_temp_path())
+}
+
+/// Declares this many channels for each topic, without changing any nsqd.
+pub(super) async fn declare(
+    context: &ScenarioContext<'_>,
+    topics: &[String],
+    channels: usize,
+) -> Result<()> {
+    let endpoint = context.target.members[context.target.follower().await?].http;
+    let file = declaration(topics, channels)?;
+    let run = run_command(context, endpoint, &["apply", &file.to_string_lossy()]).await?;
+    run.expect_len("/declared", topics.len() * channels)
 }

@@ -18,6 +18,11 @@ pub(super) fn topic_name(number: usize) -> String {
     format!("topic-{number:05}")
 }
 
+/// Returns the name of a channel, which all topics have.
+pub(super) fn channel_name(number: usize) -> String {
+    format!("channel-{number}")
+}
+
 /// Returns the path of a default lookup.
 pub(super) fn lookup_path(topic: &str) -> String {
     format!("/lookup?topic={topic}")
