@@ -31,6 +31,14 @@ pub(crate) enum Error {
         /// The time waited.
         waited: Duration,
     },
+    /// An imitated nsqd passed a topic's waiting messages to only some of its channels.
+    #[error("channels of {topic} missed waiting messages at the nsqd with the TCP port {tcp_port}")]
+    MissedMessages {
+        /// The topic.
+        topic: String,
+        /// The port that identifies the nsqd.
+        tcp_port: u16,
+    },
     /// Some scenarios failed; each has printed its error.
     #[error("{0} scenarios failed; their results are missing")]
     ScenariosFailed(usize),

@@ -10,7 +10,7 @@ use Bound::{AtLeast, AtMost};
 use Statistic::{Max, Median, RatioTo, RatioToFiveMembers};
 
 /// The goals of a raftlookupd cluster with three members.
-const GOALS: [(&str, Statistic, Bound); 23] = [
+const GOALS: [(&str, Statistic, Bound); 25] = [
     ("register-64 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-512 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-1-leader p50 ms", RatioTo(Etcd), AtMost(0.5)),
@@ -46,6 +46,8 @@ const GOALS: [(&str, Statistic, Bound); 23] = [
     ("channels-apply 1000 peak MB", Median, AtMost(200.0)),
     ("channels-queues 1000 s", Median, AtMost(10.0)),
     ("channels-queues 1000 peak MB", Median, AtMost(200.0)),
+    ("repair-fleet 1000 s", Median, AtMost(30.0)),
+    ("repair-fleet 1000 growth MB", Median, AtMost(100.0)),
 ];
 
 /// The number that a goal limits.

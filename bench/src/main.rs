@@ -52,7 +52,7 @@ struct Args {
         default_value = "small"
     )]
     size: Vec<RegistrySize>,
-    /// Also measure fleets of this many nsqds
+    /// Also measure fleets of this many nsqds; repairs are measured only for targets with ",--repair-channels=on"
     #[arg(long, value_name = "N", value_delimiter = ',')]
     fleet: Vec<usize>,
     /// Also measure the start of this nsqd
@@ -182,7 +182,7 @@ async fn run_scenarios(args: &Args, scenarios: &[Scenario<'_>]) -> Result<()> {
             for program in &args.start {
                 let mut workloads = scenario.workloads(program.kind);
                 workloads.retain(|workload| args.is_selected(workload));
-                if workloads.is_empty() {
+                if workloads.is_empty() || !scenario.has_required_flags(program) {
                     continue;
                 }
                 let heading = format!("{repetition}/{}: {scenario}, {}", args.repeat, program.name);

@@ -268,6 +268,18 @@ impl Target {
     }
 }
 
+/// Waits for a future for at most [`WAIT_TIMEOUT`].
+pub(crate) async fn with_timeout<T>(
+    what: &str,
+    future: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let finished = tokio::time::timeout(WAIT_TIMEOUT, future).await;
+    finished.map_err(|_| Error::Timeout {
+        what: what.into(),
+        waited: WAIT_TIMEOUT,
+    })?
+}
+
 /// Polls until there is a value.
 pub(crate) async fn wait_for<T, F>(what: &str, mut poll: impl FnMut() -> F) -> Result<T>
 where

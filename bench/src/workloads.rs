@@ -8,6 +8,7 @@ mod fleet;
 mod imitated_nsqd;
 mod nsqd_start;
 mod registry;
+mod repairs;
 mod workers;
 
 use std::fmt;
@@ -19,7 +20,7 @@ use crate::clients::v1::Session;
 use crate::error::Result;
 use crate::figures::Figures;
 use crate::load::{self, Latencies, Worker};
-use crate::targets::{Target, TargetKind};
+use crate::targets::{Target, TargetKind, TargetSpec};
 use failover::LeaderFault;
 pub(crate) use registry::RegistrySize;
 use workers::{EtcdPutWorker, LookupWorker, RegisterWorker, etcd_clients};
@@ -40,6 +41,8 @@ pub(crate) enum Scenario<'a> {
     PendingFleet(usize),
     /// This many nsqds with the same declared channels.
     Channels(usize),
+    /// This many nsqds that start at once, with topics that lack their channels.
+    Repairs(usize),
     /// The start of the nsqd at this path.
     NsqdStart(&'a Path),
     /// The nsqd at this path, with many short-lived consumers.
@@ -56,6 +59,7 @@ impl fmt::Display for Scenario<'_> {
             Scenario::Fleet(nsqds) => write!(formatter, "a fleet of {nsqds} nsqds"),
             Scenario::PendingFleet(nsqds) => write!(formatter, "{nsqds} pending nsqds"),
             Scenario::Channels(nsqds) => write!(formatter, "declared channels on {nsqds} nsqds"),
+            Scenario::Repairs(nsqds) => write!(formatter, "repairs of channels on {nsqds} nsqds"),
             Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
             Scenario::BusyNsqd(_) => formatter.write_str("a busy nsqd"),
             Scenario::Failover(fault) => write!(formatter, "a failover ({fault:?})"),
@@ -75,10 +79,21 @@ impl<'a> Scenario<'a> {
         all.extend(fleets.iter().copied().map(Scenario::Fleet));
         all.extend(fleets.iter().copied().map(Scenario::PendingFleet));
         all.extend(fleets.iter().copied().map(Scenario::Channels));
+        all.extend(fleets.iter().copied().map(Scenario::Repairs));
         all.extend(nsqd.map(Scenario::NsqdStart));
         all.extend(nsqd.map(Scenario::BusyNsqd));
         all.extend(LeaderFault::ALL.map(Scenario::Failover));
         all
+    }
+
+    /// Whether the members have the flags that the scenario needs. The benchmark does not add them, because earlier
+    /// releases would not start with them.
+    pub(crate) fn has_required_flags(self, program: &TargetSpec) -> bool {
+        !matches!(self, Scenario::Repairs(_))
+            || program
+                .flags
+                .iter()
+                .any(|flag| flag == repairs::REQUIRED_FLAG)
     }
 
     /// Returns the workloads that are possible with a program.
@@ -100,9 +115,11 @@ impl<'a> Scenario<'a> {
             (Scenario::NsqdStart(_), _) if kind.is_lookupd() => nsqd_start::WORKLOADS.to_vec(),
             (Scenario::BusyNsqd(_), _) if kind.is_lookupd() => busy_nsqd::WORKLOADS.to_vec(),
             (Scenario::Channels(_), TargetKind::Raftlookupd) => channels::WORKLOADS.to_vec(),
+            (Scenario::Repairs(_), TargetKind::Raftlookupd) => vec![repairs::WORKLOAD],
             (
                 Scenario::PendingFleet(_)
                 | Scenario::Channels(_)
+                | Scenario::Repairs(_)
                 | Scenario::NsqdStart(_)
                 | Scenario::BusyNsqd(_),
                 _,
@@ -121,6 +138,7 @@ impl<'a> Scenario<'a> {
             Scenario::Fleet(nsqds) => fleet::run(context, nsqds).await,
             Scenario::PendingFleet(nsqds) => fleet::run_all_pending(context, nsqds).await,
             Scenario::Channels(nsqds) => channels::run(context, nsqds).await,
+            Scenario::Repairs(nsqds) => repairs::run(context, nsqds).await,
             Scenario::NsqdStart(program) => nsqd_start::run(context, program).await,
             Scenario::BusyNsqd(program) => busy_nsqd::run(context, program).await,
             Scenario::Failover(fault) => failover::run(context, fault).await,
@@ -178,7 +196,10 @@ impl ScenarioContext<'_> {
     fn record(&mut self, workload: &str, unit: &str, value: f64) {
         let name = match self.scenario {
             Scenario::Registry(size) => format!("{workload} {size} {unit}"),
-            Scenario::Fleet(nsqds) | Scenario::PendingFleet(nsqds) | Scenario::Channels(nsqds) => {
+            Scenario::Fleet(nsqds)
+            | Scenario::PendingFleet(nsqds)
+            | Scenario::Channels(nsqds)
+            | Scenario::Repairs(nsqds) => {
                 format!("{workload} {nsqds} {unit}")
             }
             _ => format!("{workload} {unit}"),

@@ -84,11 +84,33 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
 
 /// The registrations of one nsqd that did not get `OK` in time.
 #[derive(Default)]
-struct Failures {
+pub(super) struct Failures {
     /// Temporarily refused.
     refused: u32,
     /// Answered after [`NSQD_TIMEOUT`].
     late: u32,
+}
+
+impl Failures {
+    /// Sends a command, and counts it unless it gets `OK` in time.
+    pub(super) async fn send(&mut self, session: &mut Session, line: &str) -> Result<()> {
+        let sent_at = Instant::now();
+        self.refused += u32::from(session.command(line).await? == Outcome::Refused);
+        self.late += u32::from(sent_at.elapsed() > NSQD_TIMEOUT);
+        Ok(())
+    }
+}
+
+/// Records the failures of a whole fleet.
+pub(super) fn record_failures(
+    context: &mut ScenarioContext<'_>,
+    workload: &str,
+    failures: &[Failures],
+) {
+    let refused: u32 = failures.iter().map(|it| it.refused).sum();
+    context.record(workload, "refused", refused.into());
+    let late: u32 = failures.iter().map(|it| it.late).sum();
+    context.record(workload, "late", late.into());
 }
 
 /// Connects an nsqd and registers its names one by one, like nsqd.
@@ -96,9 +118,7 @@ async fn connect_nsqd(address: SocketAddr, host: String) -> Result<(Session, Fai
     let mut session = Session::open(address, &host).await?;
     let mut failures = Failures::default();
     for line in register_commands(REGISTRY_SIZE) {
-        let sent_at = Instant::now();
-        failures.refused += u32::from(session.command(&line).await? == Outcome::Refused);
-        failures.late += u32::from(sent_at.elapsed() > NSQD_TIMEOUT);
+        failures.send(&mut session, &line).await?;
     }
     Ok((session, failures))
 }
@@ -119,10 +139,7 @@ async fn connect_fleet(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resul
         wait_until_listed(member.http, &path, nsqds).await?;
     }
     context.record_elapsed(CONNECT_WORKLOAD, "s", started);
-    let refused: u32 = failures.iter().map(|it| it.refused).sum();
-    context.record(CONNECT_WORKLOAD, "refused", refused.into());
-    let late: u32 = failures.iter().map(|it| it.late).sum();
-    context.record(CONNECT_WORKLOAD, "late", late.into());
+    record_failures(context, CONNECT_WORKLOAD, &failures);
     Ok(sessions)
 }
 

@@ -3,8 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use serde::Deserialize;
+
 use crate::clients::etcd::Client;
-use crate::clients::http::{Connection, get_request};
+use crate::clients::http::{Connection, fetch_once, get_request};
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
 use crate::load::{Outcome, Worker};
@@ -32,6 +34,30 @@ pub(super) fn lookup_path(topic: &str) -> String {
 pub(super) fn lookup_paths(topics: usize, consistency: &str) -> Vec<String> {
     (0..topics)
         .map(|number| lookup_path(&topic_name(number)) + consistency)
+        .collect()
+}
+
+/// The used fields of /lookup.
+#[derive(Default, Deserialize)]
+struct LookupResponse {
+    producers: Vec<Producer>,
+}
+
+#[derive(Deserialize)]
+struct Producer {
+    tcp_port: u16,
+}
+
+/// Returns the TCP ports of the nsqds that a member lists for a topic. Like a consumer, finds none if the lookup fails.
+pub(super) async fn listed_ports(member: SocketAddr, topic: &str) -> Vec<u16> {
+    let (_, body) = fetch_once(member, &lookup_path(topic))
+        .await
+        .unwrap_or_default();
+    let response: LookupResponse = serde_json::from_slice(&body).unwrap_or_default();
+    response
+        .producers
+        .iter()
+        .map(|producer| producer.tcp_port)
         .collect()
 }
 
