@@ -3,6 +3,7 @@
 pub(crate) mod etcd;
 pub(crate) mod http;
 pub(crate) mod v1;
+pub(crate) mod v2;
 
 use std::net::SocketAddr;
 

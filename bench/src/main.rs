@@ -55,7 +55,7 @@ struct Args {
     /// Also measure fleets of this many nsqds; repairs are measured only for targets with ",--repair-channels=on"
     #[arg(long, value_name = "N", value_delimiter = ',')]
     fleet: Vec<usize>,
-    /// Also measure the start of this nsqd
+    /// Also run the workloads that need a real nsqd, with this program
     #[arg(long, value_name = "PATH")]
     nsqd: Option<PathBuf>,
     /// Run only workloads whose names contain one of these words

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::clients::{etcd, http};
 use crate::error::{Error, Result};
 use process::Process;
-pub(crate) use process::memory_bytes;
+pub(crate) use process::{NsqdProcess, memory_bytes};
 use relay::Relay;
 
 /// Limit of started members, because all share one machine.
@@ -193,27 +193,38 @@ impl Target {
                 "create a directory in {}",
                 dir.display()
             )))?;
-        let kind = program.kind;
-        let members = process::start_members(program, dir.path())?;
-        let what = format!("a member of {} to respond", program.name);
-        for member in &members {
+        let target = Target {
+            program: program.path.clone(),
+            name: program.name.clone(),
+            kind: program.kind,
+            members: process::start_members(program, dir.path())?,
+            dir,
+        };
+        target.wait_until_ready().await?;
+        Ok(target)
+    }
+
+    pub(crate) async fn wait_until_ready(&self) -> Result<()> {
+        let what = format!("a member of {} to respond", self.name);
+        for member in &self.members {
             wait_until(&what, || async {
-                member.is_ready(kind).await.unwrap_or(false)
+                member.is_ready(self.kind).await.unwrap_or(false)
             })
             .await?;
         }
-        Ok(Target {
-            program: program.path.clone(),
-            name: program.name.clone(),
-            kind,
-            members,
-            dir,
-        })
+        Ok(())
+    }
+
+    /// Prepares an nsqd with this metadata that connects to all members.
+    pub(crate) fn prepare_nsqd(&self, path: &Path, metadata: &str) -> Result<NsqdProcess> {
+        process::prepare_nsqd(path, metadata, &self.members, self.dir.path())
     }
 
     /// Starts an nsqd with this metadata that connects to all members. Returns it with its HTTP address.
     pub(crate) fn start_nsqd(&self, path: &Path, metadata: &str) -> Result<(Process, SocketAddr)> {
-        process::start_nsqd(path, metadata, &self.members, self.dir.path())
+        let mut nsqd = self.prepare_nsqd(path, metadata)?;
+        nsqd.process.start()?;
+        Ok((nsqd.process, nsqd.http))
     }
 
     /// Returns the member for a client number.

@@ -6,6 +6,7 @@ mod commands;
 mod failover;
 mod fleet;
 mod imitated_nsqd;
+mod missed_messages;
 mod nsqd_start;
 mod registry;
 mod repairs;
@@ -22,6 +23,7 @@ use crate::figures::Figures;
 use crate::load::{self, Latencies, Worker};
 use crate::targets::{Target, TargetKind, TargetSpec};
 use failover::LeaderFault;
+use missed_messages::Startup;
 pub(crate) use registry::RegistrySize;
 use workers::{EtcdPutWorker, LookupWorker, RegisterWorker, etcd_clients};
 
@@ -47,6 +49,8 @@ pub(crate) enum Scenario<'a> {
     NsqdStart(&'a Path),
     /// The nsqd at this path, with many short-lived consumers.
     BusyNsqd(&'a Path),
+    /// Several nsqds of the program at this path, which start beside their publishers.
+    MissedMessages(&'a Path, Startup),
     /// The leader fails or leaves.
     Failover(LeaderFault),
 }
@@ -62,6 +66,9 @@ impl fmt::Display for Scenario<'_> {
             Scenario::Repairs(nsqds) => write!(formatter, "repairs of channels on {nsqds} nsqds"),
             Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
             Scenario::BusyNsqd(_) => formatter.write_str("a busy nsqd"),
+            Scenario::MissedMessages(_, startup) => {
+                write!(formatter, "missed messages ({startup:?})")
+            }
             Scenario::Failover(fault) => write!(formatter, "a failover ({fault:?})"),
         }
     }
@@ -82,6 +89,9 @@ impl<'a> Scenario<'a> {
         all.extend(fleets.iter().copied().map(Scenario::Repairs));
         all.extend(nsqd.map(Scenario::NsqdStart));
         all.extend(nsqd.map(Scenario::BusyNsqd));
+        if let Some(nsqd) = nsqd {
+            all.extend(Startup::ALL.map(|startup| Scenario::MissedMessages(nsqd, startup)));
+        }
         all.extend(LeaderFault::ALL.map(Scenario::Failover));
         all
     }
@@ -114,6 +124,9 @@ impl<'a> Scenario<'a> {
             }
             (Scenario::NsqdStart(_), _) if kind.is_lookupd() => nsqd_start::WORKLOADS.to_vec(),
             (Scenario::BusyNsqd(_), _) if kind.is_lookupd() => busy_nsqd::WORKLOADS.to_vec(),
+            (Scenario::MissedMessages(_, startup), _) if kind.is_lookupd() => {
+                vec![startup.workload()]
+            }
             (Scenario::Channels(_), TargetKind::Raftlookupd) => channels::WORKLOADS.to_vec(),
             (Scenario::Repairs(_), TargetKind::Raftlookupd) => vec![repairs::WORKLOAD],
             (
@@ -121,7 +134,8 @@ impl<'a> Scenario<'a> {
                 | Scenario::Channels(_)
                 | Scenario::Repairs(_)
                 | Scenario::NsqdStart(_)
-                | Scenario::BusyNsqd(_),
+                | Scenario::BusyNsqd(_)
+                | Scenario::MissedMessages(..),
                 _,
             )
             | (Scenario::Failover(_), TargetKind::Nsqlookupd | TargetKind::Floor)
@@ -141,6 +155,9 @@ impl<'a> Scenario<'a> {
             Scenario::Repairs(nsqds) => repairs::run(context, nsqds).await,
             Scenario::NsqdStart(program) => nsqd_start::run(context, program).await,
             Scenario::BusyNsqd(program) => busy_nsqd::run(context, program).await,
+            Scenario::MissedMessages(program, startup) => {
+                missed_messages::run(context, program, startup).await
+            }
             Scenario::Failover(fault) => failover::run(context, fault).await,
         }
     }

@@ -88,16 +88,27 @@ pub(super) fn start_members(program: &TargetSpec, dir: &Path) -> Result<Vec<Memb
     Ok(members)
 }
 
-/// Starts an nsqd that connects to these members. Returns it with its HTTP address.
-pub(super) fn start_nsqd(
+/// A real nsqd, which may not have started yet.
+#[derive(Debug)]
+pub(crate) struct NsqdProcess {
+    pub(crate) tcp: SocketAddr,
+    pub(crate) http: SocketAddr,
+    pub(crate) process: Process,
+}
+
+/// Prepares an nsqd that connects to these members, with a data path of its own below `dir`.
+pub(super) fn prepare_nsqd(
     program: &Path,
     metadata: &str,
     members: &[Member],
     dir: &Path,
-) -> Result<(Process, SocketAddr)> {
+) -> Result<NsqdProcess> {
+    let tcp = free_address()?;
+    let http = free_address()?;
+    let dir = dir.join(format!("nsqd-{}", tcp.port()));
+    fs::create_dir(&dir).map_err(Error::io(format!("create {}", dir.display())))?;
     let file = dir.join("nsqd.dat");
     fs::write(&file, metadata).map_err(Error::io(format!("write {}", file.display())))?;
-    let (tcp, http) = (free_address()?, free_address()?);
     let mut args = vec![
         format!("--data-path={}", dir.display()),
         format!("--tcp-address={tcp}"),
@@ -107,9 +118,8 @@ pub(super) fn start_nsqd(
     ];
     let lookupd = |member: &Member| format!("--lookupd-tcp-address={}", member.tcp);
     args.extend(members.iter().map(lookupd));
-    let mut process = Process::new(program, args, dir.join("nsqd.log"));
-    process.start()?;
-    Ok((process, http))
+    let process = Process::new(program, args, dir.join("nsqd.log"));
+    Ok(NsqdProcess { tcp, http, process })
 }
 
 /// Below the ephemeral ports, because one of the many clients could otherwise take the port of a

@@ -7,14 +7,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::ScenarioContext;
 use super::registry::wait_for_lookup;
 use super::workers::lookup_path;
 use crate::clients::http::{fetch_once, post_once};
-use crate::error::{Error, Result};
+use crate::clients::v2::Client;
+use crate::error::Result;
 use crate::targets::wait_for;
 
 const CROWD_WORKLOAD: &str = "nsqd-crowd";
@@ -28,9 +27,6 @@ const CROWD_SIZE: usize = 1_000;
 const VISITOR_COUNT: usize = 2_000;
 const VISITOR_INTERVAL: Duration = Duration::from_millis(10);
 const CONCURRENT_VISITORS: usize = 100;
-
-/// nsqd's frame with the response `OK`: the size, the type and the text.
-const OK_FRAME: [u8; 10] = *b"\0\0\0\x06\0\0\0\0OK";
 
 /// nsqd's response to /info.
 #[derive(Deserialize)]
@@ -71,26 +67,8 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, program: &Path) -> Re
 }
 
 /// Connects a consumer with an ephemeral channel of its own.
-async fn subscribe(nsqd: SocketAddr, number: usize) -> Result<TcpStream> {
-    let mut stream = TcpStream::connect(nsqd)
-        .await
-        .map_err(Error::io("connect a consumer"))?;
-    let command = format!("  V2SUB chat visitor-{number}#ephemeral\n");
-    stream
-        .write_all(command.as_bytes())
-        .await
-        .map_err(Error::io("send SUB"))?;
-    let mut response = [0; OK_FRAME.len()];
-    stream
-        .read_exact(&mut response)
-        .await
-        .map_err(Error::io("read the response to SUB"))?;
-    if response != OK_FRAME {
-        return Err(Error::UnexpectedResponse(
-            response.escape_ascii().to_string(),
-        ));
-    }
-    Ok(stream)
+async fn subscribe(nsqd: SocketAddr, number: usize) -> Result<Client> {
+    Client::subscribe(nsqd, "chat", &format!("visitor-{number}#ephemeral")).await
 }
 
 /// Creates a topic at the nsqd, and waits until every member lists it.
