@@ -1,14 +1,19 @@
 //! Counts messages at real nsqds, on the cluster that `init` makes.
 //!
 //! In a seeded history, nsqds come, go and restart, members fail, and channels are declared and deleted, while a
-//! publisher writes to every nsqd. `MESSAGE_SEEDS=20` plays more histories.
+//! publisher writes to every nsqd from before its start. No command creates a channel on an nsqd, so the members have
+//! to. `MESSAGE_SEEDS=20` plays more histories.
 //!
-//! - A declared channel delivers each message that an nsqd has accepted since `apply --on-nsqds` succeeded.
-//! - An nsqd that has started since then may lack the channel, but only if it is reported as a gap.
+//! - A channel that is declared before an nsqd first starts delivers each message that the nsqd accepts, even if
+//!   members are down at the start, and a consumer of another channel subscribes as soon as the nsqd is listed.
+//! - A channel that is declared later reaches every nsqd, and delivers each message from then on.
 //! - A deleted channel returns neither to the registry nor to an nsqd.
+//! - No topic stays paused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -23,13 +28,14 @@ use crate::support::cluster::Cluster;
 use crate::support::consumer::Consumer;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
-use crate::support::{WAIT_TIMEOUT, free_port, http, wait_for, wait_until, with_load};
+use crate::support::{WAIT_TIMEOUT, free_port, http, wait_until, with_load};
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Declare,
     Delete,
     AddNsqd,
+    AddNsqdDuring(Outage),
     RemoveNsqd,
     /// The nsqd is down while a channel is declared.
     RestartNsqd,
@@ -37,12 +43,59 @@ enum Step {
     KillMember,
 }
 
-/// For the HTTP port of each running nsqd, the messages that each channel must deliver.
+#[derive(Debug, Clone, Copy)]
+enum Outage {
+    /// One member is paused. The nsqd waits a second for it, and creates topics without channels meanwhile.
+    Hanging,
+    /// This many members are killed.
+    Killed(usize),
+}
+
+const MEMBERS: usize = 3;
+
+/// For the HTTP port of each nsqd that runs or is about to start, the messages that each channel must deliver.
 type Owed = Mutex<BTreeMap<u16, BTreeMap<String, Vec<String>>>>;
 
 struct Nsqd {
     process: NsqProcess,
     directory: TempDir,
+}
+
+impl Nsqd {
+    /// Whether the topic has copied a message to the channel. A new channel appears in the statistics a moment before
+    /// the topic starts to copy messages to it.
+    fn has_fed(&self, channel: &str) -> bool {
+        let stats = self.process.topic_stats("orders");
+        let mut channels = stats["channels"].as_array().into_iter().flatten();
+        channels.any(|found| found["channel_name"] == channel && found["message_count"] != 0)
+    }
+
+    /// Makes the nsqd dial its lookupds again, instead of at its next PING. The first change makes it notice a broken
+    /// connection, and the second makes it dial.
+    fn redial(&self) {
+        self.process.post("/topic/create?topic=probe");
+        self.process.post("/topic/delete?topic=probe");
+    }
+
+    fn is_listed_by(&self, member: &Member) -> bool {
+        let response = member.get("/lookup?topic=orders");
+        response.is_some_and(|response| {
+            let listing = response.json();
+            let mut producers = listing["producers"].as_array().into_iter().flatten();
+            producers.any(|producer| producer["tcp_port"] == self.process.tcp_port)
+        })
+    }
+
+    /// Subscribes, and leaves without taking a message. If the channel is missing, this creates it, and the channel
+    /// gets all messages that wait in the topic.
+    fn subscribe(&self, channel: &str) {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.process.tcp_port)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        writeln!(stream, "  V2SUB orders {channel}").unwrap();
+        let mut response = [0; 10];
+        stream.read_exact(&mut response).unwrap();
+        assert!(response.ends_with(b"OK"), "{response:?}");
+    }
 }
 
 struct Site<'a> {
@@ -59,7 +112,7 @@ struct Site<'a> {
 
 /// Runs `init`, and starts the members from its files, with other paths and ports.
 fn start_cluster(directory: &Path) -> Cluster {
-    let mut cluster = Cluster::prepare(3, &[]);
+    let mut cluster = Cluster::prepare(MEMBERS, &[]);
     let root = directory.join("cluster");
     let mut args = vec!["init".to_string(), root.display().to_string()];
     // Each member needs a host of its own.
@@ -117,76 +170,112 @@ impl Site<'_> {
     }
 
     fn apply(&self) {
-        let file = format!(
-            "set = 'shop'\n[topics]\norders = {:?}\n",
-            Vec::from_iter(&self.declared)
-        );
+        let channels: Vec<_> = self.declared.iter().collect();
+        let file = format!("set = 'shop'\n[topics]\norders = {channels:?}\n");
         fs::write(self.directory.path().join("topics.toml"), file).unwrap();
-        self.command("apply topics.toml --prune --on-nsqds");
-        for channels in self.owed.lock().values_mut() {
-            channels.retain(|channel, _| self.declared.contains(channel));
-            for channel in &self.declared {
-                channels.entry(channel.clone()).or_default();
-            }
-        }
+        self.command("apply topics.toml --prune");
     }
 
     fn declare(&mut self) {
-        self.declared
-            .insert(format!("c{}", self.declared.len() + self.deleted.len()));
+        // The names sort from the oldest to the newest.
+        let number = self.declared.len() + self.deleted.len();
+        self.declared.insert(format!("c{number:02}"));
         self.apply();
     }
 
+    /// Replaces the oldest channel by a new one.
     fn delete(&mut self) {
+        let channel = self.declared.first().unwrap().clone();
         self.declare();
-        let channel = self.declared.pop_first().unwrap();
+        self.declared.remove(&channel);
         self.apply();
+        for channels in self.owed.lock().values_mut() {
+            channels.remove(&channel);
+        }
+        // The members never delete anything on an nsqd.
         self.command(&format!(
             "channel delete orders {channel} --on-nsqds --force"
         ));
         self.deleted.insert(channel);
     }
 
-    /// Starts an nsqd, which owes its messages to every declared channel that is not reported as a gap.
-    fn start_nsqd(&mut self, directory: TempDir) {
-        let process = NsqProcess::nsqd(
-            self.nsqd_program,
-            directory.path(),
-            &self.cluster.tcp_ports(),
-        );
-        // This can come before the nsqd has reached any member.
-        process.post("/topic/create?topic=orders");
-        let address = format!("127.0.0.1:{}", process.tcp_port);
-        let reported = wait_for("the members report the same gaps as the nsqd", || {
-            let queues = self
-                .command(&format!("queues orders --nsqd={address} --output=json"))
-                .json();
-            let missing = queues["queues"]
-                .as_array()?
-                .iter()
-                .filter(|queue| queue["problems"]["missing"].is_array());
-            let missing = Vec::from_iter(missing.map(|queue| queue["channel"].clone()));
-            let explained = self
-                .command(&format!("explain orders {address} --output=json"))
-                .json();
-            explained["topic"]["gaps"]
-                .as_array()?
-                .iter()
-                .map(|gap| &gap["channel"])
-                .eq(&missing)
-                .then_some(missing)
-        });
-        let promised = self
-            .declared
-            .iter()
-            .filter(|channel| !reported.iter().any(|gap| gap == *channel));
-        self.owed.lock().insert(
-            process.http_port,
-            promised
-                .map(|channel| (channel.clone(), Vec::new()))
-                .collect(),
-        );
+    /// Starts an nsqd that owes all its messages to these channels, and waits until it has accepted one. The publisher
+    /// is already trying, so the topic may be created before the nsqd has reached any member.
+    fn start_nsqd(&mut self, directory: TempDir, channels: BTreeSet<String>) {
+        let tcp_port = free_port();
+        let http_port = free_port();
+        let messages = channels.into_iter().map(|channel| (channel, Vec::new()));
+        self.owed.lock().insert(http_port, messages.collect());
+        let mut flags = vec![format!("--data-path={}", directory.path().display())];
+        for port in self.cluster.tcp_ports() {
+            flags.push(format!("--lookupd-tcp-address=127.0.0.1:{port}"));
+        }
+        let process = NsqProcess::start_at(self.nsqd_program, (tcp_port, http_port), flags);
         self.nsqds.push(Nsqd { process, directory });
+        wait_until("the nsqd accepts a message", || {
+            self.owed.lock()[&http_port]
+                .values()
+                .any(|messages| !messages.is_empty())
+        });
+    }
+
+    fn start_new_nsqd(&mut self) {
+        self.start_nsqd(tempfile::tempdir().unwrap(), self.declared.clone());
+    }
+
+    /// Subscribes at the newest nsqd as soon as any member lists it, without asking the member that hangs.
+    fn subscribe_when_listed(&self, hanging: Option<usize>) {
+        let nsqd = self.nsqds.last().unwrap();
+        wait_until("a member lists the new nsqd", || {
+            (0..MEMBERS)
+                .filter(|index| Some(*index) != hanging)
+                .any(|index| nsqd.is_listed_by(&self.cluster.members[index]))
+        });
+        nsqd.subscribe(self.declared.first().unwrap());
+    }
+
+    fn add_nsqd_during(&mut self, outage: Outage, first: usize) {
+        // This also brings each member's copy of the registry up to date, from which it repairs without a quorum.
+        self.restart_members();
+        match outage {
+            Outage::Hanging => {
+                self.cluster.members[first].pause();
+                self.start_new_nsqd();
+                self.subscribe_when_listed(Some(first));
+                self.wait_for_channels();
+                self.cluster.members[first].resume();
+            }
+            Outage::Killed(count) => {
+                for index in first..first + count {
+                    self.cluster.members[index % MEMBERS].kill();
+                }
+                self.start_new_nsqd();
+                if count == MEMBERS {
+                    self.cluster.start_and_wait();
+                    self.nsqds.last().unwrap().redial();
+                }
+                self.subscribe_when_listed(None);
+                self.wait_for_channels();
+            }
+        }
+        self.restart_members();
+    }
+
+    /// Waits until every nsqd has all declared channels, and owes its further messages to them.
+    fn wait_for_channels(&self) {
+        for nsqd in &self.nsqds {
+            let port = nsqd.process.http_port;
+            for channel in &self.declared {
+                wait_until(&format!("{channel} gets messages at {port}"), || {
+                    nsqd.has_fed(channel)
+                });
+                let mut owed = self.owed.lock();
+                owed.get_mut(&port)
+                    .unwrap()
+                    .entry(channel.clone())
+                    .or_default();
+            }
+        }
     }
 
     /// Consumes what an nsqd owes, and kills it. Returns its data.
@@ -219,26 +308,22 @@ impl Site<'_> {
 
     /// Starts the members that were killed, and waits until the nsqds have found them.
     fn restart_members(&mut self) {
-        for member in self
-            .cluster
-            .members
-            .iter_mut()
-            .filter(|member| member.pid().is_none())
-        {
-            member.start_and_wait();
-        }
-        wait_until("all nsqds are connected to all members", || {
-            // Each change makes an nsqd notice a broken connection, or dial again.
-            for nsqd in &self.nsqds {
-                nsqd.process.post("/topic/create?topic=probe");
-                nsqd.process.post("/topic/delete?topic=probe");
+        // A member only becomes ready with a quorum, so start all before waiting for any.
+        for member in &mut self.cluster.members {
+            if member.pid().is_none() {
+                member.start();
             }
+        }
+        self.cluster.wait_ready();
+        wait_until("all nsqds are connected to all members", || {
+            self.nsqds.iter().for_each(Nsqd::redial);
             let listed = self.command("nsqds --output=json").json();
-            listed["nsqds"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .all(|nsqd| nsqd["members"][2].is_string())
+            self.nsqds.iter().all(|nsqd| {
+                listed["nsqds"].as_array().unwrap().iter().any(|found| {
+                    found["tcp_port"] == nsqd.process.tcp_port
+                        && found["members"][MEMBERS - 1].is_string()
+                })
+            })
         });
     }
 
@@ -247,21 +332,41 @@ impl Site<'_> {
         match step {
             Step::Declare => self.declare(),
             Step::Delete => self.delete(),
-            Step::AddNsqd => self.start_nsqd(tempfile::tempdir().unwrap()),
+            Step::AddNsqd => {
+                self.start_new_nsqd();
+                self.subscribe_when_listed(None);
+            }
+            Step::AddNsqdDuring(outage) => self.add_nsqd_during(outage, random.index(MEMBERS)),
             Step::RemoveNsqd | Step::RestartNsqd => {
                 self.restart_members();
                 let directory = self.stop_nsqd(random.index(self.nsqds.len()));
                 if let Step::RestartNsqd = step {
+                    let kept = self.declared.clone();
                     self.declare();
-                    self.start_nsqd(directory);
+                    self.start_nsqd(directory, kept);
+                    self.subscribe_when_listed(None);
                 }
             }
             Step::KillMember => {
                 self.restart_members();
-                self.cluster.members[random.index(3)].kill();
+                self.cluster.members[random.index(MEMBERS)].kill();
                 self.play(random.pick(&[Step::Declare, Step::Delete]), random);
             }
         }
+        self.wait_for_channels();
+        self.wait_until_no_topic_is_paused();
+        self.assert_no_deleted_channel_is_back();
+    }
+
+    fn wait_until_no_topic_is_paused(&self) {
+        wait_until("no topic is paused", || {
+            self.nsqds
+                .iter()
+                .all(|nsqd| nsqd.process.topic_stats("orders")["paused"] == false)
+        });
+    }
+
+    fn assert_no_deleted_channel_is_back(&self) {
         let mut names = self.command("channels orders --output=json").stdout;
         names.extend(
             self.nsqds
@@ -289,19 +394,29 @@ fn publish_to_all(owed: &Owed, message: &str) {
     std::thread::sleep(Duration::from_millis(20));
 }
 
+/// Returns the steps of a history, which starts and ends without nsqds.
+fn history(random: &mut Random) -> Vec<Step> {
+    use Outage::{Hanging, Killed};
+    use Step::{AddNsqd, AddNsqdDuring, Declare, Delete, KillMember, RemoveNsqd, RestartNsqd};
+    let mut shuffled = [Delete, RemoveNsqd, RestartNsqd, KillMember].repeat(2);
+    shuffled.extend([Declare, AddNsqd]);
+    shuffled.extend([Hanging, Killed(1), Killed(2), Killed(MEMBERS)].map(AddNsqdDuring));
+    shuffled.sort_by_cached_key(|_| random.below(1000));
+    // The first consumer can only take messages away from other channels if there are several.
+    let first = [Declare, Declare, AddNsqd, AddNsqd, AddNsqd];
+    [&first[..], &shuffled, &[RemoveNsqd; 6]].concat()
+}
+
 #[test]
 fn declared_channels_get_every_message_and_deleted_ones_stay_deleted() {
-    use Step::*;
     let (Some(nsqd), Some(tail)) = (find_program("nsqd"), find_program("nsq_tail")) else {
         return;
     };
     let seeds = std::env::var("MESSAGE_SEEDS").map_or(1, |count| count.parse().unwrap());
     for seed in 1..=seeds {
-        let (mut random, owed, directory) = (
-            Random::new(seed, 0),
-            Owed::default(),
-            tempfile::tempdir().unwrap(),
-        );
+        let mut random = Random::new(seed, 0);
+        let owed = Owed::default();
+        let directory = tempfile::tempdir().unwrap();
         let mut site = Site {
             nsqds: Vec::new(),
             cluster: start_cluster(directory.path()),
@@ -313,27 +428,17 @@ fn declared_channels_get_every_message_and_deleted_ones_stay_deleted() {
             deleted: BTreeSet::new(),
             delivered: 0,
         };
-        let mut steps = [
-            Declare,
-            Delete,
-            AddNsqd,
-            RemoveNsqd,
-            RestartNsqd,
-            KillMember,
-        ]
-        .repeat(2);
-        steps.sort_by_cached_key(|_| random.below(1000));
         let mut numbers = 0..;
         with_load(
             || publish_to_all(&owed, &format!("m{}", numbers.next().unwrap())),
             || {
-                for step in [AddNsqd; 3].into_iter().chain(steps).chain([RemoveNsqd; 3]) {
+                for step in history(&mut random) {
                     site.play(step, &mut random);
                 }
             },
         );
         println!("seed {seed}: {} deliveries", site.delivered);
-        assert!(site.delivered > 0);
+        assert!(site.nsqds.is_empty() && site.delivered > 0);
     }
 }
 
