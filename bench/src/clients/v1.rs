@@ -1,9 +1,10 @@
 //! Implements nsqd's side of the V1 protocol.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::OnceCell;
 
 use crate::clients::connect;
 use crate::error::{Error, Result};
@@ -26,9 +27,9 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Connects and identifies as an nsqd.
+    /// Connects and identifies as an nsqd without an HTTP server.
     pub(crate) async fn open(address: SocketAddr, host: &str) -> Result<Session> {
-        Session::open_with_ports(address, host, 4150, 4151).await
+        Session::open_with_ports(address, host, 4150, refusing_port().await?).await
     }
 
     /// Like [`open`](Self::open), for an nsqd that announces these ports.
@@ -127,6 +128,22 @@ impl Session {
             }
         }
     }
+}
+
+/// Returns an HTTP port for nsqds that have no server. Members that repair channels connect to the announced port, so
+/// it stays bound, without listening, and no other program can get their requests.
+pub(crate) async fn refusing_port() -> Result<u16> {
+    static SOCKET: OnceCell<TcpSocket> = OnceCell::const_new();
+    let bind = || async {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        Ok(socket)
+    };
+    let address = SOCKET
+        .get_or_try_init(bind)
+        .await
+        .and_then(TcpSocket::local_addr);
+    Ok(address.map_err(Error::io("reserve a port"))?.port())
 }
 
 /// Returns the length of the next response; `None` if it is incomplete.

@@ -13,7 +13,7 @@ use super::imitated_nsqd::{HANGING_NSQDS, HttpServer, is_hanging, stats_body};
 use super::registry::wait_for_lookup;
 use super::workers::{channel_name, lookup_path};
 use crate::clients::http::fetch_once;
-use crate::clients::v1::Session;
+use crate::clients::v1::{Session, refusing_port};
 use crate::error::Result;
 use crate::load;
 
@@ -83,7 +83,7 @@ async fn connect_fleet(
     let mut sessions = Vec::new();
     let mut wave = Vec::new();
     for (number, tcp_port) in (0..nsqds).zip(1..=u16::MAX) {
-        let mut http_port = tcp_port;
+        let mut http_port = refusing_port().await?;
         if is_visited {
             let server = HttpServer::bind(tcp_port).await?;
             http_port = server.port;
