@@ -155,10 +155,11 @@ async fn nothing_is_withheld_from_a_failing_nsqd_and_a_retry_repairs_it() {
 #[tokio::test(start_paused = true)]
 async fn dead_nsqds_do_not_hold_up_a_new_one() {
     let world = World::start(0, REGISTRY);
-    for _ in 0..4 * MAX_VISITS {
+    for _ in 0..8 * MAX_VISITS {
         start_bare_nsqd(&world, Fault::Hangs);
     }
-    world.run_for(25_000).await;
+    world.run_for(45_000).await;
+    assert_eq!(world.repair(0).unwrap().counts().visits, MAX_VISITS / 4);
     let nsqd = start_bare_nsqd(&world, Fault::None);
     world.run_for(1_000).await;
     assert_no_message_is_missed(&world, nsqd);
@@ -244,6 +245,26 @@ async fn a_gap_is_closed_only_with_a_quorum_and_only_for_a_declared_channel() {
         world.state().nsqds[nsqd].channels("orders"),
         ["audit", "billing"]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_is_left_alone_from_the_moment_that_its_channel_is_withdrawn() {
+    for millis in (1_000..3_400).step_by(40) {
+        let world = World::start(millis, "orders/billing! orders/audit!");
+        let nsqd = world.add_nsqd(Fault::None);
+        world.state().nsqds[nsqd].create_topic("orders", &["billing"]);
+        world.connect_to(nsqd, 0);
+        world.run_for(millis).await;
+        world
+            .state()
+            .registry
+            .get_mut("orders")
+            .unwrap()
+            .insert("audit".into(), false);
+        take_requests(&world, nsqd);
+        world.run_for(3_000).await;
+        assert!(!take_requests(&world, nsqd).contains("create"));
+    }
 }
 
 #[tokio::test(start_paused = true)]

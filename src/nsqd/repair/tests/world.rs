@@ -256,7 +256,13 @@ impl World {
                 }
             }
             self.state().publish_and_consume();
-            for repair in (0..MEMBERS).filter_map(|member| self.repair(member)) {
+            for (repair, task) in self
+                .state()
+                .members
+                .iter()
+                .flat_map(|member| &member.process)
+            {
+                assert!(!task.is_finished(), "a member has broken a rule");
                 assert!(repair.scheduler.lock().counts().visits <= MAX_VISITS);
             }
             sleep(STEP).await;
