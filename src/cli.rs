@@ -39,8 +39,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 
+use crate::cli::client::ClientArgs;
+use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::config;
 use crate::error::{CliError, Error, Result};
 use crate::nsqd::protocol::is_valid_name;
@@ -251,22 +253,21 @@ fn full_command() -> clap::Command {
         .subcommands(tree.get_subcommands().cloned())
 }
 
-/// Flags that only commands have, not members. Users who know etcdctl write them before the command.
-const COMMAND_ONLY_FLAGS: [&str; 6] = [
-    "--endpoints",
-    "--token-file",
-    "--ca-file",
-    "--cert-file",
-    "--key-file",
-    "--output",
-];
+/// The flags with which commands reach members and nsqds. Users who know etcdctl write them before the command.
+fn connection_flags() -> Vec<String> {
+    let command =
+        NsqdTlsArgs::augment_args(ClientArgs::augment_args(clap::Command::new("connection")));
+    let names = command.get_arguments().filter_map(clap::Arg::get_long);
+    names.map(|name| format!("--{name}")).collect()
+}
 
 /// Moves the flags that precede a command to the end of the arguments.
 fn move_command_first(mut args: Vec<OsString>) -> Result<Vec<OsString>> {
+    let flags = connection_flags();
     let mut flag_args = 0;
     while let Some(arg) = args.get(flag_args).map(|arg| arg.to_string_lossy()) {
         let name = arg.split('=').next().unwrap_or_default();
-        if !COMMAND_ONLY_FLAGS.contains(&name) {
+        if !flags.iter().any(|flag| flag == name) {
             break;
         }
         flag_args += if arg.contains('=') { 1 } else { 2 };
