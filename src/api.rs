@@ -144,6 +144,9 @@ pub struct RegisteredNsqd<S: Default = String> {
     /// The source address and port of each connection from the nsqd to the responding member. More than one entry can
     /// mean that two nsqds announce the same address.
     pub connections: Vec<String>,
+    /// The source address and port of one connection from the nsqd to each of its members, as the registry has it.
+    #[serde(default)]
+    pub remote_addresses: Vec<String>,
     /// Whether the responding member has not committed the nsqd's connection, or one of its topics, yet.
     #[serde(default)]
     pub pending: bool,

@@ -147,6 +147,7 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         let mut write = |nsqd: &OwnedProducer,
                          mut members: BTreeMap<MemberId, bool>,
                          is_listed: bool,
+                         remote_addresses: Vec<String>,
                          writer: &mut _| {
             let pending = self.pending.nsqds.get(&nsqd.id);
             let hidden = !is_listed && pending.is_none();
@@ -167,6 +168,7 @@ impl<S: RegistrySource> RegistryView<'_, S> {
                 absent_members: names(false),
                 hidden,
                 connections,
+                remote_addresses,
                 pending: pending.is_some(),
                 pending_topics: pending_topics.map(|topic| &**topic).collect(),
             };
@@ -188,20 +190,25 @@ impl<S: RegistrySource> RegistryView<'_, S> {
                 (
                     members,
                     db.lists_producer(&nsqd.id, self.query_context),
+                    db.remote_addresses_of(&nsqd.id),
                     nsqd,
                 )
             };
             (nsqds.into_iter().map(with_state).collect(), next)
         };
-        self.write_all_pages(read_page, writer, |(members, is_listed, nsqd), writer| {
-            // A pending session is newer than a hidden one.
-            let newer = unlisted.remove(&nsqd.id).filter(|_| !is_listed);
-            let nsqd = newer.map_or(&nsqd, |newer| &newer.producer);
-            write(nsqd, members, is_listed, writer);
-            Ok(())
-        })?;
+        self.write_all_pages(
+            read_page,
+            writer,
+            |(members, is_listed, remote_addresses, nsqd), writer| {
+                // A pending session is newer than a hidden one.
+                let newer = unlisted.remove(&nsqd.id).filter(|_| !is_listed);
+                let nsqd = newer.map_or(&nsqd, |newer| &newer.producer);
+                write(nsqd, members, is_listed, remote_addresses, writer);
+                Ok(())
+            },
+        )?;
         for nsqd in unlisted.values() {
-            write(&nsqd.producer, BTreeMap::new(), false, writer);
+            write(&nsqd.producer, BTreeMap::new(), false, Vec::new(), writer);
         }
         writer.write_raw(b"]}");
         Ok(())

@@ -194,6 +194,22 @@ impl RegistrationDb {
         (copies.collect(), next.map(|(number, _)| **number))
     }
 
+    /// Where the sessions of a producer come from, one for each member that has any.
+    pub fn remote_addresses_of(&self, producer: &ProducerId) -> Vec<String> {
+        self.attachments_of(producer)
+            .filter(|(_, number)| self.is_present(*number))
+            .filter_map(|(_, number)| {
+                Some(
+                    self.attachments
+                        .get(&number)?
+                        .row
+                        .remote_address
+                        .to_string(),
+                )
+            })
+            .collect()
+    }
+
     /// The members that have a session of a producer.
     pub fn members_of(&self, producer: &ProducerId) -> Vec<MemberId> {
         self.attachments_of(producer)
