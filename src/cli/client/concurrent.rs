@@ -2,7 +2,7 @@
 
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::error::CliError;
+use crate::error::{CliError, FailureKind};
 
 /// The limit of concurrent requests. A cluster commits the requests that arrive together in one log entry, so
 /// concurrency is what makes an import fast.
@@ -35,7 +35,13 @@ where
             };
             let result =
                 result.unwrap_or_else(|_| Err(CliError::other("a request ended unexpectedly")));
-            outcome = outcome.and(result.and_then(&mut on_result));
+            // An unknown outcome matters more than an earlier error that has changed nothing.
+            match result.and_then(&mut on_result) {
+                Err(error) if outcome.is_ok() || error.kind == FailureKind::OutcomeUnknown => {
+                    outcome = Err(error);
+                }
+                _ => {}
+            }
         }
     };
     LocalSet::new().run_until(run_all).await

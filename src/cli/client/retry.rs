@@ -8,7 +8,7 @@ use hyper::header::{HeaderMap, RETRY_AFTER};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::error::CliError;
+use crate::error::{CliError, FailureKind};
 
 /// How long a command that has begun its work waits for the cluster. An election and the restart of a member take much
 /// less.
@@ -26,13 +26,23 @@ pub(in crate::cli) async fn retry<T>(
     request: impl AsyncFn() -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let started = Instant::now();
+    let mut may_have_taken_effect = false;
     loop {
-        match request().await {
-            Err(error) if error.kind.is_retryable() && started.elapsed() < timeout => {
-                sleep(RETRY_DELAY).await;
-            }
-            outcome => return outcome,
+        let error = match request().await {
+            Err(error) => error,
+            done => return done,
+        };
+        may_have_taken_effect |= error.kind == FailureKind::OutcomeUnknown;
+        if !error.kind.is_retryable() || started.elapsed() >= timeout {
+            // The last attempt may have changed nothing, although an earlier one did.
+            let kind = if may_have_taken_effect {
+                FailureKind::OutcomeUnknown
+            } else {
+                error.kind
+            };
+            return Err(error.with_kind(kind));
         }
+        sleep(RETRY_DELAY).await;
     }
 }
 
