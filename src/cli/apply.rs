@@ -56,7 +56,8 @@ Examples:
 JSON fields: set, dry_run, unchanged (a count), and three lists of {topic, channel}: declared, withdrawn and
 no_longer_declared. With --on-nsqds, also nsqds {changed [{nsqd, names}], unchanged, left [{nsqd, reason}]}.
 Exit status: 0 everything is declared, 2 the file or a flag is invalid, 3 no endpoint responds, 4 there is
-no quorum, 1 an nsqd is left, or another failure. You can safely run the command again."
+no quorum, 1 an nsqd is left, or another failure. After 2, 3 or 4, nothing was changed. You can safely run
+the command again."
 )]
 pub(super) struct ApplyCommand {
     /// The file to apply, or - for standard input
@@ -68,7 +69,8 @@ pub(super) struct ApplyCommand {
     /// names expire after --registration-retention without an nsqd
     #[arg(long)]
     prune: bool,
-    /// Retry until there is a quorum, for up to this duration (10 minutes if none is given)
+    /// Retry until there is a quorum, for up to this duration (10 minutes if none is given). With --on-nsqds, also wait
+    /// for listed nsqds that are reconnecting
     #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
         default_missing_value = "10m", value_parser = parse_duration_with_days)]
     wait: Option<Duration>,
@@ -127,9 +129,30 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     };
     if !apply.dry_run {
         let retry_timeout = retry_timeout.max(RETRY_TIMEOUT);
-        let (missing, surplus) = (&difference.missing, &difference.surplus);
-        post_each(&client, retry_timeout, "/declare", &set, missing).await?;
-        post_each(&client, retry_timeout, "/withdraw", &set, surplus).await?;
+        let mut done = 0;
+        let changed = async {
+            post_each(
+                &client,
+                retry_timeout,
+                "/declare",
+                &set,
+                &difference.missing,
+                &mut done,
+            )
+            .await?;
+            post_each(
+                &client,
+                retry_timeout,
+                "/withdraw",
+                &set,
+                &difference.surplus,
+                &mut done,
+            )
+            .await
+        };
+        changed
+            .await
+            .map_err(|error| describe_partial_change(error, done, difference.len()))?;
     }
     let json_result = json!({
         "set": set,
@@ -146,14 +169,34 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
             "the set {set} also keeps {count} names that are not in the file; --prune withdraws them"
         ));
     }
-    let (output, names) = (apply.client_args.output, group_names(names));
-    if let Some(fleet) = fleet {
-        let outcome = fleet.create_channels(names, apply.dry_run).await;
-        return outcome.print_after(output, json_result, &text);
-    }
-    print_result(output, &json_result, &text)?;
-    hints::warn_of_gaps(&client, &names, apply.dry_run).await;
-    Ok(())
+    let output = apply.client_args.output;
+    let names = group_names(names);
+    let result = if let Some(fleet) = &fleet {
+        fleet.wait_for_connections(retry_timeout).await;
+        let mut outcome = fleet.create_channels(names, apply.dry_run).await;
+        outcome.has_changed_registry = difference.len() > 0;
+        outcome.print_after(output, json_result, &text)
+    } else {
+        print_result(output, &json_result, &text)?;
+        hints::warn_of_gaps(&client, &names, apply.dry_run).await;
+        Ok(())
+    };
+    hints::warn_of_withdrawn(&client, fleet.as_ref(), &set, &difference.surplus).await;
+    result
+}
+
+fn describe_partial_change(error: CliError, done: usize, total: usize) -> CliError {
+    let reason = format!(
+        "{}\n{done} of {total} names are done: run the command again",
+        error.reason
+    );
+    // Scripts take the other exit statuses to mean that nothing was changed.
+    let kind = if done > 0 {
+        FailureKind::Other
+    } else {
+        error.kind
+    };
+    CliError::new(kind, reason)
 }
 
 /// Warns of the declared names among these pins that were deleted, and says how to restore them.
@@ -198,15 +241,15 @@ fn read_declaration(path: &Path) -> Result<Declaration, CliError> {
     })
 }
 
-/// Declares names or withdraws them, depending on the path.
+/// Declares names or withdraws them, depending on the path, and counts them in `done`.
 async fn post_each(
     client: &Rc<ClusterClient>,
     retry_timeout: Duration,
     path: &'static str,
     set: &str,
     names: &[RegistrationKey],
+    done: &mut usize,
 ) -> Result<(), CliError> {
-    let mut done = 0;
     let work = |(topic, channel): RegistrationKey| {
         let (client, set) = (client.clone(), set.to_string());
         async move {
@@ -217,15 +260,10 @@ async fn post_each(
         }
     };
     let count = |_| {
-        done += 1;
+        *done += 1;
         Ok(())
     };
-    let changed = for_each_concurrent(names.iter().cloned(), work, count).await;
-    changed.map_err(|error: CliError| {
-        let (total, reason) = (names.len(), error.reason);
-        let reason = format!("{reason}\n{done} of {total} names are done: run the command again");
-        CliError { reason, ..error }
-    })
+    for_each_concurrent(names.iter().cloned(), work, count).await
 }
 
 fn names_to_json(names: &[RegistrationKey]) -> Vec<Value> {
@@ -234,6 +272,11 @@ fn names_to_json(names: &[RegistrationKey]) -> Vec<Value> {
 }
 
 impl SetDiff {
+    /// The number of changes.
+    fn len(&self) -> usize {
+        self.missing.len() + self.surplus.len()
+    }
+
     fn to_text(&self, dry_run: bool) -> String {
         let line = |sign: char| {
             move |(topic, channel): &RegistrationKey| match channel {

@@ -25,7 +25,7 @@ use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::cluster::CombinedView;
 use crate::cli::fleet::Fleet;
 use crate::cli::fleet::outcome::failure_lines;
-use crate::cli::nsqds::is_stranded;
+use crate::cli::fleet::selection::is_stranded;
 use crate::cli::output::{OutputFormat, pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
 use crate::error::{CliError, FailureKind};
@@ -75,7 +75,8 @@ These kinds are warnings:
   no-consumer        A channel has messages, but no consumer.
   no-channel         A topic has messages, but no channel.
   paused             A topic or channel is paused.
-  dead-lookupd       An nsqd still dials a lookupd that is no member and does not respond.
+  negative-depth     An nsqd has miscounted the messages of a queue after a crash.
+  dead-lookupd       An nsqd still dials a lookupd that is no member, and does not respond or resolve.
   repairs-off        A lookupd lacks --repair-channels=on, although members have it.
 
 Any client can register any address, so the doctor only connects to an nsqd's TCP port and lookupds, and reads

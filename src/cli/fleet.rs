@@ -3,8 +3,9 @@
 //! A channel gets messages only on the nsqds that have it, and an nsqd asks the registry only when it creates the topic.
 //! Members can create missing channels too, but only commands delete anything on an nsqd.
 //!
+//! - `selection` decides which nsqds a command visits. PURE.
 //! - `comparison` compares the registry with what nsqds report. PURE.
-//! - `survey` collects both sides for it.
+//! - `survey` collects both sides for it, and `knowledge` (PURE) says what follows for sure.
 //! - `create` and `delete` change the nsqds, and `outcome` reports what they have done.
 //! - `hints` says what a command without `--on-nsqds` has left undone.
 
@@ -12,10 +13,12 @@ pub(super) mod comparison;
 mod create;
 mod delete;
 pub(super) mod hints;
+pub(super) mod knowledge;
 pub(super) mod outcome;
+pub(super) mod selection;
 pub(super) mod survey;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use rustls::ClientConfig;
@@ -27,9 +30,11 @@ use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::output::{join_some, print_note};
 use crate::cli::progress::Progress;
 use crate::error::CliError;
+use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::client::{NsqdClient, NsqdError};
 use crate::text::escape::escape;
 pub(super) use delete::Deletion;
+use selection::{Purpose, Selection, is_connected, may_share_address, select, shares_address};
 
 /// An nsqd that hangs occupies one of these places for a few seconds.
 const MAX_CONCURRENT_VISITS: usize = 64;
@@ -41,6 +46,9 @@ const MAX_ROUNDS: usize = 5;
 
 /// The time within which an nsqd's change usually reaches the registry.
 const REGISTRATION_DELAY: Duration = Duration::from_millis(500);
+
+const SHARED_ADDRESS: &str = "another nsqd seems to announce the same address, and cannot be asked: give each nsqd its own \
+    --broadcast-address";
 
 // The flags of a change that can include the nsqds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
@@ -81,44 +89,71 @@ impl<'a> Fleet<'a> {
     }
 
     /// The nsqds that a change must reach. Fails without a quorum, because the list could lack some.
-    async fn nsqds_to_change(&self) -> Result<Vec<RegisteredNsqd>, CliError> {
+    async fn nsqds_to_change(&self) -> Result<Selection, CliError> {
         let read = async || {
             // A linearizable list would omit the nsqds whose registration is pending.
-            let mut nsqds = self.cluster.all_nsqds().await?;
+            let nsqds = self.cluster.all_nsqds().await?;
             self.cluster.check_quorum().await?;
-            // A hidden nsqd has probably stopped, and would fail every command for as long as its record lasts.
-            nsqds.retain(|nsqd| !nsqd.hidden);
-            Ok(nsqds)
+            select(nsqds, Purpose::Change, &[])
         };
         retry(RETRY_TIMEOUT, read).await
     }
 
-    /// Names the nsqds that a change leaves out.
-    async fn warn_of_hidden(&self) {
-        let all = self.cluster.all_nsqds().await.unwrap_or_default();
-        let hidden = Vec::from_iter(
-            all.iter()
-                .filter(|nsqd| nsqd.hidden)
-                .map(|nsqd| nsqd.producer.address()),
-        );
-        if !hidden.is_empty() {
-            let names = join_some(&hidden, hidden.len());
-            print_note(&escape(&format!(
-                "warning: skipping the nsqds that lookups no longer list: {names}"
-            )));
+    /// Waits until no listed nsqd is reconnecting, as nsqds do for half a minute after their member's restart.
+    pub(super) async fn wait_for_connections(&self, timeout: Duration) {
+        let started = Instant::now();
+        let is_reconnecting = |selection: Selection| !selection.to_visit.iter().all(is_connected);
+        while started.elapsed() < timeout && self.nsqds_to_change().await.is_ok_and(is_reconnecting)
+        {
+            tokio::time::sleep(REGISTRATION_DELAY).await;
         }
     }
 
-    /// Connects to an nsqd that is connected to this cluster now. A restored copy of a cluster lists the nsqds of the
-    /// original for a while, and must not touch them.
-    async fn connect(&self, nsqd: &RegisteredNsqd) -> Result<NsqdClient, NsqdError> {
-        if nsqd.members.is_empty() && nsqd.connections.is_empty() {
+    /// Asks an nsqd for the queues of one topic, or of all.
+    async fn examine(
+        &self,
+        nsqd: &RegisteredNsqd,
+        topic: Option<&str>,
+    ) -> Result<ExaminedNsqd, NsqdError> {
+        // A restored copy of a cluster must not touch the nsqds of the original.
+        if !is_connected(nsqd) {
             return Err(NsqdError::Other(
-                "it is not connected to any member at the moment; see raftlookupd doctor".into(),
+                "it is not connected to any member at the moment".into(),
             ));
         }
         let connected = NsqdClient::connect(&nsqd.producer, &self.tls).await;
-        connected.map_err(|error| error.with_tls_advice("--nsqd-ca-file and --nsqd-cert-file"))
+        let client = connected
+            .map_err(|error| error.with_tls_advice("--nsqd-ca-file and --nsqd-cert-file"))?;
+        let stats = client.stats(topic).await?;
+        let is_shared =
+            may_share_address(nsqd) && shares_address(nsqd, client.lookupds().await?.len());
+        Ok(ExaminedNsqd {
+            client,
+            stats,
+            doubt: is_shared.then(|| SHARED_ADDRESS.into()),
+        })
+    }
+}
+
+/// An nsqd that has responded.
+struct ExaminedNsqd {
+    client: NsqdClient,
+    stats: NsqdStats,
+    /// Why the response may not cover everything that consumers find at this address.
+    doubt: Option<String>,
+}
+
+/// Names the nsqds that a change leaves out.
+fn warn_of_hidden(selection: &Selection) {
+    let hidden = &selection.hidden;
+    if !hidden.is_empty() {
+        let names = join_some(
+            hidden.iter().map(|nsqd| nsqd.producer.address()),
+            hidden.len(),
+        );
+        print_note(&escape(&format!(
+            "warning: skipping the nsqds that lookups no longer list: {names}"
+        )));
     }
 }
 

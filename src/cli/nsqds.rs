@@ -28,9 +28,11 @@ use crate::api::{self, RegisteredNsqd};
 use crate::cli::client::address::parse_nsqd_address;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
+use crate::cli::fleet::outcome::NO_NSQDS_WARNING;
+use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::output::{
-    OutputFormat, format_table, join_or, pluralize, print_note, print_result,
+    OutputFormat, format_table, join_or, pluralize, print_note, print_result, shell_quote,
 };
 use crate::error::{CliError, FailureKind};
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect, try_addresses};
@@ -79,11 +81,11 @@ enum NsqdsSubcommand {
     /// If an nsqd does not register with a new member within 30 seconds, its previous list is
     /// restored. The change is lost when the nsqd restarts, so also add the members to the nsqd's configuration.
     #[command(after_help = "\
-By default, the command only adds members. The flags --replace and --members also drop addresses, and require
-every member to be running. An address is dropped only after the nsqd has connected to all members that it
-keeps, and is restored if one of those connections closes. Addresses whose target is uncertain are printed
-instead, so that you can remove them yourself: 0.0.0.0, a name with several addresses and, for an nsqd on
-another machine, a loopback address or a name that does not resolve.
+By default, the command only adds members. The flags --replace, --drop and --members also drop addresses,
+and require every member to be running. An address is dropped only after the nsqd has connected to all members
+that it keeps, and is restored if one of those connections closes. Only --drop removes an address whose target is
+uncertain: 0.0.0.0, a name with several addresses and, for an nsqd on another machine, a loopback address or a
+name that does not resolve.
 
 JSON fields: changes [{nsqd, added, dropped}] and skipped [{nsqd, reason}].
 Exit status: 0 done (without --yes: changes shown); 1 an nsqd could not be changed; 3 no endpoint responds;
@@ -102,6 +104,9 @@ struct UpdateArgs {
     /// Also drop lookupds that are not members and do not respond, such as removed members
     #[arg(long)]
     replace: bool,
+    /// Also drop this lookupd, exactly as the nsqds have it, unless it is a member; may be repeated
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    drop: Vec<String>,
     /// Give each nsqd this many members, evenly distributed [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     members: Option<u8>,
@@ -138,10 +143,12 @@ fn nsqd_table(mut response: api::Nsqds) -> String {
     format_table(&rows)
 }
 
-/// Whether lookups omit an nsqd because none of its members is left. It may be running, with messages that no consumer
-/// finds.
-pub(super) fn is_stranded(nsqd: &RegisteredNsqd) -> bool {
-    nsqd.hidden && nsqd.members.is_empty()
+/// The command that removes a lookupd from all nsqds, whether or not this machine can tell where it leads.
+pub(super) fn drop_command(address: &str) -> String {
+    format!(
+        "raftlookupd nsqds update --drop={} --yes",
+        shell_quote(address)
+    )
 }
 
 /// An nsqd whose identity was verified.
@@ -165,10 +172,14 @@ async fn run_update(
     update: UpdateArgs,
 ) -> Result<(), CliError> {
     let fleet = Fleet::new(client, &update.nsqd_tls_args)?;
-    let members = usable_members(client, update.replace || update.members.is_some()).await?;
-    let mut all = client.all_nsqds().await?;
-    all.retain(|nsqd| !nsqd.hidden || is_stranded(nsqd));
-    let (selected, others) = select_nsqds(all, &update.nsqds)?;
+    let may_drop = update.replace || update.members.is_some() || !update.drop.is_empty();
+    let members = usable_members(client, may_drop).await?;
+    let selection = select(
+        client.all_nsqds().await?,
+        Purpose::UpdateLookupds,
+        &update.nsqds,
+    )?;
+    let selected = selection.to_visit;
     // A hidden nsqd may have stopped long ago. The update fails for it only if it was named.
     let is_optional = |nsqd: &&RegisteredNsqd| nsqd.hidden && update.nsqds.is_empty();
     let optional: BTreeSet<String> = selected
@@ -180,9 +191,14 @@ async fn run_update(
     let options = PlanOptions {
         members_per_nsqd: update.members.map(usize::from),
         drop_unreachable: update.replace,
+        addresses_to_drop: &update.drop,
     };
     let states: Vec<NsqdState> = verified.iter().map(|nsqd| nsqd.state.clone()).collect();
-    let other_connections: Vec<String> = others.into_iter().flat_map(|nsqd| nsqd.members).collect();
+    let other_connections: Vec<String> = selection
+        .unnamed
+        .into_iter()
+        .flat_map(|nsqd| nsqd.members)
+        .collect();
     let planned = plan_changes(&members, &states, &other_connections, options);
     let mut changes: Vec<_> = verified.iter().zip(planned).collect();
     changes.retain(|(_, change)| !change.is_empty());
@@ -208,6 +224,7 @@ async fn run_update(
         (true, _) if members.is_empty() => {
             print_note("nothing was changed, because all members were skipped");
         }
+        (true, _) if verified.is_empty() && skipped.is_empty() => print_note(NO_NSQDS_WARNING),
         (true, _) if problems.is_empty() => {
             print_note("every listed nsqd already has the required members");
         }
@@ -224,24 +241,6 @@ async fn run_update(
         return Err(CliError::other(reason));
     }
     Ok(())
-}
-
-/// Splits the nsqds into the selected ones and the others. Without names, all are selected.
-fn select_nsqds(
-    all: Vec<RegisteredNsqd>,
-    names: &[String],
-) -> Result<(Vec<RegisteredNsqd>, Vec<RegisteredNsqd>), CliError> {
-    let plain_address = |RegisteredNsqd { producer, .. }: &RegisteredNsqd| {
-        format!("{}:{}", producer.broadcast_address, producer.tcp_port)
-    };
-    let is_known = |given: &String| all.iter().any(|nsqd| plain_address(nsqd) == *given);
-    if let Some(unknown) = names.iter().find(|given| !is_known(given)) {
-        let reason = format!("no nsqd {unknown} is registered; see raftlookupd nsqds");
-        return Err(CliError::new(FailureKind::NotFound, reason));
-    }
-    let is_wanted =
-        |nsqd: &RegisteredNsqd| names.is_empty() || names.contains(&plain_address(nsqd));
-    Ok(all.into_iter().partition(is_wanted))
 }
 
 /// Verifies the nsqds concurrently. Both returned lists are sorted by name.
@@ -289,12 +288,13 @@ async fn verify_all(
 fn unfixable_problems(
     verified: &[IdentifiedNsqd],
     skipped: &[SkippedNsqd],
-    options: PlanOptions,
+    options: PlanOptions<'_>,
 ) -> Vec<String> {
     let mut problems = Vec::new();
     for SkippedNsqd { nsqd, reason } in skipped {
         problems.push(format!("skipping {nsqd}: {reason}"));
     }
+    let mut kept = BTreeSet::new();
     for IdentifiedNsqd { name, state, .. } in verified {
         let listed = state.lookupds.iter().flat_map(|entry| &entry.member);
         for member in listed.filter(|member| !state.connected.contains(*member)) {
@@ -305,13 +305,39 @@ fn unfixable_problems(
         let has_too_many = options
             .members_per_nsqd
             .is_some_and(|count| state.lookupds.len() > count);
-        for entry in state.lookupds.iter().filter(|entry| entry.is_uncertain) {
+        for entry in state
+            .lookupds
+            .iter()
+            .filter(|entry| entry.is_uncertain && !options.is_named(entry))
+        {
             if has_too_many || (options.drop_unreachable && entry.member.is_none()) {
                 problems.push(format!(
                     "{name} keeps {}: this machine cannot tell which lookupd the nsqd reaches at that address",
                     entry.address
                 ));
+                kept.extend(entry.member.is_none().then_some(&entry.address));
             }
+        }
+    }
+    for address in kept {
+        problems.push(format!(
+            "if {address} is gone, remove it with {}",
+            drop_command(address)
+        ));
+    }
+    let entries = || verified.iter().flat_map(|nsqd| &nsqd.state.lookupds);
+    for address in options.addresses_to_drop {
+        match entries()
+            .find(|entry| entry.address == *address)
+            .map(|entry| &entry.member)
+        {
+            None => problems.push(format!(
+                "no nsqd that has responded has {address} in its list"
+            )),
+            Some(Some(member)) => problems.push(format!(
+                "{address} is not dropped, because it is the member {member}"
+            )),
+            Some(None) => {}
         }
     }
     problems

@@ -6,16 +6,17 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde_json::json;
 
-use crate::api::RegisteredNsqd;
 use crate::cli::client::ClientArgs;
 use crate::cli::client::address::parse_nsqd_address;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::cli::fleet::Fleet;
-use crate::cli::fleet::comparison::{Queue, QueueProblem, total_messages};
-use crate::cli::fleet::outcome::{failure_lines, failures_to_json};
-use crate::cli::output::{format_table, join_or, pluralize, print_result};
+use crate::cli::fleet::comparison::{Queue, QueueProblem};
+use crate::cli::fleet::outcome::{NO_NSQDS_WARNING, failure_lines, failures_to_json};
+use crate::cli::fleet::selection::{Purpose, select};
+use crate::cli::output::{format_table, join_or, join_some, pluralize, print_note, print_result};
 use crate::cli::parse_topic_or_channel;
 use crate::error::{CliError, FailureKind};
+use crate::text::escape::escape;
 
 /// Shows the messages and consumers of each channel, across all nsqds
 ///
@@ -30,13 +31,14 @@ Examples:
 MESSAGES are queued, in flight or deferred. A row without a channel has those that wait in the topic.
 CONSUMERS counts connections. NSQDS says how many of the topic's nsqds have the channel.
 PROBLEMS: missing (an nsqd lacks a declared channel), unlisted (the registry does not list what an nsqd has),
-no consumer, no channel, or paused. raftlookupd doctor names the nsqds and the remedies. If a deleted channel
-was declared again, it is shown as unlisted on at most ten nsqds.
-If an nsqd cannot be asked, the sums are lower bounds, and begin with >=.
+no consumer, no channel, paused, or negative depth. raftlookupd doctor names the nsqds and the remedies. If a
+deleted channel was declared again, it is shown as unlisted on at most ten nsqds.
+If an nsqd cannot be asked, shares its address with another nsqd, or reports a negative depth, the result is
+incomplete: the sums are lower bounds, and begin with >=.
 
 JSON fields: complete, messages, nsqds (how many have reported), failed [{nsqd, reason}], and queues [{topic,
 channel, messages, consumers, nsqds, topic_nsqds, declared, problems {KIND: [nsqd]}}].
-Exit status: 0 the result is complete, 1 an nsqd could not be asked, 3 no endpoint responds, 4 there is no
+Exit status: 0 every nsqd has reported, 1 an nsqd could not be asked, 3 no endpoint responds, 4 there is no
 quorum, so nsqds may be missing, 5 there is no such topic or nsqd.")]
 pub(super) struct QueuesCommand {
     /// Only this topic
@@ -55,15 +57,25 @@ pub(super) struct QueuesCommand {
 pub(super) async fn run(command: QueuesCommand) -> Result<(), CliError> {
     let client = command.client_args.client()?;
     let fleet = Fleet::new(&client, &command.nsqd_tls_args)?;
-    let nsqds = select_nsqds(client.all_nsqds().await?, command.nsqd.as_deref())?;
+    let nsqds = select(
+        client.all_nsqds().await?,
+        Purpose::Count,
+        command.nsqd.as_slice(),
+    )?
+    .to_visit;
     let list_error = match command.nsqd {
         Some(_) => None,
         None => client.check_quorum().await.err(),
     };
     let survey = fleet.survey(&nsqds, command.topic.as_deref()).await?;
-    let is_complete = survey.failures.is_empty() && list_error.is_none();
     let mut queues = survey.queues();
-    if let Some(topic) = command.topic.filter(|_| is_complete && queues.is_empty()) {
+    let knowledge = survey.knowledge(&queues);
+    let covers_all_nsqds = knowledge.covers_all_nsqds() && list_error.is_none();
+    let is_complete = knowledge.is_complete() && list_error.is_none();
+    if let Some(topic) = command
+        .topic
+        .filter(|_| covers_all_nsqds && queues.is_empty())
+    {
         let reason = format!("there is no topic {topic}; see raftlookupd topics");
         return Err(CliError::new(FailureKind::NotFound, reason));
     }
@@ -71,20 +83,32 @@ pub(super) async fn run(command: QueuesCommand) -> Result<(), CliError> {
     arrange(&mut queues);
     let result = json!({
         "complete": is_complete,
-        "messages": total_messages(&queues),
+        "messages": knowledge.messages,
         "nsqds": survey.reports.len(),
-        "failed": failures_to_json(&survey.failures),
+        "failed": failures_to_json(knowledge.unknown),
         "queues": queues,
     });
-    print_result(
-        command.client_args.output,
-        &result,
-        &to_text(&queues, survey.reports.len(), is_complete),
-    )?;
-    if is_complete {
+    let remark = if is_complete { "" } else { " (incomplete)" };
+    let messages = format_sum(knowledge.messages, is_complete);
+    let table = to_table(&queues, covers_all_nsqds);
+    let text = format!(
+        "{table}messages: {messages}, nsqds: {}{remark}\n",
+        survey.reports.len()
+    );
+    print_result(command.client_args.output, &result, &text)?;
+    if !knowledge.uncounted.is_empty() {
+        let nsqds = join_some(&knowledge.uncounted, knowledge.uncounted.len());
+        print_note(&escape(&format!(
+            "warning: a negative depth on {nsqds} hides how many messages are left; see raftlookupd doctor"
+        )));
+    }
+    if covers_all_nsqds {
+        if nsqds.is_empty() {
+            print_note(NO_NSQDS_WARNING);
+        }
         return Ok(());
     }
-    let mut lines = failure_lines(&survey.failures);
+    let mut lines = failure_lines(knowledge.unknown);
     lines.extend(
         list_error
             .iter()
@@ -95,25 +119,6 @@ pub(super) async fn run(command: QueuesCommand) -> Result<(), CliError> {
         list_error.map_or(FailureKind::Other, |error| error.kind),
         lines.join("\n"),
     ))
-}
-
-fn select_nsqds(
-    mut nsqds: Vec<RegisteredNsqd>,
-    only: Option<&str>,
-) -> Result<Vec<RegisteredNsqd>, CliError> {
-    let Some(only) = only else {
-        return Ok(nsqds);
-    };
-    nsqds.retain(|RegisteredNsqd { producer, .. }| {
-        [producer.tcp_port, producer.http_port]
-            .iter()
-            .any(|port| format!("{}:{port}", producer.broadcast_address) == only)
-    });
-    if nsqds.is_empty() {
-        let reason = format!("no nsqd {only} is registered; see raftlookupd nsqds");
-        return Err(CliError::new(FailureKind::NotFound, reason));
-    }
-    Ok(nsqds)
 }
 
 /// Leaves out the topics whose channels say everything, and sorts the queues.
@@ -137,8 +142,12 @@ fn arrange(queues: &mut Vec<Queue<'_>>) {
     });
 }
 
-fn to_text(queues: &[Queue<'_>], nsqds: usize, is_complete: bool) -> String {
-    let sum = |count: u64| format!("{}{count}", if is_complete { "" } else { ">=" });
+fn format_sum(count: u64, is_exact: bool) -> String {
+    format!("{}{count}", if is_exact { "" } else { ">=" })
+}
+
+fn to_table(queues: &[Queue<'_>], covers_all_nsqds: bool) -> String {
+    let sum = |count| format_sum(count, covers_all_nsqds);
     let header = [
         "TOPIC",
         "CHANNEL",
@@ -156,19 +165,17 @@ fn to_text(queues: &[Queue<'_>], nsqds: usize, is_complete: bool) -> String {
         rows.push([
             queue.topic.into(),
             queue.channel.unwrap_or("-").into(),
-            sum(queue.messages),
+            format_sum(
+                queue.messages,
+                covers_all_nsqds && !queue.has(QueueProblem::NegativeDepth),
+            ),
             queue.channel.map_or("-".into(), |_| sum(queue.consumers)),
             format!("{}/{}", queue.nsqds, sum(queue.topic_nsqds as u64)),
             if queue.declared { "yes" } else { "no" }.into(),
             join_or(&Vec::from_iter(problems), ", ", "-"),
         ]);
     }
-    let remark = if is_complete { "" } else { " (incomplete)" };
-    format!(
-        "{}messages: {}, nsqds: {nsqds}{remark}\n",
-        format_table(&rows),
-        sum(total_messages(queues))
-    )
+    format_table(&rows)
 }
 
 fn label(problem: QueueProblem) -> &'static str {
@@ -178,5 +185,6 @@ fn label(problem: QueueProblem) -> &'static str {
         QueueProblem::NoConsumer => "no consumer",
         QueueProblem::NoChannel => "no channel",
         QueueProblem::Paused => "paused",
+        QueueProblem::NegativeDepth => "negative depth",
     }
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use hyper::header::{ACCEPT, HeaderMap, HeaderValue};
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use rustls::ClientConfig;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -35,7 +36,7 @@ const WORK_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Enough for about 25,000 channels.
-const MAX_STATS_BYTES: usize = 8 << 20;
+pub(crate) const MAX_STATS_BYTES: usize = 8 << 20;
 
 /// How much of an nsqd's own text an error quotes.
 const MAX_QUOTED_CHARS: usize = 120;
@@ -226,18 +227,39 @@ impl NsqdClient {
         .map(drop)
     }
 
-    /// The queues of one topic, or of all.
+    /// The queues of one topic, or of all, with the number of their consumers.
     pub(crate) async fn stats(&self, topic: Option<&str>) -> Result<NsqdStats, NsqdError> {
-        self.stats_up_to(topic, MAX_STATS_BYTES).await
+        let stats = self.stats_up_to(topic, MAX_STATS_BYTES).await?;
+        if stats.has_client_counts() {
+            return Ok(stats);
+        }
+        // Before 1.2.0, only the list of clients shows consumers, and the first request has asked to leave it out.
+        let stats = self.fetch_stats(topic, true, MAX_STATS_BYTES).await?;
+        if !stats.counts_consumers() {
+            return Err(NsqdError::Other(
+                "its statistics do not say how many consumers it has".into(),
+            ));
+        }
+        Ok(stats)
     }
 
-    /// Like [`stats`](Self::stats), with another limit for the size of the response.
+    /// The queues of one topic, or of all, whose consumers may be missing.
     pub(crate) async fn stats_up_to(
         &self,
         topic: Option<&str>,
         max_bytes: usize,
     ) -> Result<NsqdStats, NsqdError> {
-        let mut target = String::from("/stats?format=json&include_clients=false&include_mem=false");
+        self.fetch_stats(topic, false, max_bytes).await
+    }
+
+    async fn fetch_stats(
+        &self,
+        topic: Option<&str>,
+        includes_clients: bool,
+        max_bytes: usize,
+    ) -> Result<NsqdStats, NsqdError> {
+        let mut target =
+            format!("/stats?format=json&include_clients={includes_clients}&include_mem=false");
         target.extend(topic.map(|topic| format!("&{}", name_query(topic, None))));
         let body = self
             .send(Method::GET, &target, Vec::new(), max_bytes, WORK_TIMEOUT)
@@ -250,6 +272,33 @@ impl NsqdClient {
     pub(crate) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<(), NsqdError> {
         let path = channel.map_or("/topic/delete", |_| "/channel/delete");
         self.post(path, topic, channel).await
+    }
+
+    /// Makes the nsqd write its list of topics and channels again. It may have written the list while it was still
+    /// deleting a name of this topic, and the name would then return after a crash.
+    ///
+    /// The only harmless request with that effect repeats a channel's pause state. That of a topic could be the pause
+    /// of a repair, which would then never end.
+    pub(crate) async fn save_metadata(&self, topic: &str) -> Result<(), NsqdError> {
+        for only_topic in [Some(topic), None] {
+            let stats = self.stats_up_to(only_topic, MAX_STATS_BYTES).await?;
+            let channels = stats
+                .topics
+                .iter()
+                .flat_map(|topic| topic.channels.iter().map(move |channel| (topic, channel)));
+            // An ephemeral channel may be gone by the time of the request.
+            if let Some((topic, channel)) =
+                channels.min_by_key(|(_, channel)| is_ephemeral(&channel.name))
+            {
+                let path = if channel.paused {
+                    "/channel/pause"
+                } else {
+                    "/channel/unpause"
+                };
+                return self.post(path, &topic.name, Some(&channel.name)).await;
+            }
+        }
+        Err(NsqdError::Other("it has no channel left".into()))
     }
 
     async fn post(&self, path: &str, topic: &str, channel: Option<&str>) -> Result<(), NsqdError> {

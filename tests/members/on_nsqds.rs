@@ -2,7 +2,11 @@
 
 use std::sync::mpsc;
 
-use crate::support::cli::{program_command, run_command, spawn_cli, spawn_line_reader};
+use serde_json::json;
+
+use crate::support::cli::{
+    program_command, run_command, spawn_cli, spawn_line_reader, wait_for_output,
+};
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
 use crate::support::{WAIT_TIMEOUT, assert_contains, signal};
@@ -97,11 +101,24 @@ fn a_topic_is_unpaused_after_an_error() {
 }
 
 #[test]
-fn a_signal_leaves_no_topic_paused_or_half_done() {
+fn no_signal_leaves_a_topic_paused_or_half_done() {
+    ["INT", "TERM", "HUP", "QUIT"]
+        .into_iter()
+        .for_each(interrupt_creation);
+}
+
+fn interrupt_creation(signal_name: &str) {
     let (member, apply) = start();
-    let nsqd = ImitatedNsqd::start(&member, &["orders"]);
+    let nsqd = ImitatedNsqd::start(&member, &["orders", "others"]);
     nsqd.state().publish("orders", 3);
-    let ((arrived, arrival), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let file = apply.trim_start_matches("apply ");
+    std::fs::write(
+        file,
+        "set = 'shop'\n[topics]\norders = ['a', 'b']\nothers = ['a']\n",
+    )
+    .unwrap();
+    let (arrived, arrival) = mpsc::channel();
+    let (release, released) = mpsc::channel::<()>();
     nsqd.intercept(move |path, _| {
         if path == "/channel/create" {
             arrived.send(()).unwrap();
@@ -115,11 +132,15 @@ fn a_signal_leaves_no_topic_paused_or_half_done() {
     );
     let notes = spawn_line_reader(child.stderr.take().unwrap());
     arrival.recv_timeout(WAIT_TIMEOUT).unwrap();
-    signal("TERM", child.id());
+    signal(signal_name, child.id());
     assert_contains(&notes.recv_timeout(WAIT_TIMEOUT).unwrap(), "stopping");
     drop(release);
     assert_eq!(child.wait().unwrap().code(), Some(1));
-    assert_eq!(nsqd.depths(), "orders=0 orders/a=3 orders/b=3");
+    assert_eq!(
+        nsqd.depths(),
+        "orders=0 orders/a=3 orders/b=3 others=0",
+        "{signal_name}"
+    );
 }
 
 #[test]
@@ -318,17 +339,27 @@ fn messages_that_arrive_after_the_check_are_not_destroyed() {
     });
     member.cli(DELETE).expect_stderr(1, "destroys 1 message");
     assert_eq!(nsqd.depths(), "orders=0 orders/old=1");
+    assert_eq!(channels(&member), "old ");
 }
 
 #[test]
-fn a_topic_is_not_hidden_on_an_nsqd_that_cannot_be_asked() {
+fn a_name_is_not_hidden_on_an_nsqd_that_cannot_be_asked() {
     let (member, _) = start();
     let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
     nsqd.intercept(|_, _| Some((500, String::new())));
-    member
-        .cli("topic delete orders --on-nsqds")
-        .expect_stderr(6, &nsqd.address);
+    for command in [DELETE, "topic delete orders --on-nsqds"] {
+        member.cli(command).expect_stderr(6, &nsqd.address);
+    }
     assert_eq!(channels(&member), "old ");
+
+    // The registry says that this nsqd does not have the other topic, unless that topic is gone from the registry.
+    let other = ImitatedNsqd::start(&member, &["mails/a", "mails/b"]);
+    member
+        .cli("channel delete mails a --on-nsqds")
+        .expect_stdout(1, "nsqds changed: 1, unchanged: 0, left: 1");
+    member.cli("topic delete mails").expect_code(0);
+    member.cli("topic delete mails --on-nsqds").expect_code(6);
+    assert_eq!(other.depths(), "mails=0 mails/b=0");
 }
 
 #[test]
@@ -367,9 +398,203 @@ fn an_import_restores_channels_on_the_nsqds_and_names_those_that_must_reconnect(
     member
         .cli(&import)
         .expect_stderr(0, "1 nsqd that had the topic")
+        .expect_stderr(0, "--on-nsqds --dry-run")
         .expect_stderr(0, "reconnects");
     member
         .cli(&format!("{import} --on-nsqds"))
         .expect_stderr(0, &format!("mails exists on {}", nsqd.address));
     assert_eq!(nsqd.depths(), "mails=0 mails/a=0 orders=0 orders/old=0");
+}
+
+#[test]
+fn an_import_names_every_unlisted_nsqd_and_warns_before_it_spreads_a_channel() {
+    let (member, apply) = start();
+    let mut nsqds = vec![ImitatedNsqd::start(&member, &["orders/sample", "mails/a"])];
+    nsqds.extend([(); 6].map(|()| ImitatedNsqd::start(&member, &["orders/a", "mails/a"])));
+    let backup = member
+        .data_path
+        .with_file_name("backup")
+        .display()
+        .to_string();
+    for command in [&apply, &format!("backup {backup}"), "topic delete mails"] {
+        member.cli(command).expect_code(0);
+    }
+    let notes = member
+        .cli(&format!("import --from-backup={backup} --on-nsqds"))
+        .expect_code(0)
+        .stderr;
+    let spreading: Vec<&str> = notes
+        .lines()
+        .filter(|line| line.contains("is not new"))
+        .collect();
+    assert!(
+        matches!(spreading[..], [line] if line.contains("orders/sample") && line.contains("6 more nsqds")),
+        "{notes}"
+    );
+    for nsqd in &nsqds {
+        assert_contains(&notes, &nsqd.address);
+    }
+}
+
+#[test]
+fn a_withdrawn_channel_that_nsqds_keep_is_named_with_the_command_that_deletes_it() {
+    for flags in ["--prune", "--prune --on-nsqds", "--prune --dry-run"] {
+        let (member, apply) = start();
+        let nsqd = ImitatedNsqd::start(
+            &member,
+            &["orders/a", "orders/b", "orders/old", "orders/shared"],
+        );
+        for (set, channel) in [
+            ("shop", "old"),
+            ("shop", "unused"),
+            ("shop", "shared"),
+            ("other", "shared"),
+        ] {
+            member.post_ok(&format!(
+                "/declare?set={set}&topic=orders&channel={channel}"
+            ));
+        }
+        let notes = member
+            .cli(&format!("{apply} {flags}"))
+            .expect_stderr(0, DELETE)
+            .stderr;
+        assert_eq!(notes.matches("warning").count(), 1, "{notes}");
+        assert!(!nsqd.was_changed());
+    }
+}
+
+#[test]
+fn a_run_that_finds_no_nsqd_says_so() {
+    let (member, apply) = start();
+    for command in [
+        &format!("{apply} --on-nsqds"),
+        "queues",
+        DELETE,
+        "nsqds update --yes",
+    ] {
+        member.cli(command).expect_stderr(0, "lists no nsqd");
+    }
+}
+
+#[test]
+fn apply_can_wait_for_an_nsqd_that_is_reconnecting() {
+    let (mut member, apply) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/a"]);
+    member.restart_and_wait();
+    member
+        .cli(&format!("{apply} --on-nsqds"))
+        .expect_stderr(1, "it is not connected");
+    let requests = member.log().matches("GET /nsqds").count();
+    let child = spawn_cli(
+        &[member.http_port],
+        &apply
+            .split(' ')
+            .chain(["--on-nsqds", "--wait"])
+            .collect::<Vec<_>>(),
+    );
+    member.wait_for_log_count("GET /nsqds", requests + 3);
+    nsqd.reconnect(&member);
+    wait_for_output(child).expect_stdout(0, "nsqds changed: 1");
+}
+
+#[test]
+fn a_pause_without_a_response_is_reported_although_the_unpause_works() {
+    let (member, apply) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders"]);
+    nsqd.intercept(|path, _| (path == "/topic/pause").then(|| (0, String::new())));
+    member
+        .cli(&format!("{apply} --on-nsqds"))
+        .expect_stderr(1, "orders may still be paused");
+    assert_eq!(nsqd.state().requests.last().unwrap(), "POST /topic/unpause");
+}
+
+#[test]
+fn a_deletion_is_made_to_survive_a_crash_without_changing_anything_else() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/a", "orders/old", "mails/a"]);
+    nsqd.state().channel("orders", "a").paused = true;
+    let take_changes = || {
+        let mut requests = std::mem::take(&mut nsqd.state().requests);
+        requests.retain(|request| request.starts_with("POST"));
+        requests
+    };
+    assert!(
+        !member
+            .cli(DELETE)
+            .expect_code(0)
+            .stderr
+            .contains("can return")
+    );
+    assert_eq!(
+        take_changes(),
+        ["POST /channel/delete", "POST /channel/pause"]
+    );
+    member.cli("topic delete orders --on-nsqds").expect_code(0);
+    assert_eq!(
+        take_changes(),
+        ["POST /topic/delete", "POST /channel/unpause"]
+    );
+    member
+        .cli("topic delete mails --on-nsqds")
+        .expect_stderr(0, "mails can return");
+    assert_eq!(take_changes(), ["POST /topic/delete"]);
+}
+
+#[test]
+fn a_hidden_nsqd_that_has_the_topic_is_not_taken_for_empty() {
+    let member = Member::start_single(&["--inactive-producer-timeout=1s"]);
+    let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
+    member.wait_until_lists("orders", &[]);
+    member.cli(DELETE).expect_stderr(6, "may still be running");
+    member
+        .cli(&format!("{DELETE} --force"))
+        .expect_stderr(0, "skipping the nsqds");
+    assert_eq!(nsqd.state().requests, [""; 0]);
+}
+
+#[test]
+fn consumers_are_found_on_an_nsqd_that_only_lists_them() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
+    for (clients, reason) in [
+        (json!([{}]), "disconnects consumers"),
+        (json!(null), "do not say how many consumers"),
+    ] {
+        nsqd.intercept(move |path, state| {
+            let mut stats = state.stats();
+            let channel = &mut stats["topics"][0]["channels"][0];
+            channel["client_count"].take();
+            if state.query.contains("include_clients=true") {
+                channel["clients"] = clients.clone();
+            }
+            (path == "/stats").then(|| (200, stats.to_string()))
+        });
+        member.cli(DELETE).expect_stderr(6, reason);
+    }
+    let headers = nsqd.state().headers.join("\n");
+    assert_contains(&headers, "application/vnd.nsq; version=1.0");
+}
+
+#[test]
+fn one_nsqd_with_two_connections_is_not_taken_for_two() {
+    let (member, apply) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/a"]);
+    let _second_session = nsqd.start_twin(&member, &["orders/a"]);
+    member
+        .cli(&format!("{apply} --on-nsqds"))
+        .expect_stderr(1, "same address");
+    nsqd.state()
+        .lookupds
+        .push(format!("localhost:{}", member.tcp_port));
+    member.cli(&format!("{apply} --on-nsqds")).expect_code(0);
+}
+
+#[test]
+fn the_flags_for_nsqds_may_precede_the_command() {
+    let (member, _) = start();
+    for flag in ["--nsqd-ca-file", "--nsqd-cert-file"] {
+        member
+            .cli(&format!("{flag}=missing queues"))
+            .expect_stderr(1, &format!("{flag}: cannot read"));
+    }
 }

@@ -61,6 +61,18 @@ messages: 547, nsqds: 2
 }
 
 #[test]
+fn a_negative_depth_makes_the_sum_a_lower_bound() {
+    let member = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/billing"]);
+    nsqd.state().channel("orders", "billing").is_miscounted = true;
+    member
+        .cli("queues")
+        .expect_stdout(0, "messages: >=0, nsqds: 1 (incomplete)")
+        .expect_stderr(0, &nsqd.address);
+    member.cli("doctor").expect_stdout(0, "(negative-depth)");
+}
+
+#[test]
 fn queues_is_incomplete_without_a_quorum() {
     let mut cluster = Cluster::start(2, &[]);
     cluster.kill_majority();

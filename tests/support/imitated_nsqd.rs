@@ -1,7 +1,7 @@
 //! Imitates the queues and the HTTP interface of an nsqd, which registers its names at one member.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -28,6 +28,11 @@ pub struct State {
     pub lookupds: Vec<String>,
     /// The method and path of each request.
     pub requests: Vec<String>,
+    /// The headers and the query of the last request.
+    pub headers: Vec<String>,
+    pub query: String,
+    /// Whether a deletion has removed messages or consumers.
+    pub has_lost_something: bool,
     pub has_seen_token: bool,
     session: Option<FakeNsqd>,
     interceptor: Option<Box<Interceptor>>,
@@ -46,6 +51,23 @@ pub struct Channel {
     pub in_flight: u64,
     pub deferred: u64,
     pub consumers: u64,
+    pub paused: bool,
+    /// Whether it reports a negative depth, as after a crash.
+    pub is_miscounted: bool,
+}
+
+impl Topic {
+    /// Whether the topic, or this one of its channels, has messages or consumers.
+    pub fn is_in_use(&self, only_channel: Option<&str>) -> bool {
+        let mut channels = self
+            .channels
+            .iter()
+            .filter(|(name, _)| only_channel.is_none_or(|only| only == *name));
+        only_channel.is_none() && self.depth > 0
+            || channels.any(|(_, channel)| {
+                channel.depth + channel.in_flight + channel.deferred + channel.consumers > 0
+            })
+    }
 }
 
 impl ImitatedNsqd {
@@ -55,6 +77,15 @@ impl ImitatedNsqd {
     }
 
     pub fn start_at(member_port: u16, names: &[&str]) -> ImitatedNsqd {
+        ImitatedNsqd::start_as(member_port, None, names)
+    }
+
+    /// Starts another nsqd that announces this one's address, so that nobody can reach it.
+    pub fn start_twin(&self, member: &Member, names: &[&str]) -> ImitatedNsqd {
+        ImitatedNsqd::start_as(member.tcp_port, Some(self), names)
+    }
+
+    fn start_as(member_port: u16, twin: Option<&ImitatedNsqd>, names: &[&str]) -> ImitatedNsqd {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let state = Arc::new(Mutex::new(State::default()));
@@ -62,9 +93,14 @@ impl ImitatedNsqd {
         let http_port = mock_http::serve_with_headers(move |method, target, headers| {
             let mut state = shared.lock();
             state.has_seen_token |= headers.iter().any(|header| header.contains("Bearer"));
+            state.headers = headers.to_vec();
             state.respond(method, target, address.port())
         });
+        let (address, http_port) = twin.map_or((address, http_port), |twin| {
+            (twin.address.parse().unwrap(), twin.http_port)
+        });
         state.lock().session = Some(FakeNsqd::announce(member_port, address.port(), http_port));
+        state.lock().lookupds = vec![format!("127.0.0.1:{member_port}")];
         for name in names {
             let (topic, channel) = name.split_once('/').unwrap_or((name, ""));
             state.lock().create(topic, channel);
@@ -75,6 +111,20 @@ impl ImitatedNsqd {
             state,
             _listener: listener,
         }
+    }
+
+    /// Opens a new session, and registers all channels again.
+    pub fn reconnect(&self, member: &Member) {
+        let address: SocketAddr = self.address.parse().unwrap();
+        let mut session = FakeNsqd::announce(member.tcp_port, address.port(), self.http_port);
+        let mut state = self.state();
+        for (name, topic) in &state.topics {
+            topic
+                .channels
+                .keys()
+                .for_each(|channel| session.register_with_retry(name, channel));
+        }
+        state.session = Some(session);
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -167,6 +217,7 @@ impl State {
     fn respond(&mut self, method: &str, target: &str, tcp_port: u16) -> (u16, String) {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         self.requests.push(format!("{method} {path}"));
+        self.query = query.into();
         let mut interceptor = self.interceptor.take();
         let intercepted = interceptor
             .as_mut()
@@ -180,19 +231,27 @@ impl State {
             (None, "/config/broadcast_tcp_port") => json!(tcp_port),
             (None, "/config/nsqlookupd_tcp_addresses") => json!(self.lookupds),
             (None, "/stats") => self.stats(),
-            (None, _) => return self.change(path, query),
+            (None, _) => return self.change(path),
         };
         (200, body.to_string())
     }
 
-    fn change(&mut self, path: &str, query: &str) -> (u16, String) {
+    /// Carries out the last request, which has this path.
+    pub fn change(&mut self, path: &str) -> (u16, String) {
+        let query = self.query.clone();
         let params = BTreeMap::from_iter(form_urlencoded::parse(query.as_bytes()));
         let [topic, channel] =
             ["topic", "channel"].map(|name| params.get(name).map_or("", |value| value));
         if !self.topics.contains_key(topic) {
             return (404, r#"{"message":"TOPIC_NOT_FOUND"}"#.into());
         }
+        if path.ends_with("/delete") {
+            self.has_lost_something |=
+                self.topics[topic].is_in_use(Some(channel).filter(|name| !name.is_empty()));
+        }
         match path {
+            "/channel/pause" => self.channel(topic, channel).paused = true,
+            "/channel/unpause" => self.channel(topic, channel).paused = false,
             "/channel/create" => self.create(topic, channel),
             "/topic/pause" => self.topic(topic).paused = true,
             "/topic/unpause" => self.topic(topic).paused = false,
@@ -207,10 +266,15 @@ impl State {
         (200, String::new())
     }
 
-    fn stats(&self) -> Value {
+    pub fn stats(&self) -> Value {
         let channel = |(name, channel): (&String, &Channel)| {
+            let depth = if channel.is_miscounted {
+                -20
+            } else {
+                channel.depth as i64
+            };
             json!({
-                "channel_name": name, "depth": channel.depth, "backend_depth": channel.depth / 2,
+                "channel_name": name, "depth": depth, "backend_depth": depth / 2, "paused": channel.paused,
                 "in_flight_count": channel.in_flight, "deferred_count": channel.deferred,
                 "client_count": channel.consumers, "clients": null,
             })

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
-/// Maps a method, a target and the header lines to a status and a body.
+/// Maps a method, a target and the header lines to a status and a body. With status 0, the connection closes instead.
 pub type Handler = dyn Fn(&str, &str, &[String]) -> (u16, String) + Send + Sync;
 
 /// Starts a server that runs until the test ends, and returns its port.
@@ -40,6 +40,9 @@ fn handle_connection(stream: &TcpStream, handler: &Handler) -> std::io::Result<(
             .take_while(|line| !line.is_empty()),
     );
     let (status, body) = handler(method, target, &headers);
+    if status == 0 {
+        return Ok(());
+    }
     let mut stream = stream;
     write!(
         stream,

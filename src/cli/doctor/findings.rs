@@ -713,7 +713,7 @@ mod tests {
                     address: dialled.into(),
                     member: None,
                     is_unreachable: false,
-                    is_uncertain: false,
+                    ..LookupdEntry::default()
                 }];
             });
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::findings::{ProbeResult, SurveyedNsqd};
+use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::fleet::survey::FleetSurvey;
 use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::nsqds::LookupdClassifier;
@@ -46,8 +47,8 @@ pub(super) async fn survey_queues(fleet: &Fleet<'_>, topic: Option<&str>) -> Fle
     let survey = async {
         // A stale registry would lack names that the nsqds have registered.
         fleet.cluster.check_quorum().await?;
-        let listed = fleet.cluster.listed_nsqds().await?.body;
-        fleet.survey(&listed.nsqds, topic).await
+        let selection = select(fleet.cluster.all_nsqds().await?, Purpose::Diagnose, &[])?;
+        fleet.survey(&selection.to_visit, topic).await
     };
     let reason: String = match timeout(TOTAL_TIMEOUT, survey).await {
         Ok(Ok(survey)) => return survey,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use super::findings::{Finding, SurveyedNsqd};
 use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
+use crate::cli::nsqds::drop_command;
 use crate::cli::output::{join_some, shell_quote};
 
 /// A member or a command that was lost while it created channels leaves their topic paused.
@@ -75,7 +76,13 @@ pub(super) fn check_queue(
                 &mut *warnings,
                 "no-channel",
                 format!("has messages, but no channel on {nsqds}"),
-                format!("Declare its channels with raftlookupd apply FILE --on-nsqds. {retire}"),
+                format!("Create its channels with raftlookupd apply FILE --on-nsqds. {retire}"),
+            ),
+            (QueueProblem::NegativeDepth, _) => (
+                &mut *warnings,
+                "negative-depth",
+                format!("has a negative depth on {nsqds}, so nobody knows how many messages it has"),
+                "An nsqd miscounts after a crash. It corrects the depth once the consumers have read all messages.".into(),
             ),
             (QueueProblem::Paused, None) => (
                 &mut *warnings,
@@ -118,28 +125,82 @@ pub(super) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding
     (!names.is_empty()).then(|| Finding::new("channel-gap", nsqd, problem, advice))
 }
 
-/// Returns a warning for each address that nsqds still dial, although it is no member and does not respond.
+/// Returns a warning for each address that nsqds still dial, although it is no member, and does not respond or resolve.
 pub(super) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
     let mut dialling = BTreeMap::<_, Vec<String>>::new();
     for nsqd in nsqds {
-        for entry in nsqd
-            .lookupds
-            .iter()
-            .filter(|entry| entry.is_unreachable && !entry.is_uncertain)
-        {
-            dialling
-                .entry(&entry.address)
-                .or_default()
-                .push(nsqd.address());
+        // A name that only the nsqd can resolve may lead to a member that no other entry accounts for.
+        let has_entry = |member: &String| {
+            nsqd.lookupds
+                .iter()
+                .any(|entry| entry.member.as_ref() == Some(member))
+        };
+        let are_members_found = nsqd.members.iter().flatten().all(has_entry);
+        for entry in nsqd.lookupds.iter().filter(|entry| entry.member.is_none()) {
+            let is_dead = entry.is_unreachable && !entry.is_uncertain;
+            if is_dead || entry.is_unresolved && are_members_found {
+                dialling
+                    .entry((&entry.address, is_dead))
+                    .or_default()
+                    .push(nsqd.address());
+            }
         }
     }
-    let warning = |(address, nsqds): (&String, Vec<String>)| {
+    let warning = |((address, is_dead), nsqds): ((&String, bool), Vec<String>)| {
         let nsqds = join_some(&nsqds, nsqds.len());
+        let (state, remedy) = if is_dead {
+            (
+                "does not respond",
+                "Run raftlookupd nsqds update --replace --yes".into(),
+            )
+        } else {
+            (
+                "does not resolve on this machine",
+                format!("If that lookupd is gone, run {}", drop_command(address)),
+            )
+        };
         let problem = format!(
-            "is no member and does not respond, but is a lookupd of {nsqds}, which can delay new topics"
+            "is no member and {state}, but is a lookupd of {nsqds}, which can delay new topics"
         );
-        let advice = "Run raftlookupd nsqds update --replace --yes, and remove the address from the nsqds' configuration.";
-        Finding::new("dead-lookupd", address, problem, advice)
+        let advice = format!("{remedy}, and remove the address from the nsqds' configuration.");
+        Finding::new("dead-lookupd", address, problem, &advice)
     };
     dialling.into_iter().map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::nsqds::LookupdEntry;
+
+    #[test]
+    fn a_name_that_does_not_resolve_is_reported_unless_it_may_be_a_member() {
+        for (members, is_reported) in [(&["a"][..], true), (&["a", "b"], false)] {
+            let lookupds = vec![
+                LookupdEntry {
+                    address: "a:4160".into(),
+                    member: Some("a".into()),
+                    ..LookupdEntry::default()
+                },
+                LookupdEntry {
+                    address: "gone:4160".into(),
+                    is_uncertain: true,
+                    is_unresolved: true,
+                    ..LookupdEntry::default()
+                },
+            ];
+            let members = Some(members.iter().map(|name| name.to_string()).collect());
+            let warnings = check_lookupds(&[SurveyedNsqd {
+                members,
+                lookupds,
+                ..SurveyedNsqd::default()
+            }]);
+            let text: String = warnings.iter().map(Finding::to_text).collect();
+            assert_eq!(
+                text.contains("raftlookupd nsqds update --drop=gone:4160 --yes"),
+                is_reported,
+                "{text}"
+            );
+        }
+    }
 }

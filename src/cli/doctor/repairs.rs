@@ -119,7 +119,7 @@ mod tests {
             address: address.into(),
             member: member.map(String::from),
             is_unreachable,
-            is_uncertain: false,
+            ..LookupdEntry::default()
         };
         let lookupds = vec![
             entry("a:4160", Some("a"), false),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde::Serialize;
 
-use crate::nsqd::client::stats::{NsqdStats, TopicStats};
+use crate::nsqd::client::stats::{MessageCount, NsqdStats, TopicStats};
 
 /// Topics, each with some of its channels.
 pub(in crate::cli) type Names = BTreeMap<String, BTreeSet<String>>;
@@ -58,6 +58,8 @@ pub(in crate::cli) enum QueueProblem {
     /// The topic has messages, but no channel.
     NoChannel,
     Paused,
+    /// The nsqd does not know how many messages the queue has.
+    NegativeDepth,
 }
 
 /// A channel across all nsqds or, without a channel, the messages that wait in a topic.
@@ -82,9 +84,15 @@ impl<'a> Queue<'a> {
         self.problems.contains_key(&problem)
     }
 
-    fn add(&mut self, messages: u64, consumers: u64) {
+    /// Whether the queue is this channel, or belongs to this topic.
+    pub(super) fn is_within(&self, topic: &str, channel: Option<&str>) -> bool {
+        self.topic == topic && (channel.is_none() || self.channel == channel)
+    }
+
+    fn add(&mut self, nsqd: &'a str, messages: MessageCount, consumers: u64) {
         self.nsqds += 1;
-        self.messages = self.messages.saturating_add(messages);
+        self.report_if(!messages.is_exact, QueueProblem::NegativeDepth, nsqd);
+        self.messages = self.messages.saturating_add(messages.at_least);
         self.consumers = self.consumers.saturating_add(consumers);
     }
 
@@ -93,14 +101,6 @@ impl<'a> Queue<'a> {
             self.problems.entry(problem).or_default().push(nsqd);
         }
     }
-}
-
-/// The messages in all these queues.
-pub(in crate::cli) fn total_messages(queues: &[Queue<'_>]) -> u64 {
-    queues
-        .iter()
-        .map(|queue| queue.messages)
-        .fold(0, u64::saturating_add)
 }
 
 type Queues<'a> = BTreeMap<(&'a str, Option<&'a str>), Queue<'a>>;
@@ -149,10 +149,10 @@ fn compare_topic<'a>(
     let registered = registry.nsqds.get(nsqd);
     let is_topic_unlisted = registered.is_some_and(|registered| !registered.topics.contains(name));
     let queue = queues.entry((name, None)).or_default();
-    queue.add(topic.depth, 0);
+    queue.add(nsqd, topic.messages(), 0);
     queue.report_if(is_topic_unlisted, QueueProblem::Unlisted, nsqd);
     queue.report_if(
-        topic.depth > 0 && topic.channels.is_empty(),
+        topic.messages().at_least > 0 && topic.channels.is_empty(),
         QueueProblem::NoChannel,
         nsqd,
     );
@@ -164,12 +164,13 @@ fn compare_topic<'a>(
             && !is_ephemeral(&channel.name)
             && registered
                 .is_some_and(|registered| !is_in(&registry.listed) || is_in(&registered.gaps));
-        let (messages, consumers) = (channel.messages(), channel.consumers());
+        let messages = channel.messages();
+        let consumers = channel.consumers();
         let queue = queues.entry((name, Some(&channel.name))).or_default();
-        queue.add(messages, consumers);
+        queue.add(nsqd, messages, consumers);
         queue.report_if(is_unlisted, QueueProblem::Unlisted, nsqd);
         queue.report_if(
-            messages > 0 && consumers == 0,
+            messages.at_least > 0 && consumers == 0,
             QueueProblem::NoConsumer,
             nsqd,
         );

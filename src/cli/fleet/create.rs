@@ -11,10 +11,10 @@ use super::comparison::{Names, Queue, QueueProblem, Registry, contains, format_n
 use super::hints::RECONNECT_ADVICE;
 use super::outcome::Outcome;
 use super::survey::FleetSurvey;
-use super::{Fleet, MAX_ROUNDS, REGISTRATION_DELAY, visit_each};
+use super::{ExaminedNsqd, Fleet, MAX_ROUNDS, REGISTRATION_DELAY, visit_each, warn_of_hidden};
 use crate::api::RegisteredNsqd;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
-use crate::cli::output::{join_some, print_note};
+use crate::cli::output::print_note;
 use crate::error::CliError;
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanError, PlanObserver, execute};
@@ -36,7 +36,6 @@ impl Fleet<'_> {
                     .await
             };
             let registry = retry(RETRY_TIMEOUT, read).await?;
-            self.warn_of_hidden().await;
             let creation = Creation {
                 fleet: self,
                 wanted,
@@ -68,9 +67,13 @@ impl Creation<'_> {
             ..FleetSurvey::default()
         };
         for round in 0.. {
-            let mut nsqds = self
+            let selection = self
                 .unless_interrupted(self.fleet.nsqds_to_change())
                 .await?;
+            if round == 0 {
+                warn_of_hidden(&selection);
+            }
+            let mut nsqds = selection.to_visit;
             nsqds.retain(|nsqd| !outcome.visited.contains(&nsqd.producer.address()));
             if nsqds.is_empty() {
                 break;
@@ -80,18 +83,20 @@ impl Creation<'_> {
             }
             let visit = async |nsqd: RegisteredNsqd| {
                 let mut created = Vec::new();
-                let stats = self.visit(&nsqd, &mut created).await;
-                (nsqd.producer.address(), created, stats)
+                let visited = self.visit(&nsqd, &mut created).await;
+                (nsqd.producer.address(), created, visited)
             };
-            for (address, created, stats) in
+            for (address, created, visited) in
                 visit_each("creating channels on nsqds", nsqds, visit).await
             {
-                outcome.record(
-                    address.clone(),
-                    created,
-                    stats.as_ref().err().map(NsqdError::to_string),
-                );
-                survey.reports.extend(stats.map(|stats| (address, stats)));
+                let failure = match visited {
+                    Ok((stats, doubt)) => {
+                        survey.reports.insert(address.clone(), stats);
+                        doubt
+                    }
+                    Err(error) => Some(error.to_string()),
+                };
+                outcome.record(address, created, failure);
             }
         }
         self.warn_of_remaining_problems(survey).await;
@@ -113,17 +118,23 @@ impl Creation<'_> {
         Ok(())
     }
 
-    /// Returns what the nsqd had before.
+    /// Returns what the nsqd had before, and any doubt that it is the only one at its address.
     async fn visit(
         &self,
         nsqd: &RegisteredNsqd,
         created: &mut Vec<RegistrationKey>,
-    ) -> Result<NsqdStats, NsqdError> {
+    ) -> Result<(NsqdStats, Option<String>), NsqdError> {
         self.check_interrupted()?;
-        let client = self.fleet.connect(nsqd).await?;
         let topics = &self.wanted;
         let only_topic = topics.keys().next().filter(|_| topics.len() == 1);
-        let stats = client.stats(only_topic.map(String::as_str)).await?;
+        let ExaminedNsqd {
+            client,
+            stats,
+            doubt,
+        } = self
+            .fleet
+            .examine(nsqd, only_topic.map(String::as_str))
+            .await?;
         for topic in &stats.topics {
             let (Some(wanted), Some(listed)) =
                 (topics.get(&topic.name), self.listed.get(&topic.name))
@@ -146,7 +157,7 @@ impl Creation<'_> {
                 result.map_err(|error| describe_failure(&plan, &error))?;
             }
         }
-        Ok(stats)
+        Ok((stats, doubt))
     }
 
     /// Warns of what keeps messages from the consumers of the wanted names, and cannot be mended by creating them.
@@ -186,10 +197,9 @@ impl Creation<'_> {
                     _ => continue,
                 };
                 needs_reconnect |= *problem == QueueProblem::Unlisted;
-                let (name, nsqds) = (
-                    format_name(queue.topic, queue.channel),
-                    join_some(nsqds, nsqds.len()),
-                );
+                let name = format_name(queue.topic, queue.channel);
+                // Somebody has to go to each of them.
+                let nsqds = nsqds.join(", ");
                 print_note(&escape(&format!(
                     "warning: {name} exists on {nsqds}, but {effect}"
                 )));

@@ -1,13 +1,17 @@
-//! Says what a change of the registry alone has left undone on the nsqds. Only the registry is asked.
+//! Says what a change leaves behind on the nsqds. Without `--on-nsqds`, only the registry is asked.
 //!
 //! A failed read never fails the command, because a token may allow the change but no reads.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::comparison::{Names, contains, format_name};
+use raftlookupd_raft::storage::registry::values::RegistrationKey;
+
+use super::Fleet;
+use super::comparison::{Names, contains, format_name, group_names};
 use crate::api::ChannelGap;
 use crate::cli::client::ClusterClient;
-use crate::cli::output::{join_some, pluralize, print_note};
+use crate::cli::output::{join_some, pluralize, print_note, shell_quote};
 use crate::error::{CliError, FailureKind};
 
 /// How to make an nsqd register a name that was deleted only from the registry.
@@ -101,18 +105,89 @@ fn print_gaps(gaps: GapsResult) {
     }
 }
 
+/// Warns of the channels that a set has withdrawn, and that go on collecting messages on nsqds.
+pub(in crate::cli) async fn warn_of_withdrawn(
+    cluster: &ClusterClient,
+    fleet: Option<&Fleet<'_>>,
+    set: &str,
+    withdrawn: &[RegistrationKey],
+) {
+    let mut channels: BTreeSet<(&str, &str)> = withdrawn
+        .iter()
+        .filter_map(|(topic, channel)| Some((topic.as_str(), channel.as_deref()?)))
+        .collect();
+    if channels.is_empty() {
+        return;
+    }
+    // A channel that another set declares, or that is pinned, is still wanted.
+    let pins = cluster.pins().await.unwrap_or_default();
+    for pin in pins.iter().filter(|pin| pin.set.as_deref() != Some(set)) {
+        channels.retain(|(topic, channel)| {
+            (*topic, Some(*channel)) != (&pin.topic, pin.channel.as_deref())
+        });
+    }
+    let survey = match fleet {
+        Some(fleet) => fleet.ask_all().await.ok(),
+        None => None,
+    };
+    for (topic, channel) in channels {
+        let holders = match &survey {
+            Some(survey) => survey.count_holders(topic, channel),
+            None => count_holders(cluster, topic, Some(channel)).await,
+        };
+        if let Some(nsqds) = describe_holders(holders) {
+            let command = format!(
+                "raftlookupd channel delete {} {} --on-nsqds",
+                shell_quote(topic),
+                shell_quote(channel)
+            );
+            print_note(&format!(
+                "warning: {topic}/{channel} remains on {nsqds}, where it keeps collecting messages\n  To delete it, run {command}."
+            ));
+        }
+    }
+}
+
+/// Warns of the channels among these that an import does not create, and that nobody has declared, but that
+/// `--on-nsqds` is about to create on further nsqds.
+pub(in crate::cli) async fn warn_of_spreading(
+    fleet: &Fleet<'_>,
+    existing: &Names,
+) -> Result<(), CliError> {
+    if existing.values().all(BTreeSet::is_empty) {
+        return Ok(());
+    }
+    let pins = fleet.cluster.pins().await?;
+    let declared = group_names(
+        pins.into_iter()
+            .filter(|pin| pin.set.is_some())
+            .map(|pin| (pin.topic, pin.channel)),
+    );
+    let survey = fleet.ask_all().await?;
+    let mut lacking: BTreeMap<(&String, &String), usize> = BTreeMap::new();
+    for topic in survey.reports.values().flat_map(|stats| &stats.topics) {
+        for channel in existing.get(&topic.name).into_iter().flatten() {
+            if !topic.has_channel(channel) && !contains(&declared, &topic.name, Some(channel)) {
+                *lacking.entry((&topic.name, channel)).or_default() += 1;
+            }
+        }
+    }
+    for ((topic, channel), nsqds) in lacking {
+        print_note(&format!(
+            "warning: {topic}/{channel} is not new and not declared, but --on-nsqds creates it on {}, where it then collects messages",
+            pluralize(nsqds, "more nsqd")
+        ));
+    }
+    Ok(())
+}
+
 /// The warning for a deletion from the registry. Call it beforehand, because the deletion removes the evidence.
 pub(in crate::cli) async fn deletion_warning(
     cluster: &ClusterClient,
     topic: &str,
     channel: Option<&str>,
 ) -> Option<String> {
-    let nsqds = match count_holders(cluster, topic, channel).await {
-        Ok(0) => return None,
-        Ok(count) => pluralize(count, "nsqd"),
-        Err(error) if error.kind == FailureKind::NotFound => return None,
-        Err(_) => "any nsqd that has it".into(),
-    };
+    let nsqds = describe_holders(count_holders(cluster, topic, channel).await)?;
     let effect = channel.map_or(
         "new consumers no longer find its messages",
         |_| "it keeps collecting messages",
@@ -124,16 +199,29 @@ pub(in crate::cli) async fn deletion_warning(
     ))
 }
 
+/// Returns `None` only if it is known that no nsqd has the name.
+fn describe_holders(count: Option<usize>) -> Option<String> {
+    match count {
+        Some(0) => None,
+        Some(count) => Some(pluralize(count, "nsqd")),
+        None => Some("any nsqd that has it".into()),
+    }
+}
+
+/// How many nsqds have registered a name; `None` if the registry cannot be read.
 async fn count_holders(
     cluster: &ClusterClient,
     topic: &str,
     channel: Option<&str>,
-) -> Result<usize, CliError> {
+) -> Option<usize> {
     // Unlike a lookup, an explanation includes tombstoned nsqds.
-    let with_topic = cluster.explain(topic, None).await?.body.producers.len();
+    let with_topic = match cluster.explain(topic, None).await {
+        Ok(explained) => explained.body.producers.len(),
+        Err(error) => return (error.kind == FailureKind::NotFound).then_some(0),
+    };
     let gaps = match channel {
-        Some(channel) => cluster.gaps(Some((topic, channel))).await?,
+        Some(channel) => cluster.gaps(Some((topic, channel))).await.ok()?,
         None => Vec::new(),
     };
-    Ok(with_topic.saturating_sub(gaps.iter().map(|gap| gap.nsqds).sum()))
+    Some(with_topic.saturating_sub(gaps.iter().map(|gap| gap.nsqds).sum()))
 }

@@ -6,15 +6,20 @@ use raftlookupd_raft::storage::registry::values::RegistrationKey;
 use serde_json::{Value, json};
 
 use super::comparison::format_name;
-use crate::cli::output::{OutputFormat, pluralize, print_result};
+use crate::cli::output::{OutputFormat, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
+
+pub(in crate::cli) const NO_NSQDS_WARNING: &str =
+    "warning: this cluster lists no nsqd, so none was visited";
 
 /// The result of a change, by the addresses of the nsqds.
 #[derive(Debug, Default)]
 pub(in crate::cli) struct Outcome {
     pub(super) is_deletion: bool,
     pub(super) is_dry_run: bool,
+    /// Whether the command has changed the registry.
+    pub(in crate::cli) has_changed_registry: bool,
     pub(super) visited: BTreeSet<String>,
     /// The names that were created or deleted.
     pub(super) changed: BTreeMap<String, Vec<RegistrationKey>>,
@@ -51,6 +56,9 @@ impl Outcome {
         let mut lines = failure_lines(&self.left);
         lines.extend(self.error.iter().map(|error| error.reason.clone()));
         if lines.is_empty() {
+            if self.visited.is_empty() {
+                print_note(NO_NSQDS_WARNING);
+            }
             return Ok(());
         }
         let problem = match self.left.len() {
@@ -58,9 +66,22 @@ impl Outcome {
             count => format!("{} did not confirm", pluralize(count, "nsqd")),
         };
         lines.push(format!("{problem}: you can safely run the command again"));
-        let error = self.error.as_ref().filter(|_| self.left.is_empty());
+        // Scripts take the other exit statuses to mean that nothing was changed. An nsqd that is left may have been.
+        let may_have_changed =
+            !self.is_dry_run && (self.has_changed_registry || !self.changed.is_empty());
+        let error = self
+            .error
+            .as_ref()
+            .filter(|_| self.left.is_empty() && !may_have_changed);
         let kind = error.map_or(FailureKind::Other, |error| error.kind);
         Err(CliError::new(kind, lines.join("\n")))
+    }
+
+    /// Whether the registry may have taken a change whose response was lost.
+    pub(in crate::cli) fn is_registry_unknown(&self) -> bool {
+        self.error
+            .as_ref()
+            .is_some_and(|error| error.kind == FailureKind::OutcomeUnknown)
     }
 
     fn unchanged(&self) -> usize {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::comparison::{Names, Queue, QueueProblem, Registry, compare, group_names};
+use super::knowledge::Knowledge;
 use super::{Fleet, REGISTRATION_DELAY, visit_each};
 use crate::api::RegisteredNsqd;
 use crate::cli::client::concurrent::MAX_IN_FLIGHT_REQUESTS;
@@ -17,7 +18,7 @@ pub(in crate::cli) struct FleetSurvey {
     pub(super) registry: Registry,
     /// By the address of the nsqd.
     pub(in crate::cli) reports: BTreeMap<String, NsqdStats>,
-    /// The nsqds that have not reported, each with the reason.
+    /// The nsqds that have not reported, or whose report may not be the only one at their address, each with the reason.
     pub(in crate::cli) failures: BTreeMap<String, String>,
 }
 
@@ -26,10 +27,30 @@ impl FleetSurvey {
         compare(&self.registry, &self.reports)
     }
 
+    /// What is known about these of its queues.
+    pub(in crate::cli) fn knowledge<'a>(&'a self, queues: &[Queue<'a>]) -> Knowledge<'a> {
+        Knowledge::new(queues, &self.failures)
+    }
+
+    /// How many nsqds have a channel; `None` if that is unknown.
+    pub(super) fn count_holders(&self, topic: &str, channel: &str) -> Option<usize> {
+        let topics = self.reports.values().filter_map(|stats| stats.topic(topic));
+        let count = topics.filter(|topic| topic.has_channel(channel)).count();
+        self.knowledge(&[]).covers_all_nsqds().then_some(count)
+    }
+
+    /// The queues that deleting this topic or channel would remove.
+    pub(super) fn queues_within(&self, topic: &str, channel: Option<&str>) -> Vec<Queue<'_>> {
+        let mut queues = self.queues();
+        queues.retain(|queue| queue.is_within(topic, channel));
+        queues
+    }
+
     /// The gaps that the registry shows for the nsqds that have not reported, by their addresses.
     pub(in crate::cli) fn unconfirmed_gaps(&self) -> impl Iterator<Item = (&String, &Names)> {
         self.failures
             .keys()
+            .filter(|address| !self.reports.contains_key(*address))
             .filter_map(|address| Some((address, &self.registry.nsqds.get(address)?.gaps)))
     }
 
@@ -70,9 +91,9 @@ impl Fleet<'_> {
             .iter()
             .filter(|nsqd| differing.contains(&nsqd.producer.address()));
         let again = self.ask(differing, topic).await;
-        survey
-            .reports
-            .retain(|address, _| !again.failures.contains_key(address));
+        survey.reports.retain(|address, _| {
+            !again.failures.contains_key(address) || again.reports.contains_key(address)
+        });
         survey.failures.extend(again.failures);
         for (address, mut second) in again.reports {
             if let Some(first) = survey.reports.get_mut(&address) {
@@ -85,6 +106,12 @@ impl Fleet<'_> {
         Ok(survey)
     }
 
+    /// Collects the side of the nsqds that a change reaches.
+    pub(super) async fn ask_all(&self) -> Result<FleetSurvey, CliError> {
+        let selection = self.nsqds_to_change().await?;
+        Ok(self.ask(&selection.to_visit, None).await)
+    }
+
     /// Collects only the side of the nsqds.
     pub(super) async fn ask(
         &self,
@@ -92,13 +119,22 @@ impl Fleet<'_> {
         topic: Option<&str>,
     ) -> FleetSurvey {
         let ask = async |nsqd: &RegisteredNsqd| {
-            let stats = async { self.connect(nsqd).await?.stats(topic).await };
-            (nsqd.producer.address(), stats.await)
+            let examined = self.examine(nsqd, topic).await;
+            // The client is dropped here, or the command would keep a connection to each nsqd.
+            (
+                nsqd.producer.address(),
+                examined.map(|examined| (examined.stats, examined.doubt)),
+            )
         };
         let mut survey = FleetSurvey::default();
-        for (address, stats) in visit_each("asking nsqds", nsqds, ask).await {
-            match stats {
-                Ok(stats) => drop(survey.reports.insert(address, stats)),
+        for (address, examined) in visit_each("asking nsqds", nsqds, ask).await {
+            match examined {
+                Ok((stats, doubt)) => {
+                    survey
+                        .failures
+                        .extend(doubt.map(|doubt| (address.clone(), doubt)));
+                    survey.reports.insert(address, stats);
+                }
                 Err(error) => drop(survey.failures.insert(address, error.to_string())),
             }
         }

@@ -6,7 +6,8 @@ use std::fmt;
 use serde_json::Value;
 
 use crate::cli::client::concurrent::for_each_concurrent;
-use crate::cli::fleet::hints::{CREATE_ADVICE, RECONNECT_ADVICE};
+use crate::cli::fleet::comparison::Names;
+use crate::cli::fleet::hints::{CREATE_ADVICE, RECONNECT_ADVICE, warn_of_spreading};
 use crate::cli::migrate::ImportArgs;
 use crate::cli::migrate::client::LookupdClient;
 use crate::cli::migrate::diff::{Difference, Item, Side, compare};
@@ -24,6 +25,10 @@ pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
     let fleet = import.nsqd_args.fleet(&inventories.cluster.client)?;
     let source = select_topics(backup.unwrap_or(inventories.source), &import.topics)?;
     let plan = ImportPlan::new(&source, &inventories.target);
+    let names = source.durable_names();
+    if let Some(fleet) = &fleet {
+        warn_of_spreading(fleet, &existing_channels(&names, &inventories.target)).await?;
+    }
     let mut created = Counts::default();
     let (title, outcome) = if import.dry_run {
         let mut steps = plan.items_to_create.iter();
@@ -37,31 +42,43 @@ pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
     let printed = print_text(&summary);
     if let Some(fleet) = fleet {
         outcome.and(printed)?;
-        let on_nsqds = fleet
-            .create_channels(source.durable_names(), import.dry_run)
-            .await;
+        let on_nsqds = fleet.create_channels(names, import.dry_run).await;
         return on_nsqds.print_after(OutputFormat::Table, Value::Null, "");
     }
     // Also after a failure: the next run no longer finds the names that this run has created.
     if let Some(warning) = plan.running_nsqds_warning(&inventories.target) {
         print_note(&format!("{warning}\n  {CREATE_ADVICE}"));
     }
-    if import.from_backup.is_some() && created.topics > 0 {
+    // Another nsqd, or `apply`, may have listed a deleted topic again, so that only its channels were restored.
+    if import.from_backup.is_some() && created.topics + created.channels > 0 {
         warn_of_unlisted_nsqds(&inventories.cluster).await;
     }
     outcome.and(printed)
 }
 
+/// The channels among these names that the cluster had before the import.
+fn existing_channels(names: &Names, target: &Inventory) -> Names {
+    let existing = names.iter().filter_map(|(topic, channels)| {
+        let listed = &target.topics.get(topic)?.channels;
+        Some((
+            topic.clone(),
+            channels.intersection(listed).cloned().collect(),
+        ))
+    });
+    existing.collect()
+}
+
 /// A deletion has also removed the topic's nsqds, and only they can register again.
 async fn warn_of_unlisted_nsqds(cluster: &LookupdClient) {
-    let nsqds = cluster.client.all_nsqds().await.unwrap_or_default();
-    if !nsqds.is_empty() {
-        print_note(&format!(
-            "warning: up to {} may have kept a restored topic, and consumers do not find it there yet; to see which, run \
-             the command again with --on-nsqds\n  {RECONNECT_ADVICE}",
-            pluralize(nsqds.len(), "nsqd")
-        ));
-    }
+    let nsqds = match cluster.client.all_nsqds().await.map(|nsqds| nsqds.len()) {
+        Ok(0) => return,
+        Ok(count) => format!("up to {}", pluralize(count, "nsqd")),
+        Err(_) => "nsqds".into(),
+    };
+    print_note(&format!(
+        "warning: {nsqds} may have kept a restored topic, and consumers do not find it there yet; to see which, run \
+         the command again with --on-nsqds --dry-run\n  {RECONNECT_ADVICE}"
+    ));
 }
 
 /// Keeps only the named topics, or all topics if there are no names.

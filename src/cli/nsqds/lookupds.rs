@@ -33,11 +33,15 @@ impl LookupdClassifier {
     ) -> Result<Vec<LookupdEntry>, NsqdError> {
         let mut entries = Vec::new();
         for address in client.lookupds().await? {
-            let target = match resolve_lookupd(&address).await {
+            let resolved = resolve_lookupd(&address).await;
+            let has_host = split_host_port(&address)
+                .is_ok_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+            let is_unresolved = has_host && resolved.as_ref().is_none_or(Vec::is_empty);
+            let target = match resolved {
                 Some(resolved) => entry_target(&resolved, &self.addresses, client.is_local(nsqd)),
                 None => EntryTarget::Uncertain,
             };
-            entries.push(classify_entry(address, target, &self.members).await);
+            entries.push(classify_entry(address, target, is_unresolved, &self.members).await);
         }
         Ok(entries)
     }
@@ -60,6 +64,7 @@ pub(super) async fn resolve_lookupd(address: &str) -> Option<Vec<SocketAddr>> {
 async fn classify_entry(
     address: String,
     target: EntryTarget,
+    is_unresolved: bool,
     members: &AssignableMembers,
 ) -> LookupdEntry {
     let is_unreachable = match target {
@@ -79,5 +84,6 @@ async fn classify_entry(
         member,
         is_unreachable,
         is_uncertain,
+        is_unresolved,
     }
 }

@@ -7,11 +7,20 @@ pub(super) type AssignableMembers = BTreeMap<String, String>;
 
 /// The options of an update.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct PlanOptions {
+pub(super) struct PlanOptions<'a> {
     /// How many members each nsqd should have; `None` for all.
     pub(super) members_per_nsqd: Option<usize>,
     /// Whether to drop addresses at which nothing responds.
     pub(super) drop_unreachable: bool,
+    /// Addresses that the user has named, and that are dropped wherever they lead, unless that is a member.
+    pub(super) addresses_to_drop: &'a [String],
+}
+
+impl PlanOptions<'_> {
+    /// Whether the user has named this entry, and it may be dropped.
+    pub(super) fn is_named(&self, entry: &LookupdEntry) -> bool {
+        entry.member.is_none() && self.addresses_to_drop.contains(&entry.address)
+    }
 }
 
 /// An nsqd with its lookupds.
@@ -45,15 +54,18 @@ impl NsqdState {
 }
 
 /// A lookupd in the list of an nsqd.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::cli) struct LookupdEntry {
     pub(in crate::cli) address: String,
     /// The member at this address, if it is known.
     pub(in crate::cli) member: Option<String>,
     /// Whether nothing responds at this address.
     pub(in crate::cli) is_unreachable: bool,
-    /// Whether the address may resolve differently for the nsqd than for this command. Such an entry is never dropped.
+    /// Whether the address may resolve differently for the nsqd than for this command. Such an entry is dropped only
+    /// if the user names it.
     pub(in crate::cli) is_uncertain: bool,
+    /// Whether its name has no address on this machine, or the resolver does not respond.
+    pub(in crate::cli) is_unresolved: bool,
 }
 
 /// What changes in the list of an nsqd.
@@ -79,7 +91,7 @@ pub(super) fn plan_changes(
     members: &AssignableMembers,
     nsqds: &[NsqdState],
     other_connections: &[String],
-    options: PlanOptions,
+    options: PlanOptions<'_>,
 ) -> Vec<ListChange> {
     let count = |name| other_connections.iter().filter(|it| *it == name).count();
     let mut load: MemberLoad<'_> = members.keys().map(|name| (&**name, count(name))).collect();
@@ -139,14 +151,16 @@ fn rebalance_once<'a>(
     })
 }
 
-fn change_for(chosen: &BTreeSet<&str>, nsqd: &NsqdState, options: PlanOptions) -> ListChange {
+fn change_for(chosen: &BTreeSet<&str>, nsqd: &NsqdState, options: PlanOptions<'_>) -> ListChange {
     let missing = chosen
         .iter()
         .filter(|name| !nsqd.connected.contains(**name) && !nsqd.has_in_list(name));
     // Unless every connection matches an entry, an address that is unreachable from here may work for the nsqd.
     let all_connections_match = nsqd.connected.iter().all(|name| nsqd.has_in_list(name));
     let is_surplus = |entry: &&LookupdEntry| match &entry.member {
-        _ if entry.is_uncertain || chosen.is_empty() => false,
+        _ if chosen.is_empty() => false,
+        _ if options.is_named(entry) => true,
+        _ if entry.is_uncertain => false,
         Some(member) => options.members_per_nsqd.is_some() && !chosen.contains(member.as_str()),
         None => options.drop_unreachable && entry.is_unreachable && all_connections_match,
     };
@@ -173,7 +187,7 @@ mod tests {
             address: address(name),
             member: (!is_gone(name)).then(|| name.to_string()),
             is_unreachable: is_gone(name),
-            is_uncertain: false,
+            ..LookupdEntry::default()
         };
         let connected = names.iter().filter(|name| !is_gone(name));
         NsqdState {
@@ -188,15 +202,21 @@ mod tests {
         names.map(|name| (name.clone(), address(&name))).collect()
     }
 
-    fn options(members_per_nsqd: Option<usize>, drop_unreachable: bool) -> PlanOptions {
+    fn options(members_per_nsqd: Option<usize>, drop_unreachable: bool) -> PlanOptions<'static> {
         PlanOptions {
             members_per_nsqd,
             drop_unreachable,
+            addresses_to_drop: &[],
         }
     }
 
     /// The planned change of each nsqd, as text. The other nsqds have one connection to each member in `busy`.
-    fn plan(letters: &str, nsqds: &[NsqdState], busy: &str, options: PlanOptions) -> Vec<String> {
+    fn plan(
+        letters: &str,
+        nsqds: &[NsqdState],
+        busy: &str,
+        options: PlanOptions<'_>,
+    ) -> Vec<String> {
         let other_connections: Vec<String> = members(busy).into_keys().collect();
         let changes = plan_changes(&members(letters), nsqds, &other_connections, options);
         let shown = |change: &ListChange| {

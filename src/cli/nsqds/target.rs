@@ -1,7 +1,7 @@
 //! Decides where an entry in an nsqd's list of lookupds leads. PURE.
 //!
 //! nsqd does not report that, so the command resolves each entry on its own machine. The result is uncertain, and the
-//! entry is never dropped, if the nsqd may have arrived somewhere else:
+//! entry is dropped only on request, if the nsqd may have arrived somewhere else:
 //!
 //! | entry | why it is uncertain |
 //! |---|---|

@@ -31,7 +31,7 @@ pub(in crate::cli) struct ChangeArgs {
 
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(in crate::cli) struct DeleteArgs {
-    /// With --on-nsqds: delete even if that destroys messages, or consumers are connected
+    /// With --on-nsqds: delete even if that destroys messages, consumers are connected, or an nsqd cannot be asked
     #[arg(long, requires = "on_nsqds")]
     force: bool,
     #[command(flatten)]
@@ -142,10 +142,9 @@ impl Change {
         let (json, text) = self.result(existed.map(|existed| !existed));
         if let Some(fleet) = fleet {
             let wanted = group_names([(self.topic.clone(), self.channel.clone())]);
-            return fleet
-                .create_channels(wanted, self.args.dry_run)
-                .await
-                .print_after(output, json, &text);
+            let mut outcome = fleet.create_channels(wanted, self.args.dry_run).await;
+            outcome.has_changed_registry = existed != Some(true);
+            return outcome.print_after(output, json, &text);
         }
         print_result(output, &json, &text)?;
         if let Some(channel) = self
@@ -175,7 +174,18 @@ impl Change {
                 is_dry_run: self.args.dry_run,
             };
             let outcome = deletion.run().await?;
-            let (json, text) = self.result(existed);
+            // The registry's turn comes last, and may not have come.
+            let is_kept =
+                !self.args.dry_run && !outcome.has_changed_registry && existed != Some(false);
+            let (json, text) = if is_kept {
+                let changed = (!outcome.is_registry_unknown()).then_some(false);
+                (
+                    json!({ "topic": topic, "channel": channel, "changed": changed }),
+                    String::new(),
+                )
+            } else {
+                self.result(existed)
+            };
             outcome.print_after(output, json, &text)
         } else {
             if self.args.dry_run && channel.is_some() && existed == Some(false) {

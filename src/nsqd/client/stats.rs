@@ -18,7 +18,9 @@ pub(crate) struct TopicStats {
     #[serde(rename = "topic_name")]
     pub(crate) name: String,
     /// The messages that the topic has not copied to its channels yet.
-    pub(crate) depth: u64,
+    depth: i64,
+    #[serde(default)]
+    backend_depth: i64,
     #[serde(default)]
     pub(crate) paused: bool,
     #[serde(deserialize_with = "list_or_null")]
@@ -30,7 +32,9 @@ pub(crate) struct ChannelStats {
     #[serde(rename = "channel_name")]
     pub(crate) name: String,
     /// Includes the messages on disk.
-    depth: u64,
+    depth: i64,
+    #[serde(default)]
+    backend_depth: i64,
     #[serde(default)]
     in_flight_count: u64,
     #[serde(default)]
@@ -57,13 +61,48 @@ impl NsqdStats {
         Ok(stats)
     }
 
+    /// Whether every channel says how many consumers it has.
+    pub(super) fn counts_consumers(&self) -> bool {
+        let mut channels = self.topics.iter().flat_map(|topic| &topic.channels);
+        channels.all(|channel| channel.client_count.is_some() || channel.clients.is_some())
+    }
+
+    /// Whether every channel has `client_count`, so that its list of clients is not needed.
+    pub(super) fn has_client_counts(&self) -> bool {
+        let mut channels = self.topics.iter().flat_map(|topic| &topic.channels);
+        channels.all(|channel| channel.client_count.is_some())
+    }
+
     pub(crate) fn topic(&self, name: &str) -> Option<&TopicStats> {
         let index = self.topics.binary_search_by_key(&name, |topic| &topic.name);
         self.topics.get(index.ok()?)
     }
 }
 
+/// The messages in one queue of an nsqd.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MessageCount {
+    pub(crate) at_least: u64,
+    pub(crate) is_exact: bool,
+}
+
+impl MessageCount {
+    /// After a crash, an nsqd can find more messages on its disk than it has counted. The counter then falls below zero
+    /// while it reads them, and no longer says how many are left.
+    fn from_depths(depth: i64, backend_depth: i64) -> MessageCount {
+        MessageCount {
+            at_least: depth.try_into().unwrap_or(0),
+            is_exact: depth >= 0 && backend_depth >= 0,
+        }
+    }
+}
+
 impl TopicStats {
+    /// The messages that wait in the topic itself.
+    pub(crate) fn messages(&self) -> MessageCount {
+        MessageCount::from_depths(self.depth, self.backend_depth)
+    }
+
     /// Whether it has a channel that is not ephemeral.
     pub(crate) fn has_durable_channel(&self) -> bool {
         self.channels
@@ -80,10 +119,13 @@ impl TopicStats {
 
 impl ChannelStats {
     /// The messages that no consumer has finished.
-    pub(crate) fn messages(&self) -> u64 {
-        self.depth
+    pub(crate) fn messages(&self) -> MessageCount {
+        let queued = MessageCount::from_depths(self.depth, self.backend_depth);
+        let at_least = queued
+            .at_least
             .saturating_add(self.in_flight_count)
-            .saturating_add(self.deferred_count)
+            .saturating_add(self.deferred_count);
+        MessageCount { at_least, ..queued }
     }
 
     pub(crate) fn consumers(&self) -> u64 {
@@ -108,4 +150,25 @@ fn list_or_null<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_negative_depth_makes_the_count_a_lower_bound() {
+        for (depth, backend_depth, at_least, is_exact) in [
+            (5, 2, 8, true),
+            (0, 0, 3, true),
+            (-20, -20, 3, false),
+            (4, -1, 7, false),
+        ] {
+            let json = format!(
+                r#"{{"channel_name":"c","depth":{depth},"backend_depth":{backend_depth},"in_flight_count":1,"deferred_count":2}}"#
+            );
+            let channel: ChannelStats = serde_json::from_str(&json).unwrap();
+            assert_eq!(channel.messages(), MessageCount { at_least, is_exact });
+        }
+    }
 }

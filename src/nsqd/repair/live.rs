@@ -19,7 +19,7 @@ use super::environment::{Environment, NoChannelList};
 use super::pause_file::PauseFile;
 use super::scheduler::{FoundGaps, Need, PauseNote, Target};
 use crate::nsqd::client::stats::TopicStats;
-use crate::nsqd::client::{NsqdClient, NsqdError};
+use crate::nsqd::client::{MAX_STATS_BYTES, NsqdClient, NsqdError};
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::{Register, SessionId};
 
@@ -221,7 +221,7 @@ impl Environment for LiveEnvironment {
                     self.large_stats_permits.acquire(),
                 );
                 let _permit = permit.await.map_err(|_| error)?;
-                client.stats(Some(topic)).await
+                client.stats_up_to(Some(topic), MAX_STATS_BYTES).await
             }
             stats => stats,
         };

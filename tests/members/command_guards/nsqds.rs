@@ -71,3 +71,26 @@ fn an_nsqd_on_this_machine_is_not_taken_for_a_remote_one_that_announces_loopback
     scenario.info = nsqd_info();
     scenario.update(&["--yes"], &[&[0], &[0, 1]]).expect_code(0);
 }
+
+#[test]
+fn an_uncertain_address_is_dropped_only_by_the_command_that_is_printed() {
+    let mut scenario = UpdateScenario::new();
+    scenario.lookupds[3] = "0.0.0.0:1".into();
+    scenario
+        .update(&["--yes", "--replace"], &[&[0, 1, 3]])
+        .expect_stderr(0, "raftlookupd nsqds update --drop=0.0.0.0:1 --yes");
+    scenario
+        .update(&["--drop=0.0.0.0:1"], &[&[0, 1, 3]])
+        .expect_stderr(0, "use --yes");
+    scenario
+        .update(&["--drop=0.0.0.0:1", "--yes"], &[&[0, 1, 2, 3], &[0, 1, 2]])
+        .expect_code(0);
+    let member = format!("--drop={}", scenario.lookupds[1]);
+    scenario
+        .update(&[&member, "--yes"], &[&[0, 1]])
+        .expect_stderr(0, "it is the member b");
+    scenario.members["leader"] = Value::Null;
+    scenario
+        .update(&["--drop=0.0.0.0:1", "--yes"], &[&[0, 1, 3]])
+        .expect_code(6);
+}
