@@ -45,5 +45,6 @@ mod startup_errors;
 #[path = "../support/mod.rs"]
 mod support;
 mod sync_order;
+mod unreliable_nsqds;
 mod upgrade;
 mod watch;
