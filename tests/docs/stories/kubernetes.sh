@@ -13,6 +13,7 @@ cluster
 shows 'alias rl=' 'healthy'
 run 'rl cluster add'
 run 'rl cluster remove'
+run 'rl nsqds update'
 run 'rl backup'
 for text in 'maintenance-pod.yaml' 'raftlookupd restore -' 'kubectl delete pod'; do
   skip "$text" 'needs Kubernetes'
