@@ -397,6 +397,24 @@ fn on_receipt_a_flood_is_throttled_alone_and_loses_nothing() {
 }
 
 #[test]
+fn on_receipt_a_backlog_does_not_delay_a_greeting() {
+    let mut cluster = Cluster::with_settings(NsqdAck::Receipt, false);
+    let now = cluster.now();
+    let db = cluster.member.db.as_ref();
+    let owner = &mut cluster.member.owner;
+    let mut throttled = 0;
+    for number in 0..2_000 {
+        let nsqd = producer(&format!("h{number}"));
+        let (session, reply) =
+            owner.identify(now, nsqd, Default::default(), "1:2".into(), db, true);
+        assert!(matches!(reply, CommandReply::Now(_)), "{reply:?}");
+        let reply = owner.register(now, session, register("orders", None), db, true);
+        throttled += usize::from(matches!(reply, CommandReply::Throttle(..)));
+    }
+    assert!(throttled > 0);
+}
+
+#[test]
 fn on_receipt_a_backlog_that_has_expired_does_not_grow() {
     let mut cluster = Cluster::with_settings(NsqdAck::Receipt, false);
     let (now, owner, db) = (

@@ -81,12 +81,13 @@ impl Owner {
         let Some(session) = self.sessions.get(&session) else {
             return Wait::Refused;
         };
+        // Until nsqd has greeted all its lookupds, it creates topics without asking for their channels.
+        let is_greeting = *condition == WaitCondition::Attached;
         if facts.can_queue_receipt {
-            let is_throttled = self.has_receipt_backlog(&session.producer);
+            let is_throttled = !is_greeting && self.has_receipt_backlog(&session.producer);
             return Wait::Receipt { is_throttled };
         }
-        // Until nsqd has greeted all its lookupds, it creates topics without asking for their channels.
-        if self.settings.nsqd_ack == NsqdAck::Receipt && *condition == WaitCondition::Attached {
+        if is_greeting && self.settings.nsqd_ack == NsqdAck::Receipt {
             return Wait::Refused;
         }
         // nsqd registers every name twice when it starts, so even the barrier for a recorded name is skipped.
