@@ -229,7 +229,7 @@ impl NsqdClient {
 
     /// The queues of one topic, or of all, with the number of their consumers.
     pub(crate) async fn stats(&self, topic: Option<&str>) -> Result<NsqdStats, NsqdError> {
-        let stats = self.stats_up_to(topic, MAX_STATS_BYTES).await?;
+        let stats = self.stats_without_consumers(topic, MAX_STATS_BYTES).await?;
         if stats.has_client_counts() {
             return Ok(stats);
         }
@@ -244,7 +244,7 @@ impl NsqdClient {
     }
 
     /// The queues of one topic, or of all, whose consumers may be missing.
-    pub(crate) async fn stats_up_to(
+    pub(crate) async fn stats_without_consumers(
         &self,
         topic: Option<&str>,
         max_bytes: usize,
@@ -281,7 +281,9 @@ impl NsqdClient {
     /// of a repair, which would then never end.
     pub(crate) async fn save_metadata(&self, topic: &str) -> Result<(), NsqdError> {
         for only_topic in [Some(topic), None] {
-            let stats = self.stats_up_to(only_topic, MAX_STATS_BYTES).await?;
+            let stats = self
+                .stats_without_consumers(only_topic, MAX_STATS_BYTES)
+                .await?;
             let channels = stats
                 .topics
                 .iter()

@@ -52,6 +52,8 @@ const GAP_SCAN_SHARE_DIVISOR: u32 = 20;
 /// How long a repair waits for its note to be stored. If the disk hangs, a note in memory is better than no repair.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
 /// How long a stopping member waits for the repairs that have paused a topic.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -140,8 +142,7 @@ impl<E: Environment> ChannelRepair<E> {
     /// Gives the repairs in progress time to unpause their topics, and to drop their notes.
     pub(crate) async fn stop(&self) {
         self.update(|scheduler, _| scheduler.stop());
-        // The lock is never released, so a visit that is still reading statistics pauses nothing.
-        std::mem::forget(timeout(STOP_TIMEOUT, self.changes.write()).await);
+        drop(timeout(STOP_TIMEOUT, self.changes.write()).await);
         self.wait_until_saved().await;
     }
 
@@ -200,6 +201,9 @@ impl<E: Environment> ChannelRepair<E> {
             while let Some(visit) = self.update(Scheduler::start_visit) {
                 visits.spawn(visit::run(self.clone(), visit));
             }
+            for topic in self.update(Scheduler::expire_queue) {
+                self.record_skipped(&topic, "too many nsqds wait for a repair");
+            }
             let next_visit = self.scheduler.lock().next_visit_at();
             let idle = next_visit.map_or(MAX_IDLE_INTERVAL, |at| at.saturating_sub(self.now()));
             tokio::select! {
@@ -230,16 +234,15 @@ impl<E: Environment> ChannelRepair<E> {
     async fn save_pauses(&self) {
         let mut noted = self.noted.subscribe();
         // The notes may have changed before this task began.
-        while noted
-            .wait_for(|noted| *noted != *self.saved.borrow())
-            .await
-            .is_ok()
-        {
+        drop(noted.wait_for(|noted| *noted > 0).await);
+        loop {
             let (revision, notes) = {
                 let scheduler = self.scheduler.lock();
                 (scheduler.pause_revision(), scheduler.pause_notes())
             };
-            if let Err(error) = self.environment.save_pauses(notes).await
+            let result = self.environment.save_pauses(notes).await;
+            self.saved.send_replace(revision);
+            if let Err(error) = &result
                 && self.warnings.allows("save")
             {
                 tracing::warn!(
@@ -247,7 +250,12 @@ impl<E: Environment> ChannelRepair<E> {
                     "cannot store which topics are paused for a repair, so a crash can leave them paused"
                 );
             }
-            self.saved.send_replace(revision);
+            let changed = noted.wait_for(|noted| *noted != revision);
+            // A note that stays in the file would make the next process end an operator's pause.
+            match result {
+                Ok(()) => drop(changed.await),
+                Err(_) => drop(timeout(SAVE_RETRY_DELAY, changed).await),
+            }
         }
     }
 

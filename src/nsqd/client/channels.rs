@@ -127,6 +127,8 @@ pub(crate) async fn execute<O: PlanObserver>(
 ) -> Result<(), PlanError> {
     let created = match pause_if_needed(nsqd, plan).await {
         Ok(()) => create_each(nsqd, plan, observer).await,
+        // The pause was never sent.
+        Err(error) if matches!(error.cause, NsqdError::Unreachable { .. }) => return Err(error),
         failed => failed,
     };
     if !plan.needs_unpause {

@@ -29,7 +29,7 @@ const CHANNELS_PER_PAGE: usize = 1_024;
 /// A topic with more durable channels does not get them all from a member. nsqd rewrites its metadata for each of them.
 const MAX_DURABLE_CHANNELS: usize = 2_048;
 
-/// Limits the pairs of an nsqd and a channel that one search returns. Later searches find the rest.
+/// Limits the pairs of an nsqd and a channel that one search returns. Once these are closed, the next search finds more.
 const MAX_GAPS: usize = 200_000;
 
 /// The statistics of a topic with about 400 channels. Few visits at a time may read a larger response.
@@ -214,14 +214,19 @@ impl Environment for LiveEnvironment {
         client: &NsqdClient,
         topic: &str,
     ) -> Result<Option<TopicStats>, NsqdError> {
-        let stats = match client.stats_up_to(Some(topic), MAX_SMALL_STATS_BYTES).await {
+        let stats = match client
+            .stats_without_consumers(Some(topic), MAX_SMALL_STATS_BYTES)
+            .await
+        {
             Err(error @ NsqdError::ResponseTooLarge(_)) => {
                 let permit = tokio::time::timeout(
                     LARGE_STATS_QUEUE_TIMEOUT,
                     self.large_stats_permits.acquire(),
                 );
                 let _permit = permit.await.map_err(|_| error)?;
-                client.stats_up_to(Some(topic), MAX_STATS_BYTES).await
+                client
+                    .stats_without_consumers(Some(topic), MAX_STATS_BYTES)
+                    .await
             }
             stats => stats,
         };

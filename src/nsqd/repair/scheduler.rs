@@ -7,6 +7,7 @@
 //! | then unregisters the topic, or ends | passes on only a topic that the registry may not know, so that its name is created |
 //! | does none of that for 250 ms | has the topic repaired, and passes everything on afterwards |
 //! | has a gap for two seconds | has the gap closed. If the nsqd has the channel already, it is not asked again |
+//! | has waited a minute for a visit | passes everything on, and still has the topics repaired |
 //! | belongs to an nsqd whose visit has failed | passes everything on, and withholds nothing until a retry has succeeded |
 //! | needs no visit | has its nsqd checked after 30 seconds and every five minutes, so that a firewall shows before it matters |
 //!
@@ -43,6 +44,9 @@ const MAX_NAMES_WITH_FAILURES: usize = MAX_NAMES / 2;
 
 /// Limits the nsqds without a session that are kept for their pause notes.
 const MAX_DISCONNECTED_NSQDS: usize = 1_024;
+
+/// How long slow nsqds can keep another one unlisted. A late listing does less harm than missed messages, so it is long.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const BACKGROUND_SHARE_DIVISOR: usize = 4;
 
@@ -207,6 +211,14 @@ impl Scheduler {
         need: impl FnOnce() -> Need,
     ) -> Decision {
         let key = NsqdKey::Session(session);
+        // The nsqd is alive, so a pause that has stayed need not wait for the next retry.
+        if self
+            .nsqds
+            .get(&key)
+            .is_some_and(|nsqd| nsqd.failure().is_some() && nsqd.has_pause_note(topic))
+        {
+            self.change(key, |nsqd, _| nsqd.retry_at(now));
+        }
         let Some(nsqd) = self.nsqds.get(&key) else {
             return Decision::Pass;
         };
@@ -370,15 +382,34 @@ impl Scheduler {
                 VisitResult::Succeeded => nsqd.on_success(now),
                 VisitResult::Failed(reason) => nsqd.on_failure(now, reason, keeps_topics, released),
             }
-            nsqd.reschedule();
+            nsqd.end_turn(now);
             nsqd.failure().is_some() != was_failing
         });
         has_changed == Some(true)
     }
 
+    /// Lists the nsqds that have waited too long for a visit, and returns their topics.
+    pub(super) fn expire_queue(&mut self, now: Time) -> BTreeSet<Arc<str>> {
+        let released_before = self.released.len();
+        while let Some(&(at, key)) = self.urgent.first()
+            && at + QUEUE_TIMEOUT <= now
+        {
+            self.change(key, |nsqd, released| {
+                nsqd.list_unrepaired(released);
+                nsqd.end_turn(now);
+            });
+        }
+        let released = self.released.iter().skip(released_before);
+        released.map(|released| released.topic.clone()).collect()
+    }
+
     /// Starts no further visit or task.
     pub(super) fn stop(&mut self) {
         self.is_stopping = true;
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping
     }
 }
 

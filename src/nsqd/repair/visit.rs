@@ -80,7 +80,7 @@ impl<E: Environment> Visitor<'_, E> {
         }
         for topic in &self.visit.topics {
             let task = || repair.update(|scheduler, now| scheduler.task(now, key, topic));
-            if let Some(task) = task().filter(Task::is_urgent) {
+            if let Some(task) = task().filter(Task::may_have_messages) {
                 self.wait_for_registry(task.new_since.unwrap_or(task.started_at))
                     .await;
             }
@@ -183,7 +183,12 @@ impl<E: Environment> Visitor<'_, E> {
         let repair = self.repair;
         let key = self.visit.key;
         let topic = &task.topic;
-        let _change = repair.changes.read().await;
+        let change = repair.changes.read().await;
+        // The process could end before the unpause. Ending the task instead would list the topic unrepaired.
+        if repair.scheduler.lock().is_stopping() {
+            drop(change);
+            return std::future::pending().await;
+        }
         if plan.needs_pause {
             // If this process dies from here on, the next one finishes the repair.
             repair.update(|scheduler, now| scheduler.note_pause(now, key, topic));

@@ -56,16 +56,18 @@ pub(super) struct Nsqd {
     check_at: Time,
     /// When the first task is due. It can be too early, because finished tasks do not update it.
     task_at: Option<Time>,
+    /// When it last went to the back of the queue.
+    queued_at: Time,
 }
 
 /// A topic that may have no durable channel.
 #[derive(Debug)]
 struct NewTopic {
     due_at: Time,
-    /// The withheld ephemeral channels; `None` if the owner has the topic already, because a visit has failed.
+    /// The withheld ephemeral channels; `None` if the owner has the topic already, because a visit has failed or was too late.
     withheld: Option<BTreeSet<String>>,
     /// Whether the registry may not have the topic's name.
-    may_be_unlisted: bool,
+    may_create_name: bool,
 }
 
 #[derive(Debug)]
@@ -116,7 +118,7 @@ pub(crate) enum TaskResult {
 
 impl Task {
     /// Whether messages may be waiting. That justifies a repair from a registry that no quorum has confirmed.
-    pub(crate) fn is_urgent(&self) -> bool {
+    pub(crate) fn may_have_messages(&self) -> bool {
         self.new_since.is_some() || self.has_pause_note
     }
 
@@ -130,7 +132,7 @@ impl Task {
     ) -> ChannelPlan {
         if self.has_pause_note && stats.paused {
             ChannelPlan::resuming(stats, listed)
-        } else if self.is_urgent() && !stats.has_durable_channel() {
+        } else if self.may_have_messages() && !stats.has_durable_channel() {
             ChannelPlan::new(stats, listed, listed)
         } else {
             // Channels that nobody has declared may differ between nsqds on purpose.
@@ -153,6 +155,7 @@ impl Nsqd {
             health: Health::Unchecked,
             check_at: now + FIRST_CHECK_DELAY,
             task_at: None,
+            queued_at: now,
         }
     }
 
@@ -168,7 +171,7 @@ impl Nsqd {
             let new_topic = NewTopic {
                 due_at: now + REPAIR_DELAY,
                 withheld: self.failure().is_none().then(BTreeSet::new),
-                may_be_unlisted: need == Need::Unknown,
+                may_create_name: need == Need::Unknown,
             };
             self.add_task_at(new_topic.due_at);
             self.new_topics.insert(topic.into(), new_topic);
@@ -220,7 +223,7 @@ impl Nsqd {
         let creates_name = self
             .new_topics
             .get(topic)
-            .is_some_and(|topic| topic.may_be_unlisted);
+            .is_some_and(|topic| topic.may_create_name);
         released.extend(
             self.remove_new_topic(topic)
                 .filter(|released| creates_name && released.channel.is_none()),
@@ -286,7 +289,7 @@ impl Nsqd {
     pub(super) fn schedule(&self) -> Option<(Priority, Time)> {
         match self.task_at {
             _ if self.failure().is_some() => Some((Priority::Background, self.check_at)),
-            Some(at) => Some((Priority::Urgent, at)),
+            Some(at) => Some((Priority::Urgent, at.max(self.queued_at))),
             None => self
                 .is_connected()
                 .then_some((Priority::Background, self.check_at)),
@@ -296,6 +299,12 @@ impl Nsqd {
     pub(super) fn reschedule(&mut self) -> Option<(Priority, Time)> {
         self.task_at = self.due_times().map(|(_, at)| at).min();
         self.schedule()
+    }
+
+    /// Lets the nsqds go first that are already waiting for a visit.
+    pub(super) fn end_turn(&mut self, now: Time) {
+        self.queued_at = now;
+        self.reschedule();
     }
 
     /// Brings the retry of a failed visit forward.
@@ -326,9 +335,9 @@ impl Nsqd {
                 .map(|topic| topic.due_at)
                 .filter(|at| *at <= now),
             gap: gap.map(|gap| gap.channels.clone()).unwrap_or_default(),
-            has_pause_note: self.pauses.contains_key(topic),
+            has_pause_note: self.has_pause_note(topic),
         };
-        (task.is_urgent() || !task.gap.is_empty()).then_some(task)
+        (task.may_have_messages() || !task.gap.is_empty()).then_some(task)
     }
 
     /// Whatever became due after the task had started may not have been in the nsqd's response, and so stays due.
@@ -387,16 +396,22 @@ impl Nsqd {
             retry_delay,
         };
         self.check_at = now + retry_delay;
+        self.list_unrepaired(released);
+        if !keeps_topics {
+            self.new_topics.clear();
+            self.names = 0;
+        }
+        self.pauses.retain(|_, pause| now < pause.expires_at);
+    }
+
+    /// Passes on all that is withheld, and keeps the topics for a later repair.
+    pub(super) fn list_unrepaired(&mut self, released: &mut Vec<Released>) {
         for (name, topic) in &mut self.new_topics {
             if let Some((session, channels)) = self.session.zip(topic.withheld.take()) {
                 released.extend(registers(session, name.clone(), channels));
             }
         }
-        if !keeps_topics {
-            self.new_topics.clear();
-        }
         self.names = self.new_topics.len();
-        self.pauses.retain(|_, pause| now < pause.expires_at);
     }
 
     pub(super) fn note_pause(&mut self, now: Time, topic: &Arc<str>) {
@@ -475,6 +490,10 @@ impl Nsqd {
             .filter_map(|topic| topic.withheld.as_ref())
             .map(|channels| 1 + channels.len())
             .sum()
+    }
+
+    pub(super) fn has_pause_note(&self, topic: &str) -> bool {
+        self.pauses.contains_key(topic)
     }
 
     pub(super) fn pause_count(&self) -> usize {

@@ -166,6 +166,89 @@ async fn dead_nsqds_do_not_hold_up_a_new_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nsqds_with_many_topics_take_turns_with_a_new_one() {
+    let registry: String = (0..300).map(|number| format!(" t{number}/a")).collect();
+    let world = World::start(0, &format!("{REGISTRY}{registry}"));
+    for _ in 0..MAX_VISITS {
+        let nsqd = world.add_nsqd(Fault::None);
+        for number in 0..300 {
+            world.state().nsqds[nsqd].create_topic(&format!("t{number}"), &[]);
+        }
+        world.connect_to(nsqd, 0);
+    }
+    world.run_for(1_000).await;
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(2_500).await;
+    assert_no_message_is_missed(&world, nsqd);
+    assert!(world.repair(0).unwrap().counts().withheld > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_nsqds_keep_a_new_one_unlisted_for_a_minute_at_most() {
+    let world = World::start(0, REGISTRY);
+    world.state().has_consumers = false;
+    for _ in 0..3 * MAX_VISITS {
+        start_bare_nsqd(&world, Fault::IsSlow);
+    }
+    world.run_for(100).await;
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(59_000).await;
+    assert!(!world.state().is_listed(0, nsqd, "orders"));
+    world.run_for(3_000).await;
+    assert!(world.state().is_listed(0, nsqd, "orders"));
+    world.run_for(40_000).await;
+    assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_that_was_never_sent_leaves_no_note() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::RefusesPauses);
+    world.run_for(1_000).await;
+    assert_eq!(
+        take_requests(&world, nsqd),
+        "info, stats orders, pause orders"
+    );
+    assert!(world.state().members[0].notes.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_topic_is_retried_at_its_next_register() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::HangsHalfway);
+    world.run_for(62_000).await;
+    world.state().nsqds[nsqd].fault = Fault::None;
+    world.state().nsqds[nsqd].create_channel("orders", "shipping");
+    world.run_for(1_000).await;
+    assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_note_that_a_full_disk_has_kept_is_removed_later() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::HangsHalfway);
+    world.run_for(1_000).await;
+    world.state().members[0].has_full_disk = true;
+    world.state().nsqds[nsqd].fault = Fault::None;
+    world.run_for(15_000).await;
+    assert_eq!(world.state().members[0].notes.len(), 1);
+    world.state().members[0].has_full_disk = false;
+    world.run_for(11_000).await;
+    assert!(world.state().members[0].notes.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_whose_stop_has_timed_out_pauses_nothing_more() {
+    let world = World::start(0, REGISTRY);
+    start_bare_nsqd(&world, Fault::HangsHalfway);
+    let slow = start_bare_nsqd(&world, Fault::IsSlow);
+    world.run_for(2_000).await;
+    world.repair(0).unwrap().stop().await;
+    world.run_for(15_000).await;
+    assert_eq!(take_requests(&world, slow), "info, stats orders");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_topic_whose_nsqd_hangs_halfway_stays_paused_until_it_has_all_channels() {
     let world = World::start(0, REGISTRY);
     let nsqd = start_bare_nsqd(&world, Fault::HangsHalfway);

@@ -43,6 +43,10 @@ pub(super) enum Fault {
     DelaysPauses,
     /// The first creation works, and later ones hang.
     HangsHalfway,
+    /// Every response arrives just before its timeout.
+    IsSlow,
+    /// It stops accepting connections right before a pause.
+    RefusesPauses,
 }
 
 #[derive(Debug, Default)]
@@ -80,6 +84,7 @@ pub(super) struct Member {
     pub(super) claims: BTreeMap<(usize, String), BTreeSet<String>>,
     pub(super) notes: Vec<PauseNote>,
     pub(super) has_hung_disk: bool,
+    pub(super) has_full_disk: bool,
 }
 
 pub(super) struct State {
@@ -498,7 +503,11 @@ impl Environment for SimulatedEnvironment {
         while self.world.state().members[self.member].has_hung_disk {
             sleep(STEP).await;
         }
-        self.world.state().members[self.member].notes = notes;
+        let member = &mut self.world.state().members[self.member];
+        if member.has_full_disk {
+            return Err("no space left".into());
+        }
+        member.notes = notes;
         Ok(())
     }
 
@@ -550,7 +559,13 @@ impl SimulatedClient {
             nsqd => serve(nsqd),
         };
         let is_lost = matches!(response, Err(NsqdError::ResponseLost { .. }));
-        sleep(if is_lost { REQUEST_TIMEOUT } else { latency }).await;
+        let is_slow = world.state().nsqds[self.nsqd].fault == Fault::IsSlow;
+        sleep(if is_lost || is_slow {
+            REQUEST_TIMEOUT
+        } else {
+            latency
+        })
+        .await;
         response
     }
 }
@@ -601,6 +616,10 @@ impl TopicRequests for SimulatedClient {
             );
         }
         let pause = |nsqd: &mut Nsqd| {
+            if nsqd.fault == Fault::RefusesPauses {
+                let reason = "connection refused".into();
+                return Err(NsqdError::Unreachable { port: 4151, reason });
+            }
             if nsqd.fault != Fault::DelaysPauses {
                 return nsqd.set_paused(topic, true);
             }
