@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftlookupd_raft::storage::registry::values::RegistrationKey;
@@ -113,6 +113,7 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     let client = Rc::new(apply.client_args.client()?);
     let fleet = apply.nsqd_args.fleet(&client)?;
     let retry_timeout = apply.wait.unwrap_or_default();
+    let started_at = Instant::now();
     let read = async || client.declared_by(&set).await;
     let pinned = match read().await {
         Err(error) if error.kind.is_retryable() && !retry_timeout.is_zero() => {
@@ -172,8 +173,8 @@ pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     let output = apply.client_args.output;
     let names = group_names(names);
     let result = if let Some(fleet) = &fleet {
-        fleet.wait_for_connections(retry_timeout).await;
-        let mut outcome = fleet.create_channels(names, apply.dry_run).await;
+        let remaining = retry_timeout.saturating_sub(started_at.elapsed());
+        let mut outcome = fleet.create_channels(names, apply.dry_run, remaining).await;
         outcome.has_changed_registry = difference.len() > 0;
         outcome.print_after(output, json_result, &text)
     } else {

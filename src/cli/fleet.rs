@@ -18,7 +18,7 @@ pub(super) mod outcome;
 pub(super) mod selection;
 pub(super) mod survey;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use rustls::ClientConfig;
@@ -97,16 +97,6 @@ impl<'a> Fleet<'a> {
             select(nsqds, Purpose::Change, &[])
         };
         retry(RETRY_TIMEOUT, read).await
-    }
-
-    /// Waits until no listed nsqd is reconnecting, as nsqds do for half a minute after their member's restart.
-    pub(super) async fn wait_for_connections(&self, timeout: Duration) {
-        let started = Instant::now();
-        let is_reconnecting = |selection: Selection| !selection.to_visit.iter().all(is_connected);
-        while started.elapsed() < timeout && self.nsqds_to_change().await.is_ok_and(is_reconnecting)
-        {
-            tokio::time::sleep(REGISTRATION_DELAY).await;
-        }
     }
 
     /// Asks an nsqd for the queues of one topic, or of all.

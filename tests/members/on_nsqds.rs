@@ -1,6 +1,6 @@
 //! Tests `--on-nsqds`, and what the commands say without it, by counting messages at imitated nsqds.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use serde_json::json;
 
@@ -9,7 +9,7 @@ use crate::support::cli::{
 };
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
-use crate::support::{WAIT_TIMEOUT, assert_contains, signal};
+use crate::support::{WAIT_TIMEOUT, assert_contains, signal, wait_until};
 
 const DELETE: &str = "channel delete orders old --on-nsqds";
 
@@ -258,6 +258,33 @@ fn a_name_that_a_client_creates_again_is_deleted_only_once_and_stays_listed() {
 }
 
 #[test]
+fn a_topic_that_gets_messages_while_another_nsqd_deletes_it_stays_listed() {
+    let (member, _) = start();
+    let holder = ImitatedNsqd::start(&member, &["orders/old"]);
+    let other = Arc::new(ImitatedNsqd::start(&member, &["mails/a"]));
+    let publisher = other.clone();
+    holder.intercept(move |path, _| {
+        if path == "/topic/delete" {
+            publisher.state().create("orders", "");
+            publisher.state().publish("orders", 5);
+        }
+        None
+    });
+    member
+        .cli("topic delete orders --on-nsqds")
+        .expect_stderr(1, "the registry keeps");
+    assert_eq!(member.lookup("orders").unwrap(), ["127.0.0.1"]);
+}
+
+#[test]
+fn deleting_an_ephemeral_channel_on_its_last_nsqd_counts_as_a_change_of_the_registry() {
+    let (member, _) = start();
+    let _nsqd = ImitatedNsqd::start(&member, &["orders/a", "orders/tail#ephemeral"]);
+    let output = member.cli("channel delete orders tail#ephemeral --on-nsqds --output=json");
+    assert_eq!(output.expect_code(0).json()["changed"], true);
+}
+
+#[test]
 fn an_ephemeral_channel_is_not_created_without_its_consumer() {
     let (member, _) = start();
     let nsqd = ImitatedNsqd::start(&member, &["orders"]);
@@ -484,7 +511,7 @@ fn apply_can_wait_for_an_nsqd_that_is_reconnecting() {
     member
         .cli(&format!("{apply} --on-nsqds"))
         .expect_stderr(1, "it is not connected");
-    let requests = member.log().matches("GET /nsqds").count();
+    let connected = ImitatedNsqd::start(&member, &["orders/a"]);
     let child = spawn_cli(
         &[member.http_port],
         &apply
@@ -492,9 +519,11 @@ fn apply_can_wait_for_an_nsqd_that_is_reconnecting() {
             .chain(["--on-nsqds", "--wait"])
             .collect::<Vec<_>>(),
     );
-    member.wait_for_log_count("GET /nsqds", requests + 3);
+    wait_until("the connected nsqd is changed first", || {
+        connected.was_changed()
+    });
     nsqd.reconnect(&member);
-    wait_for_output(child).expect_stdout(0, "nsqds changed: 1");
+    wait_for_output(child).expect_stdout(0, "nsqds changed: 2");
 }
 
 #[test]

@@ -3,6 +3,8 @@
 //! The registry has the channels before any nsqd is asked. An nsqd shows a new topic before it requests the topic's
 //! channels, so it either reports the topic here, or gets the channels from the registry.
 
+use std::time::{Duration, Instant};
+
 use raftlookupd_raft::storage::registry::values::RegistrationKey;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -10,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::comparison::{Names, Queue, QueueProblem, Registry, contains, format_name};
 use super::hints::RECONNECT_ADVICE;
 use super::outcome::Outcome;
+use super::selection::is_connected;
 use super::survey::FleetSurvey;
 use super::{ExaminedNsqd, Fleet, MAX_ROUNDS, REGISTRATION_DELAY, visit_each, warn_of_hidden};
 use crate::api::RegisteredNsqd;
@@ -24,8 +27,14 @@ use crate::text::escape::escape;
 const INTERRUPTED: &str = "the command was interrupted";
 
 impl Fleet<'_> {
-    /// Gives each nsqd the wanted channels of the topics that it has.
-    pub(in crate::cli) async fn create_channels(&self, wanted: Names, is_dry_run: bool) -> Outcome {
+    /// Gives each nsqd the wanted channels of the topics that it has. An nsqd that is reconnecting, as nsqds do for half a
+    /// minute after their member's restart, gets `reconnect_timeout` to do so.
+    pub(in crate::cli) async fn create_channels(
+        &self,
+        wanted: Names,
+        is_dry_run: bool,
+        reconnect_timeout: Duration,
+    ) -> Outcome {
         let mut outcome = Outcome {
             is_dry_run,
             ..Outcome::default()
@@ -41,6 +50,7 @@ impl Fleet<'_> {
                 wanted,
                 listed: registry.listed.clone(),
                 is_dry_run,
+                reconnect_timeout,
                 interrupted: catch_signals()?,
             };
             creation.run(registry, &mut outcome).await
@@ -57,6 +67,7 @@ struct Creation<'a> {
     /// What `/channels` returns for their topics.
     listed: Names,
     is_dry_run: bool,
+    reconnect_timeout: Duration,
     interrupted: CancellationToken,
 }
 
@@ -66,20 +77,28 @@ impl Creation<'_> {
             registry,
             ..FleetSurvey::default()
         };
-        for round in 0.. {
-            let selection = self
+        let started_at = Instant::now();
+        let mut rounds = 0;
+        loop {
+            let mut selection = self
                 .unless_interrupted(self.fleet.nsqds_to_change())
                 .await?;
-            if round == 0 {
-                warn_of_hidden(&selection);
-            }
-            let mut nsqds = selection.to_visit;
+            let mut nsqds = std::mem::take(&mut selection.to_visit);
             nsqds.retain(|nsqd| !outcome.visited.contains(&nsqd.producer.address()));
             if nsqds.is_empty() {
+                warn_of_hidden(&selection);
                 break;
             }
-            if round == MAX_ROUNDS {
+            if started_at.elapsed() < self.reconnect_timeout {
+                // The others do not wait, because they miss messages until they have the channels.
+                nsqds.retain(is_connected);
+            } else if rounds < MAX_ROUNDS {
+                rounds += 1;
+            } else {
                 return Err(CliError::other("new nsqds keep connecting"));
+            }
+            if nsqds.is_empty() {
+                tokio::time::sleep(REGISTRATION_DELAY).await;
             }
             let visit = async |nsqd: RegisteredNsqd| {
                 let mut created = Vec::new();

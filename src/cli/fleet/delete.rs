@@ -102,6 +102,7 @@ impl Deletion<'_> {
         if !unknown.is_empty() || !selection.hidden.is_empty() {
             registered = self.registered_nsqds().await?;
         }
+        // A hidden nsqd is not visited, so it can only lose its registration.
         for nsqd in selection.hidden.iter().map(|nsqd| nsqd.producer.address()) {
             if registered
                 .as_ref()
@@ -203,7 +204,7 @@ impl Deletion<'_> {
         // The check has shown that the nsqds that are left so far do not have the topic.
         let unrelated = progress.outcome.left.len();
         self.visit_all(holders, progress).await;
-        for _ in 0..MAX_ROUNDS {
+        for round in 0..MAX_ROUNDS {
             if progress.outcome.left.len() > unrelated {
                 return Err(CliError::other(format!(
                     "the registry keeps {}, so that consumers still find it",
@@ -211,7 +212,10 @@ impl Deletion<'_> {
                 )));
             }
             let mut nsqds = self.fleet.nsqds_to_change().await?.to_visit;
-            nsqds.retain(|nsqd| !progress.outcome.visited.contains(&nsqd.producer.address()));
+            // While the holders were visited, any nsqd may have got the name, so the first round asks all of them again.
+            if round > 0 {
+                nsqds.retain(|nsqd| !progress.outcome.visited.contains(&nsqd.producer.address()));
+            }
             if nsqds.is_empty() {
                 return Ok(());
             }
@@ -222,10 +226,13 @@ impl Deletion<'_> {
 
     async fn delete_from_registry(&self, outcome: &mut Outcome) -> Result<(), CliError> {
         match self.fleet.cluster.delete(self.topic, self.channel).await {
+            Ok(()) => outcome.has_changed_registry = true,
             // The nsqds may have the name all the same.
-            Err(error) if error.kind == FailureKind::NotFound => Ok(()),
-            deleted => deleted.map(|()| outcome.has_changed_registry = true),
+            Err(error) if error.kind == FailureKind::NotFound => {}
+            Err(error) => return Err(error),
         }
+        outcome.has_reached_registry = true;
+        Ok(())
     }
 
     /// Goes on until no new nsqd has appeared, and none has registered the name again.
@@ -305,7 +312,7 @@ impl Deletion<'_> {
         }
         if was_deleted {
             return Err(NsqdError::Other(
-                "it has created the name again: stop the name's clients first".into(),
+                "it has created the name again: first stop the name's clients, and withdraw it if it is declared".into(),
             ));
         }
         let survey = FleetSurvey {

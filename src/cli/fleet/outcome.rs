@@ -20,6 +20,8 @@ pub(in crate::cli) struct Outcome {
     pub(super) is_dry_run: bool,
     /// Whether the command has changed the registry.
     pub(in crate::cli) has_changed_registry: bool,
+    /// Whether the registry's turn in a deletion has come. An ephemeral name is gone by then.
+    pub(in crate::cli) has_reached_registry: bool,
     pub(super) visited: BTreeSet<String>,
     /// The names that were created or deleted.
     pub(super) changed: BTreeMap<String, Vec<RegistrationKey>>,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -42,7 +43,9 @@ pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
     let printed = print_text(&summary);
     if let Some(fleet) = fleet {
         outcome.and(printed)?;
-        let on_nsqds = fleet.create_channels(names, import.dry_run).await;
+        let on_nsqds = fleet
+            .create_channels(names, import.dry_run, Duration::ZERO)
+            .await;
         return on_nsqds.print_after(OutputFormat::Table, Value::Null, "");
     }
     // Also after a failure: the next run no longer finds the names that this run has created.

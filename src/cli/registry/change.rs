@@ -3,6 +3,8 @@
 //! As in nsqlookupd, a request succeeds even if it has no effect, and its response is empty. So the command reads the
 //! state of the name first.
 
+use std::time::Duration;
+
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde_json::{Value, json};
 
@@ -142,7 +144,9 @@ impl Change {
         let (json, text) = self.result(existed.map(|existed| !existed));
         if let Some(fleet) = fleet {
             let wanted = group_names([(self.topic.clone(), self.channel.clone())]);
-            let mut outcome = fleet.create_channels(wanted, self.args.dry_run).await;
+            let mut outcome = fleet
+                .create_channels(wanted, self.args.dry_run, Duration::ZERO)
+                .await;
             outcome.has_changed_registry = existed != Some(true);
             return outcome.print_after(output, json, &text);
         }
@@ -176,7 +180,7 @@ impl Change {
             let outcome = deletion.run().await?;
             // The registry's turn comes last, and may not have come.
             let is_kept =
-                !self.args.dry_run && !outcome.has_changed_registry && existed != Some(false);
+                !self.args.dry_run && !outcome.has_reached_registry && existed != Some(false);
             let (json, text) = if is_kept {
                 let changed = (!outcome.is_registry_unknown()).then_some(false);
                 (
