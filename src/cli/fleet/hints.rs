@@ -58,7 +58,8 @@ async fn wait_for_repairs(mut gaps: GapsResult, read: impl AsyncFn() -> GapsResu
     let mut progress_at = Instant::now();
     while fewest > 0 && progress_at.elapsed() < REPAIR_PROGRESS_TIMEOUT {
         tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
-        gaps = read().await;
+        // An election says nothing about the gaps.
+        gaps = read().await.or(gaps);
         if count_nsqds(&gaps) < fewest {
             fewest = count_nsqds(&gaps);
             progress_at = Instant::now();
@@ -120,7 +121,11 @@ pub(in crate::cli) async fn warn_of_withdrawn(
         return;
     }
     // A channel that another set declares, or that is pinned, is still wanted.
-    let pins = cluster.pins().await.unwrap_or_default();
+    let Ok(pins) = cluster.pins().await else {
+        return print_note(
+            "note: a withdrawn channel remains on the nsqds that have it, and keeps collecting messages",
+        );
+    };
     for pin in pins.iter().filter(|pin| pin.set.as_deref() != Some(set)) {
         channels.retain(|(topic, channel)| {
             (*topic, Some(*channel)) != (&pin.topic, pin.channel.as_deref())
