@@ -5,11 +5,11 @@ use std::sync::{Arc, mpsc};
 use serde_json::json;
 
 use crate::support::cli::{
-    program_command, run_command, spawn_cli, spawn_line_reader, wait_for_output,
+    program_command, run_cli, run_command, spawn_cli, spawn_line_reader, wait_for_output,
 };
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
-use crate::support::{WAIT_TIMEOUT, assert_contains, signal, wait_until};
+use crate::support::{WAIT_TIMEOUT, assert_contains, http, mock_http, signal, wait_until};
 
 const DELETE: &str = "channel delete orders old --on-nsqds";
 
@@ -616,6 +616,43 @@ fn one_nsqd_with_two_connections_is_not_taken_for_two() {
         .lookupds
         .push(format!("localhost:{}", member.tcp_port));
     member.cli(&format!("{apply} --on-nsqds")).expect_code(0);
+}
+
+#[test]
+fn a_deletion_does_not_confirm_an_address_that_a_second_nsqd_takes_meanwhile() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
+    let other = ImitatedNsqd::start(&member, &["mails/a"]);
+    let (asked, is_asked) = mpsc::channel();
+    let (resume, may_resume) = mpsc::channel::<()>();
+    other.intercept(move |_, _| {
+        let _ = asked.send(());
+        let _ = may_resume.recv();
+        None
+    });
+    let args: Vec<&str> = DELETE.split(' ').collect();
+    let child = spawn_cli(&[member.http_port], &args);
+    is_asked.recv_timeout(WAIT_TIMEOUT).unwrap();
+    let _twin = nsqd.start_twin(&member, &["orders/old"]);
+    drop(resume);
+    wait_for_output(child).expect_stderr(1, "same address");
+    assert_eq!(channels(&member), "old ");
+}
+
+#[test]
+fn a_deletion_that_loses_the_quorum_after_a_change_does_not_say_that_nothing_was_changed() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
+    let port = member.http_port;
+    let proxy = mock_http::serve(move |method, target| {
+        if method == "POST" {
+            return (503, r#"{"message":"NO_QUORUM"}"#.into());
+        }
+        let response = http::request_with_long_timeout(port, method, target).unwrap();
+        (response.status, response.body)
+    });
+    run_cli(&[proxy], &DELETE.split(' ').collect::<Vec<_>>()).expect_stderr(1, "quorum");
+    assert_eq!(nsqd.depths(), "orders=0");
 }
 
 #[test]

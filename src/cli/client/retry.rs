@@ -106,6 +106,17 @@ mod tests {
     use super::*;
     use crate::cli::client::concurrent::for_each_concurrent;
 
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_does_not_hide_that_an_earlier_attempt_may_have_worked() {
+        let kinds = [FailureKind::OutcomeUnknown, FailureKind::NotFound];
+        let kinds = std::cell::RefCell::new(kinds.into_iter());
+        let request = async || -> Result<(), CliError> {
+            Err(CliError::new(kinds.borrow_mut().next().unwrap(), "failed"))
+        };
+        let error = retry(RETRY_TIMEOUT, request).await.unwrap_err();
+        assert_eq!(error.kind, FailureKind::OutcomeUnknown);
+    }
+
     fn delay(is_served: &bool) -> Option<Duration> {
         (!is_served).then_some(MIN_RATE_LIMIT_DELAY)
     }
