@@ -34,7 +34,7 @@ use crate::error::{CliError, Error, FailureKind};
 
 /// A command of a migration, with its flags.
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum MigrateCommand {
+pub(crate) enum MigrateCommand {
     /// Copies topics and channels from running nsqlookupds, or from a backup, to a cluster
     ///
     /// The import only creates what is missing and never deletes anything, so you can safely run it again. Names that
@@ -74,7 +74,7 @@ failed, or the flags are invalid."
 
 /// The flags of `raftlookupd import`.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ImportArgs {
+pub(crate) struct ImportArgs {
     #[command(flatten)]
     registries: RegistryArgs,
     /// Read this backup instead of --from, or - for standard input
@@ -92,7 +92,7 @@ pub(in crate::cli) struct ImportArgs {
 
 /// The registries to read.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct RegistryArgs {
+pub(crate) struct RegistryArgs {
     /// HTTP addresses of all running nsqlookupds, such as http://old1:4161,http://old2:4161
     #[arg(long, value_name = "URL,...", required = true, value_delimiter = ',',
         value_parser = parse_source)]
@@ -130,7 +130,7 @@ fn parse_source(text: &str) -> Result<Address, String> {
 
 impl MigrateCommand {
     /// Checks that no registry is on both sides.
-    pub(in crate::cli) fn validate(&self) -> Result<(), Error> {
+    pub(crate) fn validate(&self) -> Result<(), Error> {
         let (MigrateCommand::Import(ImportArgs { registries, .. })
         | MigrateCommand::Diff(registries)) = self;
         let (source, to) = match &registries.to {
@@ -150,7 +150,7 @@ impl MigrateCommand {
 }
 
 /// Rewrites `-flag` as `--flag`, because nsqlookupd's users may write one dash. No value starts with a dash.
-pub(in crate::cli) fn normalize_dashes(arg: OsString) -> OsString {
+pub(crate) fn normalize_dashes(arg: OsString) -> OsString {
     match arg.to_str() {
         Some(text) if text.len() > 2 && text.starts_with('-') && !text.starts_with("--") => {
             format!("-{text}").into()

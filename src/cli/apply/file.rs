@@ -276,7 +276,7 @@ impl<'de> Visitor<'de> for RawValueVisitor {
 }
 
 /// Formats a file that declares these topics with their channels.
-pub(in crate::cli) fn format_declaration(topics: &BTreeMap<String, BTreeSet<String>>) -> String {
+pub(crate) fn format_declaration(topics: &BTreeMap<String, BTreeSet<String>>) -> String {
     let mut text = String::from(
         "# The name of this set. Each file needs its own.\nset = \"default\"\n\n[topics]\n",
     );

@@ -9,14 +9,14 @@ use crate::net::address::check_host_port;
 
 /// `http://host:port` or `https://host:port`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::cli) struct Address {
+pub(crate) struct Address {
     is_https: bool,
     authority: Authority,
 }
 
 impl Address {
     /// Parses `http://host:port`, `https://host:port`, or `host:port` as in nsqadmin.
-    pub(in crate::cli) fn parse(text: &str) -> Result<Address, String> {
+    pub(crate) fn parse(text: &str) -> Result<Address, String> {
         // As in "host1:4161, host2:4161".
         let text = text.trim();
         let invalid = || "must be http://host:port".to_string();
@@ -43,7 +43,7 @@ impl Address {
     }
 
     /// Returns the URL of a request, with percent-encoded query parameters.
-    pub(in crate::cli) fn url(&self, path: &str, params: &[(&str, &str)]) -> String {
+    pub(crate) fn url(&self, path: &str, params: &[(&str, &str)]) -> String {
         let url = format!("{self}{path}");
         if params.is_empty() {
             return url;
@@ -54,12 +54,12 @@ impl Address {
     }
 
     /// The address without its scheme.
-    pub(in crate::cli) fn host_port(&self) -> &str {
+    pub(crate) fn host_port(&self) -> &str {
         self.authority.as_str()
     }
 
     /// Whether it is reached by HTTPS.
-    pub(in crate::cli) fn is_https(&self) -> bool {
+    pub(crate) fn is_https(&self) -> bool {
         self.is_https
     }
 }
@@ -73,7 +73,7 @@ impl fmt::Display for Address {
 
 /// Parses the address of an nsqd, with or without brackets around an IPv6 host. Returns the form without brackets,
 /// which members of every version understand.
-pub(in crate::cli) fn parse_nsqd_address(text: &str) -> Result<String, std::convert::Infallible> {
+pub(crate) fn parse_nsqd_address(text: &str) -> Result<String, std::convert::Infallible> {
     let bracketed = text
         .strip_prefix('[')
         .and_then(|rest| rest.rsplit_once("]:"));

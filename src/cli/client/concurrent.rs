@@ -6,11 +6,11 @@ use crate::error::{CliError, FailureKind};
 
 /// The limit of concurrent requests. A cluster commits the requests that arrive together in one log entry, so
 /// concurrency is what makes an import fast.
-pub(in crate::cli) const MAX_IN_FLIGHT_REQUESTS: usize = 32;
+pub(crate) const MAX_IN_FLIGHT_REQUESTS: usize = 32;
 
 /// Runs `work` for every item concurrently, and passes each result to `on_result` as it arrives. After an error, no new
 /// work is started, but the requests in flight are awaited.
-pub(in crate::cli) async fn for_each_concurrent<I, T, W>(
+pub(crate) async fn for_each_concurrent<I, T, W>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> W,
     mut on_result: impl FnMut(T) -> Result<(), CliError>,

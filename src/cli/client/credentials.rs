@@ -16,7 +16,7 @@ use crate::text::user_file;
 
 /// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(in crate::cli) struct TlsArgs {
+pub(crate) struct TlsArgs {
     /// CA certificate file for verifying members at https:// addresses [default: RAFTLOOKUPD_CA_FILE, or the system's
     /// CAs and SSL_CERT_FILE]
     #[arg(long, global = true, value_name = "FILE")]
@@ -32,10 +32,7 @@ pub(in crate::cli) struct TlsArgs {
 
 impl TlsArgs {
     /// Returns the TLS settings for requests to these addresses.
-    pub(in crate::cli) fn client_config(
-        &self,
-        addresses: &[Address],
-    ) -> Result<ClientConfig, String> {
+    pub(crate) fn client_config(&self, addresses: &[Address]) -> Result<ClientConfig, String> {
         if !addresses.iter().any(Address::is_https) {
             return tls::cli_client_config(None, None);
         }
@@ -52,7 +49,7 @@ impl TlsArgs {
     }
 
     /// Reads the client certificate and its key; `None` without `--cert-file`.
-    pub(in crate::cli) fn identity(&self) -> Result<Option<IdentityFiles>, String> {
+    pub(crate) fn identity(&self) -> Result<Option<IdentityFiles>, String> {
         let (certificate, key) = (self.cert_file.as_deref(), self.key_file.as_deref());
         // The key in the environment belongs to the certificate in the environment.
         with_key(
@@ -64,7 +61,7 @@ impl TlsArgs {
 
 // The flags for nsqds that run with `--tls-required`. They never get the client certificate that is meant for members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
-pub(in crate::cli) struct NsqdTlsArgs {
+pub(crate) struct NsqdTlsArgs {
     /// CA certificate file for verifying nsqds that require TLS [default: RAFTLOOKUPD_NSQD_CA_FILE, or the system's CAs]
     #[arg(long, value_name = "FILE")]
     nsqd_ca_file: Option<PathBuf>,
@@ -78,7 +75,7 @@ pub(in crate::cli) struct NsqdTlsArgs {
 }
 
 impl NsqdTlsArgs {
-    pub(in crate::cli) fn client_config(&self) -> Result<ClientConfig, String> {
+    pub(crate) fn client_config(&self) -> Result<ClientConfig, String> {
         let ca = read_named_file(
             "--nsqd-ca-file",
             self.nsqd_ca_file.as_deref(),
@@ -131,7 +128,7 @@ pub(super) fn path_in(variable: &str) -> Option<PathBuf> {
         .map(PathBuf::from)
 }
 
-pub(in crate::cli) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
+pub(crate) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
     user_file::read(file)
         .map_err(|error| format!("{flag}: cannot read {}: {error}", file.display()))
 }

@@ -136,7 +136,7 @@ fn kind_after_sending(method: &Method) -> FailureKind {
 }
 
 /// Combines the failures of all endpoints, one on each line.
-pub(in crate::cli) fn combine_failures(failures: &[CliError]) -> CliError {
+pub(crate) fn combine_failures(failures: &[CliError]) -> CliError {
     let mut kinds = failures.iter().map(|error| error.kind);
     let first = kinds.next();
     let common_kind = first.filter(|first| kinds.all(|kind| kind == *first));

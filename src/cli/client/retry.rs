@@ -12,7 +12,7 @@ use crate::error::{CliError, FailureKind};
 
 /// How long a command that has begun its work waits for the cluster. An election and the restart of a member take much
 /// less.
-pub(in crate::cli) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -21,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const MIN_RATE_LIMIT_DELAY: Duration = Duration::from_secs(1);
 
 /// Retries a request while the cluster cannot serve it, for up to `timeout`. The request must be idempotent.
-pub(in crate::cli) async fn retry<T>(
+pub(crate) async fn retry<T>(
     timeout: Duration,
     request: impl AsyncFn() -> Result<T, CliError>,
 ) -> Result<T, CliError> {
@@ -47,10 +47,7 @@ pub(in crate::cli) async fn retry<T>(
 }
 
 /// How long a response asks its client to wait; `None` unless its status is 429.
-pub(in crate::cli) fn rate_limit_delay(
-    status: StatusCode,
-    headers: &HeaderMap,
-) -> Option<Duration> {
+pub(crate) fn rate_limit_delay(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
     (status == StatusCode::TOO_MANY_REQUESTS).then(|| {
         let seconds = headers
             .get(RETRY_AFTER)
@@ -62,7 +59,7 @@ pub(in crate::cli) fn rate_limit_delay(
 /// Slows a client down to a rate limit. Rejected requests are retried one at a time, and new requests queue up behind
 /// them. If each request retried on its own, newer requests would use up the allowance and some would starve.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct Throttle {
+pub(crate) struct Throttle {
     /// Since when every request has been refused. Locked by the request whose turn it is.
     rejected_since: Mutex<Option<Instant>>,
 }
@@ -70,7 +67,7 @@ pub(in crate::cli) struct Throttle {
 impl Throttle {
     /// Sends a request until `delay` accepts its outcome, or everything was refused for [`RETRY_TIMEOUT`]. A request
     /// that was refused had no effect, so any request may be repeated.
-    pub(in crate::cli) async fn send<T>(
+    pub(crate) async fn send<T>(
         &self,
         request: impl AsyncFn() -> T,
         delay: impl Fn(&T) -> Option<Duration>,

@@ -26,9 +26,9 @@ pub(super) const LINEARIZABLE: (&str, &str) = ("consistency", "linearizable");
 type Result<T> = std::result::Result<T, CliError>;
 
 /// A response together with its JSON, so that `--output=json` also prints the fields of newer members.
-pub(in crate::cli) struct WithJson<T> {
-    pub(in crate::cli) body: T,
-    pub(in crate::cli) json: Value,
+pub(crate) struct WithJson<T> {
+    pub(crate) body: T,
+    pub(crate) json: Value,
 }
 
 impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
@@ -41,16 +41,16 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
 
 /// The cluster.
 impl ClusterClient {
-    pub(in crate::cli) async fn status(&self) -> Result<ClusterStatus> {
+    pub(crate) async fn status(&self) -> Result<ClusterStatus> {
         self.get(STATUS_PATH, &[]).await
     }
 
-    pub(in crate::cli) async fn status_of(&self, endpoint: &Address) -> Result<ClusterStatus> {
+    pub(crate) async fn status_of(&self, endpoint: &Address) -> Result<ClusterStatus> {
         self.get_from(endpoint, STATUS_PATH, &[]).await
     }
 
     /// The status of each endpoint that responds, if there are several endpoints.
-    pub(in crate::cli) async fn statuses(&self) -> BTreeMap<String, ClusterStatus> {
+    pub(crate) async fn statuses(&self) -> BTreeMap<String, ClusterStatus> {
         self.statuses_within(Duration::MAX).await
     }
 
@@ -63,24 +63,24 @@ impl ClusterClient {
             .await
     }
 
-    pub(in crate::cli) async fn health(&self) -> Result<ClusterHealth> {
+    pub(crate) async fn health(&self) -> Result<ClusterHealth> {
         self.get(HEALTH_PATH, &[]).await
     }
 
-    pub(in crate::cli) async fn health_of(&self, endpoint: &Address) -> Result<ClusterHealth> {
+    pub(crate) async fn health_of(&self, endpoint: &Address) -> Result<ClusterHealth> {
         self.get_from(endpoint, HEALTH_PATH, &[]).await
     }
 
-    pub(in crate::cli) async fn members(&self) -> Result<WithJson<Members>> {
+    pub(crate) async fn members(&self) -> Result<WithJson<Members>> {
         self.get(MEMBERS_PATH, &[]).await
     }
 
     /// See [`get_current_state`](Self::get_current_state).
-    pub(in crate::cli) async fn current_members(&self) -> Result<Members> {
+    pub(crate) async fn current_members(&self) -> Result<Members> {
         self.get_current_state(MEMBERS_PATH, &[]).await
     }
 
-    pub(in crate::cli) async fn add_member(
+    pub(crate) async fn add_member(
         &self,
         name: &str,
         address: &str,
@@ -89,7 +89,7 @@ impl ClusterClient {
         changed_member(self.post_idempotent("/cluster/add", &params).await?)
     }
 
-    pub(in crate::cli) async fn move_member(
+    pub(crate) async fn move_member(
         &self,
         name: &str,
         address: &str,
@@ -98,7 +98,7 @@ impl ClusterClient {
         changed_member(self.post_idempotent("/cluster/move", &params).await?)
     }
 
-    pub(in crate::cli) async fn remove_member(
+    pub(crate) async fn remove_member(
         &self,
         name: &str,
         force: bool,
@@ -110,7 +110,7 @@ impl ClusterClient {
         changed_member(self.post_idempotent("/cluster/remove", &params).await?)
     }
 
-    pub(in crate::cli) async fn transfer_leader(
+    pub(crate) async fn transfer_leader(
         &self,
         to: Option<&str>,
     ) -> Result<WithJson<ChangedMember>> {
@@ -124,34 +124,34 @@ impl ClusterClient {
 
 /// The registry.
 impl ClusterClient {
-    pub(in crate::cli) async fn lookup(&self, topic: &str) -> Result<WithJson<Lookup>> {
+    pub(crate) async fn lookup(&self, topic: &str) -> Result<WithJson<Lookup>> {
         self.get("/lookup", &[("topic", topic)]).await
     }
 
-    pub(in crate::cli) async fn topics(&self) -> Result<WithJson<Topics>> {
+    pub(crate) async fn topics(&self) -> Result<WithJson<Topics>> {
         self.get("/topics", &[]).await
     }
 
-    pub(in crate::cli) async fn channels(&self, topic: &str) -> Result<WithJson<Channels>> {
+    pub(crate) async fn channels(&self, topic: &str) -> Result<WithJson<Channels>> {
         self.get("/channels", &[("topic", topic)]).await
     }
 
-    pub(in crate::cli) async fn nodes(&self) -> Result<WithJson<Nodes>> {
+    pub(crate) async fn nodes(&self) -> Result<WithJson<Nodes>> {
         self.get("/nodes", &[]).await
     }
 
-    pub(in crate::cli) async fn listed_nsqds(&self) -> Result<WithJson<Nsqds>> {
+    pub(crate) async fn listed_nsqds(&self) -> Result<WithJson<Nsqds>> {
         self.get("/nsqds", &[]).await
     }
 
     /// All nsqds that the registry has, including the hidden ones. Members up to version 0.4.0 omit those.
-    pub(in crate::cli) async fn all_nsqds(&self) -> Result<Vec<RegisteredNsqd>> {
+    pub(crate) async fn all_nsqds(&self) -> Result<Vec<RegisteredNsqd>> {
         let all: Nsqds = self.get("/nsqds", &[("hidden", "true")]).await?;
         Ok(all.nsqds)
     }
 
     /// The listed nsqd with this address. Fails without a quorum.
-    pub(in crate::cli) async fn nsqd(&self, address: &str) -> Result<Option<RegisteredNsqd>> {
+    pub(crate) async fn nsqd(&self, address: &str) -> Result<Option<RegisteredNsqd>> {
         let listed: Nsqds = self
             .get("/nsqds", &[LINEARIZABLE, ("producer", address)])
             .await?;
@@ -162,7 +162,7 @@ impl ClusterClient {
             .find(|nsqd| nsqd.producer.address() == address))
     }
 
-    pub(in crate::cli) async fn explain(
+    pub(crate) async fn explain(
         &self,
         topic: &str,
         producer: Option<&str>,
@@ -172,43 +172,37 @@ impl ClusterClient {
         self.get("/explain", &params).await
     }
 
-    pub(in crate::cli) async fn events(
-        &self,
-        filters: &[(&str, &str)],
-    ) -> Result<WithJson<History>> {
+    pub(crate) async fn events(&self, filters: &[(&str, &str)]) -> Result<WithJson<History>> {
         self.get("/events", filters).await
     }
 
-    pub(in crate::cli) async fn idle(
-        &self,
-        retention: Option<&str>,
-    ) -> Result<WithJson<IdleNames>> {
+    pub(crate) async fn idle(&self, retention: Option<&str>) -> Result<WithJson<IdleNames>> {
         let params = retention.map(|retention| ("dry_run", retention));
         self.get("/idle", params.as_slice()).await
     }
 
     /// All pinned and declared names.
-    pub(in crate::cli) async fn pins(&self) -> Result<Vec<PinnedName>> {
+    pub(crate) async fn pins(&self) -> Result<Vec<PinnedName>> {
         let all: PinnedNames = self.get("/pinned", &[]).await?;
         Ok(all.pinned)
     }
 
     /// Fails without a quorum.
-    pub(in crate::cli) async fn check_quorum(&self) -> Result<()> {
+    pub(crate) async fn check_quorum(&self) -> Result<()> {
         self.get::<History>("/events", &[("limit", "1"), LINEARIZABLE])
             .await
             .map(drop)
     }
 
     /// The gaps of all declared channels, or of this topic and channel. Members before 0.7.0 lack the route.
-    pub(in crate::cli) async fn gaps(&self, only: Option<(&str, &str)>) -> Result<Vec<ChannelGap>> {
+    pub(crate) async fn gaps(&self, only: Option<(&str, &str)>) -> Result<Vec<ChannelGap>> {
         let params = only.map(|(topic, channel)| [("topic", topic), ("channel", channel)]);
         let all: ChannelGaps = self.get("/gaps", params.as_slice().as_flattened()).await?;
         Ok(all.gaps)
     }
 
     /// Whether the registry has a topic or channel. See [`get_current_state`](Self::get_current_state).
-    pub(in crate::cli) async fn exists(&self, topic: &str, channel: Option<&str>) -> Result<bool> {
+    pub(crate) async fn exists(&self, topic: &str, channel: Option<&str>) -> Result<bool> {
         match self
             .get_current_state::<Lookup>("/lookup", &[("topic", topic)])
             .await
@@ -222,7 +216,7 @@ impl ClusterClient {
     }
 
     /// Deletes a topic or channel. The request is not repeated, because it could remove what an nsqd has registered since.
-    pub(in crate::cli) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<()> {
+    pub(crate) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<()> {
         let mut params = vec![("topic", topic)];
         params.extend(channel.map(|channel| ("channel", channel)));
         let path = channel.map_or("/topic/delete", |_| "/channel/delete");
@@ -230,7 +224,7 @@ impl ClusterClient {
     }
 
     /// The names that a set declares. Fails without a quorum, because a stale list could suggest that nothing is missing.
-    pub(in crate::cli) async fn declared_by(&self, set: &str) -> Result<Vec<PinnedName>> {
+    pub(crate) async fn declared_by(&self, set: &str) -> Result<Vec<PinnedName>> {
         let all: PinnedNames = self.get("/pinned", &[("set", set), LINEARIZABLE]).await?;
         Ok(all.pinned)
     }

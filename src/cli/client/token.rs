@@ -20,12 +20,11 @@ use crate::http_client::Authorization;
 use crate::text::user_file;
 
 /// How to give a token, for the errors of commands.
-pub(in crate::cli) const TOKEN_ADVICE: &str =
-    "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
+pub(crate) const TOKEN_ADVICE: &str = "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
 
 /// An access token. Clones share what they learn about routes.
 #[derive(Debug, Clone)]
-pub(in crate::cli) struct Token {
+pub(crate) struct Token {
     /// The value of `Authorization`.
     header: HeaderValue,
     prefers_https: bool,
@@ -35,7 +34,7 @@ pub(in crate::cli) struct Token {
 
 impl Token {
     /// Reads the token from the file that a flag names, or else from the environment.
-    pub(in crate::cli) fn load(file: Option<&Path>) -> Result<Option<Token>, CliError> {
+    pub(crate) fn load(file: Option<&Path>) -> Result<Option<Token>, CliError> {
         let variable = std::env::var(TOKEN_VAR)
             .ok()
             .filter(|token| !token.is_empty());

@@ -13,7 +13,7 @@ use crate::http_client::dial::Dialer;
 use crate::http_client::{HttpClient, describe_cause, root_cause};
 
 /// Creates a client that sends these headers with each request, and the token where it is needed.
-pub(in crate::cli) fn member_client(
+pub(crate) fn member_client(
     tls: ClientConfig,
     connect_timeout: Duration,
     headers: HeaderMap,

@@ -15,7 +15,7 @@ use crate::text::escape::escape;
 impl Member {
     /// Whether the member's process responds to the leader, or to the member with this status. The leader's report alone
     /// would miss a member whose disk is full, because it counts only accepted log entries.
-    pub(in crate::cli) fn is_running(&self, status: &ClusterStatus) -> bool {
+    pub(crate) fn is_running(&self, status: &ClusterStatus) -> bool {
         let has_replied =
             |member: &StatusMember| member.id == self.id && member.has_replied_recently();
         self.id == status.id

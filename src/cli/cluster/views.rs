@@ -10,14 +10,14 @@ use raftlookupd_raft::health::{NoQuorum, Problem, silent_member_advice};
 use crate::api::{ClusterStatus, StatusMember};
 
 /// The members that one member knows, and which of them have responded to the command.
-pub(in crate::cli) struct CombinedView<'a> {
-    pub(in crate::cli) status: &'a ClusterStatus,
+pub(crate) struct CombinedView<'a> {
+    pub(crate) status: &'a ClusterStatus,
     responding: BTreeSet<u64>,
 }
 
 impl<'a> CombinedView<'a> {
     /// Combines a member's status with those of all endpoints.
-    pub(in crate::cli) fn new(
+    pub(crate) fn new(
         status: &'a ClusterStatus,
         all: impl IntoIterator<Item = &'a ClusterStatus>,
     ) -> Self {
@@ -36,7 +36,7 @@ impl<'a> CombinedView<'a> {
     }
 
     /// Words a problem, with better advice where it concerns members that are known to run.
-    pub(in crate::cli) fn correct(&self, problem: &Problem) -> String {
+    pub(crate) fn correct(&self, problem: &Problem) -> String {
         match problem {
             Problem::Silent(silent) => {
                 silent.describe(self.advice_about(&silent.member).as_deref())

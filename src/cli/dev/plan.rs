@@ -18,7 +18,7 @@ const DEFAULT_LAYOUT: ClusterLayout = ClusterLayout {
 
 /// A cluster on this machine.
 #[derive(Debug)]
-pub(in crate::cli) struct ClusterPlan {
+pub(crate) struct ClusterPlan {
     pub(super) program: PathBuf,
     pub(super) data_path: PathBuf,
     pub(super) members: Vec<MemberSpec>,

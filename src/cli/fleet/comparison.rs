@@ -10,12 +10,10 @@ use serde::Serialize;
 use crate::nsqd::client::stats::{MessageCount, NsqdStats, TopicStats};
 
 /// Topics, each with some of its channels.
-pub(in crate::cli) type Names = BTreeMap<String, BTreeSet<String>>;
+pub(crate) type Names = BTreeMap<String, BTreeSet<String>>;
 
 /// Groups topics and channels by topic.
-pub(in crate::cli) fn group_names(
-    names: impl IntoIterator<Item = (String, Option<String>)>,
-) -> Names {
+pub(crate) fn group_names(names: impl IntoIterator<Item = (String, Option<String>)>) -> Names {
     let mut grouped = Names::new();
     for (topic, channel) in names {
         grouped.entry(topic).or_default().extend(channel);
@@ -24,13 +22,13 @@ pub(in crate::cli) fn group_names(
 }
 
 /// Formats a name as `orders` or `orders/billing`.
-pub(in crate::cli) fn format_name(topic: &str, channel: Option<&str>) -> String {
+pub(crate) fn format_name(topic: &str, channel: Option<&str>) -> String {
     channel.map_or_else(|| topic.into(), |channel| format!("{topic}/{channel}"))
 }
 
 /// The registry's side of the comparison.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct Registry {
+pub(crate) struct Registry {
     pub(super) listed: Names,
     pub(super) declared: Names,
     /// By address. An nsqd that is not in here has no unlisted names, because it may have stopped since its report.
@@ -48,7 +46,7 @@ pub(super) struct Registrations {
 /// What is wrong with a queue on an nsqd, the most serious first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(in crate::cli) enum QueueProblem {
+pub(crate) enum QueueProblem {
     /// The nsqd has the topic, but not this declared channel.
     Missing,
     /// The nsqd has the name, but the registry does not list it for the nsqd.
@@ -64,23 +62,23 @@ pub(in crate::cli) enum QueueProblem {
 
 /// A channel across all nsqds or, without a channel, the messages that wait in a topic.
 #[derive(Debug, Default, Serialize)]
-pub(in crate::cli) struct Queue<'a> {
-    pub(in crate::cli) topic: &'a str,
-    pub(in crate::cli) channel: Option<&'a str>,
-    pub(in crate::cli) messages: u64,
+pub(crate) struct Queue<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) channel: Option<&'a str>,
+    pub(crate) messages: u64,
     /// Connections: a consumer has one to each nsqd.
-    pub(in crate::cli) consumers: u64,
+    pub(crate) consumers: u64,
     /// How many nsqds have it.
-    pub(in crate::cli) nsqds: usize,
+    pub(crate) nsqds: usize,
     /// How many nsqds have the topic.
-    pub(in crate::cli) topic_nsqds: usize,
-    pub(in crate::cli) declared: bool,
+    pub(crate) topic_nsqds: usize,
+    pub(crate) declared: bool,
     /// Each problem with the addresses of its nsqds.
-    pub(in crate::cli) problems: BTreeMap<QueueProblem, Vec<&'a str>>,
+    pub(crate) problems: BTreeMap<QueueProblem, Vec<&'a str>>,
 }
 
 impl<'a> Queue<'a> {
-    pub(in crate::cli) fn has(&self, problem: QueueProblem) -> bool {
+    pub(crate) fn has(&self, problem: QueueProblem) -> bool {
         self.problems.contains_key(&problem)
     }
 

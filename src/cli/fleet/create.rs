@@ -29,7 +29,7 @@ const INTERRUPTED: &str = "the command was interrupted";
 impl Fleet<'_> {
     /// Gives each nsqd the wanted channels of the topics that it has. An nsqd that is reconnecting, as nsqds do for half a
     /// minute after their member's restart, gets `reconnect_timeout` to do so.
-    pub(in crate::cli) async fn create_channels(
+    pub(crate) async fn create_channels(
         &self,
         wanted: Names,
         is_dry_run: bool,

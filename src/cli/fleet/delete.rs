@@ -31,12 +31,12 @@ use crate::text::escape::escape;
 const KEEPS_CONNECTING: &str = "nsqds keep connecting, or registering the name again";
 
 /// A deletion with `--on-nsqds`.
-pub(in crate::cli) struct Deletion<'a> {
-    pub(in crate::cli) fleet: &'a Fleet<'a>,
-    pub(in crate::cli) topic: &'a str,
-    pub(in crate::cli) channel: Option<&'a str>,
-    pub(in crate::cli) is_forced: bool,
-    pub(in crate::cli) is_dry_run: bool,
+pub(crate) struct Deletion<'a> {
+    pub(crate) fleet: &'a Fleet<'a>,
+    pub(crate) topic: &'a str,
+    pub(crate) channel: Option<&'a str>,
+    pub(crate) is_forced: bool,
+    pub(crate) is_dry_run: bool,
 }
 
 /// What a deletion has done so far.
@@ -58,7 +58,7 @@ enum Deleted {
 
 impl Deletion<'_> {
     /// After an error, nothing was changed, unless its kind says that the outcome is unknown.
-    pub(in crate::cli) async fn run(&self) -> Result<Outcome, CliError> {
+    pub(crate) async fn run(&self) -> Result<Outcome, CliError> {
         let selection = self.fleet.nsqds_to_change().await?;
         let survey = self.fleet.ask(&selection.to_visit, Some(self.topic)).await;
         self.check(&survey, &selection).await?;

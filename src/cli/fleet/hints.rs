@@ -15,10 +15,10 @@ use crate::cli::output::{join_some, pluralize, print_note, shell_quote};
 use crate::error::{CliError, FailureKind};
 
 /// How to make an nsqd register a name that was deleted only from the registry.
-pub(in crate::cli) const RECONNECT_ADVICE: &str = "An nsqd registers all its names when it reconnects: restart the nsqd, or restart one \
+pub(crate) const RECONNECT_ADVICE: &str = "An nsqd registers all its names when it reconnects: restart the nsqd, or restart one \
     of its members and wait 30 seconds.";
 
-pub(in crate::cli) const CREATE_ADVICE: &str =
+pub(crate) const CREATE_ADVICE: &str =
     "To create the channels there, run the command again with --on-nsqds.";
 
 /// How long `apply` waits for the members to close another gap. They begin after about three seconds.
@@ -27,11 +27,7 @@ const REPAIR_PROGRESS_TIMEOUT: Duration = Duration::from_secs(8);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Warns of the nsqds that lack one of these declared channels, unless the members repair them.
-pub(in crate::cli) async fn warn_of_gaps(
-    cluster: &ClusterClient,
-    declared: &Names,
-    is_dry_run: bool,
-) {
+pub(crate) async fn warn_of_gaps(cluster: &ClusterClient, declared: &Names, is_dry_run: bool) {
     let read = async || {
         let mut gaps = cluster.gaps(None).await?;
         gaps.retain(|gap| contains(declared, &gap.topic, Some(&gap.channel)));
@@ -76,11 +72,11 @@ fn count_nsqds(gaps: &GapsResult) -> usize {
 }
 
 /// Warns of the nsqds that lack a channel, declared or not.
-pub(in crate::cli) async fn warn_of_gap(cluster: &ClusterClient, topic: &str, channel: &str) {
+pub(crate) async fn warn_of_gap(cluster: &ClusterClient, topic: &str, channel: &str) {
     print_gaps(cluster.gaps(Some((topic, channel))).await);
 }
 
-pub(in crate::cli) fn describe_gaps(gaps: &[ChannelGap]) -> String {
+pub(crate) fn describe_gaps(gaps: &[ChannelGap]) -> String {
     let describe = |gap: &ChannelGap| {
         format!(
             "{}/{} on {}",
@@ -107,7 +103,7 @@ fn print_gaps(gaps: GapsResult) {
 }
 
 /// Warns of the channels that a set has withdrawn, and that go on collecting messages on nsqds.
-pub(in crate::cli) async fn warn_of_withdrawn(
+pub(crate) async fn warn_of_withdrawn(
     cluster: &ClusterClient,
     fleet: Option<&Fleet<'_>>,
     set: &str,
@@ -155,10 +151,7 @@ pub(in crate::cli) async fn warn_of_withdrawn(
 
 /// Warns of the channels among these that an import does not create, and that nobody has declared, but that
 /// `--on-nsqds` is about to create on further nsqds.
-pub(in crate::cli) async fn warn_of_spreading(
-    fleet: &Fleet<'_>,
-    existing: &Names,
-) -> Result<(), CliError> {
+pub(crate) async fn warn_of_spreading(fleet: &Fleet<'_>, existing: &Names) -> Result<(), CliError> {
     if existing.values().all(BTreeSet::is_empty) {
         return Ok(());
     }
@@ -187,7 +180,7 @@ pub(in crate::cli) async fn warn_of_spreading(
 }
 
 /// The warning for a deletion from the registry. Call it beforehand, because the deletion removes the evidence.
-pub(in crate::cli) async fn deletion_warning(
+pub(crate) async fn deletion_warning(
     cluster: &ClusterClient,
     topic: &str,
     channel: Option<&str>,

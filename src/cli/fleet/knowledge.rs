@@ -10,17 +10,17 @@ use crate::cli::output::{join_some, pluralize};
 
 /// What the nsqds have of some queues. The sums are lower bounds unless it [is complete](Self::is_complete).
 #[derive(Debug)]
-pub(in crate::cli) struct Knowledge<'a> {
-    pub(in crate::cli) messages: u64,
+pub(crate) struct Knowledge<'a> {
+    pub(crate) messages: u64,
     consumers: u64,
     /// The nsqds that cannot be asked, or that share their address with one that was not asked, each with the reason.
-    pub(in crate::cli) unknown: &'a BTreeMap<String, String>,
+    pub(crate) unknown: &'a BTreeMap<String, String>,
     /// The nsqds that have responded, but cannot count the messages of one of the queues.
-    pub(in crate::cli) uncounted: BTreeSet<&'a str>,
+    pub(crate) uncounted: BTreeSet<&'a str>,
 }
 
 impl<'a> Knowledge<'a> {
-    pub(in crate::cli) fn new(
+    pub(crate) fn new(
         queues: &[Queue<'a>],
         unknown: &'a BTreeMap<String, String>,
     ) -> Knowledge<'a> {
@@ -38,12 +38,12 @@ impl<'a> Knowledge<'a> {
     }
 
     /// Whether every nsqd has said which queues it has.
-    pub(in crate::cli) fn covers_all_nsqds(&self) -> bool {
+    pub(crate) fn covers_all_nsqds(&self) -> bool {
         self.unknown.is_empty()
     }
 
     /// Whether the sum of the messages is exact.
-    pub(in crate::cli) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.covers_all_nsqds() && self.uncounted.is_empty()
     }
 

@@ -10,18 +10,18 @@ use crate::cli::output::{OutputFormat, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 
-pub(in crate::cli) const NO_NSQDS_WARNING: &str =
+pub(crate) const NO_NSQDS_WARNING: &str =
     "warning: this cluster lists no nsqd, so none was visited";
 
 /// The result of a change, by the addresses of the nsqds.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct Outcome {
+pub(crate) struct Outcome {
     pub(super) is_deletion: bool,
     pub(super) is_dry_run: bool,
     /// Whether the command has changed the registry.
-    pub(in crate::cli) has_changed_registry: bool,
+    pub(crate) has_changed_registry: bool,
     /// Whether the registry's turn in a deletion has come. An ephemeral name is gone by then.
-    pub(in crate::cli) has_reached_registry: bool,
+    pub(crate) has_reached_registry: bool,
     pub(super) visited: BTreeSet<String>,
     /// The names that were created or deleted.
     pub(super) changed: BTreeMap<String, Vec<RegistrationKey>>,
@@ -47,7 +47,7 @@ impl Outcome {
     }
 
     /// Prints the registry's part of a result together with this one. Fails unless every nsqd has confirmed.
-    pub(in crate::cli) fn print_after(
+    pub(crate) fn print_after(
         &self,
         output: OutputFormat,
         mut json: Value,
@@ -80,7 +80,7 @@ impl Outcome {
     }
 
     /// Whether the registry may have taken a change whose response was lost.
-    pub(in crate::cli) fn is_registry_unknown(&self) -> bool {
+    pub(crate) fn is_registry_unknown(&self) -> bool {
         self.error
             .as_ref()
             .is_some_and(|error| error.kind == FailureKind::OutcomeUnknown)
@@ -128,14 +128,14 @@ fn format_names(names: &[RegistrationKey]) -> Vec<String> {
 }
 
 /// One line for each nsqd that has failed. Both its address and the reason can contain its own text.
-pub(in crate::cli) fn failure_lines(failures: &BTreeMap<String, String>) -> Vec<String> {
+pub(crate) fn failure_lines(failures: &BTreeMap<String, String>) -> Vec<String> {
     failures
         .iter()
         .map(|(nsqd, reason)| format!("{}: {}", escape(nsqd), escape(reason)))
         .collect()
 }
 
-pub(in crate::cli) fn failures_to_json(failures: &BTreeMap<String, String>) -> Value {
+pub(crate) fn failures_to_json(failures: &BTreeMap<String, String>) -> Value {
     failures
         .iter()
         .map(|(nsqd, reason)| json!({ "nsqd": nsqd, "reason": reason }))

@@ -8,7 +8,7 @@ use crate::error::{CliError, FailureKind};
 
 /// What a command does on the nsqds. That decides about the *hidden* ones, which lookups no longer list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::cli) enum Purpose {
+pub(crate) enum Purpose {
     /// A hidden nsqd has probably stopped, and would fail every change for as long as its record lasts.
     Change,
     /// A hidden nsqd may hold messages, so no sum is complete without it.
@@ -21,16 +21,16 @@ pub(in crate::cli) enum Purpose {
 
 /// The registered nsqds, divided by what a command does about them.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct Selection {
-    pub(in crate::cli) to_visit: Vec<RegisteredNsqd>,
+pub(crate) struct Selection {
+    pub(crate) to_visit: Vec<RegisteredNsqd>,
     /// The hidden nsqds that are left out.
-    pub(in crate::cli) hidden: Vec<RegisteredNsqd>,
+    pub(crate) hidden: Vec<RegisteredNsqd>,
     /// The nsqds that are left out because the user has named others.
-    pub(in crate::cli) unnamed: Vec<RegisteredNsqd>,
+    pub(crate) unnamed: Vec<RegisteredNsqd>,
 }
 
 /// Selects among all registered nsqds. `names` has broadcast addresses with a TCP or HTTP port, and is empty for all.
-pub(in crate::cli) fn select(
+pub(crate) fn select(
     all: Vec<RegisteredNsqd>,
     purpose: Purpose,
     names: &[String],
@@ -66,7 +66,7 @@ fn has_name(RegisteredNsqd { producer, .. }: &RegisteredNsqd, name: &str) -> boo
 
 /// Whether lookups omit an nsqd because none of its members is left. It may be running, with messages that no consumer
 /// finds.
-pub(in crate::cli) fn is_stranded(nsqd: &RegisteredNsqd) -> bool {
+pub(crate) fn is_stranded(nsqd: &RegisteredNsqd) -> bool {
     nsqd.hidden && nsqd.members.is_empty()
 }
 

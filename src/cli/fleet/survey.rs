@@ -14,21 +14,21 @@ use crate::nsqd::client::stats::NsqdStats;
 
 /// Both sides of the comparison.
 #[derive(Default)]
-pub(in crate::cli) struct FleetSurvey {
+pub(crate) struct FleetSurvey {
     pub(super) registry: Registry,
     /// By the address of the nsqd.
-    pub(in crate::cli) reports: BTreeMap<String, NsqdStats>,
+    pub(crate) reports: BTreeMap<String, NsqdStats>,
     /// The nsqds that have not reported, or whose report may not be the only one at their address, each with the reason.
-    pub(in crate::cli) failures: BTreeMap<String, String>,
+    pub(crate) failures: BTreeMap<String, String>,
 }
 
 impl FleetSurvey {
-    pub(in crate::cli) fn queues(&self) -> Vec<Queue<'_>> {
+    pub(crate) fn queues(&self) -> Vec<Queue<'_>> {
         compare(&self.registry, &self.reports)
     }
 
     /// What is known about these of its queues.
-    pub(in crate::cli) fn knowledge<'a>(&'a self, queues: &[Queue<'a>]) -> Knowledge<'a> {
+    pub(crate) fn knowledge<'a>(&'a self, queues: &[Queue<'a>]) -> Knowledge<'a> {
         Knowledge::new(queues, &self.failures)
     }
 
@@ -47,7 +47,7 @@ impl FleetSurvey {
     }
 
     /// The gaps that the registry shows for the nsqds that have not reported, by their addresses.
-    pub(in crate::cli) fn unconfirmed_gaps(&self) -> impl Iterator<Item = (&String, &Names)> {
+    pub(crate) fn unconfirmed_gaps(&self) -> impl Iterator<Item = (&String, &Names)> {
         self.failures
             .keys()
             .filter(|address| !self.reports.contains_key(*address))
@@ -70,7 +70,7 @@ impl FleetSurvey {
 
 impl Fleet<'_> {
     /// Surveys one topic, or all, on these nsqds.
-    pub(in crate::cli) async fn survey(
+    pub(crate) async fn survey(
         &self,
         nsqds: &[RegisteredNsqd],
         topic: Option<&str>,

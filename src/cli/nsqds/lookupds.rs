@@ -10,14 +10,14 @@ use crate::net::address::split_host_port;
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect};
 
 /// Tells the members from the other entries of a list.
-pub(in crate::cli) struct LookupdClassifier {
+pub(crate) struct LookupdClassifier {
     members: AssignableMembers,
     addresses: MemberAddresses,
 }
 
 impl LookupdClassifier {
     /// Resolves the addresses of the members, since nsqds can have other names for them.
-    pub(in crate::cli) async fn new(members: AssignableMembers) -> LookupdClassifier {
+    pub(crate) async fn new(members: AssignableMembers) -> LookupdClassifier {
         let mut addresses = MemberAddresses::new();
         for (name, address) in &members {
             let resolved = resolve_lookupd(address).await.unwrap_or_default();
@@ -26,7 +26,7 @@ impl LookupdClassifier {
         LookupdClassifier { members, addresses }
     }
 
-    pub(in crate::cli) async fn entries(
+    pub(crate) async fn entries(
         &self,
         client: &NsqdClient,
         nsqd: &Producer,

@@ -55,17 +55,17 @@ impl NsqdState {
 
 /// A lookupd in the list of an nsqd.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::cli) struct LookupdEntry {
-    pub(in crate::cli) address: String,
+pub(crate) struct LookupdEntry {
+    pub(crate) address: String,
     /// The member at this address, if it is known.
-    pub(in crate::cli) member: Option<String>,
+    pub(crate) member: Option<String>,
     /// Whether nothing responds at this address.
-    pub(in crate::cli) is_unreachable: bool,
+    pub(crate) is_unreachable: bool,
     /// Whether the address may resolve differently for the nsqd than for this command. Such an entry is dropped only
     /// if the user names it.
-    pub(in crate::cli) is_uncertain: bool,
+    pub(crate) is_uncertain: bool,
     /// Whether its name has no address on this machine, or the resolver does not respond.
-    pub(in crate::cli) is_unresolved: bool,
+    pub(crate) is_unresolved: bool,
 }
 
 /// What changes in the list of an nsqd.

@@ -23,7 +23,7 @@ earlier state, for example because its token lacks the read scope. --dry-run add
 adds nsqds {changed [{nsqd, names}], unchanged, left [{nsqd, reason}]}.";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
-pub(in crate::cli) struct ChangeArgs {
+pub(crate) struct ChangeArgs {
     /// Print what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -32,7 +32,7 @@ pub(in crate::cli) struct ChangeArgs {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
-pub(in crate::cli) struct DeleteArgs {
+pub(crate) struct DeleteArgs {
     /// With --on-nsqds: delete even if that destroys messages, consumers are connected, or an nsqd cannot be asked
     #[arg(long, requires = "on_nsqds")]
     force: bool,

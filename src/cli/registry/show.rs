@@ -128,7 +128,7 @@ impl IdleNames {
 
 impl Producer {
     /// Tables are sorted by address. Responses are not, because their order tells consumers whom to dial first.
-    pub(in crate::cli) fn sort_key(&self) -> (String, i64) {
+    pub(crate) fn sort_key(&self) -> (String, i64) {
         (self.broadcast_address.clone(), self.tcp_port)
     }
 
