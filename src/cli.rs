@@ -13,25 +13,28 @@
 //! - `authority` and `private_files` write certificates and secrets.
 
 mod apply;
-mod authority;
 mod backup;
+mod backup_file;
 mod check_config;
 mod client;
 mod cluster;
+mod data_path;
+mod declaration;
 mod dev;
 mod doctor;
 mod fleet;
 mod generate;
 mod health;
 mod init;
+mod inventory;
 mod migrate;
+mod names;
 mod nsqds;
 mod output;
-mod private_files;
-mod progress;
 mod queues;
 mod recover;
 mod registry;
+mod secrets;
 mod token;
 
 use std::ffi::{OsStr, OsString};
@@ -45,7 +48,6 @@ use crate::cli::client::ClientArgs;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::config;
 use crate::error::{CliError, Error, Result};
-use crate::nsqd::protocol::is_valid_name;
 use crate::text::suggestion::closest_match;
 pub use output::print_text;
 
@@ -58,6 +60,7 @@ pub use output::print_text;
     disable_help_subcommand = true
 )]
 enum Command {
+    Status(cluster::StatusCommand),
     #[command(flatten)]
     Registry(registry::RegistryCommand),
     Apply(apply::ApplyCommand),
@@ -90,12 +93,13 @@ impl ParsedCommand {
     /// The error that stopped the command; its kind determines the program's exit status.
     pub async fn run(self) -> std::result::Result<ExitCode, CliError> {
         match *self.0 {
+            Command::Status(command) => cluster::run_status(command).await?,
             Command::Registry(command) => registry::run(command).await?,
             Command::Apply(command) => apply::run(command).await?,
             Command::Queues(command) => queues::run(command).await?,
             Command::Nsqds(command) => nsqds::run(command).await?,
             Command::Cluster(command) => cluster::run(command).await?,
-            Command::Health(command) => health::run(command).await?,
+            Command::Health(command) => health::run(command, parse_member_flags).await?,
             Command::Doctor(command) => doctor::run(command).await?,
             Command::CheckConfig(command) => check_config::run(command).await?,
             Command::Dev(command) => dev::run(command).await?,
@@ -105,7 +109,7 @@ impl ParsedCommand {
             Command::Restore(command) => backup::run_restore(command).await?,
             Command::Recover(command) => recover::run(command).await?,
             Command::Token(command) => token::run(&command)?,
-            Command::Generate(command) => generate::run(&command)?,
+            Command::Generate(command) => generate::run(&command, full_command())?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -217,12 +221,12 @@ fn one_line_message(error: &clap::Error) -> String {
     format!("{line} {details}").trim_end().to_string()
 }
 
-/// Validates the name of a topic or channel.
-fn parse_topic_or_channel(text: &str) -> std::result::Result<String, String> {
-    if is_valid_name(text.as_bytes()) {
-        return Ok(text.into());
+/// The flags of the member that a command line starts; `None` if it starts none.
+fn parse_member_flags(program: &OsStr, args: Vec<OsString>) -> Option<Vec<OsString>> {
+    match parse_args(program, args) {
+        Ok(CliAction::RunMember(flags)) => Some(flags),
+        _ => None,
     }
-    Err("a name has 1 to 64 letters, digits, '.', '_' or '-', and may end in #ephemeral".into())
 }
 
 /// A member ignores the arguments after its flags. If the first of them is a command, the user did not mean to start a

@@ -1,8 +1,4 @@
 //! Runs `raftlookupd apply`: declares the topics and channels of a file, so that they exist before their first message.
-//!
-//! - `file` reads the files, and writes them for `raftlookupd topics --output=declared`. PURE.
-
-mod file;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -18,15 +14,13 @@ use crate::api::PinnedName;
 use crate::cli::client::concurrent::for_each_concurrent;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::client::{ClientArgs, ClusterClient};
+use crate::cli::declaration::Declaration;
 use crate::cli::fleet::comparison::group_names;
 use crate::cli::fleet::{OnNsqdsArgs, hints};
 use crate::cli::output::{print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
-use crate::text::escape::escape;
 use crate::text::user_file::read_up_to;
-use file::Declaration;
-pub(super) use file::format_declaration;
 
 /// The size limit of a file. It has room for about a million names, and parsing takes up to thirty times as much
 /// memory.
@@ -198,30 +192,6 @@ fn describe_partial_change(error: CliError, done: usize, total: usize) -> CliErr
         error.kind
     };
     CliError::new(kind, reason)
-}
-
-/// Warns of the declared names among these pins that were deleted, and says how to restore them.
-pub(super) fn warn_of_missing(pins: &[PinnedName]) {
-    let missing = Vec::from_iter(pins.iter().filter(|pin| pin.is_missing()));
-    if missing.is_empty() {
-        return;
-    }
-    for pin in &missing {
-        let (set, topic) = (pin.set.as_deref().unwrap_or_default(), &pin.topic);
-        let problem = match &pin.channel {
-            None => format!("topic {topic}, which was deleted"),
-            Some(channel) => {
-                format!("channel {channel} of {topic}, which was deleted and can miss messages")
-            }
-        };
-        print_note(&escape(&format!(
-            "warning: the set {set} declares {problem}"
-        )));
-    }
-    print_note(
-        "if the deletion is intended, remove the name from the set's file, and run raftlookupd apply FILE --prune",
-    );
-    print_note("otherwise, run raftlookupd apply FILE --on-nsqds to restore the name");
 }
 
 fn read_declaration(path: &Path) -> Result<Declaration, CliError> {

@@ -8,7 +8,7 @@ mod describe;
 mod source;
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -18,21 +18,18 @@ use raftlookupd_raft::offline::restore::{RestorePlan, RestoreSummary, restore};
 use raftlookupd_raft::storage::Error as StorageError;
 use raftlookupd_raft::storage::backup::{BackupReader, MAX_HEADER_BYTES};
 use raftlookupd_raft::storage::fs::durable::AtomicFile;
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
 
+use crate::cli::backup_file::{STDIO_PATH, open, storage_error};
 use crate::cli::client::DEFAULT_ENDPOINTS;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::token::Token;
+use crate::cli::data_path::{chown_to_owner, warn_of_original_nsqds};
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
-use crate::cli::recover::{chown_to_owner, warn_of_original_nsqds};
 use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};
 use crate::error::{CliError, Error, FailureKind};
 use crate::http_client::StreamingResponse;
 use crate::text::typing_mistakes::check_new_data_path;
-
-/// The file name that means standard input or output.
-const STDIO_PATH: &str = "-";
 
 /// Runs `raftlookupd backup`.
 pub(super) async fn run(command: BackupCommand) -> Result<(), CliError> {
@@ -42,36 +39,6 @@ pub(super) async fn run(command: BackupCommand) -> Result<(), CliError> {
         Some(BackupSubcommand::Export { file }) => describe::export(&file),
         None => take_backup(command.args).await,
     }
-}
-
-/// Opens a file, or standard input, as a backup.
-fn open(file: &Path) -> Result<BackupReader<Box<dyn Read>>, CliError> {
-    let input: Box<dyn Read> = if file == Path::new(STDIO_PATH) {
-        Box::new(std::io::stdin().lock())
-    } else {
-        Box::new(File::open(file).map_err(|error| open_error(file, error))?)
-    };
-    BackupReader::open(input, file).map_err(storage_error)
-}
-
-/// Backups have mode 600, so the service's user cannot read a backup that root has taken.
-fn open_error(file: &Path, cause: io::Error) -> CliError {
-    let is_denied = cause.kind() == io::ErrorKind::PermissionDenied;
-    let mut error = storage_error(StorageError::io("open", file)(cause));
-    if is_denied {
-        error.reason += ". Run this command as root, or give - as the file and pipe the backup in: \
-                         sudo cat FILE | raftlookupd ...";
-    }
-    error
-}
-
-/// Reads the registry in a backup, after checking the whole file.
-pub(super) fn load_registry(file: &Path) -> Result<RegistrationDb, CliError> {
-    describe::load(file).map(|(_, db)| db)
-}
-
-fn storage_error(error: StorageError) -> CliError {
-    raftlookupd_raft::Error::from(error).into()
 }
 
 /// Creates the data path, and prints what to do next.
@@ -466,15 +433,6 @@ mod tests {
         };
         backup.commit().unwrap();
         assert!(link.is_symlink() && !file.is_symlink());
-    }
-
-    #[test]
-    fn a_backup_of_another_user_gets_a_remedy() {
-        let error = |kind: io::ErrorKind| open_error(Path::new("a.backup"), kind.into());
-        let denied = error(io::ErrorKind::PermissionDenied);
-        assert_eq!(denied.kind, FailureKind::Storage);
-        assert!(denied.reason.contains("as root"), "{denied}");
-        assert!(!error(io::ErrorKind::NotFound).reason.contains("as root"));
     }
 
     #[test]

@@ -9,18 +9,22 @@
 //! | the response is lost | next endpoint | the outcome is unknown; next endpoint only if it is safe to repeat |
 //!
 //! - `routes` has a typed method for the routes that commands use.
+//! - `lookupd` has those for reading and importing a whole registry, which may belong to an nsqlookupd.
 //! - `response` interprets what an endpoint has sent. PURE.
 //! - `transport`, `address`, `credentials` and `token` say how to reach a member.
 //! - `retry` repeats requests, and `concurrent` sends many at a time.
+//! - `views` combines what the endpoints say about each other. PURE.
 
 pub(super) mod address;
 pub(super) mod concurrent;
 pub(super) mod credentials;
+pub(super) mod lookupd;
 mod response;
 pub(super) mod retry;
 mod routes;
 pub(super) mod token;
 pub(super) mod transport;
+pub(super) mod views;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

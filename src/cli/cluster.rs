@@ -1,15 +1,13 @@
-//! Runs `raftlookupd cluster`: shows and changes the members of a cluster.
+//! Runs `raftlookupd cluster` and `status`: shows and changes the members of a cluster.
 //!
 //! The command uses the HTTP interface of the first endpoint that responds; that member forwards changes to the leader.
 //! Exit statuses distinguish the kinds of failures, so that scripts need not parse text.
 //!
 //! - `show` formats the list of members. PURE.
 //! - `status` reports the health of the cluster.
-//! - `views` combines what the endpoints say about each other. PURE.
 
 mod show;
 mod status;
-mod views;
 
 use std::time::{Duration, Instant};
 
@@ -24,8 +22,20 @@ use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
-pub(super) use status::{STATUS_HELP, status};
-pub(super) use views::CombinedView;
+use status::{STATUS_HELP, status};
+
+/// Shows the members, their problems, and the size of the registry
+#[derive(Debug, Args)]
+#[command(after_help = STATUS_HELP)]
+pub(super) struct StatusCommand {
+    #[command(flatten)]
+    client_args: ClientArgs,
+}
+
+/// Runs `raftlookupd status`, which is short for `cluster status`.
+pub(super) async fn run_status(command: StatusCommand) -> Result<(), CliError> {
+    status(&command.client_args.client()?, command.client_args.output).await
+}
 
 /// Shows and changes the members of a cluster
 #[derive(Debug, Args)]

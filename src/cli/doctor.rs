@@ -21,13 +21,13 @@ use crate::api::{
 };
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
+use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
-use crate::cli::cluster::CombinedView;
 use crate::cli::fleet::Fleet;
 use crate::cli::fleet::outcome::failure_lines;
 use crate::cli::fleet::selection::is_stranded;
+use crate::cli::names::parse_topic_or_channel;
 use crate::cli::output::{OutputFormat, pluralize, print_note, print_result};
-use crate::cli::parse_topic_or_channel;
 use crate::error::{CliError, FailureKind};
 use crate::http_client::dial::resolve;
 use crate::net::address::{is_loopback, join_host_port, split_host_port};

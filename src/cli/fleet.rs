@@ -8,12 +8,14 @@
 //! - `survey` collects both sides for it, and `knowledge` (PURE) says what follows for sure.
 //! - `create` and `delete` change the nsqds, and `outcome` reports what they have done.
 //! - `hints` says what a command without `--on-nsqds` has left undone.
+//! - `lookupds` finds out where the entries in an nsqd's list of lookupds lead.
 
 pub(super) mod comparison;
 mod create;
 mod delete;
 pub(super) mod hints;
 pub(super) mod knowledge;
+pub(super) mod lookupds;
 pub(super) mod outcome;
 pub(super) mod selection;
 pub(super) mod survey;
@@ -27,8 +29,8 @@ use crate::api::RegisteredNsqd;
 use crate::cli::client::ClusterClient;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
+use crate::cli::output::progress::Progress;
 use crate::cli::output::{join_some, print_note};
-use crate::cli::progress::Progress;
 use crate::error::CliError;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::client::{NsqdClient, NsqdError};

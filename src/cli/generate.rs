@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use clap_complete::Shell;
 
-use super::full_command;
-use super::output::write_stdout;
+use crate::cli::output::write_stdout;
 use crate::error::CliError;
 
 /// What to generate.
@@ -34,29 +33,30 @@ Example:
     },
 }
 
-/// Prints completions, or writes man pages.
-pub(super) fn run(generate: &GenerateCommand) -> std::result::Result<(), CliError> {
+/// Prints completions, or writes man pages. `program` declares all commands and flags.
+pub(super) fn run(generate: &GenerateCommand, mut program: clap::Command) -> Result<(), CliError> {
     match generate {
         GenerateCommand::Completion { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut full_command(), "raftlookupd", &mut script);
+            clap_complete::generate(*shell, &mut program, "raftlookupd", &mut script);
             write_stdout(|out| out.write_all(&script)).map(drop)
         }
-        GenerateCommand::Man { folder: dir } => write_man_pages(dir).map_err(|error| {
+        GenerateCommand::Man { folder: dir } => write_man_pages(program, dir).map_err(|error| {
             let reason = format!("cannot write man pages to {}: {error}", dir.display());
             CliError::other(reason)
         }),
     }
 }
 
-fn write_man_pages(dir: &Path) -> std::io::Result<()> {
+fn write_man_pages(program: clap::Command, dir: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
-    clap_mangen::generate_to(full_command(), dir)
+    clap_mangen::generate_to(program, dir)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::full_command;
 
     #[test]
     fn every_shell_completes_every_command() {
@@ -75,7 +75,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("man1");
         let folder = dir.clone();
-        run(&GenerateCommand::Man { folder }).unwrap();
+        run(&GenerateCommand::Man { folder }, full_command()).unwrap();
         for (page, text) in [
             ("raftlookupd.1", "initial\\-cluster"),
             ("raftlookupd-explain.1", "raftlookupd explain orders"),

@@ -19,13 +19,15 @@ use crate::cli::client::credentials::{TlsArgs, read_flag_file};
 use crate::cli::client::endpoints_from_environment;
 use crate::cli::client::transport::member_client;
 use crate::cli::output::{print_note, print_text};
-use crate::cli::{CliAction, parse_args};
 use crate::config;
 use crate::config::{ENDPOINTS_VAR, Invocation, TlsFiles};
 use crate::error::{CliError, FailureKind};
 use crate::net::address::split_host_port;
 use crate::security::tls;
 use crate::text::escape::escape;
+
+/// Returns the flags of the member that a program starts with these arguments, if it starts one.
+type MemberFlagsParser = fn(&OsStr, Vec<OsString>) -> Option<Vec<OsString>>;
 
 /// Timeout for the whole request. A member responds to a probe within 100 ms in every state.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,9 +67,12 @@ enum Probe {
 }
 
 /// Sends the probe, and prints a line.
-pub(super) async fn run(health: HealthCommand) -> std::result::Result<(), CliError> {
+pub(super) async fn run(
+    health: HealthCommand,
+    parse: MemberFlagsParser,
+) -> std::result::Result<(), CliError> {
     let command_line = std::fs::read(PID_1_CMDLINE_PATH).unwrap_or_default();
-    let flags = member_flags(&command_line);
+    let flags = member_flags(&command_line, parse);
     let endpoint = match health.endpoint {
         // A container's check is about its own member, wherever the other commands are sent.
         None if flags.is_none() => endpoint_from_environment()?,
@@ -178,7 +183,7 @@ fn find_local_member(flags: Vec<OsString>) -> Result<LocalMember, CliError> {
 }
 
 /// Returns the member's flags from a command line of NUL-terminated arguments; `None` if it does not run a member.
-fn member_flags(command_line: &[u8]) -> Option<Vec<OsString>> {
+fn member_flags(command_line: &[u8], parse: MemberFlagsParser) -> Option<Vec<OsString>> {
     // Empty arguments are values, as in `--log-prefix ""`.
     let terminated = command_line.strip_suffix(b"\0").unwrap_or(command_line);
     let mut args = terminated.split(|byte| *byte == 0).map(OsStr::from_bytes);
@@ -186,10 +191,7 @@ fn member_flags(command_line: &[u8]) -> Option<Vec<OsString>> {
         let name = Path::new(arg).file_name().and_then(OsStr::to_str);
         name.is_some_and(|name| PROGRAM_NAMES.contains(&name))
     })?;
-    match parse_args(program, args.map(OsStr::to_os_string)) {
-        Ok(CliAction::RunMember(flags)) => Some(flags),
-        _ => None,
-    }
+    parse(program, args.map(OsStr::to_os_string).collect())
 }
 
 /// Converts an address to listen on to one that can be dialled.
@@ -233,14 +235,22 @@ mod tests {
             ),
             ("raftlookupd\0", &[]),
         ] {
-            assert_eq!(member_flags(line.as_bytes()).unwrap(), expected, "{line}");
+            assert_eq!(
+                member_flags(line.as_bytes(), crate::cli::parse_member_flags).unwrap(),
+                expected,
+                "{line}"
+            );
         }
         for line in [
             "/usr/lib/systemd/systemd\0--system\0",
             "raftlookupd\0health\0",
             "",
         ] {
-            assert_eq!(member_flags(line.as_bytes()), None, "{line}");
+            assert_eq!(
+                member_flags(line.as_bytes(), crate::cli::parse_member_flags),
+                None,
+                "{line}"
+            );
         }
     }
 

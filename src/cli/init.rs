@@ -23,10 +23,10 @@ use clap::Args;
 use raftlookupd_raft::Networks;
 
 use crate::auth::{Scope, hex};
-use crate::cli::authority::{Authority, CA_LIFETIME};
 use crate::cli::output::{print_note, print_text};
-use crate::cli::private_files::{self, PrivateFile};
-use crate::cli::token;
+use crate::cli::secrets::authority::{Authority, CA_LIFETIME};
+use crate::cli::secrets::private_files::{self, PrivateFile};
+use crate::cli::secrets::token;
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use contents::ConfigFile;

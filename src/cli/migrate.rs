@@ -1,7 +1,7 @@
 //! Runs `raftlookupd import` and `raftlookupd diff`, which help to migrate from nsqlookupd to a
 //! cluster.
 //!
-//! Both commands `fetch` an `inventory` of the sources and of the cluster, through a `client` of each. `diff` prints
+//! Both commands `fetch` an inventory of the sources and of the cluster. `diff` prints
 //! how the inventories differ; `import` creates in the cluster what only the sources have. Everything uses the public
 //! HTTP interface, so each side can be an nsqlookupd or a member. The source of an import can also be a backup.
 //!
@@ -11,13 +11,10 @@
 //! - Everything is read before anything is written.
 //! - Names from the network are validated before they are used or printed.
 
-mod client;
 mod diff;
 mod fetch;
 mod import;
-mod inventory;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -26,9 +23,9 @@ use clap::Subcommand;
 
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
-use crate::cli::client::{ClientArgs, endpoints_from_environment};
+use crate::cli::client::endpoints_from_environment;
 use crate::cli::fleet::OnNsqdsArgs;
-use crate::cli::parse_topic_or_channel;
+use crate::cli::names::parse_topic_or_channel;
 use crate::config::ENDPOINTS_VAR;
 use crate::error::{CliError, Error, FailureKind};
 
@@ -156,17 +153,6 @@ pub(crate) fn normalize_dashes(arg: OsString) -> OsString {
             format!("-{text}").into()
         }
         _ => arg,
-    }
-}
-
-/// The non-ephemeral topics and channels of these nsqlookupds, or of the cluster if `from` is empty.
-pub(super) async fn durable_names(
-    client_args: &ClientArgs,
-    from: &[Address],
-) -> Result<BTreeMap<String, BTreeSet<String>>, CliError> {
-    match fetch::fetch_union(client_args, from).await {
-        Ok(inventory) => Ok(inventory.durable_names()),
-        Err(error) => Err(error.with_kind(FailureKind::Other)),
     }
 }
 

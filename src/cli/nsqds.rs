@@ -7,12 +7,9 @@
 //! the nsqd is connected to all members that it keeps, and is restored if one of those connections depended on it.
 //! That check can take seconds, so once the first nsqd has passed it, it runs while the next nsqds are updated.
 //!
-//! - `lookupds` reads an nsqd's list, and `target` (PURE) decides where its entries lead.
-//! - `plan` decides which members each nsqd gets. PURE.
+//! `plan` decides which members each nsqd gets. PURE.
 
-mod lookupds;
 mod plan;
-mod target;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -28,19 +25,19 @@ use crate::api::{self, RegisteredNsqd};
 use crate::cli::client::address::parse_nsqd_address;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
+use crate::cli::fleet::lookupds::{
+    AssignableMembers, LookupdClassifier, drop_command, resolve_lookupd,
+};
 use crate::cli::fleet::outcome::NO_NSQDS_WARNING;
 use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::output::{
-    OutputFormat, format_table, join_or, pluralize, print_note, print_result, shell_quote,
+    OutputFormat, format_table, join_or, pluralize, print_note, print_result,
 };
 use crate::error::{CliError, FailureKind};
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect, try_addresses};
 use crate::text::escape::escape;
-pub(super) use lookupds::LookupdClassifier;
-use lookupds::resolve_lookupd;
-pub(super) use plan::LookupdEntry;
-use plan::{AssignableMembers, ListChange, NsqdState, PlanOptions, plan_changes};
+use plan::{ListChange, NsqdState, PlanOptions, plan_changes};
 
 /// How long an nsqd may take to register with a new member. It connects immediately, but queries its other lookupds
 /// first.
@@ -141,14 +138,6 @@ fn nsqd_table(mut response: api::Nsqds) -> String {
         ]
     }));
     format_table(&rows)
-}
-
-/// The command that removes a lookupd from all nsqds, whether or not this machine can tell where it leads.
-pub(super) fn drop_command(address: &str) -> String {
-    format!(
-        "raftlookupd nsqds update --drop={} --yes",
-        shell_quote(address)
-    )
 }
 
 /// An nsqd whose identity was verified.

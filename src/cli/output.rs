@@ -4,6 +4,8 @@
 //! a script would otherwise continue with a truncated file. A closed pipe is not a failure: the reader needs no more
 //! output, the command finishes its changes, and its exit status still reports the result.
 
+pub(crate) mod progress;
+
 use std::io::{self, BufWriter, ErrorKind, Write};
 
 use chrono::{DateTime, SecondsFormat};

@@ -13,8 +13,8 @@ use crate::cli::fleet::Fleet;
 use crate::cli::fleet::comparison::{Queue, QueueProblem};
 use crate::cli::fleet::outcome::{NO_NSQDS_WARNING, failure_lines, failures_to_json};
 use crate::cli::fleet::selection::{Purpose, select};
+use crate::cli::names::parse_topic_or_channel;
 use crate::cli::output::{format_table, join_or, join_some, pluralize, print_note, print_result};
-use crate::cli::parse_topic_or_channel;
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 

@@ -2,7 +2,6 @@
 //! lost, and lets a member start over. The data paths must not be in use.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,9 +12,9 @@ use raftlookupd_raft::storage::own_files;
 use serde::Serialize;
 use serde_json::json;
 
+use crate::cli::data_path::{chown_to_owner, warn_of_original_nsqds};
 use crate::cli::output::{
-    OutputFormat, format_fields, format_registry_size, format_utc, pluralize, print_note,
-    print_result, print_text,
+    OutputFormat, format_fields, format_registry_size, format_utc, print_result, print_text,
 };
 use crate::error::{CliError, Error};
 use crate::text::durations::format_duration;
@@ -92,17 +91,6 @@ pub(super) async fn run(recover: RecoverCommand) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Warns that a new cluster has inherited nsqds. A real recovery needs them listed, but a rehearsal does not.
-pub(super) fn warn_of_original_nsqds(count: usize) {
-    if count > 0 {
-        print_note(&format!(
-            "warning: the new cluster starts with {} of the original cluster. If this is a rehearsal or a copy, keep \
-             consumers away from it: they could connect to production's nsqds and take their messages.",
-            pluralize(count, "nsqd")
-        ));
-    }
-}
-
 fn set_all_aside(recover: &RecoverCommand) -> Result<(), CliError> {
     let (mut text, mut results) = (String::new(), Vec::new());
     for data_path in &recover.data_path {
@@ -120,16 +108,6 @@ fn set_all_aside(recover: &RecoverCommand) -> Result<(), CliError> {
         results.push(json!({ "data_path": shown, "set_aside": moved_to }));
     }
     print_result(recover.output, &json!({ "data_paths": results }), &text)
-}
-
-/// Changes the owner of files that root has created to the service's user, if that user owns the data path. Otherwise
-/// the member may run as root, or as a user in the directory's group, as on OpenShift.
-pub(super) fn chown_to_owner(data_path: &Path) {
-    let owner = |path: &Path| Some(path.metadata().ok()?.uid());
-    // The lock file was created by the member's first start.
-    if owner(&data_path.join(own_files::LOCK_FILE)) == owner(data_path) {
-        own_files::chown_to_dir_owner(data_path);
-    }
 }
 
 /// Sets the data in a data path aside. Returns its new directory; `None` if there is no data.
@@ -304,6 +282,8 @@ impl DataPathReport {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+
     use std::os::unix::fs::lchown;
 
     use raftlookupd_raft::storage::registry::db::Totals;

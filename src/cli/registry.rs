@@ -1,5 +1,5 @@
 //! Runs the commands that show and change what the registry holds: `raftlookupd lookup`, `watch`,
-//! `explain`, `topic create` and others, and `status`.
+//! `explain`, `topic create` and others.
 //!
 //! As with `raftlookupd cluster`, all requests go to the HTTP interface of the first endpoint that responds, and the
 //! exit status says what happened.
@@ -22,8 +22,11 @@ use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use crate::api::{Channels, Explained, Lookup, Nodes, Topics};
 use crate::cli::client::address::{Address, parse_nsqd_address};
 use crate::cli::client::{ClientArgs, ClusterClient, WithJson};
+use crate::cli::declaration::format_declaration;
+use crate::cli::fleet::hints::warn_of_missing;
+use crate::cli::inventory::fetch::durable_names;
+use crate::cli::names::parse_topic_or_channel;
 use crate::cli::output::{OutputFormat, print_note, print_result, print_text};
-use crate::cli::{apply, cluster, migrate, parse_topic_or_channel};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::{format_duration, parse_duration_with_days};
 use change::{Change, ChangeArgs, DeleteArgs, Verb};
@@ -74,9 +77,6 @@ impl FromArgMatches for RegistryCommand {
 /// The commands about the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum RegistrySubcommand {
-    /// Shows the members, their problems, and the size of the registry
-    #[command(after_help = cluster::STATUS_HELP)]
-    Status,
     /// Shows the nsqds and channels of a topic, as consumers see them
     #[command(after_help = "\
 Example:
@@ -304,7 +304,6 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
     let client = command.client_args.client()?;
     let output = command.client_args.output;
     match command.subcommand {
-        RegistrySubcommand::Status => cluster::status(&client, output).await,
         RegistrySubcommand::Lookup { topic } => {
             let response = client.lookup(&topic).await?;
             print_response(output, response, |body: Lookup| body.into_text(&topic))
@@ -314,8 +313,8 @@ pub(super) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             declared: true,
             from,
         } => {
-            let topics = migrate::durable_names(&command.client_args, &from).await?;
-            print_text(&apply::format_declaration(&topics))
+            let topics = durable_names(&command.client_args, &from).await?;
+            print_text(&format_declaration(&topics))
         }
         RegistrySubcommand::Topics { .. } => {
             let response = client.topics().await?;
@@ -423,7 +422,7 @@ async fn idle(
             Err(error) => print_note(&format!("cannot check all declared names: {error}")),
         }
     }
-    apply::warn_of_missing(&names.pinned);
+    warn_of_missing(&names.pinned);
     Ok(())
 }
 

@@ -4,16 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::output::{PipeState, format_utc, print_note, write_stdout};
-use crate::auth::{Scope, check_name, hash_token, hex};
+use crate::auth::{Scope, check_name};
+use crate::cli::output::{PipeState, print_note, write_stdout};
+use crate::cli::secrets::token::{NewToken, generate};
 use crate::error::CliError;
 use crate::text::durations::{parse_duration_with_days, to_millis, unix_millis};
-
-/// Makes tokens recognizable, for people and for tools that search for leaked secrets.
-const TOKEN_PREFIX: &str = "rlk_";
-
-/// The scopes of an administrator.
-pub(super) const ALL_SCOPES: [Scope; 4] = [Scope::Read, Scope::Write, Scope::Cluster, Scope::Debug];
 
 /// Makes a token for HTTP clients
 ///
@@ -58,42 +53,6 @@ pub(super) fn run(command: &TokenCommand) -> std::result::Result<(), CliError> {
     Ok(())
 }
 
-/// A token that no auth file contains yet.
-pub(super) struct NewToken {
-    /// What the client sends.
-    pub(super) secret: String,
-    /// The lines for the auth file.
-    pub(super) entry: String,
-}
-
-/// Generates a token. `expiry` is in milliseconds since 1970.
-pub(super) fn generate(name: &str, scopes: &[Scope], expiry: Option<u64>) -> NewToken {
-    let secret = format!("{TOKEN_PREFIX}{}", hex(&rand::random::<[u8; 32]>()));
-    let quoted = |scope: &Scope| format!("\"{}\"", scope.name());
-    let scopes = Vec::from_iter(scopes.iter().map(quoted)).join(", ");
-    let expires = expiry.map(|time| format!("expires = {}\n", format_utc(time)));
-    let entry = format!(
-        "[tokens.{name}]\nhash = \"{}\"\nscopes = [{scopes}]\n{}",
-        hash_token(&secret),
-        expires.unwrap_or_default()
-    );
-    NewToken { secret, entry }
-}
-
 fn parse_token_name(text: &str) -> std::result::Result<String, String> {
     check_name(text).map(|()| text.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_entry_is_a_valid_auth_file() {
-        let entry = generate("ci", &[Scope::Read, Scope::Write], Some(1_800_086_400_000)).entry;
-        let start = "[tokens.ci]\nhash = \"sha256:";
-        let end = "scopes = [\"read\", \"write\"]\nexpires = 2027-01-16T08:00:00Z\n";
-        assert!(entry.starts_with(start) && entry.ends_with(end), "{entry}");
-        crate::auth::AccessRules::parse(&entry).unwrap();
-    }
 }

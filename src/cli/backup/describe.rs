@@ -9,7 +9,7 @@ use raftlookupd_raft::storage::backup::{BackupOrigin, BackupReader};
 use raftlookupd_raft::storage::registry::db::{ProducerView, QueryContext, RegistrationDb, Totals};
 use serde::Serialize;
 
-use crate::cli::backup::{open, storage_error};
+use crate::cli::backup_file::{open, storage_error};
 use crate::cli::output::{OutputFormat, format_fields, format_utc, print_text, write_stdout};
 use crate::error::CliError;
 use crate::net::address::join_host_port;

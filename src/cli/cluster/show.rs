@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlookupd_raft::health::{MemberHealth, Problem, Role, human_duration, is_running};
 
 use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
-use crate::cli::cluster::CombinedView;
+use crate::cli::client::views::CombinedView;
 use crate::cli::output::{format_table, shell_quote};
 use crate::config::DEFAULT_PEER_PORT;
 use crate::net::address::split_host_port;

@@ -6,15 +6,15 @@ use raftlookupd_raft::health::Problem;
 use serde_json::{Value, json};
 
 use crate::api::{ChannelGap, ClusterHealth, ClusterStatus, Members};
+use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClusterClient, MIXED_CLUSTERS_ADVICE, WithJson};
-use crate::cli::cluster::CombinedView;
 use crate::cli::fleet::hints::describe_gaps;
 use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 
 /// The end of the help of `status` and `cluster status`.
-pub(crate) const STATUS_HELP: &str = "\
+pub(super) const STATUS_HELP: &str = "\
 Example:
   raftlookupd status --endpoints=host1:4161,host2:4161
 STATE: up, unreachable, cut-off (it responds to this command, but not to its peers), behind (it has not caught up),
@@ -25,7 +25,7 @@ gaps (those of /gaps, which do not change the exit status; null if they are unkn
 Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.";
 
 /// Prints the members, the size of the registry, and the problems.
-pub(crate) async fn status(client: &ClusterClient, output: OutputFormat) -> Result<(), CliError> {
+pub(super) async fn status(client: &ClusterClient, output: OutputFormat) -> Result<(), CliError> {
     let mut report = Report::fetch(client).await?;
     // A stale registry would show gaps that were closed. Members before 0.7.0 lack the route.
     if report.health.quorum {

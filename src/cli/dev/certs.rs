@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::cli::authority::{Authority, CA_LIFETIME};
 use crate::cli::client::token::Token;
 use crate::cli::dev::HOST;
 use crate::cli::output::shell_quote;
-use crate::cli::{private_files, token};
+use crate::cli::secrets::authority::{Authority, CA_LIFETIME};
+use crate::cli::secrets::{private_files, token};
 use crate::error::CliError;
 
 /// The credential files of a cluster. All members share one certificate, because they have the same address.

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::api::{PinnedName, Producer, RepairStatus};
 use crate::cli::client::MIXED_CLUSTERS_ADVICE;
-use crate::cli::nsqds::LookupdEntry;
+use crate::cli::fleet::lookupds::LookupdEntry;
 use crate::cli::output::join_some;
 use crate::net::address::{is_loopback_host, join_host_port, split_host_port};
 use crate::text::escape::escape;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::findings::{ProbeResult, SurveyedNsqd};
+use crate::cli::fleet::lookupds::LookupdClassifier;
 use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::fleet::survey::FleetSurvey;
 use crate::cli::fleet::{Fleet, visit_each};
-use crate::cli::nsqds::LookupdClassifier;
 use crate::cli::output::print_note;
 use crate::http_client::dial::resolve;
 use crate::nsqd::client::{

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::findings::{Finding, SurveyedNsqd};
 use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
-use crate::cli::nsqds::drop_command;
+use crate::cli::fleet::lookupds::drop_command;
 use crate::cli::output::{join_some, shell_quote};
 
 /// A member or a command that was lost while it created channels leaves their topic paused.
@@ -171,7 +171,7 @@ pub(super) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::nsqds::LookupdEntry;
+    use crate::cli::fleet::lookupds::LookupdEntry;
 
     #[test]
     fn a_name_that_does_not_resolve_is_reported_unless_it_may_be_a_member() {

@@ -103,7 +103,7 @@ mod tests {
     use super::super::findings::{MemberReport, SurveyedMember, SurveyedNsqd};
     use super::*;
     use crate::api::{RepairStatus, UnreachableNsqd};
-    use crate::cli::nsqds::LookupdEntry;
+    use crate::cli::fleet::lookupds::LookupdEntry;
 
     /// A survey of the members a, b and c.
     fn survey(repairs: [Option<RepairStatus>; 3]) -> Survey {

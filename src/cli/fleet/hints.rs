@@ -9,10 +9,11 @@ use raftlookupd_raft::storage::registry::values::RegistrationKey;
 
 use super::Fleet;
 use super::comparison::{Names, contains, format_name, group_names};
-use crate::api::ChannelGap;
+use crate::api::{ChannelGap, PinnedName};
 use crate::cli::client::ClusterClient;
 use crate::cli::output::{join_some, pluralize, print_note, shell_quote};
 use crate::error::{CliError, FailureKind};
+use crate::text::escape::escape;
 
 /// How to make an nsqd register a name that was deleted only from the registry.
 pub(crate) const RECONNECT_ADVICE: &str = "An nsqd registers all its names when it reconnects: restart the nsqd, or restart one \
@@ -222,4 +223,28 @@ async fn count_holders(
         None => Vec::new(),
     };
     Some(with_topic.saturating_sub(gaps.iter().map(|gap| gap.nsqds).sum()))
+}
+
+/// Warns of the declared names among these pins that were deleted, and says how to restore them.
+pub(crate) fn warn_of_missing(pins: &[PinnedName]) {
+    let missing = Vec::from_iter(pins.iter().filter(|pin| pin.is_missing()));
+    if missing.is_empty() {
+        return;
+    }
+    for pin in &missing {
+        let (set, topic) = (pin.set.as_deref().unwrap_or_default(), &pin.topic);
+        let problem = match &pin.channel {
+            None => format!("topic {topic}, which was deleted"),
+            Some(channel) => {
+                format!("channel {channel} of {topic}, which was deleted and can miss messages")
+            }
+        };
+        print_note(&escape(&format!(
+            "warning: the set {set} declares {problem}"
+        )));
+    }
+    print_note(
+        "if the deletion is intended, remove the name from the set's file, and run raftlookupd apply FILE --prune",
+    );
+    print_note("otherwise, run raftlookupd apply FILE --on-nsqds to restore the name");
 }

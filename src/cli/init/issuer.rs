@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use rustls::pki_types::UnixTime;
 
-use crate::cli::authority::{Authority, is_generated_ca};
 use crate::cli::init::directory::ClusterDirectory;
 use crate::cli::init::file;
 use crate::cli::init::members::{Member, parse_host};
 use crate::cli::output::print_note;
-use crate::cli::private_files::PrivateFile;
+use crate::cli::secrets::authority::{Authority, is_generated_ca};
+use crate::cli::secrets::private_files::PrivateFile;
 use crate::error::CliError;
 use crate::security::describe::format_time;
 use crate::security::issuers::TrustedCa;

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
+use crate::cli::inventory::{Inventory, NsqdAddress, TopicContents};
 use crate::cli::migrate::RegistryArgs;
 use crate::cli::migrate::fetch::Inventories;
-use crate::cli::migrate::inventory::{Inventory, NsqdAddress, TopicContents};
 use crate::cli::output::{print_note, print_text};
 use crate::error::CliError;
 
@@ -178,36 +178,9 @@ impl fmt::Display for Item {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
-    use crate::cli::migrate::inventory::ProducerListing;
-
-    /// From lines such as `topic: channel +host:port -host:port`, the last with a tombstone.
-    pub(in crate::cli::migrate) fn inventory(lines: &[&str]) -> Inventory {
-        let mut inventory = Inventory::default();
-        for line in lines {
-            let (name, items) = line.split_once(':').unwrap();
-            let topic = inventory.topics.entry(name.into()).or_default();
-            for word in items.split_whitespace() {
-                let Some(address) = word.strip_prefix(['+', '-']) else {
-                    topic.channels.insert(word.into());
-                    continue;
-                };
-                let (host, port) = address.split_once(':').unwrap();
-                let tcp_port = port.parse().unwrap();
-                let producer = NsqdAddress {
-                    broadcast_address: host.into(),
-                    tcp_port,
-                };
-                let listing = ProducerListing {
-                    http_port: tcp_port + 1,
-                    tombstoned: word.starts_with('-'),
-                };
-                topic.add_producer(producer, listing);
-            }
-        }
-        inventory
-    }
+    use crate::cli::inventory::tests::inventory;
 
     #[test]
     fn differences_are_listed_by_topic() {

@@ -7,15 +7,16 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::cli::client::concurrent::for_each_concurrent;
+use crate::cli::client::lookupd::LookupdClient;
 use crate::cli::fleet::comparison::Names;
 use crate::cli::fleet::hints::{CREATE_ADVICE, RECONNECT_ADVICE, warn_of_spreading};
+use crate::cli::inventory::Inventory;
+use crate::cli::inventory::fetch::read_backup;
 use crate::cli::migrate::ImportArgs;
-use crate::cli::migrate::client::LookupdClient;
 use crate::cli::migrate::diff::{Difference, Item, Side, compare};
-use crate::cli::migrate::fetch::{Inventories, read_backup};
-use crate::cli::migrate::inventory::Inventory;
+use crate::cli::migrate::fetch::Inventories;
+use crate::cli::output::progress::Progress;
 use crate::cli::output::{OutputFormat, join_some, pluralize, print_note, print_text};
-use crate::cli::progress::Progress;
 use crate::error::CliError;
 
 /// Reads both sides and creates what is missing; a dry run only prints it. After an error, the items that were already
@@ -271,7 +272,7 @@ impl fmt::Display for Counts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::migrate::diff::tests::inventory;
+    use crate::cli::inventory::tests::inventory;
 
     fn import_output(source: &[&str], target: &[&str]) -> String {
         let plan = ImportPlan::new(&inventory(source), &inventory(target));

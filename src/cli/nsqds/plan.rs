@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The members that can be assigned to nsqds: each member's name, and its `host:port` for nsqds.
-pub(super) type AssignableMembers = BTreeMap<String, String>;
+use crate::cli::fleet::lookupds::{AssignableMembers, LookupdEntry};
 
 /// The options of an update.
 #[derive(Debug, Clone, Copy)]
@@ -51,21 +50,6 @@ impl NsqdState {
     fn is_disconnected_from(&self, member: &str) -> bool {
         self.has_in_list(member) && !self.connected.contains(member)
     }
-}
-
-/// A lookupd in the list of an nsqd.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LookupdEntry {
-    pub(crate) address: String,
-    /// The member at this address, if it is known.
-    pub(crate) member: Option<String>,
-    /// Whether nothing responds at this address.
-    pub(crate) is_unreachable: bool,
-    /// Whether the address may resolve differently for the nsqd than for this command. Such an entry is dropped only
-    /// if the user names it.
-    pub(crate) is_uncertain: bool,
-    /// Whether its name has no address on this machine, or the resolver does not respond.
-    pub(crate) is_unresolved: bool,
 }
 
 /// What changes in the list of an nsqd.

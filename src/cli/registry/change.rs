@@ -9,7 +9,6 @@ use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde_json::{Value, json};
 
 use crate::api::PinnedNames;
-use crate::cli::apply::warn_of_missing;
 use crate::cli::client::ClusterClient;
 use crate::cli::fleet::comparison::group_names;
 use crate::cli::fleet::{Deletion, Fleet, OnNsqdsArgs, hints};
@@ -308,7 +307,7 @@ async fn warn_if_declared(
             pin.topic == topic && (channel.is_none() || pin.channel.as_deref() == channel)
         });
         if !is_dry_run {
-            warn_of_missing(&pinned);
+            hints::warn_of_missing(&pinned);
         } else if let Some(set) = pinned.iter().find_map(|pin| pin.set.as_ref()) {
             print_note(&format!(
                 "warning: the set {set} declares what would be deleted"

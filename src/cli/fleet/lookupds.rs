@@ -1,13 +1,34 @@
 //! Reads an nsqd's list of lookupds, and finds out where its entries lead.
 
+mod target;
+
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::plan::{AssignableMembers, LookupdEntry};
-use super::target::{EntryTarget, MemberAddresses, entry_target};
 use crate::api::Producer;
+use crate::cli::output::shell_quote;
 use crate::http_client::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
 use crate::net::address::split_host_port;
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect};
+use target::{EntryTarget, MemberAddresses, entry_target};
+
+/// The members that can be assigned to nsqds: each member's name, and its `host:port` for nsqds.
+pub(crate) type AssignableMembers = BTreeMap<String, String>;
+
+/// A lookupd in the list of an nsqd.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LookupdEntry {
+    pub(crate) address: String,
+    /// The member at this address, if it is known.
+    pub(crate) member: Option<String>,
+    /// Whether nothing responds at this address.
+    pub(crate) is_unreachable: bool,
+    /// Whether the address may resolve differently for the nsqd than for this command. Such an entry is dropped only
+    /// if the user names it.
+    pub(crate) is_uncertain: bool,
+    /// Whether its name has no address on this machine, or the resolver does not respond.
+    pub(crate) is_unresolved: bool,
+}
 
 /// Tells the members from the other entries of a list.
 pub(crate) struct LookupdClassifier {
@@ -49,7 +70,7 @@ impl LookupdClassifier {
 
 /// Resolves `host:port`. The list is empty if the name has no address. Returns `None` if the resolver does not respond,
 /// or for forms that only Go understands, such as `:4160`.
-pub(super) async fn resolve_lookupd(address: &str) -> Option<Vec<SocketAddr>> {
+pub(crate) async fn resolve_lookupd(address: &str) -> Option<Vec<SocketAddr>> {
     let (host, port) = split_host_port(address).ok()?;
     if host.is_empty() {
         return None;
@@ -86,4 +107,12 @@ async fn classify_entry(
         is_uncertain,
         is_unresolved,
     }
+}
+
+/// The command that removes a lookupd from all nsqds, whether or not this machine can tell where it leads.
+pub(crate) fn drop_command(address: &str) -> String {
+    format!(
+        "raftlookupd nsqds update --drop={} --yes",
+        shell_quote(address)
+    )
 }

@@ -10,7 +10,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const TERMINAL_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of one task.
-pub(super) struct Progress {
+pub(crate) struct Progress {
     label: String,
     total: usize,
     done: usize,
@@ -19,7 +19,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(label: String, total: usize) -> Progress {
+    pub(crate) fn new(label: String, total: usize) -> Progress {
         Progress {
             label,
             total,
@@ -30,7 +30,7 @@ impl Progress {
     }
 
     /// Creates a progress that is reported only on a terminal.
-    pub(super) fn on_terminal(label: &str, total: usize) -> Progress {
+    pub(crate) fn on_terminal(label: &str, total: usize) -> Progress {
         let interval = if std::io::stderr().is_terminal() {
             TERMINAL_REPORT_INTERVAL
         } else {
@@ -43,12 +43,12 @@ impl Progress {
     }
 
     /// Counts a finished step.
-    pub(super) fn increment(&mut self) {
+    pub(crate) fn increment(&mut self) {
         self.done += 1;
         self.report_if_due();
     }
 
-    pub(super) fn report_if_due(&mut self) {
+    pub(crate) fn report_if_due(&mut self) {
         if self.last_report.elapsed() >= self.interval {
             self.last_report = Instant::now();
             print_note(&format!("{}: {} of {}", self.label, self.done, self.total));

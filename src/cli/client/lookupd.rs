@@ -21,7 +21,7 @@ const STALE_ADVICE: &str =
 
 /// The role of a registry in a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub(crate) enum Role {
     /// Only read. `stale` also accepts responses that no quorum has confirmed.
     Source { stale: bool },
     /// The cluster. Only linearizable reads decide what is missing there.
@@ -30,16 +30,16 @@ pub(super) enum Role {
 
 /// A client of one side of a migration. Requests are retried, so ping it first to report a wrong address immediately.
 #[derive(Clone)]
-pub(super) struct LookupdClient {
+pub(crate) struct LookupdClient {
     role: Role,
     /// Its addresses, for errors.
     name: Rc<str>,
     /// Sends requests without retries.
-    pub(super) client: Rc<ClusterClient>,
+    pub(crate) client: Rc<ClusterClient>,
 }
 
 impl LookupdClient {
-    pub(super) fn new(
+    pub(crate) fn new(
         role: Role,
         addresses: Vec<Address>,
         tls_args: &TlsArgs,
@@ -55,7 +55,7 @@ impl LookupdClient {
     }
 
     /// Sends a GET request. A read from a cluster is linearizable, unless stale responses are allowed.
-    pub(super) async fn get<T: DeserializeOwned>(
+    pub(crate) async fn get<T: DeserializeOwned>(
         &self,
         path: &str,
         params: &[(&str, &str)],
@@ -81,7 +81,7 @@ impl LookupdClient {
     }
 
     /// Creates a topic, channel or tombstone, which is safe to repeat.
-    pub(super) async fn create(&self, path: &str, params: &[(&str, &str)]) -> Result<(), CliError> {
+    pub(crate) async fn create(&self, path: &str, params: &[(&str, &str)]) -> Result<(), CliError> {
         let post = async || self.client.post_idempotent(path, params).await;
         retry(RETRY_TIMEOUT, post).await.map(drop)
     }

@@ -10,13 +10,13 @@ use raftlookupd_raft::storage::fs::durable::AtomicFile;
 use crate::error::CliError;
 
 /// A file's path, and its content.
-pub(super) type PrivateFile = (PathBuf, String);
+pub(crate) type PrivateFile = (PathBuf, String);
 
 /// Writes the files with mode 600, and creates their directories with mode 700.
 ///
 /// The files get their names in the given order, and only after all are on the disk. So a full disk or a missing
 /// permission replaces nothing, and leaves nothing behind.
-pub(super) fn write_all(files: &[PrivateFile]) -> Result<(), CliError> {
+pub(crate) fn write_all(files: &[PrivateFile]) -> Result<(), CliError> {
     let mut new_directories = Vec::new();
     let written = files
         .iter()

@@ -8,7 +8,7 @@ use std::fmt;
 use raftlookupd_raft::storage::registry::values::{RegistrationKey, is_ephemeral};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use crate::cli::parse_topic_or_channel;
+use crate::cli::names::parse_topic_or_channel;
 use crate::text::suggestion::closest_match;
 use crate::text::toml_file;
 
@@ -20,11 +20,11 @@ const MAX_REPORTED_ERRORS: usize = 20;
 
 /// What a file declares.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Declaration {
+pub(crate) struct Declaration {
     /// The name of the set.
-    pub(super) set: String,
+    pub(crate) set: String,
     /// Each channel, and the topics without channels. A declared channel keeps its topic as well.
-    pub(super) names: BTreeSet<RegistrationKey>,
+    pub(crate) names: BTreeSet<RegistrationKey>,
 }
 
 /// A value of either format. Keeps repeated keys, of which JSON's parser would drop all but one.
@@ -38,7 +38,7 @@ enum RawValue {
 
 impl Declaration {
     /// Parses a file, or returns its errors.
-    pub(super) fn parse(content: &[u8]) -> Result<Declaration, Vec<String>> {
+    pub(crate) fn parse(content: &[u8]) -> Result<Declaration, Vec<String>> {
         let text = toml_file::decode(content).map_err(|message| vec![message])?;
         let is_content = |line: &&str| !line.is_empty() && !line.starts_with(['#', '/']);
         let first_line = text.lines().map(str::trim).find(is_content);

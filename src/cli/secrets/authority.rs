@@ -14,7 +14,7 @@ use crate::auth::{hex, sha256};
 use crate::error::CliError;
 
 /// Ten years.
-pub(super) const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
+pub(crate) const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 
 /// A certificate is valid from this long before it was issued, because the clock of its machine may be behind.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(24 * 60 * 60);
@@ -22,20 +22,20 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(24 * 60 * 60);
 const CA_NAME_PREFIX: &str = "raftlookupd CA ";
 
 /// A certificate and its private key, in PEM format.
-pub(super) struct CertifiedKey {
-    pub(super) certificate: String,
-    pub(super) key: String,
+pub(crate) struct CertifiedKey {
+    pub(crate) certificate: String,
+    pub(crate) key: String,
 }
 
 /// A certificate authority. Its name is derived from its key, so the key alone is enough to issue more certificates,
 /// and an old and a new CA in one file have different names.
-pub(super) struct Authority {
+pub(crate) struct Authority {
     key: KeyPair,
 }
 
 impl Authority {
     /// Creates a CA, and returns it with its own certificate and key.
-    pub(super) fn generate() -> Result<(Authority, CertifiedKey), CliError> {
+    pub(crate) fn generate() -> Result<(Authority, CertifiedKey), CliError> {
         let key = generate_key()?;
         let authority = Authority { key };
         let certificate = authority.params()?.self_signed(&authority.key);
@@ -47,12 +47,12 @@ impl Authority {
     }
 
     /// Continues with the CA that has this key.
-    pub(super) fn from_key(pem: &str) -> Result<Authority, rcgen::Error> {
+    pub(crate) fn from_key(pem: &str) -> Result<Authority, rcgen::Error> {
         KeyPair::from_pem(pem).map(|key| Authority { key })
     }
 
     /// Issues a certificate for these host names and IP addresses, with a new key.
-    pub(super) fn issue(
+    pub(crate) fn issue(
         &self,
         subject: &str,
         hosts: &[&str],
@@ -87,7 +87,7 @@ impl Authority {
 }
 
 /// Whether the DER-encoded name of a CA has the form that [`Authority`] gives it.
-pub(super) fn is_generated_ca(name: &[u8]) -> bool {
+pub(crate) fn is_generated_ca(name: &[u8]) -> bool {
     String::from_utf8_lossy(name).contains(CA_NAME_PREFIX)
 }
 

@@ -31,7 +31,7 @@ impl<'a> CombinedView<'a> {
     }
 
     /// Whether the member has responded to the command.
-    pub(super) fn responds(&self, id: u64) -> bool {
+    pub(crate) fn responds(&self, id: u64) -> bool {
         self.responding.contains(&id)
     }
 

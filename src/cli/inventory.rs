@@ -1,4 +1,8 @@
 //! Holds what a registry lists: topics, their channels, their producers. PURE.
+//!
+//! `fetch` reads an inventory from an nsqlookupd, a cluster or a backup.
+
+pub(crate) mod fetch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,46 +15,46 @@ use crate::text::escape::escape;
 
 /// The contents of one registry, or of several together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Inventory {
+pub(crate) struct Inventory {
     /// By name; every name is valid.
-    pub(super) topics: BTreeMap<String, TopicContents>,
+    pub(crate) topics: BTreeMap<String, TopicContents>,
 }
 
 /// The contents of a topic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct TopicContents {
+pub(crate) struct TopicContents {
     /// Every name is valid.
-    pub(super) channels: BTreeSet<String>,
+    pub(crate) channels: BTreeSet<String>,
     /// The active producers, including tombstoned ones.
-    pub(super) producers: BTreeMap<NsqdAddress, ProducerListing>,
+    pub(crate) producers: BTreeMap<NsqdAddress, ProducerListing>,
 }
 
 /// Identifies an nsqd across registries.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct NsqdAddress {
-    pub(super) broadcast_address: String,
-    pub(super) tcp_port: i64,
+pub(crate) struct NsqdAddress {
+    pub(crate) broadcast_address: String,
+    pub(crate) tcp_port: i64,
 }
 
 /// How a producer is listed for a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ProducerListing {
-    pub(super) http_port: i64,
-    pub(super) tombstoned: bool,
+pub(crate) struct ProducerListing {
+    pub(crate) http_port: i64,
+    pub(crate) tombstoned: bool,
 }
 
 /// The number of items of each kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Totals {
-    pub(super) topics: usize,
-    pub(super) channels: usize,
-    pub(super) producers: usize,
-    pub(super) tombstones: usize,
+pub(crate) struct Totals {
+    pub(crate) topics: usize,
+    pub(crate) channels: usize,
+    pub(crate) producers: usize,
+    pub(crate) tombstones: usize,
 }
 
 impl Inventory {
     /// Merges inventories. A producer is tombstoned if any inventory has a tombstone for it.
-    pub(super) fn union<'a>(inventories: impl IntoIterator<Item = &'a Inventory>) -> Inventory {
+    pub(crate) fn union<'a>(inventories: impl IntoIterator<Item = &'a Inventory>) -> Inventory {
         let mut union = Inventory::default();
         for (name, topic) in inventories.into_iter().flat_map(|one| &one.topics) {
             let merged = union.topics.entry(name.clone()).or_default();
@@ -63,7 +67,7 @@ impl Inventory {
     }
 
     /// Adds an nsqd to its topics. A topic that is not listed was deleted between the requests.
-    pub(super) fn add_nsqd(&mut self, node: ListedNsqd) {
+    pub(crate) fn add_nsqd(&mut self, node: ListedNsqd) {
         for (index, name) in node.topics.iter().enumerate() {
             let Some(topic) = self.topics.get_mut(name) else {
                 continue;
@@ -81,12 +85,12 @@ impl Inventory {
     }
 
     /// How the producer is listed for the topic.
-    pub(super) fn listing(&self, topic: &str, producer: &NsqdAddress) -> Option<&ProducerListing> {
+    pub(crate) fn listing(&self, topic: &str, producer: &NsqdAddress) -> Option<&ProducerListing> {
         self.topics.get(topic)?.producers.get(producer)
     }
 
     /// The topics with their channels, without ephemeral names.
-    pub(super) fn durable_names(self) -> BTreeMap<String, BTreeSet<String>> {
+    pub(crate) fn durable_names(self) -> BTreeMap<String, BTreeSet<String>> {
         self.topics
             .into_iter()
             .filter(|(name, _)| !is_ephemeral(name))
@@ -98,7 +102,7 @@ impl Inventory {
     }
 
     /// Counts everything except ephemeral names.
-    pub(super) fn durable_totals(&self) -> Totals {
+    pub(crate) fn durable_totals(&self) -> Totals {
         let mut totals = Totals::default();
         for (name, topic) in &self.topics {
             if !is_ephemeral(name) {
@@ -114,7 +118,7 @@ impl Inventory {
     }
 
     /// Counts the ephemeral topics, and the ephemeral channels of other topics.
-    pub(super) fn count_ephemeral_names(&self) -> usize {
+    pub(crate) fn count_ephemeral_names(&self) -> usize {
         let count = |(name, topic): (&String, &TopicContents)| {
             if is_ephemeral(name) {
                 return 1;
@@ -127,7 +131,7 @@ impl Inventory {
 
 impl TopicContents {
     /// Adds a producer. Duplicates are merged, and the result is tombstoned if either of them is.
-    pub(super) fn add_producer(&mut self, producer: NsqdAddress, listing: ProducerListing) {
+    pub(crate) fn add_producer(&mut self, producer: NsqdAddress, listing: ProducerListing) {
         let known = self.producers.entry(producer).or_insert(listing);
         known.tombstoned |= listing.tombstoned;
     }
@@ -142,10 +146,36 @@ impl fmt::Display for NsqdAddress {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::api::Nodes;
-    use crate::cli::migrate::diff::tests::inventory;
+
+    /// From lines such as `topic: channel +host:port -host:port`, the last with a tombstone.
+    pub(crate) fn inventory(lines: &[&str]) -> Inventory {
+        let mut inventory = Inventory::default();
+        for line in lines {
+            let (name, items) = line.split_once(':').unwrap();
+            let topic = inventory.topics.entry(name.into()).or_default();
+            for word in items.split_whitespace() {
+                let Some(address) = word.strip_prefix(['+', '-']) else {
+                    topic.channels.insert(word.into());
+                    continue;
+                };
+                let (host, port) = address.split_once(':').unwrap();
+                let tcp_port = port.parse().unwrap();
+                let producer = NsqdAddress {
+                    broadcast_address: host.into(),
+                    tcp_port,
+                };
+                let listing = ProducerListing {
+                    http_port: tcp_port + 1,
+                    tombstoned: word.starts_with('-'),
+                };
+                topic.add_producer(producer, listing);
+            }
+        }
+        inventory
+    }
 
     #[test]
     fn nsqds_are_added_with_their_tombstones() {
