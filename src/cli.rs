@@ -5,37 +5,25 @@
 //! types `raftlookupd stats` does not want a new server that listens on every interface. When the program is invoked as
 //! `nsqlookupd`, for example from that program's service file, it ignores such arguments too.
 //!
-//! Each module runs the command of its name, or a group of commands (`registry`, `migrate`, `generate`), except for these:
+//! `commands` has the commands. The other modules lie below them:
 //!
-//! - `client` sends requests to members and nsqds.
+//! - `client` sends requests to members and nsqlookupds.
 //! - `fleet` visits all nsqds, compares them with the registry, and changes them.
-//! - `output` and `progress` print.
-//! - `authority` and `private_files` write certificates and secrets.
+//! - `inventory` reads all that a registry lists.
+//! - `declaration`, `backup_file` and `data_path` handle the files that several commands use.
+//! - `secrets` generates certificates and tokens.
+//! - `names` validates names, and `output` prints.
 
-mod apply;
-mod backup;
 mod backup_file;
-mod check_config;
 mod client;
-mod cluster;
+mod commands;
 mod data_path;
 mod declaration;
-mod dev;
-mod doctor;
 mod fleet;
-mod generate;
-mod health;
-mod init;
 mod inventory;
-mod migrate;
 mod names;
-mod nsqds;
 mod output;
-mod queues;
-mod recover;
-mod registry;
 mod secrets;
-mod token;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -49,6 +37,10 @@ use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::config;
 use crate::error::{CliError, Error, Result};
 use crate::text::suggestion::closest_match;
+use commands::{
+    apply, backup, check_config, cluster, dev, doctor, generate, health, init, migrate, nsqds,
+    queues, recover, registry, token,
+};
 pub use output::print_text;
 
 /// All commands, apart from `help` and `version`. Each is described where its flags are declared.

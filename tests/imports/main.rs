@@ -1,5 +1,5 @@
 //! Checks that there are no import cycles within a crate, between the modules of a directory together with their
-//! submodules.
+//! submodules, and that the commands are one layer.
 //!
 //! An import is a path that starts with `crate`, `self`, `super` or a child module and refers to
 //! another file. A module and its submodules may import each other. Test code is ignored. Cargo
@@ -31,6 +31,27 @@ fn no_directory_has_an_import_cycle() {
         found.collect::<String>()
     });
     assert!(dirs.concat().is_empty(), "{}", dirs.concat());
+}
+
+#[test]
+fn only_the_dispatcher_imports_a_command_and_no_command_imports_the_dispatcher() {
+    let graph = import_graph("src");
+    assert!(graph["cli"].contains("cli::commands::doctor"));
+    let mut violations = Vec::new();
+    for (from, imports) in graph.iter().filter(|(from, _)| from.starts_with("cli::")) {
+        for to in imports {
+            let is_other_command = command_of(to).is_some() && command_of(to) != command_of(from);
+            if to == "cli" || is_other_command {
+                violations.push(format!("{from} -> {to}"));
+            }
+        }
+    }
+    assert_eq!(violations, [""; 0]);
+}
+
+/// The command, or group of commands, to which a module belongs.
+fn command_of(module: &str) -> Option<&str> {
+    module.strip_prefix("cli::commands::")?.split("::").next()
 }
 
 fn format_cycles(dir: &str, cycles: Vec<Vec<String>>) -> String {

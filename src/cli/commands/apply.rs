@@ -1,0 +1,294 @@
+//! Runs `raftlookupd apply`: declares the topics and channels of a file, so that they exist before their first message.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use raftlookupd_raft::storage::registry::values::RegistrationKey;
+use serde_json::{Value, json};
+
+use crate::api::PinnedName;
+use crate::cli::client::concurrent::for_each_concurrent;
+use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
+use crate::cli::client::{ClientArgs, ClusterClient};
+use crate::cli::declaration::Declaration;
+use crate::cli::fleet::comparison::group_names;
+use crate::cli::fleet::{OnNsqdsArgs, hints};
+use crate::cli::output::{print_note, print_result};
+use crate::error::{CliError, FailureKind};
+use crate::text::durations::parse_duration_with_days;
+use crate::text::user_file::read_up_to;
+
+/// The size limit of a file. It has room for about a million names, and parsing takes up to thirty times as much
+/// memory.
+const MAX_FILE_MIB: u64 = 16;
+
+/// Declares the topics and channels of a file, so that they exist before their first message
+///
+/// An nsqd asks for the channels of a topic when it gets the first message of it. What is declared here
+/// gets that message, even if no consumer has connected yet. The names are also kept while no nsqd has
+/// them, for as long as the file declares them.
+///
+/// An nsqd that already has the topic does not ask again. It gets the channels from members that run
+/// with --repair-channels=on, or from this command with --on-nsqds.
+#[derive(Debug, Args)]
+#[command(
+    verbatim_doc_comment,
+    after_help = "\
+The file, in TOML or JSON, names a set of topics, and lists the channels of each topic:
+  set = \"shop\"
+  [topics]
+  orders = [\"billing\", \"shipping\"]
+  audit = []
+Examples:
+  raftlookupd apply topics.toml --dry-run
+  raftlookupd apply topics.toml --on-nsqds --prune --wait
+  raftlookupd topics --output=declared > topics.toml
+JSON fields: set, dry_run, unchanged (a count), and three lists of {topic, channel}: declared, withdrawn and
+no_longer_declared. With --on-nsqds, also nsqds {changed [{nsqd, names}], unchanged, left [{nsqd, reason}]}.
+Exit status: 0 everything is declared, 2 the file or a flag is invalid, 3 no endpoint responds, 4 there is
+no quorum, 1 an nsqd is left, or another failure. After 2, 3 or 4, nothing was changed. You can safely run
+the command again."
+)]
+pub(crate) struct ApplyCommand {
+    /// The file to apply, or - for standard input
+    file: PathBuf,
+    /// Print what would change, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Withdraw this set's declarations of names that are no longer in the file. Nothing is deleted immediately: the
+    /// names expire after --registration-retention without an nsqd
+    #[arg(long)]
+    prune: bool,
+    /// Retry until there is a quorum, for up to this duration (10 minutes if none is given). With --on-nsqds, also wait
+    /// for listed nsqds that are reconnecting
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
+        default_missing_value = "10m", value_parser = parse_duration_with_days)]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    nsqd_args: OnNsqdsArgs,
+    #[command(flatten)]
+    client_args: ClientArgs,
+}
+
+/// The changes that make the cluster match a file.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct SetDiff {
+    missing: Vec<RegistrationKey>,
+    /// The names that the set still has, but the file no longer declares.
+    surplus: Vec<RegistrationKey>,
+    unchanged: usize,
+}
+
+/// Compares a file with the pins of its set.
+fn compare(declared: &BTreeSet<RegistrationKey>, pinned: Vec<PinnedName>) -> SetDiff {
+    let mut difference = SetDiff::default();
+    let mut present = BTreeSet::new();
+    for pin in pinned {
+        let name = (pin.topic, pin.channel);
+        if !declared.contains(&name) {
+            difference.surplus.push(name);
+        } else if pin.listed {
+            // A declared name that is not listed was deleted since, and counts as missing.
+            present.insert(name);
+        }
+    }
+    difference.unchanged = present.len();
+    difference.missing = declared.difference(&present).cloned().collect();
+    difference
+}
+
+/// Reads the file, and declares the missing names. After a failure, the names that were already declared are kept.
+pub(crate) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
+    let Declaration { set, names } = read_declaration(&apply.file)?;
+    let client = Rc::new(apply.client_args.client()?);
+    let fleet = apply.nsqd_args.fleet(&client)?;
+    let retry_timeout = apply.wait.unwrap_or_default();
+    let started_at = Instant::now();
+    let read = async || client.declared_by(&set).await;
+    let pinned = match read().await {
+        Err(error) if error.kind.is_retryable() && !retry_timeout.is_zero() => {
+            print_note(&format!("waiting for the cluster: {}", error.reason));
+            retry(retry_timeout, read).await?
+        }
+        pinned => pinned?,
+    };
+    let mut difference = compare(&names, pinned);
+    let kept = if apply.prune {
+        Vec::new()
+    } else {
+        std::mem::take(&mut difference.surplus)
+    };
+    if !apply.dry_run {
+        let retry_timeout = retry_timeout.max(RETRY_TIMEOUT);
+        let mut done = 0;
+        let changed = async {
+            post_each(
+                &client,
+                retry_timeout,
+                "/declare",
+                &set,
+                &difference.missing,
+                &mut done,
+            )
+            .await?;
+            post_each(
+                &client,
+                retry_timeout,
+                "/withdraw",
+                &set,
+                &difference.surplus,
+                &mut done,
+            )
+            .await
+        };
+        changed
+            .await
+            .map_err(|error| describe_partial_change(error, done, difference.len()))?;
+    }
+    let json_result = json!({
+        "set": set,
+        "dry_run": apply.dry_run,
+        "declared": names_to_json(&difference.missing),
+        "withdrawn": names_to_json(&difference.surplus),
+        "no_longer_declared": names_to_json(&kept),
+        "unchanged": difference.unchanged,
+    });
+    let text = difference.to_text(apply.dry_run);
+    if !kept.is_empty() {
+        let (count, set) = (kept.len(), &set);
+        print_note(&format!(
+            "the set {set} also keeps {count} names that are not in the file; --prune withdraws them"
+        ));
+    }
+    let output = apply.client_args.output;
+    let names = group_names(names);
+    let result = if let Some(fleet) = &fleet {
+        let remaining = retry_timeout.saturating_sub(started_at.elapsed());
+        let mut outcome = fleet.create_channels(names, apply.dry_run, remaining).await;
+        outcome.has_changed_registry = difference.len() > 0;
+        outcome.print_after(output, json_result, &text)
+    } else {
+        print_result(output, &json_result, &text)?;
+        hints::warn_of_gaps(&client, &names, apply.dry_run).await;
+        Ok(())
+    };
+    hints::warn_of_withdrawn(&client, fleet.as_ref(), &set, &difference.surplus).await;
+    result
+}
+
+fn describe_partial_change(error: CliError, done: usize, total: usize) -> CliError {
+    let reason = format!(
+        "{}\n{done} of {total} names are done: run the command again",
+        error.reason
+    );
+    // Scripts take the other exit statuses to mean that nothing was changed.
+    let kind = if done > 0 {
+        FailureKind::Other
+    } else {
+        error.kind
+    };
+    CliError::new(kind, reason)
+}
+
+fn read_declaration(path: &Path) -> Result<Declaration, CliError> {
+    let read = match path.to_str() {
+        Some("-") => read_up_to(std::io::stdin(), MAX_FILE_MIB),
+        _ => File::open(path).and_then(|file| read_up_to(file, MAX_FILE_MIB)),
+    };
+    let shown = path.display();
+    let content = read.map_err(|error| {
+        CliError::new(FailureKind::Usage, format!("cannot read {shown}: {error}"))
+    })?;
+    Declaration::parse(&content).map_err(|mut errors| {
+        let last = errors.pop().unwrap_or_default();
+        for message in errors {
+            print_note(&format!("{shown}: {message}"));
+        }
+        CliError::new(FailureKind::Usage, format!("{shown}: {last}"))
+    })
+}
+
+/// Declares names or withdraws them, depending on the path, and counts them in `done`.
+async fn post_each(
+    client: &Rc<ClusterClient>,
+    retry_timeout: Duration,
+    path: &'static str,
+    set: &str,
+    names: &[RegistrationKey],
+    done: &mut usize,
+) -> Result<(), CliError> {
+    let work = |(topic, channel): RegistrationKey| {
+        let (client, set) = (client.clone(), set.to_string());
+        async move {
+            let mut params = vec![("set", &*set), ("topic", &*topic)];
+            params.extend(channel.as_deref().map(|channel| ("channel", channel)));
+            let post = async || client.post_idempotent(path, &params).await;
+            retry(retry_timeout, post).await
+        }
+    };
+    let count = |_| {
+        *done += 1;
+        Ok(())
+    };
+    for_each_concurrent(names.iter().cloned(), work, count).await
+}
+
+fn names_to_json(names: &[RegistrationKey]) -> Vec<Value> {
+    let object = |(topic, channel): &RegistrationKey| json!({ "topic": topic, "channel": channel });
+    names.iter().map(object).collect()
+}
+
+impl SetDiff {
+    /// The number of changes.
+    fn len(&self) -> usize {
+        self.missing.len() + self.surplus.len()
+    }
+
+    fn to_text(&self, dry_run: bool) -> String {
+        let line = |sign: char| {
+            move |(topic, channel): &RegistrationKey| match channel {
+                None => format!("{sign} topic {topic}\n"),
+                Some(channel) => format!("{sign} channel {topic}/{channel}\n"),
+            }
+        };
+        let declared = self.missing.iter().map(line('+'));
+        let lines: String = declared.chain(self.surplus.iter().map(line('-'))).collect();
+        let (declared, withdrawn) = (self.missing.len(), self.surplus.len());
+        let (title, unchanged) = (if dry_run { "would be " } else { "" }, self.unchanged);
+        format!(
+            "{lines}{title}declared: {declared}, withdrawn: {withdrawn}, unchanged: {unchanged}\n"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_and_surplus_names_are_found() {
+        let name =
+            |topic: &str, channel: Option<&str>| (topic.to_string(), channel.map(String::from));
+        let pinned = |(topic, channel): RegistrationKey, listed| PinnedName {
+            topic,
+            channel,
+            set: Some("shop".into()),
+            listed,
+        };
+        let declared = [name("a", None), name("b", Some("x")), name("b", Some("y"))];
+        let found = vec![
+            pinned(name("a", None), true),
+            pinned(name("b", None), true),
+            pinned(name("b", Some("x")), false),
+        ];
+        let difference = compare(&declared.into(), found);
+        assert_eq!(
+            difference.to_text(true),
+            "+ channel b/x\n+ channel b/y\n- topic b\nwould be declared: 2, withdrawn: 1, unchanged: 1\n"
+        );
+    }
+}

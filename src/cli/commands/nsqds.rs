@@ -1,0 +1,567 @@
+//! Runs `raftlookupd nsqds`: shows which members each nsqd is connected to, and `nsqds update` gives nsqds the members
+//! that they lack, without a restart.
+//!
+//! nsqd accepts a new list of lookupds while it runs, and connects immediately. An nsqd is changed only after verifying
+//! that it is the registered one. The nsqds are updated one at a time. Each first gets the new members in addition to
+//! its current list, and must register with them; otherwise its old list is restored. An address is dropped only while
+//! the nsqd is connected to all members that it keeps, and is restored if one of those connections depended on it.
+//! That check can take seconds, so once the first nsqd has passed it, it runs while the next nsqds are updated.
+//!
+//! `plan` decides which members each nsqd gets. PURE.
+
+mod plan;
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use raftlookupd_raft::health::Role;
+use serde::Serialize;
+use serde_json::json;
+use tokio::task::{JoinSet, LocalSet};
+
+use crate::api::{self, RegisteredNsqd};
+use crate::cli::client::address::parse_nsqd_address;
+use crate::cli::client::credentials::NsqdTlsArgs;
+use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
+use crate::cli::fleet::lookupds::{
+    AssignableMembers, LookupdClassifier, drop_command, resolve_lookupd,
+};
+use crate::cli::fleet::outcome::NO_NSQDS_WARNING;
+use crate::cli::fleet::selection::{Purpose, select};
+use crate::cli::fleet::{Fleet, visit_each};
+use crate::cli::output::{
+    OutputFormat, format_table, join_or, pluralize, print_note, print_result,
+};
+use crate::error::{CliError, FailureKind};
+use crate::nsqd::client::{NsqdClient, NsqdError, check_connect, try_addresses};
+use crate::text::escape::escape;
+use plan::{ListChange, NsqdState, PlanOptions, plan_changes};
+
+/// How long an nsqd may take to register with a new member. It connects immediately, but queries its other lookupds
+/// first.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the members may take to learn the address of one that has just joined or moved.
+const MEMBER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long the members may take to notice that an nsqd has closed a connection.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between checks of the members or of an nsqd's registrations.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Shows which members each nsqd is connected to, and tells nsqds about new members
+///
+/// An nsqd has a list of lookupds, and registers with each. Two of them are enough: every member lists
+/// it. But an nsqd does not learn of members that were added to the cluster later.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  raftlookupd nsqds
+  raftlookupd nsqds update          show what would change
+  raftlookupd nsqds update --yes    apply the changes, such as after adding a member")]
+pub(crate) struct NsqdsCommand {
+    #[command(flatten)]
+    client_args: ClientArgs,
+    #[command(subcommand)]
+    subcommand: Option<NsqdsSubcommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum NsqdsSubcommand {
+    /// Adds missing members to the lookupd lists of running nsqds
+    ///
+    /// This includes nsqds that are hidden because all their members are down. The nsqds are updated one at a time. An
+    /// nsqd is changed only if this machine can reach it and it matches the registered nsqd.
+    /// If an nsqd does not register with a new member within 30 seconds, its previous list is
+    /// restored. The change is lost when the nsqd restarts, so also add the members to the nsqd's configuration.
+    #[command(after_help = "\
+By default, the command only adds members. The flags --replace, --drop and --members also drop addresses,
+and require every member to be running. An address is dropped only after the nsqd has connected to all members
+that it keeps, and is restored if one of those connections closes. Only --drop removes an address whose target is
+uncertain: 0.0.0.0, a name with several addresses and, for an nsqd on another machine, a loopback address or a
+name that does not resolve.
+
+JSON fields: changes [{nsqd, added, dropped}] and skipped [{nsqd, reason}].
+Exit status: 0 done (without --yes: changes shown); 1 an nsqd could not be changed; 3 no endpoint responds;
+5 there is no such nsqd; 6 a member does not respond, so nothing can be dropped.")]
+    Update(UpdateArgs),
+}
+
+#[derive(Debug, Args)]
+struct UpdateArgs {
+    /// Update only these nsqds, by broadcast address and TCP port
+    #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
+    nsqds: Vec<String>,
+    /// Make the changes; otherwise they are only shown
+    #[arg(long)]
+    yes: bool,
+    /// Also drop lookupds that are not members and do not respond, such as removed members
+    #[arg(long)]
+    replace: bool,
+    /// Also drop this lookupd, exactly as the nsqds have it, unless it is a member; may be repeated
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    drop: Vec<String>,
+    /// Give each nsqd this many members, evenly distributed [default: all]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    members: Option<u8>,
+    #[command(flatten)]
+    nsqd_tls_args: NsqdTlsArgs,
+}
+
+/// Runs the command.
+pub(crate) async fn run(nsqds: NsqdsCommand) -> Result<(), CliError> {
+    let client = Rc::new(nsqds.client_args.client()?);
+    let output = nsqds.client_args.output;
+    match nsqds.subcommand {
+        None => {
+            let response = client.listed_nsqds().await?;
+            print_result(output, &response.json, &nsqd_table(response.body))
+        }
+        Some(NsqdsSubcommand::Update(update)) => run_update(&client, output, update).await,
+    }
+}
+
+fn nsqd_table(mut response: api::Nsqds) -> String {
+    response
+        .nsqds
+        .sort_by_cached_key(|nsqd| nsqd.producer.sort_key());
+    let mut rows = vec![["NSQD", "VERSION", "MEMBERS"].map(String::from)];
+    rows.extend(response.nsqds.iter().map(|nsqd| {
+        let members = join_or(&nsqd.members, ", ", "none at the moment");
+        [
+            nsqd.producer.address(),
+            nsqd.producer.version.clone(),
+            members,
+        ]
+    }));
+    format_table(&rows)
+}
+
+/// An nsqd whose identity was verified.
+#[derive(Clone)]
+struct IdentifiedNsqd {
+    name: String,
+    client: NsqdClient,
+    state: NsqdState,
+}
+
+/// An nsqd that cannot be changed.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct SkippedNsqd {
+    nsqd: String,
+    reason: String,
+}
+
+async fn run_update(
+    client: &Rc<ClusterClient>,
+    output: OutputFormat,
+    update: UpdateArgs,
+) -> Result<(), CliError> {
+    let fleet = Fleet::new(client, &update.nsqd_tls_args)?;
+    let may_drop = update.replace || update.members.is_some() || !update.drop.is_empty();
+    let members = usable_members(client, may_drop).await?;
+    let selection = select(
+        client.all_nsqds().await?,
+        Purpose::UpdateLookupds,
+        &update.nsqds,
+    )?;
+    let selected = selection.to_visit;
+    // A hidden nsqd may have stopped long ago. The update fails for it only if it was named.
+    let is_optional = |nsqd: &&RegisteredNsqd| nsqd.hidden && update.nsqds.is_empty();
+    let optional: BTreeSet<String> = selected
+        .iter()
+        .filter(is_optional)
+        .map(|nsqd| nsqd.producer.address())
+        .collect();
+    let (verified, skipped) = verify_all(&fleet, selected, &members).await;
+    let options = PlanOptions {
+        members_per_nsqd: update.members.map(usize::from),
+        drop_unreachable: update.replace,
+        addresses_to_drop: &update.drop,
+    };
+    let states: Vec<NsqdState> = verified.iter().map(|nsqd| nsqd.state.clone()).collect();
+    let other_connections: Vec<String> = selection
+        .unnamed
+        .into_iter()
+        .flat_map(|nsqd| nsqd.members)
+        .collect();
+    let planned = plan_changes(&members, &states, &other_connections, options);
+    let mut changes: Vec<_> = verified.iter().zip(planned).collect();
+    changes.retain(|(_, change)| !change.is_empty());
+
+    let shown = changes.iter().map(|(nsqd, change)| {
+        json!({ "nsqd": nsqd.name, "added": change.added, "dropped": change.dropped })
+    });
+    let json_result = json!({ "changes": shown.collect::<Vec<_>>(), "skipped": skipped });
+    let lines = changes
+        .iter()
+        .map(|(nsqd, change)| format_change(&nsqd.name, change, &members));
+    print_result(output, &json_result, &lines.collect::<String>())?;
+    let problems = unfixable_problems(&verified, &skipped, options);
+    problems
+        .iter()
+        .for_each(|problem| print_note(&escape(problem)));
+
+    if update.yes {
+        let applied = apply_changes(client, &changes, &members);
+        LocalSet::new().run_until(applied).await?;
+    }
+    match (changes.is_empty(), update.yes) {
+        (true, _) if members.is_empty() => {
+            print_note("nothing was changed, because all members were skipped");
+        }
+        (true, _) if verified.is_empty() && skipped.is_empty() => print_note(NO_NSQDS_WARNING),
+        (true, _) if problems.is_empty() => {
+            print_note("every listed nsqd already has the required members");
+        }
+        (true, _) => {}
+        (false, true) => print_note(
+            "this change is lost when an nsqd restarts: change --lookupd-tcp-address in its configuration as well",
+        ),
+        (false, false) => print_note("nothing was changed: use --yes to apply the changes"),
+    }
+    let is_required = |skipped: &&SkippedNsqd| !optional.contains(&skipped.nsqd);
+    let left_out = skipped.iter().filter(is_required).count();
+    if update.yes && left_out > 0 {
+        let reason = format!("{} left out", pluralize(left_out, "nsqd"));
+        return Err(CliError::other(reason));
+    }
+    Ok(())
+}
+
+/// Verifies the nsqds concurrently. Both returned lists are sorted by name.
+async fn verify_all(
+    fleet: &Fleet<'_>,
+    nsqds: Vec<RegisteredNsqd>,
+    members: &AssignableMembers,
+) -> (Vec<IdentifiedNsqd>, Vec<SkippedNsqd>) {
+    let classifier = LookupdClassifier::new(members.clone()).await;
+    let verify = async |nsqd: RegisteredNsqd| {
+        let skip = |error: NsqdError| SkippedNsqd {
+            nsqd: nsqd.producer.address(),
+            reason: error.to_string(),
+        };
+        // An nsqd without a connection is visited too, because it needs the update most.
+        let client = NsqdClient::connect(&nsqd.producer, &fleet.tls)
+            .await
+            .map_err(skip)?;
+        let lookupds = classifier
+            .entries(&client, &nsqd.producer)
+            .await
+            .map_err(skip)?;
+        Ok(IdentifiedNsqd {
+            name: nsqd.producer.address(),
+            client: client.detached(),
+            state: NsqdState {
+                connected: nsqd.members.into_iter().collect(),
+                lookupds,
+            },
+        })
+    };
+    let (mut verified, mut skipped) = (Vec::new(), Vec::new());
+    for outcome in visit_each("asking nsqds", nsqds, verify).await {
+        match outcome {
+            Ok(nsqd) => verified.push(nsqd),
+            Err(nsqd) => skipped.push(nsqd),
+        }
+    }
+    verified.sort_by(|candidate, other| candidate.name.cmp(&other.name));
+    skipped.sort();
+    (verified, skipped)
+}
+
+/// The problems that changing the lists cannot fix.
+fn unfixable_problems(
+    verified: &[IdentifiedNsqd],
+    skipped: &[SkippedNsqd],
+    options: PlanOptions<'_>,
+) -> Vec<String> {
+    let mut problems = Vec::new();
+    for SkippedNsqd { nsqd, reason } in skipped {
+        problems.push(format!("skipping {nsqd}: {reason}"));
+    }
+    let mut kept = BTreeSet::new();
+    for IdentifiedNsqd { name, state, .. } in verified {
+        let listed = state.lookupds.iter().flat_map(|entry| &entry.member);
+        for member in listed.filter(|member| !state.connected.contains(*member)) {
+            problems.push(format!(
+                "{name} has {member} in its list, but is not connected to it"
+            ));
+        }
+        let has_too_many = options
+            .members_per_nsqd
+            .is_some_and(|count| state.lookupds.len() > count);
+        for entry in state
+            .lookupds
+            .iter()
+            .filter(|entry| entry.is_uncertain && !options.is_named(entry))
+        {
+            if has_too_many || (options.drop_unreachable && entry.member.is_none()) {
+                problems.push(format!(
+                    "{name} keeps {}: this machine cannot tell which lookupd the nsqd reaches at that address",
+                    entry.address
+                ));
+                kept.extend(entry.member.is_none().then_some(&entry.address));
+            }
+        }
+    }
+    for address in kept {
+        problems.push(format!(
+            "if {address} is gone, remove it with {}",
+            drop_command(address)
+        ));
+    }
+    let entries = || verified.iter().flat_map(|nsqd| &nsqd.state.lookupds);
+    for address in options.addresses_to_drop {
+        match entries()
+            .find(|entry| entry.address == *address)
+            .map(|entry| &entry.member)
+        {
+            None => problems.push(format!(
+                "no nsqd that has responded has {address} in its list"
+            )),
+            Some(Some(member)) => problems.push(format!(
+                "{address} is not dropped, because it is the member {member}"
+            )),
+            Some(None) => {}
+        }
+    }
+    problems
+}
+
+/// Formats a change: `nsqd1:4150: + d (host4:4160) - host1:4160`.
+fn format_change(nsqd: &str, change: &ListChange, members: &AssignableMembers) -> String {
+    let added = change.added.iter().map(|name| {
+        let address = members.get(name).map_or("", String::as_str);
+        format!(" + {name} ({address})")
+    });
+    let dropped = change.dropped.iter().map(|address| format!(" - {address}"));
+    let parts: String = added.chain(dropped).collect();
+    format!("{}:{}\n", escape(nsqd), escape(&parts))
+}
+
+/// The members that nsqds can connect to. With `require_all`, an unusable member is an error, because addresses must
+/// not be dropped unless all members are known.
+async fn usable_members(
+    client: &ClusterClient,
+    require_all: bool,
+) -> Result<AssignableMembers, CliError> {
+    let started = Instant::now();
+    let (response, status) = loop {
+        let status = client.status().await?;
+        let mut response = client.members().await?.body;
+        response
+            .members
+            .retain(|member| member.role != Role::Announced);
+        if are_all_reachable(&response.members, &status).await
+            || started.elapsed() > MEMBER_ADDRESS_TIMEOUT
+        {
+            break (response, status);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let mut usable = AssignableMembers::new();
+    for member in &response.members {
+        let shares_address = |other: &api::Member| {
+            other.name != member.name && other.tcp_address == member.tcp_address
+        };
+        let reason = match (member.is_running(&status), &member.tcp_address) {
+            // Without a quorum, the list of members may be outdated.
+            _ if response.leader.is_none() => "does not belong to a quorum",
+            (true, Some(_)) if response.members.iter().any(shares_address) => {
+                "does not announce a --broadcast-address of its own"
+            }
+            (true, Some(address)) => {
+                usable.insert(member.name.clone(), address.clone());
+                continue;
+            }
+            (false, _) => "does not respond",
+            (true, None) => "has not reported its address for nsqds",
+        };
+        let name = &member.name;
+        if require_all {
+            let reason = format!("{name} {reason}: nothing can be dropped until it does");
+            return Err(CliError::new(FailureKind::Refused, reason));
+        }
+        print_note(&format!("skipping member {name}: it {reason}"));
+    }
+    Ok(usable)
+}
+
+/// Whether all members accept connections at their recorded addresses.
+async fn are_all_reachable(members: &[api::Member], status: &api::ClusterStatus) -> bool {
+    for member in members {
+        let address = member.tcp_address.as_deref().unwrap_or_default();
+        let addresses = resolve_lookupd(address).await.unwrap_or_default();
+        if !member.is_running(status) || try_addresses(&addresses, check_connect).await.is_err() {
+            return false;
+        }
+    }
+    true
+}
+
+/// Changes one nsqd after the other, until a change or a check fails.
+async fn apply_changes(
+    client: &Rc<ClusterClient>,
+    changes: &[(&IdentifiedNsqd, ListChange)],
+    members: &AssignableMembers,
+) -> Result<(), CliError> {
+    let (mut checks, mut failures) = (JoinSet::new(), Vec::new());
+    let mut has_checked_a_drop = false;
+    for (nsqd, change) in changes {
+        let started = Instant::now();
+        let list = match apply_change(client, nsqd, change, members).await {
+            Ok(list) => list,
+            Err(error) => {
+                failures.push(error);
+                break;
+            }
+        };
+        let check = check_change(client.clone(), (*nsqd).clone(), change.clone(), list);
+        if has_checked_a_drop {
+            checks.spawn_local(check);
+            // Limits how many nsqds are changed before a check can fail.
+            tokio::time::sleep(POLL_INTERVAL.saturating_sub(started.elapsed())).await;
+        } else {
+            // The nsqds usually have the same list, so a harmful change shows at the first of them.
+            failures.extend(check.await.err());
+            has_checked_a_drop = !change.dropped.is_empty();
+        }
+        while let Some(joined) = checks.try_join_next() {
+            let checked = joined.unwrap_or_else(|error| Err(CliError::other(error.to_string())));
+            failures.extend(checked.err());
+        }
+        if !failures.is_empty() {
+            break;
+        }
+    }
+    // Also after a failure, because each check may have to restore a list.
+    failures.extend(checks.join_all().await.into_iter().filter_map(Result::err));
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(combine_failures(&failures))
+    }
+}
+
+/// Changes the list of one nsqd. The nsqd must register with all new members before any address is dropped. Returns the
+/// list that it had before the drop.
+async fn apply_change(
+    client: &ClusterClient,
+    nsqd: &IdentifiedNsqd,
+    change: &ListChange,
+    members: &AssignableMembers,
+) -> Result<Vec<String>, CliError> {
+    let to_error = |reason: String| CliError::other(reason).context(&nsqd.name);
+    let entries = nsqd.state.lookupds.iter();
+    let old: Vec<String> = entries.map(|entry| entry.address.clone()).collect();
+    let added = change.added.iter().filter_map(|name| members.get(name));
+    let list: Vec<String> = old.iter().chain(added).cloned().collect();
+    let set = async |list: &[String]| {
+        nsqd.client
+            .detached()
+            .set_lookupds(list)
+            .await
+            .map_err(|error| to_error(error.to_string()))
+    };
+    if !change.added.is_empty() {
+        set(&list).await?;
+        if let Some(missing) = wait_for_registration(client, nsqd, &change.added).await {
+            let outcome = restore_list(nsqd, &old).await;
+            let address = members.get(&missing).map_or("", String::as_str);
+            return Err(to_error(format!(
+                "the nsqd did not register with {missing} in time, and {outcome}; check that it can reach {address}"
+            )));
+        }
+    }
+    if !change.dropped.is_empty() {
+        if let Some(missing) = wait_for_registration(client, nsqd, &change.kept).await {
+            return Err(to_error(format!(
+                "it is not connected to {missing}, so nothing was dropped"
+            )));
+        }
+        let mut remaining = list.clone();
+        remaining.retain(|address| !change.dropped.contains(address));
+        set(&remaining).await?;
+    }
+    Ok(list)
+}
+
+/// Reports an nsqd as updated, or restores `list` if the nsqd turns out to need a dropped address.
+async fn check_change(
+    client: Rc<ClusterClient>,
+    nsqd: IdentifiedNsqd,
+    change: ListChange,
+    list: Vec<String>,
+) -> Result<(), CliError> {
+    if !change.dropped.is_empty()
+        && let Some(lost) = find_lost_member(&client, &nsqd, &change).await
+    {
+        let outcome = restore_list(&nsqd, &list).await;
+        let reason =
+            format!("it needs one of the dropped addresses to reach {lost}, and {outcome}");
+        return Err(CliError::other(reason).context(&nsqd.name));
+    }
+    print_note(&format!("updated {}", escape(&nsqd.name)));
+    Ok(())
+}
+
+/// Gives an nsqd an earlier list. Returns the outcome, as the end of a sentence about the nsqd.
+async fn restore_list(nsqd: &IdentifiedNsqd, list: &[String]) -> String {
+    match nsqd.client.detached().set_lookupds(list).await {
+        Ok(()) => "its previous list was restored".into(),
+        Err(error) => format!("its previous list could not be restored: {error}"),
+    }
+}
+
+/// Waits until an nsqd is connected to these members. After the timeout, returns a member that is still missing.
+async fn wait_for_registration(
+    client: &ClusterClient,
+    nsqd: &IdentifiedNsqd,
+    members: &[String],
+) -> Option<String> {
+    let started = Instant::now();
+    loop {
+        let connected = connected_members(client, nsqd).await;
+        let missing = members.iter().find(|member| !connected.contains(member))?;
+        if started.elapsed() > REGISTRATION_TIMEOUT {
+            return Some(missing.clone());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until an nsqd has left the members that were dropped. Returns a member that it should have kept, but has
+/// lost: the nsqd's resolver may disagree with this machine's.
+async fn find_lost_member(
+    client: &ClusterClient,
+    nsqd: &IdentifiedNsqd,
+    change: &ListChange,
+) -> Option<String> {
+    let entries = nsqd.state.lookupds.iter();
+    let dropped: Vec<&String> = entries
+        .filter(|entry| change.dropped.contains(&entry.address))
+        .filter_map(|entry| entry.member.as_ref())
+        .collect();
+    let started = Instant::now();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let connected = connected_members(client, nsqd).await;
+        let lost = change.kept.iter().find(|kept| !connected.contains(kept));
+        // A dropped entry without a known member gives no sign of when the nsqd has closed its connection.
+        let has_left = dropped.len() == change.dropped.len()
+            && !dropped.iter().any(|member| connected.contains(member));
+        if lost.is_some() || has_left || started.elapsed() > DISCONNECT_TIMEOUT {
+            return lost.cloned();
+        }
+    }
+}
+
+/// The members that an nsqd is connected to; none if no quorum confirms them.
+async fn connected_members(client: &ClusterClient, nsqd: &IdentifiedNsqd) -> Vec<String> {
+    let found = client.nsqd(&nsqd.name).await.ok().flatten();
+    found.map_or(Vec::new(), |candidate| candidate.members)
+}
