@@ -8,8 +8,8 @@
 //! | 429 | retried there | retried there |
 //! | the response is lost | next endpoint | the outcome is unknown; next endpoint only if it is safe to repeat |
 //!
-//! - `routes` has a typed method for the routes that commands use.
-//! - `lookupd` has those for reading and importing a whole registry, which may belong to an nsqlookupd.
+//! - `routes` has a typed method for each route. Commands know no paths.
+//! - `lookupd` has those for reading a whole registry, which may belong to an nsqlookupd.
 //! - `response` interprets what an endpoint has sent. PURE.
 //! - `transport`, `address`, `credentials` and `token` say how to reach a member.
 //! - `retry` repeats requests, and `concurrent` sends many at a time.
@@ -151,7 +151,7 @@ impl ClusterClient {
     }
 
     /// Like [`get`](Self::get), with another limit for the size of the response.
-    pub(super) async fn get_as<T: DeserializeOwned>(
+    async fn get_as<T: DeserializeOwned>(
         &self,
         path: &str,
         params: &[(&str, &str)],
@@ -163,7 +163,7 @@ impl ClusterClient {
 
     /// Reads the current state, so that a command can report whether its change has had an effect. The command should
     /// go on after an error, because a token may allow the change but not this read.
-    pub(super) async fn get_current_state<T: DeserializeOwned>(
+    async fn get_current_state<T: DeserializeOwned>(
         &self,
         path: &str,
         params: &[(&str, &str)],
@@ -175,7 +175,7 @@ impl ClusterClient {
     }
 
     /// Reads the response of one endpoint, however stale.
-    pub(super) async fn get_from<T: DeserializeOwned>(
+    async fn get_from<T: DeserializeOwned>(
         &self,
         endpoint: &Address,
         path: &str,
@@ -200,11 +200,7 @@ impl ClusterClient {
     }
 
     /// Sends a change to the first endpoint that responds and has a quorum. It is made at most once.
-    pub(super) async fn post(
-        &self,
-        path: &str,
-        params: &[(&str, &str)],
-    ) -> Result<Value, CliError> {
+    async fn post(&self, path: &str, params: &[(&str, &str)]) -> Result<Value, CliError> {
         self.request(
             RequestKind::Change,
             path,
@@ -217,7 +213,7 @@ impl ClusterClient {
 
     /// Like [`post`](Self::post), for a change that is safe to repeat: if the response is lost, the next endpoint is
     /// tried.
-    pub(super) async fn post_idempotent(
+    async fn post_idempotent(
         &self,
         path: &str,
         params: &[(&str, &str)],
@@ -346,7 +342,7 @@ impl ClusterClient {
     }
 
     /// Returns the response of each endpoint, if there are several endpoints. Slow endpoints are left out.
-    pub(super) async fn get_from_each<T: DeserializeOwned + Send + 'static>(
+    async fn get_from_each<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &str,
         params: &[(&str, &str)],
@@ -446,7 +442,7 @@ impl ClusterClient {
     }
 
     /// Starts streaming a long response from the first endpoint that responds and has a quorum.
-    pub(super) async fn stream(
+    async fn stream(
         &self,
         path: &str,
         params: &[(&str, &str)],

@@ -5,15 +5,20 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
-use crate::cli::client::ClusterClient;
+use crate::api::{Channels, Nodes, Topics};
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
+use crate::cli::client::routes::consistency;
 use crate::cli::client::token::Token;
+use crate::cli::client::{ClusterClient, MAX_RESPONSE_BYTES};
 use crate::error::{CliError, FailureKind};
 
 /// Timeout for one response, including its body. /nodes of a large nsqlookupd is slow.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Size limit of one topic's list of channels: enough for more than 100,000 channels.
+const MAX_CHANNEL_LIST_BYTES: usize = 8 << 20;
 
 /// The error of a source that has no quorum.
 const STALE_ADVICE: &str =
@@ -54,19 +59,28 @@ impl LookupdClient {
         })
     }
 
+    pub(crate) async fn nodes(&self) -> Result<Nodes, CliError> {
+        self.get("/nodes", &[], MAX_RESPONSE_BYTES).await
+    }
+
+    pub(crate) async fn topics(&self) -> Result<Topics, CliError> {
+        self.get("/topics", &[], MAX_RESPONSE_BYTES).await
+    }
+
+    pub(crate) async fn channels(&self, topic: &str) -> Result<Channels, CliError> {
+        self.get("/channels", &[("topic", topic)], MAX_CHANNEL_LIST_BYTES)
+            .await
+    }
+
     /// Sends a GET request. A read from a cluster is linearizable, unless stale responses are allowed.
-    pub(crate) async fn get<T: DeserializeOwned>(
+    async fn get<T: DeserializeOwned>(
         &self,
         path: &str,
         params: &[(&str, &str)],
         max_bytes: usize,
     ) -> Result<T, CliError> {
-        // nsqlookupd ignores this parameter. Without it, a member that has no quorum returns a stale response.
-        let consistency = match self.role {
-            Role::Source { stale: true } => "stale",
-            Role::Source { stale: false } | Role::Target => "linearizable",
-        };
-        let params = [params, &[("consistency", consistency)]].concat();
+        let allows_stale = self.role == Role::Source { stale: true };
+        let params = [params, &[consistency(allows_stale)]].concat();
         let read = async || self.client.get_as(path, &params, max_bytes).await;
         retry(RETRY_TIMEOUT, read)
             .await
@@ -78,11 +92,5 @@ impl LookupdClient {
                 (_, FailureKind::Unreachable | FailureKind::WrongServer) => error,
                 _ => error.context(&self.name),
             })
-    }
-
-    /// Creates a topic, channel or tombstone, which is safe to repeat.
-    pub(crate) async fn create(&self, path: &str, params: &[(&str, &str)]) -> Result<(), CliError> {
-        let post = async || self.client.post_idempotent(path, params).await;
-        retry(RETRY_TIMEOUT, post).await.map(drop)
     }
 }

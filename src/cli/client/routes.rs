@@ -15,6 +15,7 @@ use crate::api::{
     Topics,
 };
 use crate::error::{CliError, FailureKind};
+use crate::http_client::StreamingResponse;
 
 const STATUS_PATH: &str = "/cluster/status";
 const HEALTH_PATH: &str = "/cluster/health";
@@ -172,6 +173,29 @@ impl ClusterClient {
         self.get("/explain", &params).await
     }
 
+    /// What each endpoint knows about one nsqd of a topic, if there are several endpoints.
+    pub(crate) async fn explanations(&self, topic: &str, producer: &str) -> Vec<Explained> {
+        let params = [("topic", topic), ("producer", producer)];
+        let by_endpoint = self.get_from_each("/explain", &params).await;
+        by_endpoint.into_values().collect()
+    }
+
+    /// Streams the changes of a topic: from its present state, or after `index`.
+    pub(crate) async fn watch(
+        &self,
+        topic: &str,
+        index: Option<&str>,
+    ) -> Result<StreamingResponse> {
+        let mut params = vec![("topic", topic)];
+        params.extend(index.map(|index| ("index", index)));
+        self.stream("/watch", &params).await
+    }
+
+    pub(crate) async fn backup(&self, allows_stale: bool) -> Result<StreamingResponse> {
+        self.stream("/cluster/backup", &[consistency(allows_stale)])
+            .await
+    }
+
     pub(crate) async fn events(&self, filters: &[(&str, &str)]) -> Result<WithJson<History>> {
         self.get("/events", filters).await
     }
@@ -185,6 +209,11 @@ impl ClusterClient {
     pub(crate) async fn pins(&self) -> Result<Vec<PinnedName>> {
         let all: PinnedNames = self.get("/pinned", &[]).await?;
         Ok(all.pinned)
+    }
+
+    /// See [`get_current_state`](Self::get_current_state).
+    pub(crate) async fn current_pins(&self) -> Result<PinnedNames> {
+        self.get_current_state("/pinned", &[]).await
     }
 
     /// Fails without a quorum.
@@ -215,18 +244,131 @@ impl ClusterClient {
         }
     }
 
-    /// Deletes a topic or channel. The request is not repeated, because it could remove what an nsqd has registered since.
-    pub(crate) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<()> {
-        let mut params = vec![("topic", topic)];
-        params.extend(channel.map(|channel| ("channel", channel)));
-        let path = channel.map_or("/topic/delete", |_| "/channel/delete");
-        self.post(path, &params).await.map(drop)
-    }
-
     /// The names that a set declares. Fails without a quorum, because a stale list could suggest that nothing is missing.
     pub(crate) async fn declared_by(&self, set: &str) -> Result<Vec<PinnedName>> {
         let all: PinnedNames = self.get("/pinned", &[("set", set), LINEARIZABLE]).await?;
         Ok(all.pinned)
+    }
+}
+
+/// The registry of one endpoint, however stale.
+impl ClusterClient {
+    pub(crate) async fn topics_of(&self, endpoint: &Address) -> Result<Topics> {
+        self.get_from(endpoint, "/topics", &[]).await
+    }
+
+    pub(crate) async fn channels_of(&self, endpoint: &Address, topic: &str) -> Result<Channels> {
+        self.get_from(endpoint, "/channels", &[("topic", topic)])
+            .await
+    }
+
+    pub(crate) async fn nodes_of(&self, endpoint: &Address) -> Result<Nodes> {
+        self.get_from(endpoint, "/nodes", &[]).await
+    }
+
+    pub(crate) async fn listed_nsqds_of(&self, endpoint: &Address) -> Result<Nsqds> {
+        self.get_from(endpoint, "/nsqds", &[]).await
+    }
+
+    pub(crate) async fn all_nsqds_of(&self, endpoint: &Address) -> Result<Nsqds> {
+        self.get_from(endpoint, "/nsqds", &[("hidden", "true")])
+            .await
+    }
+
+    pub(crate) async fn explanation_of(
+        &self,
+        endpoint: &Address,
+        topic: &str,
+    ) -> Result<Explained> {
+        self.get_from(endpoint, "/explain", &[("topic", topic)])
+            .await
+    }
+
+    pub(crate) async fn pins_of(&self, endpoint: &Address) -> Result<PinnedNames> {
+        self.get_from(endpoint, "/pinned", &[]).await
+    }
+}
+
+/// The changes of a topic, or of one of its channels.
+impl ClusterClient {
+    pub(crate) async fn create(&self, topic: &str, channel: Option<&str>) -> Result<()> {
+        let path = channel.map_or("/topic/create", |_| "/channel/create");
+        self.post_idempotent(path, &name_params(topic, channel))
+            .await
+            .map(drop)
+    }
+
+    /// The request is not repeated, because it could remove what an nsqd has registered since.
+    pub(crate) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<()> {
+        let path = channel.map_or("/topic/delete", |_| "/channel/delete");
+        self.post(path, &name_params(topic, channel))
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn pin(&self, topic: &str, channel: Option<&str>) -> Result<()> {
+        let path = channel.map_or("/topic/pin", |_| "/channel/pin");
+        self.post_idempotent(path, &name_params(topic, channel))
+            .await
+            .map(drop)
+    }
+
+    /// The request is not repeated, because a second unpin would find nothing to do.
+    pub(crate) async fn unpin(&self, topic: &str, channel: Option<&str>) -> Result<()> {
+        let path = channel.map_or("/topic/unpin", |_| "/channel/unpin");
+        self.post(path, &name_params(topic, channel))
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn declare(
+        &self,
+        set: &str,
+        topic: &str,
+        channel: Option<&str>,
+    ) -> Result<()> {
+        let params = [vec![("set", set)], name_params(topic, channel)].concat();
+        self.post_idempotent("/declare", &params).await.map(drop)
+    }
+
+    pub(crate) async fn withdraw(
+        &self,
+        set: &str,
+        topic: &str,
+        channel: Option<&str>,
+    ) -> Result<()> {
+        let params = [vec![("set", set)], name_params(topic, channel)].concat();
+        self.post_idempotent("/withdraw", &params).await.map(drop)
+    }
+
+    /// Hides an nsqd from the new consumers of a topic.
+    pub(crate) async fn tombstone(
+        &self,
+        topic: &str,
+        broadcast_address: &str,
+        http_port: i64,
+    ) -> Result<()> {
+        // nsqlookupd's form: no brackets around an IPv6 address.
+        let node = format!("{broadcast_address}:{http_port}");
+        let params = [("topic", topic), ("node", &node)];
+        self.post_idempotent("/topic/tombstone", &params)
+            .await
+            .map(drop)
+    }
+}
+
+fn name_params<'a>(topic: &'a str, channel: Option<&'a str>) -> Vec<(&'static str, &'a str)> {
+    let mut params = vec![("topic", topic)];
+    params.extend(channel.map(|channel| ("channel", channel)));
+    params
+}
+
+/// nsqlookupd ignores this parameter. Without it, a member that has no quorum returns a stale response.
+pub(super) fn consistency(allows_stale: bool) -> (&'static str, &'static str) {
+    if allows_stale {
+        ("consistency", "stale")
+    } else {
+        LINEARIZABLE
     }
 }
 

@@ -124,30 +124,7 @@ pub(crate) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     };
     if !apply.dry_run {
         let retry_timeout = retry_timeout.max(RETRY_TIMEOUT);
-        let mut done = 0;
-        let changed = async {
-            post_each(
-                &client,
-                retry_timeout,
-                "/declare",
-                &set,
-                &difference.missing,
-                &mut done,
-            )
-            .await?;
-            post_each(
-                &client,
-                retry_timeout,
-                "/withdraw",
-                &set,
-                &difference.surplus,
-                &mut done,
-            )
-            .await
-        };
-        changed
-            .await
-            .map_err(|error| describe_partial_change(error, done, difference.len()))?;
+        write_difference(&client, retry_timeout, &set, &difference).await?;
     }
     let json_result = json!({
         "set": set,
@@ -180,6 +157,40 @@ pub(crate) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     result
 }
 
+/// Declares the missing names, and then withdraws the surplus ones.
+async fn write_difference(
+    client: &Rc<ClusterClient>,
+    retry_timeout: Duration,
+    set: &str,
+    difference: &SetDiff,
+) -> Result<(), CliError> {
+    let mut done = 0;
+    // In this order, a topic whose channels are all replaced stays declared throughout.
+    for (names, is_wanted) in [(&difference.missing, true), (&difference.surplus, false)] {
+        let write = |(topic, channel): RegistrationKey| {
+            let client = client.clone();
+            let set = set.to_string();
+            async move {
+                let request = async || {
+                    if is_wanted {
+                        client.declare(&set, &topic, channel.as_deref()).await
+                    } else {
+                        client.withdraw(&set, &topic, channel.as_deref()).await
+                    }
+                };
+                retry(retry_timeout, request).await
+            }
+        };
+        let count = |()| {
+            done += 1;
+            Ok(())
+        };
+        let written = for_each_concurrent(names.iter().cloned(), write, count).await;
+        written.map_err(|error| describe_partial_change(error, done, difference.len()))?;
+    }
+    Ok(())
+}
+
 fn describe_partial_change(error: CliError, done: usize, total: usize) -> CliError {
     let reason = format!(
         "{}\n{done} of {total} names are done: run the command again",
@@ -210,31 +221,6 @@ fn read_declaration(path: &Path) -> Result<Declaration, CliError> {
         }
         CliError::new(FailureKind::Usage, format!("{shown}: {last}"))
     })
-}
-
-/// Declares names or withdraws them, depending on the path, and counts them in `done`.
-async fn post_each(
-    client: &Rc<ClusterClient>,
-    retry_timeout: Duration,
-    path: &'static str,
-    set: &str,
-    names: &[RegistrationKey],
-    done: &mut usize,
-) -> Result<(), CliError> {
-    let work = |(topic, channel): RegistrationKey| {
-        let (client, set) = (client.clone(), set.to_string());
-        async move {
-            let mut params = vec![("set", &*set), ("topic", &*topic)];
-            params.extend(channel.as_deref().map(|channel| ("channel", channel)));
-            let post = async || client.post_idempotent(path, &params).await;
-            retry(retry_timeout, post).await
-        }
-    };
-    let count = |_| {
-        *done += 1;
-        Ok(())
-    };
-    for_each_concurrent(names.iter().cloned(), work, count).await
 }
 
 fn names_to_json(names: &[RegistrationKey]) -> Vec<Value> {

@@ -15,10 +15,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use crate::api::{
-    Channels, ClusterHealth, Explained, ListedNsqd, Nodes, Nsqds, PinnedName, PinnedNames,
-    Producer, Topics,
-};
+use crate::api::{ClusterHealth, ListedNsqd, PinnedName, PinnedNames, Producer};
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
 use crate::cli::client::views::CombinedView;
@@ -358,9 +355,7 @@ async fn fetch_channels(
 ) -> Result<(), ChannelsError> {
     let client =
         ClusterClient::new(vec![address.clone()], tls_args, None)?.with_timeout(RESPONSE_TIMEOUT);
-    let _: Channels = client
-        .get_from(address, "/channels", &[("topic", topic)])
-        .await?;
+    client.channels_of(address, topic).await?;
     let status = client.status_of(address);
     match status.await {
         Ok(status) if status.cluster_id != cluster_id => {
@@ -392,8 +387,8 @@ async fn fetch_registry(
     endpoint: &Address,
     topic: Option<&str>,
 ) -> Result<(Vec<String>, Vec<SurveyedNsqd>), CliError> {
-    let topics: Topics = client.get_from(endpoint, "/topics", &[]).await?;
-    let nodes: Nodes = client.get_from(endpoint, "/nodes", &[]).await?;
+    let topics = client.topics_of(endpoint).await?;
+    let nodes = client.nodes_of(endpoint).await?;
     let of_topic =
         |node: &ListedNsqd| topic.is_none_or(|topic| node.topics.iter().any(|name| name == topic));
     let nsqds = nodes
@@ -417,18 +412,14 @@ async fn fetch_hidden(
     endpoint: &Address,
     topic: Option<&str>,
 ) -> Result<BTreeMap<String, Vec<String>>, CliError> {
-    let all: Nsqds = client
-        .get_from(endpoint, "/nsqds", &[("hidden", "true")])
-        .await?;
+    let all = client.all_nsqds_of(endpoint).await?;
     let stranded = all.nsqds.into_iter().filter(is_stranded);
     let mut hidden: BTreeMap<_, _> = stranded
         .map(|nsqd| (nsqd.producer.address(), nsqd.absent_members))
         .collect();
     if let Some(topic) = topic.filter(|_| !hidden.is_empty()) {
         // Only an explanation has the topics of hidden nsqds.
-        let params = [("topic", topic)];
-        let explained = client.get_from::<Explained>(endpoint, "/explain", &params);
-        let producers = match explained.await {
+        let producers = match client.explanation_of(endpoint, topic).await {
             Ok(explained) => explained.producers,
             Err(error) if error.kind == FailureKind::NotFound => Vec::new(),
             Err(error) => return Err(error),
@@ -444,7 +435,7 @@ async fn fetch_hidden(
 
 /// Returns the declared and pinned names. The other checks are useful without them.
 async fn fetch_pinned(client: &ClusterClient, endpoint: &Address) -> Vec<PinnedName> {
-    match client.get_from(endpoint, "/pinned", &[]).await {
+    match client.pins_of(endpoint).await {
         Ok(PinnedNames { pinned }) => pinned,
         Err(error) => {
             print_note(&format!("{endpoint}: cannot check declared names: {error}"));
@@ -471,7 +462,7 @@ async fn record_connections(
     member: &str,
     nsqds: &mut [SurveyedNsqd],
 ) -> Result<(), CliError> {
-    let listed: Nsqds = client.get_from(endpoint, "/nsqds", &[]).await?;
+    let listed = client.listed_nsqds_of(endpoint).await?;
     let mut listed: BTreeMap<_, _> = listed
         .nsqds
         .into_iter()

@@ -347,9 +347,7 @@ pub(crate) async fn run(command: RegistryCommand) -> Result<(), CliError> {
             producer: Some(producer),
         } => {
             let response = client.explain(&topic, Some(&producer)).await?;
-            let params = [("topic", &*topic), ("producer", &producer)];
-            let all = client.get_from_each("/explain", &params).await;
-            let all: Vec<Explained> = all.into_values().collect();
+            let all = client.explanations(&topic, &producer).await;
             let text = |body: Explained| body.producer_text(&all);
             print_response(output, response, text)
         }
@@ -440,9 +438,7 @@ async fn tombstone(
     let Some((address, port)) = found else {
         return Err(CliError::new(FailureKind::NotFound, explained.summary));
     };
-    let by_http_port = format!("{address}:{port}");
-    let params = [("topic", topic), ("node", &*by_http_port)];
-    client.post_idempotent("/topic/tombstone", &params).await?;
+    client.tombstone(topic, address, port).await?;
     let response = client
         .explain(topic, Some(node))
         .await

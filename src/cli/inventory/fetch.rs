@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::api::{Channels, Nodes, Topics};
 use crate::cli::backup_file::load_registry;
+use crate::cli::client::ClientArgs;
 use crate::cli::client::address::Address;
 use crate::cli::client::concurrent::for_each_concurrent;
 use crate::cli::client::lookupd::{LookupdClient, Role};
 use crate::cli::client::token::{TOKEN_ADVICE, Token};
-use crate::cli::client::{ClientArgs, MAX_RESPONSE_BYTES};
 use crate::cli::inventory::Inventory;
 use crate::cli::output::print_note;
 use crate::cli::output::progress::Progress;
@@ -54,9 +53,6 @@ async fn fetch_union(client_args: &ClientArgs, from: &[Address]) -> Result<Inven
     Ok(Inventory::union(&inventories))
 }
 
-/// Size limit of one topic's list of channels: enough for more than 100,000 channels.
-const MAX_CHANNEL_LIST_BYTES: usize = 8 << 20;
-
 /// The limit of topics and channels in one registry. All of them are held in memory.
 const MAX_NAMES: usize = 5_000_000;
 
@@ -79,8 +75,8 @@ pub(crate) async fn fetch_inventory(
     name: &str,
 ) -> Result<Inventory, CliError> {
     // Producers first: the lists that are read later contain whatever they have registered.
-    let nodes: Nodes = lookupd.get("/nodes", &[], MAX_RESPONSE_BYTES).await?;
-    let Topics { topics } = lookupd.get("/topics", &[], MAX_RESPONSE_BYTES).await?;
+    let nodes = lookupd.nodes().await?;
+    let topics = lookupd.topics().await?.topics;
     let mut invalid = InvalidNames::default();
     let topics: BTreeSet<String> = invalid.filter_valid(topics).into_iter().collect();
 
@@ -90,9 +86,7 @@ pub(crate) async fn fetch_inventory(
     let read = |topic: String| {
         let lookupd = lookupd.clone();
         async move {
-            let params = [("topic", topic.as_str())];
-            let read = lookupd.get::<Channels>("/channels", &params, MAX_CHANNEL_LIST_BYTES);
-            let channels = read.await?.channels;
+            let channels = lookupd.channels(&topic).await?.channels;
             Ok((topic, channels))
         }
     };

@@ -110,10 +110,7 @@ struct LowDisk {
 
 impl Source<'_> {
     async fn request(&self) -> Result<StreamingResponse, CliError> {
-        let consistency = if self.stale { "stale" } else { "linearizable" };
-        self.client
-            .stream("/cluster/backup", &[("consistency", consistency)])
-            .await
+        self.client.backup(self.stale).await
     }
 
     async fn wait_for_low_disk(&self) -> LowDisk {

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::cli::client::concurrent::for_each_concurrent;
 use crate::cli::client::lookupd::LookupdClient;
+use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::commands::migrate::ImportArgs;
 use crate::cli::commands::migrate::diff::{Difference, Item, Side, compare};
 use crate::cli::commands::migrate::fetch::Inventories;
@@ -123,25 +124,23 @@ async fn execute(
 
 /// Creating a channel creates its topic, so the order does not matter.
 async fn create(cluster: &LookupdClient, step: &Item) -> Result<(), CliError> {
-    match step {
-        Item::Topic(topic) => cluster.create("/topic/create", &[("topic", topic)]).await,
-        Item::Channel { topic, channel } => {
-            let params = [("topic", topic.as_str()), ("channel", channel)];
-            cluster.create("/channel/create", &params).await
-        }
+    let client = &cluster.client;
+    let create = async || match step {
+        Item::Topic(topic) => client.create(topic, None).await,
+        Item::Channel { topic, channel } => client.create(topic, Some(channel)).await,
         Item::Tombstone {
             topic,
             producer,
             http_port,
         } => {
-            // nsqlookupd's form: no brackets around an IPv6 address.
-            let node = format!("{}:{http_port}", producer.broadcast_address);
-            let params = [("topic", topic.as_str()), ("node", &node)];
-            cluster.create("/topic/tombstone", &params).await
+            client
+                .tombstone(topic, &producer.broadcast_address, *http_port)
+                .await
         }
         // Only an nsqd itself can register.
         Item::Producer { .. } => Ok(()),
-    }
+    };
+    retry(RETRY_TIMEOUT, create).await
 }
 
 fn report_created(step: &Item, created: &mut Counts) -> Result<(), CliError> {

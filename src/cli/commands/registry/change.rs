@@ -49,8 +49,7 @@ pub(super) enum Verb {
 }
 
 impl Verb {
-    /// The last segment of the request's path.
-    fn path_segment(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Verb::Create => "create",
             Verb::Delete => "delete",
@@ -224,7 +223,7 @@ impl Change {
                 "an #ephemeral name cannot be pinned, because it is removed with its last nsqd";
             return Err(CliError::new(FailureKind::Refused, reason));
         }
-        let pins: Option<PinnedNames> = client.get_current_state("/pinned", &[]).await.ok();
+        let pins = client.current_pins().await.ok();
         self.send(client).await?;
         let (json, text) = self.result(
             pins.as_ref()
@@ -254,16 +253,12 @@ impl Change {
     /// Changes the registry, unless this is a dry run.
     async fn send(&self, client: &ClusterClient) -> Result<(), CliError> {
         let channel = self.channel.as_deref();
-        let noun = channel.map_or("topic", |_| "channel");
-        let path = format!("/{noun}/{}", self.verb.path_segment());
-        let mut params = vec![("topic", &*self.topic)];
-        params.extend(channel.map(|channel| ("channel", channel)));
         match self.verb {
             _ if self.args.dry_run => Ok(()),
-            Verb::Create | Verb::Pin => client.post_idempotent(&path, &params).await.map(drop),
+            Verb::Create => client.create(&self.topic, channel).await,
             Verb::Delete => client.delete(&self.topic, channel).await,
-            // A second unpin would find nothing to do.
-            Verb::Unpin => client.post(&path, &params).await.map(drop),
+            Verb::Pin => client.pin(&self.topic, channel).await,
+            Verb::Unpin => client.unpin(&self.topic, channel).await,
         }
     }
 
@@ -288,7 +283,7 @@ impl Change {
             return (json, String::new());
         }
         if self.args.dry_run {
-            text = format!("would {} {name}", self.verb.path_segment());
+            text = format!("would {} {name}", self.verb.as_str());
         }
         (json, text + "\n")
     }
@@ -302,7 +297,7 @@ async fn warn_if_declared(
     channel: Option<&str>,
     is_dry_run: bool,
 ) {
-    if let Ok(PinnedNames { mut pinned }) = client.get_current_state("/pinned", &[]).await {
+    if let Ok(PinnedNames { mut pinned }) = client.current_pins().await {
         pinned.retain(|pin| {
             pin.topic == topic && (channel.is_none() || pin.channel.as_deref() == channel)
         });

@@ -46,7 +46,7 @@ pub(super) async fn watch(
     topic: &str,
 ) -> Result<(), CliError> {
     let mut state = WatchState::default();
-    let mut stream = client.stream("/watch", &[("topic", topic)]).await?;
+    let mut stream = client.watch(topic, None).await?;
     loop {
         let reason = match state.print_stream(stream, output).await {
             StreamEnd::Disconnected(reason) => reason,
@@ -65,10 +65,9 @@ async fn reconnect(
     index: &str,
 ) -> Result<StreamingResponse, CliError> {
     use FailureKind::{AccessDenied, NotFound};
-    let params = [("topic", topic), ("index", index)];
     let mut failures = 0_u64;
     loop {
-        let error = match client.stream("/watch", &params).await {
+        let error = match client.watch(topic, Some(index)).await {
             Err(error) if !matches!(error.kind, NotFound | AccessDenied) => error,
             result => return result,
         };
