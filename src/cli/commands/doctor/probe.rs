@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::findings::{ProbeResult, SurveyedNsqd};
+use super::survey::{ProbeResult, SurveyedNsqd};
 use crate::cli::fleet::lookupds::LookupdClassifier;
 use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::fleet::survey::FleetSurvey;

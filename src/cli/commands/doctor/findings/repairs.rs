@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::findings::{Finding, Survey};
+use super::Finding;
+use crate::cli::commands::doctor::survey::Survey;
 use crate::cli::output::{join_some, pluralize};
 
 const SETTING: &str = "--repair-channels=on";
 
 /// Returns a finding for each nsqd that members cannot repair.
-pub(super) fn check_unreachable(survey: &Survey) -> Vec<Finding> {
+pub(crate) fn check_unreachable(survey: &Survey) -> Vec<Finding> {
     let advice = "Let the members reach the nsqd's HTTP port. Behind a load balancer or proxy, they also need \
                   --repair-allow. Until then, the nsqd's new topics can miss messages.";
     let mut findings = Vec::new();
@@ -45,7 +46,7 @@ pub(super) fn check_unreachable(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Returns a warning for each lookupd that lists nsqds without repairing them, if any member does repair them.
-pub(super) fn check_settings(survey: &Survey) -> Vec<Finding> {
+pub(crate) fn check_settings(survey: &Survey) -> Vec<Finding> {
     if !has_repairs(survey) {
         return Vec::new();
     }
@@ -77,7 +78,7 @@ pub(super) fn check_settings(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Says what was not checked, or that repairs are off.
-pub(super) fn note(survey: &Survey) -> Option<String> {
+pub(crate) fn note(survey: &Survey) -> Option<String> {
     if !has_repairs(survey) {
         return Some(format!(
             "note: without {SETTING} at the members, channels can miss the first messages of a starting nsqd"
@@ -94,15 +95,15 @@ pub(super) fn note(survey: &Survey) -> Option<String> {
 }
 
 /// Whether any member repairs channels.
-pub(super) fn has_repairs(survey: &Survey) -> bool {
+pub(crate) fn has_repairs(survey: &Survey) -> bool {
     survey.reports().any(|report| report.repairs.is_some())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::findings::{MemberReport, SurveyedMember, SurveyedNsqd};
     use super::*;
     use crate::api::{RepairStatus, UnreachableNsqd};
+    use crate::cli::commands::doctor::survey::{MemberReport, SurveyedMember, SurveyedNsqd};
     use crate::cli::fleet::lookupds::LookupdEntry;
 
     /// A survey of the members a, b and c.

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use super::findings::{Finding, SurveyedNsqd};
+use super::Finding;
+use crate::cli::commands::doctor::survey::SurveyedNsqd;
 use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
 use crate::cli::fleet::lookupds::drop_command;
@@ -15,7 +16,7 @@ const PAUSED_TOPIC_ADVICE: &str = "If that is not intended, first create any cha
     messages. Then unpause it in nsqadmin.";
 
 /// Adds a finding or a warning for each problem of a queue. `has_repairs` says whether members repair channels.
-pub(super) fn check_queue(
+pub(crate) fn check_queue(
     queue: &Queue<'_>,
     has_repairs: bool,
     findings: &mut Vec<Finding>,
@@ -111,7 +112,7 @@ fn gap_advice(create_command: &str, has_repairs: bool) -> String {
 }
 
 /// Returns a finding for an nsqd that could not be asked, if the registry shows gaps there.
-pub(super) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding> {
+pub(crate) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding> {
     let names = Vec::from_iter(gaps.iter().flat_map(|(topic, channels)| {
         channels
             .iter()
@@ -126,7 +127,7 @@ pub(super) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding
 }
 
 /// Returns a warning for each address that nsqds still dial, although it is no member, and does not respond or resolve.
-pub(super) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
+pub(crate) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
     let mut dialling = BTreeMap::<_, Vec<String>>::new();
     for nsqd in nsqds {
         // A name that only the nsqd can resolve may lead to a member that no other entry accounts for.

@@ -1,0 +1,175 @@
+//! Finds the problems of the members, and of their cluster. PURE.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Finding, join_truncated};
+use crate::cli::client::MIXED_CLUSTERS_ADVICE;
+use crate::cli::commands::doctor::survey::{
+    ChannelsError, MemberReport, Survey, SurveyedMember, SurveyedNsqd,
+};
+
+pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
+    for member in &survey.members {
+        check_member(member, &survey.nsqds, findings);
+    }
+    check_cluster(survey, findings);
+    check_security(survey, findings);
+}
+
+fn check_member(member: &SurveyedMember, nsqds: &[SurveyedNsqd], findings: &mut Vec<Finding>) {
+    let mut add = |kind, problem, advice| {
+        findings.push(Finding::new(kind, &member.endpoint, problem, advice));
+    };
+    let report = match &member.report {
+        Ok(report) => report,
+        Err(reason) => {
+            let advice = "Check that the member is running, that the address is correct, and that no firewall \
+                          blocks it.";
+            let problem = format!("does not respond: {reason}");
+            return add("member-silent", problem, advice);
+        }
+    };
+    let address = &report.http_address;
+    let broadcast_advice = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or \
+                    channels can miss a topic's first messages.";
+    let has_remote_nsqds = nsqds
+        .iter()
+        .any(|nsqd| nsqd.remote_members.contains(&report.name));
+    match &report.channels_error {
+        Some(ChannelsError::Denied) => add(
+            "channels-refused",
+            "a new nsqd does not get the channels of its topics, because that requires a token"
+                .into(),
+            "nsqds send no token: add the scope nsqd to anonymous in the auth file, or channels can miss a \
+             topic's first messages.",
+        ),
+        Some(ChannelsError::Unreachable(reason)) => {
+            let problem = format!(
+                "tells nsqds to request channels at {address}, which fails from this machine: {reason}"
+            );
+            add("member-address", problem, broadcast_advice);
+        }
+        None if report.announces_loopback() && has_remote_nsqds => {
+            let problem = format!("tells nsqds on other machines to request channels at {address}");
+            add("member-address", problem, broadcast_advice);
+        }
+        None => {}
+    }
+}
+
+fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
+    let mut add =
+        |kind, problem, advice| findings.push(Finding::new(kind, "cluster", problem, advice));
+    let reports = || survey.reports();
+    let clusters = group_by_value(reports(), |report| report.cluster_id.clone());
+    let listing = reports().filter(|report| !report.initial_cluster.is_empty());
+    let lists = group_by_value(listing, |report| report.initial_cluster.join(","));
+    if clusters.len() > 1 {
+        let clusters = clusters.join("; ");
+        let problem = format!("the endpoints belong to different clusters: {clusters}");
+        add("members-differ", problem, MIXED_CLUSTERS_ADVICE);
+    } else if lists.len() > 1 {
+        let problem = format!("--initial-cluster differs: {}", lists.join("; "));
+        let advice = "List the current members in the configuration of each member, and restart the members one by one.";
+        add("lists-differ", problem, advice);
+    }
+    let mut first_at_index: BTreeMap<_, &MemberReport> = BTreeMap::new();
+    for report in reports() {
+        let at = (&report.cluster_id, report.applied_index);
+        let first = first_at_index.entry(at).or_insert(report);
+        if first.state_hash != report.state_hash {
+            let problem = format!("{} and {} hold different data", first.name, report.name);
+            let advice = "Compare state_hash in /cluster/status of all members, at the same applied_index. If a \
+                 majority agrees, stop each other member, run raftlookupd recover --set-aside there, and start it again. \
+                 Otherwise, choose the member with the best data, and see raftlookupd recover --help.";
+            add("members-differ", problem, advice);
+        }
+    }
+    for problem in reported_problems(survey) {
+        add("cluster", problem, "Run raftlookupd status for details.");
+    }
+    let member_count = survey.member_count();
+    let queried: BTreeSet<&str> = reports().map(|report| &*report.name).collect();
+    if member_count > survey.members.len() && clusters.len() == 1 {
+        let problem = format!(
+            "the cluster has {member_count} members, but the endpoints include only {}",
+            join_truncated(queried)
+        );
+        let advice = "List the HTTP addresses of all members with --endpoints.";
+        add("members-unasked", problem, advice);
+    }
+}
+
+/// Lists each problem that members report once, with the names of these members unless all agree.
+pub(super) fn reported_problems(survey: &Survey) -> Vec<String> {
+    let mut problems = BTreeMap::new();
+    for report in survey.reports() {
+        for problem in &report.problems {
+            let entry = problems.entry(words_without_quantities(problem));
+            let (_, sources) = entry.or_insert((problem, BTreeSet::new()));
+            sources.insert(&report.name);
+        }
+    }
+    problems
+        .into_values()
+        .map(|(problem, sources)| {
+            if survey
+                .reports()
+                .all(|report| sources.contains(&report.name))
+            {
+                problem.clone()
+            } else {
+                format!("according to {}: {problem}", join_truncated(sources))
+            }
+        })
+        .collect()
+}
+
+/// Identifies a problem. The members are asked one after another, so they report the same problem with different
+/// durations and sizes.
+fn words_without_quantities(problem: &str) -> Vec<&str> {
+    const UNITS: [&str; 9] = [
+        "ms", "s", "minutes", "hours", "days", "bytes", "KiB", "MiB", "GiB",
+    ];
+    let mut words: Vec<&str> = Vec::new();
+    for word in problem.split([' ', ':', ',']) {
+        let is_unit = UNITS.contains(&word.trim_end_matches('.'));
+        let quantity = words.pop_if(|last| is_unit && last.parse::<f64>().is_ok());
+        if quantity.is_none() {
+            words.push(word);
+        }
+    }
+    words
+}
+
+fn check_security(survey: &Survey, findings: &mut Vec<Finding>) {
+    let warnings: BTreeSet<&String> = survey
+        .reports()
+        .flat_map(|report| &report.warnings)
+        .collect();
+    let advice = "One member may allow requests that other members refuse: give all members the same flags and auth \
+                  file.";
+    for warning in warnings {
+        findings.push(Finding::new(
+            "security-differs",
+            "cluster",
+            warning.clone(),
+            advice,
+        ));
+    }
+}
+
+/// Groups the members by a value, and formats each value with the names of its members.
+fn group_by_value<'a>(
+    members: impl Iterator<Item = &'a MemberReport>,
+    value: fn(&MemberReport) -> String,
+) -> Vec<String> {
+    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for report in members {
+        groups.entry(value(report)).or_default().push(&report.name);
+    }
+    groups
+        .iter()
+        .map(|(value, names)| format!("{value} at {}", join_truncated(names)))
+        .collect()
+}

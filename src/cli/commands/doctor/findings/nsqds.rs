@@ -1,0 +1,113 @@
+//! Finds the problems of the addresses and connections of nsqds. PURE.
+
+use std::collections::BTreeSet;
+
+use super::{Finding, join_truncated};
+use crate::cli::commands::doctor::survey::{MemberReport, ProbeResult, Survey, SurveyedNsqd};
+use crate::net::address::is_loopback_host;
+
+/// The length of a container's id, which Docker uses as the container's host name.
+const CONTAINER_ID_LEN: usize = 12;
+
+pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
+    // Loopback addresses are fine if everything runs on one machine. The endpoints are no evidence of that: operators
+    // also use 127.0.0.1 on the machine of a member that serves other machines.
+    let is_local = |nsqd: &SurveyedNsqd| nsqd.remote_members.is_empty();
+    let is_single_machine =
+        survey.reports().all(MemberReport::announces_loopback) && survey.nsqds.iter().all(is_local);
+    for nsqd in &survey.nsqds {
+        check_nsqd(nsqd, survey, is_single_machine, findings);
+    }
+    for (address, members) in &survey.hidden {
+        let problem = format!(
+            "is hidden from consumers, because it was connected only to {}",
+            members.join(" and ")
+        );
+        let advice = "If the nsqd is still running, run raftlookupd nsqds update to connect it to the other members.";
+        findings.push(Finding::new("hidden", address, problem, advice));
+    }
+}
+
+fn check_nsqd(
+    nsqd: &SurveyedNsqd,
+    survey: &Survey,
+    is_single_machine: bool,
+    findings: &mut Vec<Finding>,
+) {
+    let address = nsqd.address();
+    let mut add = |kind, problem: String, advice: &str| {
+        findings.push(Finding::new(kind, &address, problem, advice));
+    };
+    let broadcast_advice = "Start that nsqd with a --broadcast-address that consumers can reach.";
+    match &nsqd.probe {
+        // Whatever responds at such an address here, or does not, says nothing about the nsqd.
+        _ if is_loopback_host(&nsqd.host) && !is_single_machine => {
+            let problem = "announces an address that only its own machine can use".into();
+            add("address-unusable", problem, broadcast_advice);
+        }
+        Some(ProbeResult::Unresolved(reason)) => {
+            let is_id = nsqd.host.len() == CONTAINER_ID_LEN
+                && nsqd.host.chars().all(|c| c.is_ascii_hexdigit());
+            let hint = if is_id {
+                ", and looks like the id of a container"
+            } else {
+                ""
+            };
+            let problem = format!("its name does not resolve on this machine{hint}: {reason}");
+            add("address-unknown", problem, broadcast_advice);
+        }
+        Some(ProbeResult::Unusable(ip)) => {
+            let problem = format!(
+                "announces {ip}, which other machines cannot use; no connection was attempted"
+            );
+            add("address-unusable", problem, broadcast_advice);
+        }
+        Some(ProbeResult::Unreachable(reason)) => {
+            let problem = format!("cannot be reached from here: {reason}");
+            let advice = "Check that the nsqd is running, that no firewall blocks it, and that its \
+                          --broadcast-address is correct for clients on this machine.";
+            add("unreachable", problem, advice);
+        }
+        Some(ProbeResult::HttpUnreachable(reason)) => {
+            let problem = format!(
+                "accepts connections, but its HTTP port {} does not respond: {reason}",
+                nsqd.producer.http_port
+            );
+            let advice =
+                "nsqadmin and HTTP producers need that port; see --broadcast-http-port of nsqd.";
+            add("http-unreachable", problem, advice);
+        }
+        Some(ProbeResult::OtherNsqd(what)) => {
+            let problem = format!("this address belongs to {what}");
+            add("another-nsqd", problem, broadcast_advice);
+        }
+        Some(ProbeResult::Identified) | None => {}
+    }
+    // One nsqd has an origin of each family if it reaches some members over IPv4, and others over IPv6.
+    let ipv6_count = nsqd
+        .origins
+        .iter()
+        .filter(|origin| origin.contains(':'))
+        .count();
+    if ipv6_count > 1 || nsqd.origins.len() - ipv6_count > 1 {
+        let problem = format!("is announced from {}", join_truncated(&nsqd.origins));
+        let advice = "If these are different nsqds, give each its own --broadcast-address.";
+        add("one-address", problem, advice);
+    }
+    if nsqd.members.as_ref().is_some_and(BTreeSet::is_empty) {
+        let problem = "is still listed, but connected to no member".into();
+        let advice = "New topics of this nsqd are not listed. Start any member that is down, and wait half a minute \
+                      after a member's restart. Otherwise, check that the nsqd is running and that its \
+                      --lookupd-tcp-address is correct.";
+        add("no-member", problem, advice);
+    }
+    if let [member] = nsqd.members.iter().flatten().collect::<Vec<_>>()[..]
+        && survey.needs_second_member(nsqd)
+    {
+        let problem = format!("is registered only at {member}");
+        let advice = "If this member fails, the nsqd cannot register new topics. Give the nsqd a second \
+                      --lookupd-tcp-address, or run raftlookupd nsqds update. If the nsqd uses a load balancer, make \
+                      its name the --broadcast-address of every member.";
+        add("one-member", problem, advice);
+    }
+}

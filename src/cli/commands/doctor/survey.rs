@@ -1,0 +1,157 @@
+//! Holds what `raftlookupd doctor` has learned about the members and the nsqds. PURE.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::{PinnedName, Producer, RepairStatus};
+use crate::cli::fleet::lookupds::LookupdEntry;
+use crate::net::address::{is_loopback_host, join_host_port, split_host_port};
+
+/// All collected data.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// One for each endpoint.
+    pub(super) members: Vec<SurveyedMember>,
+    /// The topic to check, if only one.
+    pub(super) topic: Option<String>,
+    pub(super) topics: Vec<String>,
+    pub(super) nsqds: Vec<SurveyedNsqd>,
+    /// The addresses of the nsqds that are hidden because their members are down, each with these members.
+    pub(super) hidden: BTreeMap<String, Vec<String>>,
+    /// The declared and pinned names.
+    pub(super) pinned: Vec<PinnedName>,
+}
+
+impl Survey {
+    /// The reports of the members that have responded.
+    pub(super) fn reports(&self) -> impl Iterator<Item = &MemberReport> {
+        self.members.iter().flat_map(|member| &member.report)
+    }
+
+    /// Whether the doctor checks this topic.
+    pub(super) fn covers(&self, topic: &str) -> bool {
+        self.topic.as_ref().is_none_or(|wanted| wanted == topic)
+    }
+
+    pub(super) fn member_count(&self) -> usize {
+        let counts = self.reports().map(|report| report.member_count);
+        counts.max().unwrap_or_default()
+    }
+
+    /// Whether an nsqd depends on the one member to which it is connected, although there are more. It does not if it
+    /// dials the name that all members announce, such as that of their load balancer.
+    pub(super) fn needs_second_member(&self, nsqd: &SurveyedNsqd) -> bool {
+        let announced = Vec::from_iter(self.reports().map(|report| &report.http_address));
+        let is_shared =
+            announced.len() > 1 && announced.iter().all(|address| *address == announced[0]);
+        let host = |address| split_host_port(address).ok().map(|(host, _)| host);
+        let uses_balancer = is_shared
+            && nsqd
+                .lookupds
+                .iter()
+                .any(|entry| host(&entry.address) == host(announced[0]));
+        self.member_count() > 1 && !uses_balancer
+    }
+
+    /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
+    pub(super) fn unused_members(&self) -> Vec<&str> {
+        if self.topic.is_some() {
+            // The nsqds of other topics were not surveyed.
+            return Vec::new();
+        }
+        let members = self.nsqds.iter().flat_map(|nsqd| &nsqd.members);
+        let used: BTreeSet<&String> = members.flatten().collect();
+        self.reports()
+            .filter(|report| !used.is_empty() && !used.contains(&report.name))
+            .map(|report| &*report.name)
+            .collect()
+    }
+}
+
+/// An endpoint.
+#[derive(Debug)]
+pub(super) struct SurveyedMember {
+    pub(super) endpoint: String,
+    /// The member's report, or the reason why it does not respond.
+    pub(super) report: Result<MemberReport, String>,
+}
+
+/// What a member says about itself and its cluster.
+#[derive(Debug, Clone, Default)]
+pub(super) struct MemberReport {
+    pub(super) name: String,
+    pub(super) cluster_id: String,
+    pub(super) initial_cluster: Vec<String>,
+    pub(super) member_count: usize,
+    pub(super) applied_index: u64,
+    pub(super) state_hash: String,
+    pub(super) problems: Vec<String>,
+    /// Differences between the security settings of the members.
+    pub(super) warnings: Vec<String>,
+    /// What may become a problem later, and does not change the exit status.
+    pub(super) notices: Vec<String>,
+    /// The `host:port` at which nsqds request the channels of a topic.
+    pub(super) http_address: String,
+    /// Why nsqds do not get the channels there.
+    pub(super) channels_error: Option<ChannelsError>,
+    /// `None` without `--repair-channels=on`.
+    pub(super) repairs: Option<RepairStatus>,
+}
+
+impl MemberReport {
+    pub(super) fn announces_loopback(&self) -> bool {
+        split_host_port(&self.http_address).is_ok_and(|(host, _)| is_loopback_host(host))
+    }
+}
+
+/// Why an nsqd would not get the channels of a topic from a member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ChannelsError {
+    /// The member requires a token.
+    Denied,
+    /// The member does not respond at the address that it announces.
+    Unreachable(String),
+}
+
+/// A listed nsqd.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SurveyedNsqd {
+    pub(super) host: String,
+    pub(super) tcp_port: u16,
+    /// All that it has announced.
+    pub(super) producer: Producer,
+    /// For each of its topics, whether a tombstone hides it.
+    pub(super) tombstones: BTreeMap<String, bool>,
+    /// The members that have a connection from it; `None` if no member reports that.
+    pub(super) members: Option<BTreeSet<String>>,
+    /// The members that the nsqd does not reach over loopback, and that therefore probably run on another machine.
+    pub(super) remote_members: BTreeSet<String>,
+    /// Where these connections come from.
+    pub(super) origins: BTreeSet<String>,
+    /// `None` if the nsqd was not probed.
+    pub(super) probe: Option<ProbeResult>,
+    /// Empty if the nsqd could not be asked.
+    pub(super) lookupds: Vec<LookupdEntry>,
+}
+
+impl SurveyedNsqd {
+    pub(super) fn address(&self) -> String {
+        join_host_port(&self.host, self.tcp_port)
+    }
+}
+
+/// What was found at an nsqd's address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ProbeResult {
+    /// The expected nsqd responds.
+    Identified,
+    /// Its name does not resolve.
+    Unresolved(String),
+    /// Its name resolves to this address, which is never dialled.
+    Unusable(String),
+    /// It does not accept a connection.
+    Unreachable(String),
+    /// Its HTTP port does not identify it.
+    HttpUnreachable(String),
+    /// Another nsqd, or something else.
+    OtherNsqd(String),
+}
