@@ -376,7 +376,7 @@ mod tests {
                 other => panic!("{other:?}"),
             };
             let endpoints = args.endpoints.iter().map(ToString::to_string);
-            (Vec::from_iter(endpoints).join(" "), args.output)
+            (endpoints.collect::<Vec<_>>().join(" "), args.output)
         };
         for line in [
             "--endpoints=a:1,b:2 --output json topic create a",

@@ -314,7 +314,8 @@ impl ClusterClient {
             return;
         }
         let health = self.health_of(endpoint).await.unwrap_or_default();
-        let (time, problems) = (human_duration(time), health.complaints.join("; "));
+        let time = human_duration(time);
+        let problems = health.complaints.join("; ");
         let note = if problems.is_empty() {
             format!("stale: changes of the last {time} may be missing")
         } else if health.quorum {
@@ -361,7 +362,8 @@ impl ClusterClient {
     ) -> BTreeMap<String, T> {
         let mut requests = JoinSet::new();
         for endpoint in self.endpoints.iter().filter(|_| self.endpoints.len() > 1) {
-            let (name, url) = (endpoint.to_string(), endpoint.url(path, params));
+            let name = endpoint.to_string();
+            let url = endpoint.url(path, params);
             let http = self.http.clone();
             requests.spawn(async move {
                 let request = http.request(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout);
@@ -386,7 +388,10 @@ impl ClusterClient {
                 .push(endpoint);
         }
         if clusters.len() > 1 {
-            let groups = Vec::from_iter(clusters.values().map(|endpoints| endpoints.join(", ")));
+            let groups: Vec<_> = clusters
+                .values()
+                .map(|endpoints| endpoints.join(", "))
+                .collect();
             print_note(&format!(
                 "warning: the endpoints belong to different clusters ({}), and a change reaches only one of them",
                 groups.join("; ")

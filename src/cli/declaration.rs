@@ -118,7 +118,8 @@ impl Validator {
     }
 
     fn check_declaration(&mut self, keys: Vec<(String, RawValue)>) -> Option<Declaration> {
-        let (mut set, mut names) = (None, None);
+        let mut set = None;
+        let mut names = None;
         for (key, item) in self.check_unique_keys("", keys) {
             match (&*key, item) {
                 ("set", RawValue::Text(text)) => set = self.check_name("set", text),
@@ -281,7 +282,10 @@ pub(crate) fn format_declaration(topics: &BTreeMap<String, BTreeSet<String>>) ->
         "# The name of this set. Each file needs its own.\nset = \"default\"\n\n[topics]\n",
     );
     for (topic, channels) in topics {
-        let channels = Vec::from_iter(channels.iter().map(|channel| format!("\"{channel}\"")));
+        let channels: Vec<_> = channels
+            .iter()
+            .map(|channel| format!("\"{channel}\""))
+            .collect();
         let quote = if topic.contains('.') { "\"" } else { "" };
         text += &format!("{quote}{topic}{quote} = [{}]\n", channels.join(", "));
     }

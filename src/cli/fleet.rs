@@ -155,7 +155,7 @@ pub(super) async fn visit_each<N, T>(
     nsqds: impl IntoIterator<Item = N>,
     visit: impl AsyncFn(N) -> T,
 ) -> Vec<T> {
-    let nsqds = Vec::from_iter(nsqds);
+    let nsqds: Vec<_> = nsqds.into_iter().collect();
     let mut progress = Progress::on_terminal(label, nsqds.len());
     let mut visits = stream::iter(nsqds)
         .map(|nsqd| visit(nsqd))

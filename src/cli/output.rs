@@ -105,7 +105,8 @@ pub(super) fn join_some(names: impl IntoIterator<Item = impl ToString>, total: u
 
 /// Formats the size of a registry.
 pub(super) fn format_registry_size(topics: usize, channels: usize, producers: usize) -> String {
-    let (topics, channels) = (pluralize(topics, "topic"), pluralize(channels, "channel"));
+    let topics = pluralize(topics, "topic");
+    let channels = pluralize(channels, "channel");
     format!("{topics}, {channels}, {}", pluralize(producers, "nsqd"))
 }
 

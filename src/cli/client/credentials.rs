@@ -50,7 +50,8 @@ impl TlsArgs {
 
     /// Reads the client certificate and its key; `None` without `--cert-file`.
     pub(crate) fn identity(&self) -> Result<Option<IdentityFiles>, String> {
-        let (certificate, key) = (self.cert_file.as_deref(), self.key_file.as_deref());
+        let certificate = self.cert_file.as_deref();
+        let key = self.key_file.as_deref();
         // The key in the environment belongs to the certificate in the environment.
         with_key(
             read_named_file("--cert-file", certificate, CERT_FILE_VAR)?,
@@ -82,10 +83,8 @@ impl NsqdTlsArgs {
             NSQD_CA_FILE_VAR,
         )?;
         let ca = ca.or_else(default_cas_for_nsqds);
-        let (certificate, key) = (
-            self.nsqd_cert_file.as_deref(),
-            self.nsqd_key_file.as_deref(),
-        );
+        let certificate = self.nsqd_cert_file.as_deref();
+        let key = self.nsqd_key_file.as_deref();
         let identity = with_key(
             read_named_file("--nsqd-cert-file", certificate, NSQD_CERT_FILE_VAR)?,
             || read_named_file("--nsqd-key-file", key.or(certificate), NSQD_KEY_FILE_VAR),

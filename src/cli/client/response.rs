@@ -238,7 +238,8 @@ mod tests {
     #[test]
     fn error_responses_map_to_failure_kinds() {
         use FailureKind::{NoQuorum, OutcomeUnknown, RateLimited, Unreachable};
-        let (get, post) = (&Method::GET, &Method::POST);
+        let get = &Method::GET;
+        let post = &Method::POST;
         let json = |message: &str| format!(r#"{{"message":"{message}"}}"#);
         for (status, message, expected) in [
             (503, "NO_QUORUM", (NoQuorum, true)),

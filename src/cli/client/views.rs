@@ -85,9 +85,16 @@ impl<'a> CombinedView<'a> {
 }
 
 fn network_advice(members: &[&StatusMember]) -> String {
-    let names = Vec::from_iter(members.iter().map(|member| &*member.name)).join(" and ");
-    let addresses =
-        Vec::from_iter(members.iter().map(|member| &*member.peer_address)).join(" and ");
+    let names = members
+        .iter()
+        .map(|member| &*member.name)
+        .collect::<Vec<_>>()
+        .join(" and ");
+    let addresses = members
+        .iter()
+        .map(|member| &*member.peer_address)
+        .collect::<Vec<_>>()
+        .join(" and ");
     let verb = if members.len() == 1 { "is" } else { "are" };
     format!(
         "{names} {verb} running and reachable from here, so check the network and firewalls between the \
@@ -123,7 +130,10 @@ mod tests {
 
     /// Corrects a problem that member 1 of the cluster `ours` has reported.
     fn correct(problem: &str, others: &[(&str, u64)]) -> String {
-        let others = Vec::from_iter(others.iter().map(|&(cluster, id)| status(cluster, id)));
+        let others: Vec<_> = others
+            .iter()
+            .map(|&(cluster, id)| status(cluster, id))
+            .collect();
         CombinedView::new(&status("ours", 1), &others)
             .correct(&Problem::from_legacy_sentence(problem))
     }

@@ -136,7 +136,8 @@ pub(crate) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     });
     let text = difference.to_text(apply.dry_run);
     if !kept.is_empty() {
-        let (count, set) = (kept.len(), &set);
+        let count = kept.len();
+        let set = &set;
         print_note(&format!(
             "the set {set} also keeps {count} names that are not in the file; --prune withdraws them"
         ));
@@ -243,8 +244,10 @@ impl SetDiff {
         };
         let declared = self.missing.iter().map(line('+'));
         let lines: String = declared.chain(self.surplus.iter().map(line('-'))).collect();
-        let (declared, withdrawn) = (self.missing.len(), self.surplus.len());
-        let (title, unchanged) = (if dry_run { "would be " } else { "" }, self.unchanged);
+        let declared = self.missing.len();
+        let withdrawn = self.surplus.len();
+        let title = if dry_run { "would be " } else { "" };
+        let unchanged = self.unchanged;
         format!(
             "{lines}{title}declared: {declared}, withdrawn: {withdrawn}, unchanged: {unchanged}\n"
         )

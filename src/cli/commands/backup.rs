@@ -64,7 +64,9 @@ pub(crate) async fn run_restore(command: RestoreCommand) -> Result<(), CliError>
 }
 
 fn describe_restore(plan: &RestorePlan, restored: &RestoreSummary) -> String {
-    let (cluster, id, index) = (&restored.cluster, restored.id, restored.index);
+    let cluster = &restored.cluster;
+    let id = restored.id;
+    let index = restored.index;
     let totals = &restored.totals;
     let next = match plan.members.len() {
         1 => "Start the member with this --name and --data-path.",
@@ -306,7 +308,8 @@ async fn copy_stream(
     let header = BackupReader::open(&first[..], Path::new(display_name));
     let total = header.map_err(storage_error)?.total_bytes();
     let mut progress = Progress::new(total);
-    let (mut done, mut next) = (0, Some(Bytes::from(first)));
+    let mut done = 0;
+    let mut next = Some(Bytes::from(first));
     while let Some(chunk) = next {
         done += chunk.len() as u64;
         if done > total {
@@ -413,7 +416,8 @@ mod tests {
         assert_eq!(command.args.endpoints.len(), 2);
         assert_eq!(parse_backup("-").args.file, Some("-".into()));
         let inspect = parse_backup("inspect a.backup --output json").subcommand;
-        let (file, output) = ("a.backup".into(), OutputFormat::Json);
+        let file = "a.backup".into();
+        let output = OutputFormat::Json;
         assert_eq!(inspect, Some(BackupSubcommand::Inspect { file, output }));
     }
 

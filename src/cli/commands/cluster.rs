@@ -205,7 +205,8 @@ async fn transfer_leader(
 ) -> Result<(), CliError> {
     let before = members_before_change(client).await;
     let response = client.transfer_leader(to).await?;
-    let (id, label) = (response.body.id, member_label(&response.body));
+    let id = response.body.id;
+    let label = member_label(&response.body);
     if before.iter().any(|member| member.id == id && member.leader) {
         print_note(&format!(
             "{label} was already the leader, so nothing has changed"
@@ -255,7 +256,9 @@ async fn replace(
     output: OutputFormat,
     args: &ReplaceArgs,
 ) -> Result<(), CliError> {
-    let (member, name, address) = (&*args.member, &*args.name, &*args.address);
+    let member = &*args.member;
+    let name = &*args.name;
+    let address = &*args.address;
     let members = members_with_leader(client).await?;
     let Some(old) = members.find(member).cloned() else {
         let reason = format!("there is no member {member}; see raftlookupd cluster members");
@@ -379,7 +382,8 @@ async fn wait_for_voter(
     let started = Instant::now();
     let mut last_state = String::new();
     let mut last_listed = Instant::now();
-    let (mut obstacles, mut obstacles_checked) = (String::new(), Instant::now());
+    let mut obstacles = String::new();
+    let mut obstacles_checked = Instant::now();
     loop {
         let state = match client.members().await {
             Ok(WithJson { body: members, .. }) => {

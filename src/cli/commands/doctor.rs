@@ -91,7 +91,7 @@ pub(crate) struct DoctorCommand {
 }
 
 /// Checks everything, and prints what was found.
-pub(crate) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliError> {
+pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     let client = doctor.client_args.client()?.with_timeout(RESPONSE_TIMEOUT);
     let fleet = Fleet::new(&client, &doctor.nsqd_tls_args)?;
     let topic = doctor.topic.as_deref();
@@ -137,7 +137,10 @@ fn report(
     findings: &[Finding],
     warnings: &[Finding],
 ) -> Result<(), CliError> {
-    let notices = BTreeSet::from_iter(survey.reports().flat_map(|report| &report.notices));
+    let notices: BTreeSet<_> = survey
+        .reports()
+        .flat_map(|report| &report.notices)
+        .collect();
     let mut text: String = notices
         .iter()
         .map(|notice| format!("warning: {}\n", escape(notice)))
@@ -147,12 +150,11 @@ fn report(
             .iter()
             .map(|warning| format!("warning: {}", warning.to_text())),
     );
-    let sentences = Vec::from_iter(
-        notices
-            .into_iter()
-            .cloned()
-            .chain(warnings.iter().map(Finding::to_sentences)),
-    );
+    let sentences: Vec<_> = notices
+        .into_iter()
+        .cloned()
+        .chain(warnings.iter().map(Finding::to_sentences))
+        .collect();
     let checked = describe_checked(survey);
     let json_result = json!({ "checked": checked, "findings": findings, "warnings": sentences });
     text += &if findings.is_empty() {
@@ -191,7 +193,10 @@ fn tombstone_notes(survey: &Survey) -> Vec<String> {
     let note = |nsqd: &SurveyedNsqd| {
         let tombstones = nsqd.tombstones.iter();
         let hidden = tombstones.filter(|(topic, is_hidden)| **is_hidden && survey.covers(topic));
-        let topics = Vec::from_iter(hidden.map(|(topic, _)| topic.as_str())).join(", ");
+        let topics = hidden
+            .map(|(topic, _)| topic.as_str())
+            .collect::<Vec<_>>()
+            .join(", ");
         let address = nsqd.address();
         (!topics.is_empty())
             .then(|| format!("note: a tombstone hides {address} from new consumers of {topics}"))

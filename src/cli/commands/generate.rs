@@ -29,7 +29,7 @@ Example:
     Man {
         /// The output directory, which is created if needed
         #[arg(value_name = "DIRECTORY")]
-        folder: PathBuf,
+        directory: PathBuf,
     },
 }
 
@@ -41,10 +41,12 @@ pub(crate) fn run(generate: &GenerateCommand, mut program: clap::Command) -> Res
             clap_complete::generate(*shell, &mut program, "raftlookupd", &mut script);
             write_stdout(|out| out.write_all(&script)).map(drop)
         }
-        GenerateCommand::Man { folder: dir } => write_man_pages(program, dir).map_err(|error| {
-            let reason = format!("cannot write man pages to {}: {error}", dir.display());
-            CliError::other(reason)
-        }),
+        GenerateCommand::Man { directory } => {
+            write_man_pages(program, directory).map_err(|error| {
+                let reason = format!("cannot write man pages to {}: {error}", directory.display());
+                CliError::other(reason)
+            })
+        }
     }
 }
 
@@ -74,8 +76,8 @@ mod tests {
     fn every_command_has_a_man_page() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("man1");
-        let folder = dir.clone();
-        run(&GenerateCommand::Man { folder }, full_command()).unwrap();
+        let directory = dir.clone();
+        run(&GenerateCommand::Man { directory }, full_command()).unwrap();
         for (page, text) in [
             ("raftlookupd.1", "initial\\-cluster"),
             ("raftlookupd-explain.1", "raftlookupd explain orders"),

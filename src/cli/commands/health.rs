@@ -67,10 +67,7 @@ enum Probe {
 }
 
 /// Sends the probe, and prints a line.
-pub(crate) async fn run(
-    health: HealthCommand,
-    parse: MemberFlagsParser,
-) -> std::result::Result<(), CliError> {
+pub(crate) async fn run(health: HealthCommand, parse: MemberFlagsParser) -> Result<(), CliError> {
     let command_line = std::fs::read(PID_1_CMDLINE_PATH).unwrap_or_default();
     let flags = member_flags(&command_line, parse);
     let endpoint = match health.endpoint {

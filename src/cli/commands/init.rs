@@ -193,7 +193,7 @@ fn plan_member(
     lifetime: Duration,
 ) -> Result<Plan, CliError> {
     let others = existing.iter().filter(|other| other.name != member.name);
-    let mut members = Vec::from_iter(others.clone().chain([member]).cloned());
+    let mut members: Vec<_> = others.clone().chain([member]).cloned().collect();
     members.sort();
     let model_config = directory.config(&model.name)?;
     members::check_cluster(&members, model_config.string("peer_allow")).map_err(usage_error)?;

@@ -261,7 +261,8 @@ async fn verify_all(
             },
         })
     };
-    let (mut verified, mut skipped) = (Vec::new(), Vec::new());
+    let mut verified = Vec::new();
+    let mut skipped = Vec::new();
     for outcome in visit_each("asking nsqds", nsqds, verify).await {
         match outcome {
             Ok(nsqd) => verified.push(nsqd),
@@ -409,7 +410,8 @@ async fn apply_changes(
     changes: &[(&IdentifiedNsqd, ListChange)],
     members: &AssignableMembers,
 ) -> Result<(), CliError> {
-    let (mut checks, mut failures) = (JoinSet::new(), Vec::new());
+    let mut checks = JoinSet::new();
+    let mut failures = Vec::new();
     let mut has_checked_a_drop = false;
     for (nsqd, change) in changes {
         let started = Instant::now();

@@ -172,7 +172,7 @@ fn to_table(queues: &[Queue<'_>], covers_all_nsqds: bool) -> String {
             queue.channel.map_or("-".into(), |_| sum(queue.consumers)),
             format!("{}/{}", queue.nsqds, sum(queue.topic_nsqds as u64)),
             if queue.declared { "yes" } else { "no" }.into(),
-            join_or(&Vec::from_iter(problems), ", ", "-"),
+            join_or(&problems.collect::<Vec<_>>(), ", ", "-"),
         ]);
     }
     format_table(&rows)

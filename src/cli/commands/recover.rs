@@ -92,7 +92,8 @@ pub(crate) async fn run(recover: RecoverCommand) -> Result<(), CliError> {
 }
 
 fn set_all_aside(recover: &RecoverCommand) -> Result<(), CliError> {
-    let (mut text, mut results) = (String::new(), Vec::new());
+    let mut text = String::new();
+    let mut results = Vec::new();
     for data_path in &recover.data_path {
         let moved_to = set_aside_if_used(data_path);
         chown_to_owner(data_path);
@@ -327,7 +328,8 @@ mod tests {
 
     #[test]
     fn the_newest_log_is_named() {
-        let (one, two) = (contents("/a", "7", (3, 9)), contents("/b", "7", (2, 90)));
+        let one = contents("/a", "7", (3, 9));
+        let two = contents("/b", "7", (2, 90));
         let both = Report::new(&[two.clone(), one.clone()]);
         assert!(both.advice().starts_with("/a has the newest log. "));
         assert!(Report::new(&[two]).advice().starts_with("If the quorum"));

@@ -38,7 +38,7 @@ pub(crate) struct TokenCommand {
 }
 
 /// Makes a token, and prints it.
-pub(crate) fn run(command: &TokenCommand) -> std::result::Result<(), CliError> {
+pub(crate) fn run(command: &TokenCommand) -> Result<(), CliError> {
     let expiry = command
         .expires
         .map(|after| unix_millis().saturating_add(to_millis(after)));

@@ -227,12 +227,13 @@ async fn count_holders(
 
 /// Warns of the declared names among these pins that were deleted, and says how to restore them.
 pub(crate) fn warn_of_missing(pins: &[PinnedName]) {
-    let missing = Vec::from_iter(pins.iter().filter(|pin| pin.is_missing()));
+    let missing: Vec<_> = pins.iter().filter(|pin| pin.is_missing()).collect();
     if missing.is_empty() {
         return;
     }
     for pin in &missing {
-        let (set, topic) = (pin.set.as_deref().unwrap_or_default(), &pin.topic);
+        let set = pin.set.as_deref().unwrap_or_default();
+        let topic = &pin.topic;
         let problem = match &pin.channel {
             None => format!("topic {topic}, which was deleted"),
             Some(channel) => {

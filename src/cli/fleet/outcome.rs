@@ -97,7 +97,7 @@ impl Outcome {
             .changed
             .iter()
             .map(|(nsqd, names)| json!({ "nsqd": nsqd, "names": format_names(names) }));
-        json!({ "changed": Vec::from_iter(changed), "unchanged": self.unchanged(), "left": failures_to_json(&self.left) })
+        json!({ "changed": changed.collect::<Vec<_>>(), "unchanged": self.unchanged(), "left": failures_to_json(&self.left) })
     }
 
     fn to_text(&self) -> String {
@@ -115,7 +115,9 @@ impl Outcome {
         } else {
             "changed"
         };
-        let (changed, unchanged, left) = (self.changed.len(), self.unchanged(), self.left.len());
+        let changed = self.changed.len();
+        let unchanged = self.unchanged();
+        let left = self.left.len();
         text + &format!("nsqds {title}: {changed}, unchanged: {unchanged}, left: {left}\n")
     }
 }

@@ -199,7 +199,7 @@ impl Fleet<'_> {
     async fn read_channels(&self, topics: Vec<String>) -> Result<Names, CliError> {
         let read = async |topic: String| {
             let channels = self.cluster.channels(&topic).await?.body.channels;
-            Ok((topic, BTreeSet::from_iter(channels)))
+            Ok((topic, channels.into_iter().collect::<BTreeSet<_>>()))
         };
         stream::iter(topics)
             .map(read)

@@ -113,7 +113,8 @@ pub(crate) async fn fetch_inventory(
 /// Reads the topics and channels in a backup. Its nsqds and tombstones are out of date, so they are left out.
 pub(crate) fn read_backup(file: &Path) -> Result<Inventory, CliError> {
     let db = load_registry(file)?;
-    let (mut inventory, mut invalid) = (Inventory::default(), InvalidNames::default());
+    let mut inventory = Inventory::default();
+    let mut invalid = InvalidNames::default();
     for topic in invalid.filter_valid(db.topics().map(String::from).collect()) {
         let channels = db.channels(&topic).into_iter().flatten();
         let channels = invalid.filter_valid(channels.map(String::from).collect());
@@ -141,7 +142,8 @@ impl InvalidNames {
 
     fn report(&self, name: &str) {
         if self.count > 0 {
-            let (count, examples) = (self.count, self.examples.join(", "));
+            let count = self.count;
+            let examples = self.examples.join(", ");
             print_note(&format!(
                 "{name}: skipped {count} invalid names, such as {examples}"
             ));

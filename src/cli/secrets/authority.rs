@@ -101,7 +101,7 @@ fn certificate_params(
     hosts: &[&str],
     lifetime: Duration,
 ) -> Result<CertificateParams, CliError> {
-    let hosts = Vec::from_iter(hosts.iter().map(ToString::to_string));
+    let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
     let mut params = CertificateParams::new(hosts).map_err(issue_error)?;
     params.distinguished_name.push(DnType::CommonName, subject);
     let now = SystemTime::now();

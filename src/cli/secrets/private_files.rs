@@ -39,7 +39,7 @@ fn stage<'a>(
     new_directories: &mut Vec<&'a Path>,
 ) -> Result<AtomicFile, String> {
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
-    let missing = Vec::from_iter(path.ancestors().skip(1).take_while(is_missing));
+    let missing: Vec<_> = path.ancestors().skip(1).take_while(is_missing).collect();
     for directory in missing.into_iter().rev() {
         DirBuilder::new()
             .mode(0o700)

@@ -21,7 +21,7 @@ pub(crate) struct NewToken {
 pub(crate) fn generate(name: &str, scopes: &[Scope], expiry: Option<u64>) -> NewToken {
     let secret = format!("{TOKEN_PREFIX}{}", hex(&rand::random::<[u8; 32]>()));
     let quoted = |scope: &Scope| format!("\"{}\"", scope.name());
-    let scopes = Vec::from_iter(scopes.iter().map(quoted)).join(", ");
+    let scopes = scopes.iter().map(quoted).collect::<Vec<_>>().join(", ");
     let expires = expiry.map(|time| format!("expires = {}\n", format_utc(time)));
     let entry = format!(
         "[tokens.{name}]\nhash = \"{}\"\nscopes = [{scopes}]\n{}",

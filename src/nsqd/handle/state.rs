@@ -281,7 +281,8 @@ mod tests {
             let (mut state, ..) = identified(NsqdAck::Receipt);
             state.on_loaded(1, 1, &EMPTY_REGISTRY);
             let session = *state.connections.keys().next().unwrap();
-            let (now, db) = (state.now(), &*EMPTY_REGISTRY);
+            let now = state.now();
+            let db = &*EMPTY_REGISTRY;
             assert_eq!(state.owner.propose(now, 2, BUDGET, db).len(), 1);
             let command = Register {
                 topic,
@@ -324,7 +325,8 @@ mod tests {
             broadcast_address: "h1".into(),
             tcp_port: 4150,
         };
-        let (now, info) = (state.now(), PeerInfo::default());
+        let now = state.now();
+        let info = PeerInfo::default();
         let (session, reply) =
             state
                 .owner

@@ -166,7 +166,12 @@ fn write_export(
     let topics = db.topics().map(|topic| ExportedTopic {
         topic,
         channels: db.channels(topic).into_iter().flatten().collect(),
-        producers: Vec::from_iter(db.producers(topic, all).into_iter().flatten().map(address)),
+        producers: db
+            .producers(topic, all)
+            .into_iter()
+            .flatten()
+            .map(address)
+            .collect::<Vec<_>>(),
     });
     write_array(&mut out, "topics", topics)?;
     writeln!(out, "}}")

@@ -44,7 +44,8 @@ pub(super) async fn start_download(
     token: Option<Token>,
     stale: bool,
 ) -> Result<StreamingResponse, CliError> {
-    let (mut failures, mut postponed) = (Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    let mut postponed = Vec::new();
     for endpoint in endpoints {
         let client = ClusterClient::new(vec![endpoint.clone()], tls_args, token.clone())?;
         if endpoints.len() > 1 && timeout(PING_TIMEOUT, client.ping()).await.is_err() {

@@ -30,7 +30,8 @@ impl Member {
 
     /// Why this running member is not replaced by one of the same name at this address.
     pub(super) fn describe_refused_replacement(&self, address: &str) -> String {
-        let (name, id) = (&self.name, self.id);
+        let name = &self.name;
+        let id = self.id;
         if self.peer_address == address {
             format!(
                 "{name} (id {id}) is already running at {address}, so nothing was changed. If it is the replacement, \
@@ -140,7 +141,7 @@ impl Members {
             .collect();
         list.insert(name, address);
         let entries = list.iter().map(|(name, peer)| format!("{name}={peer}"));
-        let list = Vec::from_iter(entries).join(",");
+        let list = entries.collect::<Vec<_>>().join(",");
         let (host, port) = split_host_port(address).unwrap_or((address, ""));
         vec![
             format!("name = {name:?}"),
@@ -217,7 +218,8 @@ impl Members {
     pub(super) fn feature_level_line(&self) -> Option<String> {
         let levels = self.members.iter().map(|member| member.feature_level);
         let known = levels.filter(|level| *level > 0);
-        let (lowest, highest) = (known.clone().min()?, known.max()?);
+        let lowest = known.clone().min()?;
+        let highest = known.max()?;
         (lowest < highest)
             .then(|| format!("feature level: {lowest}, although some members support {highest}\n"))
     }
@@ -230,7 +232,8 @@ mod tests {
     fn members(text: &str) -> Members {
         let members = text.split(", ").zip(1..).map(|(text, id)| {
             let fields: Vec<&str> = text.split(' ').collect();
-            let (role, last_ack) = (fields[1], fields.get(2));
+            let role = fields[1];
+            let last_ack = fields.get(2);
             Member {
                 id,
                 name: fields[0].into(),
@@ -356,7 +359,11 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
         assert!(members("a leader 0, b voter 12").problems().is_empty());
         let unhealthy = members("a leader 0, b voter 12000, c announced, d learner 1, e learner");
         assert_eq!(
-            Vec::from_iter(unhealthy.problems().iter().map(Problem::to_string)),
+            unhealthy
+                .problems()
+                .iter()
+                .map(Problem::to_string)
+                .collect::<Vec<_>>(),
             [
                 "b has not responded for 12 s: start b at b:4162 if it has stopped, or check the network",
                 "c has not joined yet: start c at c:4162 with an empty data path",

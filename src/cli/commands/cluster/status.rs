@@ -105,7 +105,10 @@ impl Report {
             reported.splice(position..=position, self.members.body.problems());
         }
         let view = self.view();
-        let mut problems = Vec::from_iter(reported.iter().map(|problem| view.correct(problem)));
+        let mut problems: Vec<_> = reported
+            .iter()
+            .map(|problem| view.correct(problem))
+            .collect();
         // Each of the clusters may be healthy by itself.
         for (endpoint, other) in &self.statuses {
             if other.cluster_id != self.status.cluster_id {
@@ -161,7 +164,8 @@ impl Report {
     }
 
     fn to_text(&self, problems: &[String]) -> String {
-        let (status, table) = (&self.status, self.member_table());
+        let status = &self.status;
+        let table = self.member_table();
         let size = format_registry_size(status.topics, status.channels, status.producers);
         let tolerance = self.health.failure_tolerance.map(|count| count.to_string());
         let tolerance = tolerance.as_deref().unwrap_or("-");

@@ -113,7 +113,8 @@ impl Monitor {
             let up = observed
                 .iter()
                 .filter(|observation| matches!(observation, Observation::Up(_)));
-            let (up, all) = (up.count(), self.members.len());
+            let up = up.count();
+            let all = self.members.len();
             return Some(format!(
                 "no leader: {up} of {all} members respond; until a majority does, lookups are \
                  stale and registrations wait"
@@ -250,7 +251,9 @@ async fn poll_member(client: &HttpClient, port: u16) -> Observation {
     let Ok(status) = serde_json::from_slice::<ClusterStatus>(&response.body) else {
         return Observation::Loading;
     };
-    let (id, leader, term) = (status.id, status.leader, status.term);
+    let id = status.id;
+    let leader = status.leader;
+    let term = status.term;
     Observation::Up(RaftStatus { id, leader, term })
 }
 

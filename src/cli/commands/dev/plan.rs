@@ -128,7 +128,10 @@ impl ClusterPlan {
     pub(super) fn start_command(&self, member: &MemberSpec) -> String {
         let mut args = self.flags_for(member);
         args.insert(0, self.program.display().to_string());
-        Vec::from_iter(args.iter().map(|arg| shell_quote(arg))).join(" ")
+        args.iter()
+            .map(|arg| shell_quote(arg))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     /// The table of members.
@@ -165,7 +168,11 @@ impl ClusterPlan {
             let format = |member| format!(" {flag}={HOST}:{}", port(member));
             self.members.iter().map(format).collect::<String>()
         };
-        let urls = Vec::from_iter(self.members.iter().map(|member| self.client_url(member)));
+        let urls: Vec<_> = self
+            .members
+            .iter()
+            .map(|member| self.client_url(member))
+            .collect();
         let first_url = urls.first().map_or("", String::as_str);
         let pid = pids.first().copied().unwrap_or(0);
         // nsqadmin cannot send a token.

@@ -61,7 +61,7 @@ pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
 
 /// Joins names, and truncates a long list.
 fn join_truncated(names: impl IntoIterator<Item = impl ToString>) -> String {
-    let names = Vec::from_iter(names);
+    let names: Vec<_> = names.into_iter().collect();
     let total = names.len();
     join_some(names, total)
 }

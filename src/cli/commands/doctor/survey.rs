@@ -40,7 +40,7 @@ impl Survey {
     /// Whether an nsqd depends on the one member to which it is connected, although there are more. It does not if it
     /// dials the name that all members announce, such as that of their load balancer.
     pub(super) fn needs_second_member(&self, nsqd: &SurveyedNsqd) -> bool {
-        let announced = Vec::from_iter(self.reports().map(|report| &report.http_address));
+        let announced: Vec<_> = self.reports().map(|report| &report.http_address).collect();
         let is_shared =
             announced.len() > 1 && announced.iter().all(|address| *address == announced[0]);
         let host = |address| split_host_port(address).ok().map(|(host, _)| host);

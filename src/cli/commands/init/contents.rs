@@ -113,7 +113,7 @@ pub(super) fn variables(directory: &Path, members: &[Member]) -> String {
 /// Replaces the endpoints in a file of variables, and keeps its other lines.
 pub(super) fn with_endpoints(variables: &str, members: &[Member]) -> String {
     let prefix = format!("export {ENDPOINTS_VAR}=");
-    let mut lines = Vec::from_iter(variables.lines().map(String::from));
+    let mut lines: Vec<_> = variables.lines().map(String::from).collect();
     match lines.iter_mut().rfind(|line| line.starts_with(&prefix)) {
         Some(line) => *line = endpoints_line(members, line),
         None => lines.push(endpoints_line(members, "")),
@@ -131,7 +131,7 @@ fn endpoints_line(members: &[Member], previous: &str) -> String {
             .filter(|_| member.ports.https == Ports::DEFAULT.https);
         format!("{prefix}{}", edited.unwrap_or(member.ports.https))
     };
-    let urls = Vec::from_iter(members.iter().map(url)).join(",");
+    let urls = members.iter().map(url).collect::<Vec<_>>().join(",");
     format!("export {ENDPOINTS_VAR}={}", shell_quote(&urls))
 }
 
@@ -227,9 +227,13 @@ impl ConfigFile {
     }
 
     fn replace_strings(&self, new_value: impl Fn(&str, &str) -> Option<String>) -> String {
-        let mut changes = Vec::from_iter(self.values.iter().filter_map(|(key, value)| {
-            Some((value.span(), new_value(key, value.get_ref().as_str()?)?))
-        }));
+        let mut changes: Vec<_> = self
+            .values
+            .iter()
+            .filter_map(|(key, value)| {
+                Some((value.span(), new_value(key, value.get_ref().as_str()?)?))
+            })
+            .collect();
         // From the end of the file, so that the remaining positions stay valid.
         changes.sort_by_key(|(span, _)| Reverse(span.start));
         let mut text = self.text.clone();

@@ -211,7 +211,7 @@ pub(super) fn check_cluster(members: &[Member], allow: Option<&str>) -> Result<(
 /// The value of `--initial-cluster`.
 pub(super) fn initial_cluster(members: &[Member]) -> String {
     let entry = |member: &Member| format!("{}={}", member.name, member.peer_address());
-    Vec::from_iter(members.iter().map(entry)).join(",")
+    members.iter().map(entry).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]

@@ -150,7 +150,7 @@ fn client_flags(members: &[Member]) -> String {
 fn address_flags(flag: &str, members: &[Member], port: fn(Ports) -> u16) -> String {
     let flag =
         |member: &Member| shell_quote(&format!("{flag}={}", member.address(port(member.ports))));
-    Vec::from_iter(members.iter().map(flag)).join(" ")
+    members.iter().map(flag).collect::<Vec<_>>().join(" ")
 }
 
 fn quoted_path(root: &Path, name: &str) -> String {

@@ -99,7 +99,8 @@ pub(super) fn compare(source: &Inventory, target: &Inventory) -> Vec<Difference>
     let mut differences = Vec::new();
     for name in names {
         let mut add_difference = |side, item| differences.push(Difference { side, item });
-        let (source_topic, target_topic) = (source.topics.get(name), target.topics.get(name));
+        let source_topic = source.topics.get(name);
+        let target_topic = target.topics.get(name);
         let is_durable = !is_ephemeral(name);
         if is_durable && source_topic.is_some() != target_topic.is_some() {
             add_difference(side_of(source_topic.is_some()), Item::Topic(name.clone()));
@@ -114,8 +115,9 @@ pub(super) fn compare(source: &Inventory, target: &Inventory) -> Vec<Difference>
             add_difference(side, Item::Channel { topic, channel });
         }
         let producers = source.producers.keys().chain(target.producers.keys());
-        for key in BTreeSet::from_iter(producers) {
-            let (topic, producer) = (name.clone(), key.clone());
+        for key in producers.collect::<BTreeSet<_>>() {
+            let topic = name.clone();
+            let producer = key.clone();
             match (source.producers.get(key), target.producers.get(key)) {
                 (Some(source), Some(target)) if source.tombstoned == target.tombstoned => {}
                 (Some(source), Some(target)) => {
@@ -209,7 +211,7 @@ mod tests {
             ("a: x#ephemeral", "a: y#ephemeral", ""),
             ("a#ephemeral: x +h:1", "", "< producer a#ephemeral h:1"),
         ] {
-            let parse = |text: &str| inventory(&Vec::from_iter(text.split_terminator(", ")));
+            let parse = |text: &str| inventory(&text.split_terminator(", ").collect::<Vec<_>>());
             let differences = compare(&parse(source), &parse(target));
             let shown = differences.iter().map(|difference| {
                 let sign = match difference.side {
@@ -218,7 +220,7 @@ mod tests {
                 };
                 format!("{sign} {}", difference.item)
             });
-            let shown = Vec::from_iter(shown).join(", ");
+            let shown = shown.collect::<Vec<_>>().join(", ");
             assert_eq!(shown, expected, "{source:?} {target:?}");
         }
     }

@@ -202,7 +202,8 @@ impl ImportPlan {
 
     /// Names the new channels of topics that nsqds already have. An nsqd asks for channels only when it creates a topic.
     fn running_nsqds_warning(&self, target: &Inventory) -> Option<String> {
-        let (mut channels, mut nsqds) = (Vec::new(), BTreeSet::new());
+        let mut channels = Vec::new();
+        let mut nsqds = BTreeSet::new();
         for item in &self.items_to_create {
             if let Item::Channel { topic, channel } = item
                 && let Some(known) = target.topics.get(topic)
@@ -213,7 +214,8 @@ impl ImportPlan {
             }
         }
         (!channels.is_empty()).then(|| {
-            let (nsqds, channels) = (pluralize(nsqds.len(), "nsqd"), join_some(&channels, channels.len()));
+            let nsqds = pluralize(nsqds.len(), "nsqd");
+let channels = join_some(&channels, channels.len());
             format!("warning: these channels can miss the messages of {nsqds} that had the topic before them: {channels}")
         })
     }

@@ -95,7 +95,7 @@ pub(super) fn plan_changes(
         for name in &candidates {
             *load.entry(name).or_default() += 1;
         }
-        chosen.push(BTreeSet::from_iter(candidates));
+        chosen.push(candidates.into_iter().collect::<BTreeSet<_>>());
     }
     // Each move reduces the difference between the loads of two members, so the loop terminates.
     while chosen
@@ -277,7 +277,8 @@ mod tests {
 
     #[test]
     fn a_new_member_gets_its_share_even_if_nsqds_are_updated_individually() {
-        let (all, old) = (members("abc"), nsqd(&["a", "b"]));
+        let all = members("abc");
+        let old = nsqd(&["a", "b"]);
         let options = options(Some(2), false);
         let changes = plan_changes(&all, &vec![old.clone(); 9], &[], options);
         for name in all.keys() {
@@ -289,7 +290,8 @@ mod tests {
 
     #[test]
     fn impossible_moves_are_not_planned() {
-        let (mut disconnected, mut unnamed) = (nsqd(&["a", "b"]), nsqd(&["a"]));
+        let mut disconnected = nsqd(&["a", "b"]);
+        let mut unnamed = nsqd(&["a"]);
         disconnected.connected.remove("b");
         unnamed.lookupds[0].member = None;
         let changes = plan("ab", &[disconnected, unnamed], "a", options(Some(1), false));

@@ -165,7 +165,8 @@ impl Change {
         fleet: Option<Fleet<'_>>,
         output: OutputFormat,
     ) -> Result<(), CliError> {
-        let (topic, channel) = (&*self.topic, self.channel.as_deref());
+        let topic = &*self.topic;
+        let channel = self.channel.as_deref();
         let existed = self.exists(client).await?;
         let printed = if let Some(fleet) = &fleet {
             let deletion = Deletion {
@@ -213,11 +214,9 @@ impl Change {
         client: &ClusterClient,
         output: OutputFormat,
     ) -> Result<(), CliError> {
-        let (topic, channel, is_pin) = (
-            &*self.topic,
-            self.channel.as_deref(),
-            self.verb == Verb::Pin,
-        );
+        let topic = &*self.topic;
+        let channel = self.channel.as_deref();
+        let is_pin = self.verb == Verb::Pin;
         if is_pin && (is_ephemeral(topic) || channel.is_some_and(is_ephemeral)) {
             let reason =
                 "an #ephemeral name cannot be pinned, because it is removed with its last nsqd";

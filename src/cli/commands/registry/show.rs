@@ -81,7 +81,7 @@ impl Nodes {
         rows.extend(self.producers.iter().map(|node| {
             let topics = node.topics.iter().zip(&node.tombstones);
             let tombstoned = topics.filter(|(_, is_tombstoned)| **is_tombstoned);
-            let tombstoned = Vec::from_iter(tombstoned.map(|(topic, _)| topic.clone()));
+            let tombstoned: Vec<_> = tombstoned.map(|(topic, _)| topic.clone()).collect();
             let tombstoned = join_or(&tombstoned, ",", "-");
             let [producer, http, hostname, version] = node.producer.table_cells();
             let topics = node.topics.len().to_string();
@@ -207,7 +207,8 @@ impl Explained {
         } else {
             ""
         };
-        let (summary, deleted) = (&self.summary, self.channels_text());
+        let summary = &self.summary;
+        let deleted = self.channels_text();
         format!("{summary}\n\n{}{footnote}{deleted}", format_table(&rows))
     }
 
@@ -218,14 +219,16 @@ impl Explained {
     fn channels_text(&self) -> String {
         let mut text = String::new();
         for entry in &self.topic.deleted_channels {
-            let (name, ago) = (&entry.name, format_ago(entry.deleted_ms));
+            let name = &entry.name;
+            let ago = format_ago(entry.deleted_ms);
             text += &match &entry.deleted_by {
                 Some(by) => format!("channel {name} was deleted {ago} by {by}\n"),
                 None => format!("channel {name} was deleted {ago}\n"),
             };
         }
         for gap in &self.topic.gaps {
-            let (channel, nsqds) = (&gap.channel, join_some(&gap.examples, gap.nsqds));
+            let channel = &gap.channel;
+            let nsqds = join_some(&gap.examples, gap.nsqds);
             text += &format!(
                 "the declared channel {channel} is not registered by {}: see raftlookupd doctor\n",
                 escape(&nsqds)

@@ -35,7 +35,7 @@ fn check_names(survey: &Survey, findings: &mut Vec<Finding>) {
         if survey.topics.iter().any(concerns) && !survey.topic.as_ref().is_none_or(concerns) {
             continue;
         }
-        let names = Vec::from_iter(names);
+        let names: Vec<_> = names.into_iter().collect();
         let problem = format!("{} differ only in case", join_truncated(&names));
         let advice = "NSQ names are case-sensitive, so one of these is probably a mistake.";
         findings.push(Finding::new("names-alike", &names[0], problem, advice));

@@ -22,10 +22,8 @@ pub(crate) fn check_queue(
     findings: &mut Vec<Finding>,
     warnings: &mut Vec<Finding>,
 ) {
-    let (name, topic) = (
-        format_name(queue.topic, queue.channel),
-        shell_quote(queue.topic),
-    );
+    let name = format_name(queue.topic, queue.channel);
+    let topic = shell_quote(queue.topic);
     let command = |verb| match queue.channel {
         Some(channel) => format!(
             "raftlookupd channel {verb} {topic} {} --on-nsqds",
@@ -113,11 +111,14 @@ fn gap_advice(create_command: &str, has_repairs: bool) -> String {
 
 /// Returns a finding for an nsqd that could not be asked, if the registry shows gaps there.
 pub(crate) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding> {
-    let names = Vec::from_iter(gaps.iter().flat_map(|(topic, channels)| {
-        channels
-            .iter()
-            .map(|channel| format_name(topic, Some(channel)))
-    }));
+    let names: Vec<_> = gaps
+        .iter()
+        .flat_map(|(topic, channels)| {
+            channels
+                .iter()
+                .map(|channel| format_name(topic, Some(channel)))
+        })
+        .collect();
     let problem = format!(
         "cannot be asked for its channels, and has not registered {}",
         join_some(&names, names.len())
