@@ -58,14 +58,14 @@ jobs:
           python3 -m venv "$clients"
           "$clients/bin/pip" install gnsq==1.0.2 pynsq==0.9.1
           npm install --prefix "$clients" nsqjs@0.13.0
-          cargo build --manifest-path tests/clients/tokio_nsq_consumer/Cargo.toml --target-dir "$clients/target"
+          cargo build --manifest-path tests/fixtures/clients/tokio_nsq_consumer/Cargo.toml --target-dir "$clients/target"
           echo "$clients/bin" >>"$GITHUB_PATH"
           echo "NODE_PATH=$clients/node_modules" >>"$GITHUB_ENV"
           echo "NSQ_CLIENT=$clients/target/debug/tokio_nsq_consumer" >>"$GITHUB_ENV"
 
       - name: Build the previous release
         run: |
-          tests/rolling-upgrade --build-only "$RUNNER_TEMP/previous-raftlookupd"
+          tests/scripts/rolling-upgrade --build-only "$RUNNER_TEMP/previous-raftlookupd"
           echo "PREVIOUS_RAFTLOOKUPD=$RUNNER_TEMP/previous-raftlookupd" >>"$GITHUB_ENV"
 
       # The commands of the docs run in user namespaces, where even root needs permission to enter the checkout.
@@ -87,7 +87,7 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends strace
-      - run: tests/timed
+      - run: tests/scripts/timed
 
   # The README's commands on the other supported systems.
   portable:
@@ -119,4 +119,4 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: tests/compose
+      - run: tests/scripts/compose

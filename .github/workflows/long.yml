@@ -66,7 +66,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: tests/planted-bugs/run
+      - run: tests/scripts/planted-bugs/run
 
   coverage:
     runs-on: ubuntu-24.04
@@ -76,7 +76,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component llvm-tools
-      - run: tests/coverage
+      - run: tests/scripts/coverage
       - name: Lines that never ran
         if: ${{ !cancelled() }}
         run: |

@@ -31,10 +31,10 @@
 //! | A leader steps down for an uncommitted vote in a higher term. | `network::adoptable_vote` | `a_leader_steps_down_for_an_uncommitted_higher_vote` |
 //! | `client_write` returns only after `apply`, and the core keeps running while `apply` waits. So entries may be reported as flushed early. | `durable_index` | `a_committed_write_is_not_acknowledged_before_it_is_applied` |
 //! | An AppendEntries call that is dropped after one heartbeat interval is repeated on the same connection object. | `replication` | `slow_members_elect_a_leader_that_stays` in `raft/tests/simulation/scripts.rs` |
-//! | Only the metadata of a built snapshot is used. The snapshot for a follower comes from `get_current_snapshot`. | `state_machine` | `a_member_that_lost_its_disk_rejoins_as_a_new_one` in `tests/members/failover.rs` |
-//! | A built snapshot without a position is ignored, and the next trigger builds another. | postponed snapshots | `a_lack_of_file_descriptors_postpones_snapshots_and_scrubs` in `tests/members/snapshot_files.rs` |
-//! | A triggered snapshot is built even if nothing was applied since the last one. | `maintenance::repair` | `a_member_repairs_what_a_clean_up_does_to_its_files` in `tests/members/harmed_data_path.rs` |
-//! | Replication takes an empty read of the log for a heartbeat. If that call fails, the entries may be purged. | `log_store` | `a_follower_that_needs_lost_entries_gets_a_snapshot` in `tests/members/harmed_data_path.rs` |
+//! | Only the metadata of a built snapshot is used. The snapshot for a follower comes from `get_current_snapshot`. | `state_machine` | `a_member_that_lost_its_disk_rejoins_as_a_new_one` in `tests/members/cluster/failover.rs` |
+//! | A built snapshot without a position is ignored, and the next trigger builds another. | postponed snapshots | `a_lack_of_file_descriptors_postpones_snapshots_and_scrubs` in `tests/members/disk/snapshot_files.rs` |
+//! | A triggered snapshot is built even if nothing was applied since the last one. | `maintenance::repair` | `a_member_repairs_what_a_clean_up_does_to_its_files` in `tests/members/disk/harmed_data_path.rs` |
+//! | Replication takes an empty read of the log for a heartbeat. If that call fails, the entries may be purged. | `log_store` | `a_follower_that_needs_lost_entries_gets_a_snapshot` in `tests/members/disk/harmed_data_path.rs` |
 //! | Setting the new voters again completes a joint configuration that was interrupted. | `membership::changes` | `an_interrupted_removal_leaves_no_joint_configuration` in `raft/tests/simulation/scripts.rs` |
 //! | After `SetNodes`, replication to that member restarts with its new address and instance. | joining and moving members | `a_member_joins_only_once_it_is_announced` in `raft/tests/simulation/scripts/membership.rs` |
 //! | The serde encodings of its entries, votes, memberships and messages do not change. | stored data, rolling upgrades | `golden_bytes` |

@@ -1,4 +1,4 @@
-//! Checks that the patches in `tests/planted-bugs/` still apply. Only the nightly workflow runs them.
+//! Checks that the patches in `tests/scripts/planted-bugs/` still apply. Only the nightly workflow runs them.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 #[test]
 fn every_planted_bug_still_applies() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let entries = fs::read_dir(root.join("tests/planted-bugs")).unwrap();
+    let entries = fs::read_dir(root.join("tests/scripts/planted-bugs")).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
     let mut hunks = 0;
     for path in paths.filter(|path| path.extension() == Some("patch".as_ref())) {

@@ -14,37 +14,52 @@ macro_rules! test_in_both_modes {
     };
 }
 
-mod backup;
-mod catch_up;
-mod certificates;
-mod client_libraries;
-mod cluster_command;
-mod command_timeouts;
-mod comparison;
-mod data_paths;
-mod explain;
-mod full_disk;
-mod health;
-mod large_responses;
-mod membership;
-mod messages;
-mod migration;
-mod nsqd_connections;
-mod nsqds;
-mod openapi;
-mod outages;
-mod partitions;
-mod producer_liveness;
-#[cfg(feature = "profiles")]
-mod profiles;
-mod promised_times;
-mod read_lease;
-mod real_consumers;
-mod real_nsqd;
-mod reconnect_storm;
-mod registry_commands;
-mod security;
-mod settings_mismatch;
 #[path = "../support/mod.rs"]
 mod support;
-mod ui;
+
+mod cli {
+    mod backup;
+    mod cluster;
+    mod command_timeouts;
+    mod migration;
+    mod nsqds;
+    mod registry;
+}
+
+mod cluster {
+    mod certificates;
+    mod comparison;
+    mod health;
+    mod membership;
+    mod partitions;
+    mod promised_times;
+    mod read_lease;
+    mod reads;
+    mod security;
+    mod settings_mismatch;
+}
+
+mod disk {
+    mod data_paths;
+    mod full_disk;
+}
+
+mod http {
+    mod explain;
+    mod large_responses;
+    mod openapi;
+    #[cfg(feature = "profiles")]
+    mod profiles;
+    mod ui;
+}
+
+mod nsqd {
+    mod client_libraries;
+    mod connections;
+    mod liveness;
+    mod messages;
+    mod outages;
+    mod real_consumers;
+    mod real_nsqd;
+    mod reconnect_storm;
+}

@@ -6,7 +6,7 @@
 //! | a promised time | only a hang fails | enforced |
 //! | a time that is checked with [`assert_best_within`] | enforced for the best of five tries | enforced |
 //!
-//! `tests/timed` sets the variable, and runs optimized members, one test at a time.
+//! `tests/scripts/timed` sets the variable, and runs optimized members, one test at a time.
 
 use std::time::{Duration, Instant};
 

@@ -23,5 +23,5 @@ on host4 background 'raftlookupd --data-path'
 on host4 eventually repairs_channels
 
 skip 'docker run' 'needs Docker'
-skip 'docker compose up' 'needs Docker; see tests/compose'
-skip 'docker compose kill' 'needs Docker; see tests/compose'
+skip 'docker compose up' 'needs Docker; see tests/scripts/compose'
+skip 'docker compose kill' 'needs Docker; see tests/scripts/compose'

@@ -1,5 +1,5 @@
 cd "$REPOSITORY"
-skip 'tests/rolling-upgrade' 'takes half an hour'
+skip 'tests/scripts/rolling-upgrade' 'takes half an hour'
 skip 'deploy/release/build' 'takes ten minutes'
 if grep -q ' - unreleased$' CHANGELOG.md; then
   skip 'deploy/release/check-version' 'requires the date of the release'

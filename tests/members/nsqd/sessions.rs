@@ -8,7 +8,7 @@ use crate::support::timing::assert_within;
 use crate::support::{http, wait_until};
 
 #[test]
-#[ignore = "depends on the speed of the machine: run tests/timed"]
+#[ignore = "depends on the speed of the machine: run tests/scripts/timed"]
 fn a_ping_relists_an_inactive_nsqd_before_the_response() {
     /// How long a PING waits until the nsqd is listed.
     const PING_TIMEOUT: Duration = Duration::from_millis(250);
@@ -30,7 +30,7 @@ fn a_ping_relists_an_inactive_nsqd_before_the_response() {
 }
 
 #[test]
-#[ignore = "depends on the speed of the machine: run tests/timed"]
+#[ignore = "depends on the speed of the machine: run tests/scripts/timed"]
 fn many_topics_of_an_nsqd_are_registered_quickly() {
     let mut cluster = Cluster::start(1, &[]);
     let count = 8_000;

@@ -1,6 +1,6 @@
 //! Tests how members bootstrap a cluster, and that misconfigured members cannot join one.
 
-use crate::startup_errors::assert_start_fails;
+use super::startup_errors::assert_start_fails;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::wait_until;

@@ -50,7 +50,7 @@ fn assert_finds_producers(command: &[&OsStr]) {
 }
 
 fn assert_script_finds_producers(interpreter: &str, script: &str) {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/clients");
     assert_finds_producers(&[interpreter.as_ref(), dir.join(script).as_ref()]);
 }
 

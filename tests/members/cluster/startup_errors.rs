@@ -91,7 +91,7 @@ fn check_config_needs_neither_the_port_nor_the_data_path() {
         .arg(format!("--tcp-address={}", taken.local_addr().unwrap()))
         .current_dir(&dir)
         .env_clear()
-        // Without it, a program that tests/coverage has built writes its profile to the working directory.
+        // Without it, a program that tests/scripts/coverage has built writes its profile to the working directory.
         .envs(std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE"))
         .output()
         .unwrap();

@@ -18,7 +18,7 @@ fn read_under_a_lease(member: &Member) {
 
 /// A lease lasts for 5 ms.
 #[test]
-#[ignore = "depends on the speed of the machine: run tests/timed"]
+#[ignore = "depends on the speed of the machine: run tests/scripts/timed"]
 fn leaders_and_followers_hold_leases_in_clusters_of_three_and_five() {
     for members in [3, 5] {
         let cluster = Cluster::start(members, &["--read-lease=on"]);

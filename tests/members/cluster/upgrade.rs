@@ -279,11 +279,11 @@ fn switch_program(cluster: &mut Cluster, traffic: &mut Traffic, stage: &str, pro
     }
 }
 
-/// Run by `tests/rolling-upgrade`.
+/// Run by `tests/scripts/rolling-upgrade`.
 #[test]
 fn a_cluster_is_upgraded_and_rolled_back_member_by_member() {
     let Some(previous) = std::env::var_os("PREVIOUS_RAFTLOOKUPD") else {
-        skip("run tests/rolling-upgrade, which builds the previous release");
+        skip("run tests/scripts/rolling-upgrade, which builds the previous release");
         return;
     };
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=20"]);

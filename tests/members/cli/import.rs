@@ -1,4 +1,4 @@
-//! Tests what `raftlookupd import` must not copy, send or change. `tests/long/migration.rs` has whole migrations.
+//! Tests what `raftlookupd import` must not copy, send or change. `tests/long/cli/migration.rs` has whole migrations.
 
 use std::fs;
 use std::sync::mpsc::{self, Receiver};

@@ -72,7 +72,7 @@ fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
 }
 
 #[test]
-#[ignore = "depends on the speed of the machine: run tests/timed"]
+#[ignore = "depends on the speed of the machine: run tests/scripts/timed"]
 fn a_session_with_many_topics_does_not_delay_others() {
     let cluster = Cluster::start(3, &[]);
     let member = &cluster.members[cluster.leader()];
