@@ -32,7 +32,7 @@
 //! | `client_write` returns only after `apply`, and the core keeps running while `apply` waits. So entries may be reported as flushed early. | `durable_index` | `a_committed_write_is_not_acknowledged_before_it_is_applied` |
 //! | An AppendEntries call that is dropped after one heartbeat interval is repeated on the same connection object. | `replication` | `slow_members_elect_a_leader_that_stays` in `raft/tests/simulation/scripts.rs` |
 //! | Only the metadata of a built snapshot is used. The snapshot for a follower comes from `get_current_snapshot`. | `state_machine` | `a_member_that_lost_its_disk_rejoins_as_a_new_one` in `tests/members/cluster/failover.rs` |
-//! | A built snapshot without a position is ignored, and the next trigger builds another. | postponed snapshots | `a_lack_of_file_descriptors_postpones_snapshots_and_scrubs` in `tests/members/disk/snapshot_files.rs` |
+//! | A built snapshot without a position is ignored, and the next trigger builds another. | postponed snapshots | `a_lack_of_file_descriptors_postpones_snapshots_and_scrubs` in `tests/members/disk/damaged_data.rs` |
 //! | A triggered snapshot is built even if nothing was applied since the last one. | `maintenance::repair` | `a_member_repairs_what_a_clean_up_does_to_its_files` in `tests/members/disk/harmed_data_path.rs` |
 //! | Replication takes an empty read of the log for a heartbeat. If that call fails, the entries may be purged. | `log_store` | `a_follower_that_needs_lost_entries_gets_a_snapshot` in `tests/members/disk/harmed_data_path.rs` |
 //! | Setting the new voters again completes a joint configuration that was interrupted. | `membership::changes` | `an_interrupted_removal_leaves_no_joint_configuration` in `raft/tests/simulation/scripts.rs` |

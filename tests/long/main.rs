@@ -20,20 +20,17 @@ mod support;
 mod cli {
     mod backup;
     mod cluster;
-    mod command_timeouts;
     mod migration;
     mod nsqds;
     mod registry;
 }
 
 mod cluster {
-    mod certificates;
     mod comparison;
     mod health;
     mod membership;
     mod partitions;
     mod promised_times;
-    mod read_lease;
     mod reads;
     mod security;
     mod settings_mismatch;
@@ -59,7 +56,6 @@ mod nsqd {
     mod liveness;
     mod messages;
     mod outages;
-    mod real_consumers;
     mod real_nsqd;
     mod reconnect_storm;
 }

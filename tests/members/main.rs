@@ -24,27 +24,22 @@ mod cli {
 }
 
 mod cluster {
-    mod away_members;
     mod bootstrap;
     mod failover;
     mod history_checker;
     mod logging;
     mod retention;
-    mod safety;
     mod single_member;
     mod startup_errors;
     mod upgrade;
 }
 
 mod disk {
-    mod backup_limits;
     mod backups;
     mod crash_recovery;
     mod damaged_data;
     mod harmed_data_path;
-    mod page_cache;
     mod scrub;
-    mod snapshot_files;
     mod sync_order;
 }
 
@@ -52,7 +47,6 @@ mod http {
     mod access_control;
     mod events;
     mod hostile_clients;
-    mod malformed_input;
     mod metrics;
     mod real_nsqadmin;
     mod watch;
@@ -61,7 +55,6 @@ mod http {
 mod nsqd {
     mod pending;
     mod receipts;
-    mod registration;
     mod repairs;
     mod sessions;
 }

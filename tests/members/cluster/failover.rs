@@ -1,8 +1,12 @@
-//! Tests that acknowledged registrations survive killed, restarted and wiped members.
+//! Tests that acknowledged registrations survive killed, restarted and wiped members, and that a member that may have missed
+//! changes neither confirms nor restores what it knew before. The simulation in the crate `raft` has more such histories.
+
+use std::thread;
+use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::wait_until;
+use crate::support::{http, wait_until};
 
 #[test]
 fn the_registry_survives_the_death_of_all_members() {
@@ -85,4 +89,91 @@ fn fill_log(member: &Member) {
             .is_some_and(|status| status["purged_index"].as_u64() > Some(100))
     });
     std::mem::forget(nsqd);
+}
+
+/// nsqd 1.3.0 reconnects within this time.
+const NSQD_RECONNECT_DELAY: Duration = Duration::from_secs(30);
+
+#[test]
+fn an_uncommitted_disconnect_survives_a_restart() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut gone = cluster.members[0].register_nsqd("gone", "orders", "billing");
+    assert_eq!(gone.command("PING").unwrap(), "OK");
+    cluster.kill_majority();
+    gone.disconnect_with_long_timeout();
+    let record = cluster.members[0].data_path.join("departed");
+    wait_until("the end is on disk", || record.exists());
+    cluster.members[0].kill();
+    cluster.start_and_wait();
+    let restarted = Instant::now();
+    cluster.members[1].wait_until_lists("orders", &[]);
+    // Without the record on disk, the nsqd would have 45 seconds to reconnect.
+    assert!(restarted.elapsed() < NSQD_RECONNECT_DELAY);
+    wait_until("the record is empty", || {
+        std::fs::metadata(&record).is_ok_and(|found| found.len() < 10)
+    });
+}
+
+/// Writes until these members have purged all entries that the first member has now.
+fn purge_logs(members: &[Member]) {
+    let last = members[0].status_field("last_log_index").as_u64();
+    wait_until("the logs are purged", || {
+        members[0].create_topics(0..3);
+        members
+            .iter()
+            .all(|member| member.status_field("purged_index").as_u64() > last)
+    });
+}
+
+#[test]
+fn a_snapshot_ends_the_sessions_of_a_follower_that_has_missed_a_deletion() {
+    let cluster = Cluster::start_with_leader_first(3, &["--snapshot-count=5"]);
+    let (follower, others) = cluster.members.split_last().unwrap();
+    let mut nsqd = follower.register_nsqd("h1", "orders", "");
+    others[0].wait_until_lists("orders", &["h1"]);
+    follower.wait_ready();
+    follower.pause();
+    // The leader now stops sending entries, so the deletion cannot wait in the follower's socket.
+    purge_logs(others);
+    others[0].post_with_retry("/topic/delete?topic=orders");
+    purge_logs(others);
+    follower.resume();
+    follower.wait_ready();
+
+    let is_deleted = || !follower.wait_for_topics().iter().any(|it| it == "orders");
+    wait_until("the session has ended", || {
+        assert!(is_deleted());
+        nsqd.command("PING").is_err()
+    });
+    let _nsqd = follower.register_nsqd("h1", "mails", "");
+    others[0].wait_until_lists("mails", &["h1"]);
+    assert!(is_deleted());
+}
+
+#[test]
+fn without_a_quorum_the_local_registry_confirms_nothing() {
+    let cluster = Cluster::start(3, &["--nsqd-ack=commit"]);
+    let (member, others) = cluster.members.split_first().unwrap();
+    let mut nsqd = member.register_nsqd("h1", "orders", "");
+    // The first PING ends the start of the nsqd, during which a REGISTER may be deferred.
+    nsqd.command_with_retry("PING");
+    member.wait_ready();
+    others.iter().for_each(Member::pause);
+
+    // For all that this member knows, the other members have deleted `orders` and created `mails`.
+    let port = member.http_port;
+    thread::scope(|scope| {
+        for (method, target) in [
+            ("GET", "/topics?consistency=linearizable"),
+            ("GET", "/cluster/backup"),
+            ("POST", "/topic/pin?topic=mails"),
+        ] {
+            scope.spawn(move || {
+                let response = http::request_with_long_timeout(port, method, target);
+                assert_eq!(response.unwrap().status, 503, "{target}");
+            });
+        }
+        nsqd.register_unavailable("orders", "");
+        assert!(member.get_with_retry("/topics").is_stale());
+    });
 }
