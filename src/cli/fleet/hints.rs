@@ -94,7 +94,7 @@ fn print_gaps(gaps: GapsResult) {
     match gaps {
         Ok(gaps) if gaps.is_empty() => {}
         Ok(gaps) => print_note(&format!(
-            "warning: {}\n  {CREATE_ADVICE}",
+            "warning: {}\n  {CREATE_ADVICE} An nsqd that has them already registers them when it reconnects.",
             describe_gaps(&gaps)
         )),
         Err(_) => print_note(

@@ -69,7 +69,10 @@ impl<'a> Knowledge<'a> {
             harms.push("disconnects consumers that will create it again".into());
         }
         if self.unknown.keys().any(|nsqd| may_have_queues(nsqd)) {
-            harms.push("hides any messages and consumers of the nsqds that cannot be asked".into());
+            harms.push(
+                "is unsafe, as nsqds that cannot be asked may have messages or consumers for it"
+                    .into(),
+            );
         }
         (!harms.is_empty()).then(|| harms.join(", and "))
     }

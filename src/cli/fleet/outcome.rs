@@ -10,8 +10,7 @@ use crate::cli::output::{OutputFormat, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 
-pub(crate) const NO_NSQDS_WARNING: &str =
-    "warning: this cluster lists no nsqd, so none was visited";
+pub(crate) const NO_NSQDS_WARNING: &str = "warning: this cluster lists no nsqd, so none was visited; a running nsqd connects within 30 seconds of a member's start";
 
 /// The result of a change, by the addresses of the nsqds.
 #[derive(Debug, Default)]

@@ -79,7 +79,11 @@ fn check_nsqd(
         }
         Some(ProbeResult::OtherNsqd(what)) => {
             let problem = format!("this address belongs to {what}");
-            add("another-nsqd", problem, broadcast_advice);
+            let advice = format!(
+                "Check the --broadcast-address of the registered nsqd, and its --broadcast-http-port, which is {}.",
+                nsqd.producer.http_port
+            );
+            add("another-nsqd", problem, &advice);
         }
         Some(ProbeResult::Identified) | None => {}
     }

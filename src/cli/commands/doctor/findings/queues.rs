@@ -102,7 +102,7 @@ pub(crate) fn check_queue(
 
 fn gap_advice(create_command: &str, has_repairs: bool) -> String {
     let prevention = if has_repairs {
-        "Members that can reach the nsqd and have a quorum do that within seconds."
+        "Members that can reach the nsqd and have a quorum do that within seconds, unless the channel was deleted from the registry."
     } else {
         "With --repair-channels=on, the members do that by themselves."
     };
