@@ -18,8 +18,8 @@ use crate::support::{http, mock_http};
 
 const SEEDS: u64 = 72;
 
-/// The seeds mostly wait for timeouts.
-const THREADS: usize = 6;
+/// The seeds mostly wait for timeouts, and for 15 seconds if the quorum is lost.
+const THREADS: usize = 12;
 
 /// Longer than a command waits for an nsqd to identify itself.
 const HANG_TIME: Duration = Duration::from_millis(2_200);
