@@ -110,7 +110,7 @@ impl<'a> Fleet<'a> {
         // A restored copy of a cluster must not touch the nsqds of the original.
         if !is_connected(nsqd) {
             return Err(NsqdError::Other(
-                "it is not connected to any member at the moment; a running nsqd reconnects within 30 seconds".into(),
+                "it is not connected to any member at the moment; after a member's restart, its nsqds reconnect within 30 seconds".into(),
             ));
         }
         let connected = NsqdClient::connect(&nsqd.producer, &self.tls).await;

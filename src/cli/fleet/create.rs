@@ -40,20 +40,14 @@ impl Fleet<'_> {
             ..Outcome::default()
         };
         let create = async {
-            let read = async || {
-                self.read_registry_of(wanted.keys().cloned().collect())
-                    .await
-            };
-            let registry = retry(RETRY_TIMEOUT, read).await?;
             let creation = Creation {
                 fleet: self,
                 wanted,
-                listed: registry.listed.clone(),
                 is_dry_run,
                 reconnect_timeout,
                 interrupted: catch_signals()?,
             };
-            creation.run(registry, &mut outcome).await
+            creation.run(&mut outcome).await
         };
         outcome.error = create.await.err();
         outcome
@@ -64,19 +58,14 @@ struct Creation<'a> {
     fleet: &'a Fleet<'a>,
     /// The channels to create.
     wanted: Names,
-    /// What `/channels` returns for their topics.
-    listed: Names,
     is_dry_run: bool,
     reconnect_timeout: Duration,
     interrupted: CancellationToken,
 }
 
 impl Creation<'_> {
-    async fn run(&self, registry: Registry, outcome: &mut Outcome) -> Result<(), CliError> {
-        let mut survey = FleetSurvey {
-            registry,
-            ..FleetSurvey::default()
-        };
+    async fn run(&self, outcome: &mut Outcome) -> Result<(), CliError> {
+        let mut survey = FleetSurvey::default();
         let started_at = Instant::now();
         let mut rounds = 0;
         loop {
@@ -99,10 +88,15 @@ impl Creation<'_> {
             }
             if nsqds.is_empty() {
                 tokio::time::sleep(REGISTRATION_DELAY).await;
+                continue;
             }
+            // An earlier round may be long ago, and a topic without channels gets all that are listed.
+            let read = retry(RETRY_TIMEOUT, async || self.read_registry().await);
+            survey.registry = self.unless_interrupted(read).await?;
+            let listed = &survey.registry.listed;
             let visit = async |nsqd: RegisteredNsqd| {
                 let mut created = Vec::new();
-                let visited = self.visit(&nsqd, &mut created).await;
+                let visited = self.visit(&nsqd, listed, &mut created).await;
                 (nsqd.producer.address(), created, visited)
             };
             for (address, created, visited) in
@@ -120,6 +114,11 @@ impl Creation<'_> {
         }
         self.warn_of_remaining_problems(survey).await;
         Ok(())
+    }
+
+    async fn read_registry(&self) -> Result<Registry, CliError> {
+        let topics = self.wanted.keys().cloned().collect();
+        self.fleet.read_registry_of(topics).await
     }
 
     async fn unless_interrupted<T>(
@@ -141,6 +140,7 @@ impl Creation<'_> {
     async fn visit(
         &self,
         nsqd: &RegisteredNsqd,
+        listed: &Names,
         created: &mut Vec<RegistrationKey>,
     ) -> Result<(NsqdStats, Option<String>), NsqdError> {
         self.check_interrupted()?;
@@ -155,8 +155,7 @@ impl Creation<'_> {
             .examine(nsqd, only_topic.map(String::as_str))
             .await?;
         for topic in &stats.topics {
-            let (Some(wanted), Some(listed)) =
-                (topics.get(&topic.name), self.listed.get(&topic.name))
+            let (Some(wanted), Some(listed)) = (topics.get(&topic.name), listed.get(&topic.name))
             else {
                 continue;
             };
@@ -188,10 +187,7 @@ impl Creation<'_> {
         {
             // The name may be new, and the registration of a created channel also lists its topic again.
             tokio::time::sleep(REGISTRATION_DELAY).await;
-            let read = self
-                .fleet
-                .read_registry_of(self.listed.keys().cloned().collect());
-            match self.unless_interrupted(read).await {
+            match self.unless_interrupted(self.read_registry()).await {
                 Ok(registry) => survey.registry = registry,
                 Err(error) => {
                     return print_note(&format!(

@@ -506,7 +506,7 @@ fn a_run_that_finds_no_nsqd_says_so() {
 #[test]
 fn apply_can_wait_for_an_nsqd_that_is_reconnecting() {
     let (mut member, apply) = start();
-    let nsqd = ImitatedNsqd::start(&member, &["orders/a"]);
+    let nsqd = ImitatedNsqd::start(&member, &["orders"]);
     member.restart_and_wait();
     member
         .cli(&format!("{apply} --on-nsqds"))
@@ -522,8 +522,10 @@ fn apply_can_wait_for_an_nsqd_that_is_reconnecting() {
     wait_until("the connected nsqd is changed first", || {
         connected.was_changed()
     });
+    member.post_ok("/channel/create?topic=orders&channel=late");
     nsqd.reconnect(&member);
     wait_for_output(child).expect_stdout(0, "nsqds changed: 2");
+    assert_contains(&nsqd.depths(), "orders/late");
 }
 
 #[test]
