@@ -44,6 +44,8 @@ use scheduler::{Decision, PauseNote, Scheduler, Time};
 /// The longest time between two looks at the schedule. Only work that is due sooner has to wake the loop.
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
+const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 const MIN_GAP_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The search for gaps takes at most one part in this many of the time, however large the registry is.
@@ -136,7 +138,12 @@ impl<E: Environment> ChannelRepair<E> {
 
     /// Repairs channels for as long as the member runs.
     pub(crate) async fn run(self: Arc<Self>) {
-        tokio::join!(self.start_visits(), self.watch_gaps(), self.save_pauses());
+        tokio::join!(
+            self.start_visits(),
+            self.watch_queue(),
+            self.watch_gaps(),
+            self.save_pauses()
+        );
     }
 
     /// Gives the repairs in progress time to unpause their topics, and to drop their notes.
@@ -201,9 +208,6 @@ impl<E: Environment> ChannelRepair<E> {
             while let Some(visit) = self.update(Scheduler::start_visit) {
                 visits.spawn(visit::run(self.clone(), visit));
             }
-            for topic in self.update(Scheduler::expire_queue) {
-                self.record_skipped(&topic, "too many nsqds wait for a repair");
-            }
             let next_visit = self.scheduler.lock().next_visit_at();
             let idle = next_visit.map_or(MAX_IDLE_INTERVAL, |at| at.saturating_sub(self.now()));
             tokio::select! {
@@ -216,6 +220,15 @@ impl<E: Environment> ChannelRepair<E> {
                 }
                 () = self.schedule_changed.notified() => {}
                 () = sleep(idle.min(MAX_IDLE_INTERVAL)) => {}
+            }
+        }
+    }
+
+    async fn watch_queue(&self) {
+        loop {
+            sleep(QUEUE_CHECK_INTERVAL).await;
+            for topic in self.update(Scheduler::expire_queue) {
+                self.record_skipped(&topic, "too many nsqds wait for a repair");
             }
         }
     }

@@ -388,16 +388,16 @@ impl Scheduler {
         has_changed == Some(true)
     }
 
-    /// Lists the nsqds that have waited too long for a visit, and returns their topics.
+    /// Lists the nsqds that have waited too long for a visit, and returns their topics. They keep their places.
     pub(super) fn expire_queue(&mut self, now: Time) -> BTreeSet<Arc<str>> {
         let released_before = self.released.len();
-        while let Some(&(at, key)) = self.urgent.first()
-            && at + QUEUE_TIMEOUT <= now
-        {
-            self.change(key, |nsqd, released| {
-                nsqd.list_unrepaired(released);
-                nsqd.end_turn(now);
-            });
+        let overdue = self
+            .urgent
+            .iter()
+            .take_while(|(at, _)| *at + QUEUE_TIMEOUT <= now);
+        let overdue: Vec<NsqdKey> = overdue.map(|(_, key)| *key).collect();
+        for key in overdue {
+            self.change(key, Nsqd::list_unrepaired);
         }
         let released = self.released.iter().skip(released_before);
         released.map(|released| released.topic.clone()).collect()
