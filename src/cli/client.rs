@@ -8,7 +8,7 @@
 //! | 429 | retried there | retried there |
 //! | the response is lost | next endpoint | the outcome is unknown; next endpoint only if it is safe to repeat |
 //!
-//! - `routes` has a typed method for each route. Commands know no paths.
+//! - `routes` has a typed method for each route. Only the probes of `health` and `dev` bypass this client.
 //! - `lookupd` has those for reading a whole registry, which may belong to an nsqlookupd.
 //! - `response` interprets what an endpoint has sent. PURE.
 //! - `transport`, `address`, `credentials` and `token` say how to reach a member.
@@ -83,7 +83,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const STREAM_START_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Large enough for the names of very many topics.
-pub(super) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 /// A client of one cluster, or of one nsqlookupd.
 pub(super) struct ClusterClient {

@@ -1,4 +1,4 @@
-//! Sends requests to one side of a migration: an nsqlookupd, or any member of a cluster that responds.
+//! Reads a whole registry from an nsqlookupd, or from any member of a cluster that responds.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub(crate) enum Role {
     Target,
 }
 
-/// A client of one side of a migration. Requests are retried, so ping it first to report a wrong address immediately.
+/// A client of one registry. Requests are retried, so ping it first to report a wrong address immediately.
 #[derive(Clone)]
 pub(crate) struct LookupdClient {
     role: Role,

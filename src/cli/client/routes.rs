@@ -211,7 +211,7 @@ impl ClusterClient {
         Ok(all.pinned)
     }
 
-    /// See [`get_current_state`](Self::get_current_state).
+    /// The pins right before or after a change. Go on after an error, because a token may allow only the change.
     pub(crate) async fn current_pins(&self) -> Result<PinnedNames> {
         self.get_current_state("/pinned", &[]).await
     }

@@ -137,7 +137,6 @@ pub(crate) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
     let text = difference.to_text(apply.dry_run);
     if !kept.is_empty() {
         let count = kept.len();
-        let set = &set;
         print_note(&format!(
             "the set {set} also keeps {count} names that are not in the file; --prune withdraws them"
         ));

@@ -1,9 +1,9 @@
 //! Runs `raftlookupd import` and `raftlookupd diff`, which help to migrate from nsqlookupd to a
 //! cluster.
 //!
-//! Both commands `fetch` an inventory of the sources and of the cluster. `diff` prints
-//! how the inventories differ; `import` creates in the cluster what only the sources have. Everything uses the public
-//! HTTP interface, so each side can be an nsqlookupd or a member. The source of an import can also be a backup.
+//! Both commands `fetch` an inventory of the sources and of the cluster. `diff` prints how the inventories differ;
+//! `import` creates in the cluster what only the sources have. Everything uses the public HTTP interface, so each side
+//! can be an nsqlookupd or a member. The source of an import can also be a backup.
 //!
 //! # Invariants
 //! - Nothing is ever deleted, on either side, and nothing is written to a source.

@@ -1,5 +1,6 @@
 //! Tests what a member serves while it is far behind the leader, and that `--read-lease` saves ReadIndex rounds. Waiting for
-//! a lease to expire is tested in the crate `raft`.
+//! a lease to expire is tested in the crate `raft`, in virtual time, because unoptimized members need longer than a lease
+//! for a write and a lookup.
 
 use crate::support::cluster::Cluster;
 use crate::support::faults::FaultyCluster;

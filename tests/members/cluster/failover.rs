@@ -94,6 +94,8 @@ fn fill_log(member: &Member) {
 /// nsqd 1.3.0 reconnects within this time.
 const NSQD_RECONNECT_DELAY: Duration = Duration::from_secs(30);
 
+/// An nsqd stops while the other members are down. The simulation tests how the leader removes the claims at a member
+/// that is away.
 #[test]
 fn an_uncommitted_disconnect_survives_a_restart() {
     let mut cluster = Cluster::start(3, &[]);

@@ -1,4 +1,4 @@
-//! Tests members whose WAL, tables or snapshot files are damaged, also if the page cache hides that after a failed fsync.
+//! Tests members whose WAL, tables or snapshot files are damaged. A file that a member merely cannot open must be kept.
 
 use std::collections::BTreeMap;
 
@@ -58,6 +58,8 @@ fn damage_largest_file(dir: &std::path::Path) {
     std::fs::write(&largest, &damaged).unwrap();
 }
 
+/// After a failed fsync, the page cache has data that is not on the disk. strace lists the system calls, so the test is
+/// skipped if strace is not on `PATH`, or tracing is not permitted.
 #[test]
 fn a_start_drops_cached_data_before_it_reads_a_file() {
     if !can_trace() {

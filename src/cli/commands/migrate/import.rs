@@ -215,7 +215,7 @@ impl ImportPlan {
         }
         (!channels.is_empty()).then(|| {
             let nsqds = pluralize(nsqds.len(), "nsqd");
-let channels = join_some(&channels, channels.len());
+            let channels = join_some(&channels, channels.len());
             format!("warning: these channels can miss the messages of {nsqds} that had the topic before them: {channels}")
         })
     }
