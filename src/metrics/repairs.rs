@@ -47,10 +47,12 @@ impl RepairMetrics {
 
     /// `counts` is `None` if repairs are off.
     pub(super) fn encode(&self, encoder: &mut Encoder, counts: Option<RepairCounts>) {
-        encoder.gauge(
-            "nsqlookup_channel_repair_enabled",
-            "1 if this member runs with --repair-channels=on",
-            u8::from(counts.is_some()),
+        let setting = if counts.is_some() { "on" } else { "off" };
+        encoder.gauge_by_label(
+            "nsqlookup_channel_repair_info",
+            "Always 1; the label is the value of --repair-channels",
+            "setting",
+            [(setting, 1)],
         );
         let results = self
             .results

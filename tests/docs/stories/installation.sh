@@ -4,7 +4,7 @@ use_machines
 secure_cluster
 start_nsqd
 each is_secure
-repairs_channels() { curl -s "$host:4161/metrics" | grep -x 'nsqlookup_channel_repair_enabled 1' >/dev/null; }
+repairs_channels() { curl -s "$host:4161/metrics" | grep -x 'nsqlookup_channel_repair_info{setting="on"} 1' >/dev/null; }
 each repairs_channels
 eventually raftlookupd doctor
 

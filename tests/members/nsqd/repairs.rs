@@ -67,7 +67,10 @@ fn without_the_setting_a_member_visits_no_nsqd() {
     let nsqd = ImitatedNsqd::start(&member, &["orders"]);
     member.post_with_retry("/declare?set=shop&topic=orders&channel=a");
     assert!(member.lists("orders", &["127.0.0.1"]));
-    assert_eq!(member.metric("nsqlookup_channel_repair_enabled"), 0);
+    assert_eq!(
+        member.metric(r#"nsqlookup_channel_repair_info{setting="off"}"#),
+        1
+    );
     member.cli("status").expect_stdout(0, "orders/a on 1 nsqd");
     assert_eq!(nsqd.state().requests, [""; 0]);
     member
