@@ -2,8 +2,8 @@
 //! operators.
 //!
 //! It translates their commands into events and queries. [`raftlookupd_raft`] replicates the events, and
-//! [`raftlookupd_raft::storage`] stores them. `docs/architecture.md` follows one REGISTER and one lookup through all
-//! three.
+//! [`raftlookupd_raft::storage`] stores them. `docs/development/architecture.md` follows one REGISTER and one lookup
+//! through all three.
 //!
 //! # In reading order
 //!

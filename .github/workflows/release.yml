@@ -1,4 +1,4 @@
-# Builds and publishes a release for a tag like v0.1.0. docs/releasing.md describes the steps before it.
+# Builds and publishes a release for a tag like v0.1.0. docs/development/releasing.md describes the steps before it.
 name: release
 
 on:

@@ -32,7 +32,7 @@ fn parse_page(file: &str) -> Page {
 
 /// All pages, relative to the repository.
 fn page_paths() -> Vec<String> {
-    let dirs = ["", "docs/"].into_iter();
+    let dirs = ["", "docs/", "docs/development/"].into_iter();
     let mut pages: Vec<String> = dirs
         .flat_map(|dir| {
             let entries = std::fs::read_dir(repo_root().join(dir)).unwrap();

@@ -42,8 +42,11 @@ const MACHINE_VARIABLES: [&str; 4] = [
 const DOCUMENTED_PORTS: [u16; 4] = [4150, 4160, 4161, 4162];
 
 /// Pages whose commands only build, test or publish.
-const PAGES_WITHOUT_STORY: [&str; 3] =
-    ["CONTRIBUTING.md", "docs/performance.md", "docs/testing.md"];
+const PAGES_WITHOUT_STORY: [&str; 3] = [
+    "CONTRIBUTING.md",
+    "docs/performance.md",
+    "docs/development/testing.md",
+];
 
 macro_rules! stories {
     ($($name:ident $file:literal)*) => {
@@ -66,7 +69,7 @@ stories! {
     production "docs/production.md"
     readme "README.md"
     reference "docs/reference.md"
-    releasing "docs/releasing.md"
+    releasing "docs/development/releasing.md"
     security "docs/security.md"
     topics "docs/topics.md"
     tour "docs/tour.md"

@@ -1,5 +1,5 @@
 //! Tests that consumers of client libraries find producers through the cluster, if the libraries
-//! are installed; see docs/testing.md.
+//! are installed; see docs/development/testing.md.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ fn can_load_library(interpreter: &str, flag: &str, load: &str) -> bool {
     let succeeded = status.is_ok_and(|status| status.success());
     if !succeeded {
         skip(&format!(
-            "install the client libraries (see docs/testing.md): `{interpreter} {flag} \"{load}\"` fails"
+            "install the client libraries (see docs/development/testing.md): `{interpreter} {flag} \"{load}\"` fails"
         ));
     }
     succeeded
@@ -134,6 +134,6 @@ fn the_go_example_follows_a_topic() {
 fn another_client() {
     match std::env::var_os("NSQ_CLIENT") {
         Some(program) => assert_finds_producers(&[program.as_ref()]),
-        None => skip("set NSQ_CLIENT to a consumer program (see docs/testing.md)"),
+        None => skip("set NSQ_CLIENT to a consumer program (see docs/development/testing.md)"),
     }
 }
