@@ -111,7 +111,7 @@ impl CertificateFiles {
         ]
     }
 
-    /// Returns the flags that make a member use this certificate for client connections.
+    /// Returns the flags that make a member or an nsqd use this certificate for client connections.
     pub fn client_tls_flags(&self) -> [String; 2] {
         [
             format!("--tls-cert={}", self.certificate.display()),

@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 
 use raftlookupd_test_kit::skip::skip;
 
+use super::certificates::CertificateFiles;
 use super::{KillOnDrop, free_port, http, wait_until};
 
 /// Finds a program, or prints that the test is skipped.
@@ -38,6 +39,29 @@ impl NsqProcess {
             .iter()
             .map(|port| format!("--lookupd-tcp-address=127.0.0.1:{port}"));
         NsqProcess::start(program, std::iter::once(data_path).chain(lookupds))
+    }
+
+    /// Starts an nsqd that has the topic `orders`, and requires TLS with a client certificate from `ca`.
+    pub fn tls_nsqd(
+        program: &Path,
+        dir: &Path,
+        lookupd_port: u16,
+        ca: &Path,
+        identity: &CertificateFiles,
+    ) -> NsqProcess {
+        std::fs::write(dir.join("nsqd.dat"), r#"{"topics":[{"name":"orders"}]}"#).unwrap();
+        let flags = [
+            format!("--data-path={}", dir.display()),
+            format!("--lookupd-tcp-address=127.0.0.1:{lookupd_port}"),
+            format!("--https-address=127.0.0.1:{}", free_port()),
+            "--tls-required=true".into(),
+            "--tls-client-auth-policy=require-verify".into(),
+            format!("--tls-root-ca-file={}", ca.display()),
+        ];
+        NsqProcess::start(
+            program,
+            flags.into_iter().chain(identity.client_tls_flags()),
+        )
     }
 
     /// Starts an nsqadmin for these lookupds.

@@ -455,19 +455,13 @@ fn an_nsqd_that_requires_tls_is_reached_with_its_own_ca_and_a_client_certificate
         files.certificate.display(),
         files.key.display(),
     );
-    fs::write(
-        directory.path().join("nsqd.dat"),
-        r#"{"topics":[{"name":"orders"}]}"#,
-    )
-    .unwrap();
-    let flags = format!(
-        "--data-path={} --lookupd-tcp-address=127.0.0.1:{} --https-address=127.0.0.1:{} --tls-required=true \
-         --tls-client-auth-policy=require-verify --tls-root-ca-file={ca} --tls-cert={certificate} --tls-key={key}",
-        directory.path().display(),
+    let _nsqd = NsqProcess::tls_nsqd(
+        &program,
+        directory.path(),
         member.tcp_port,
-        free_port()
+        &authority.file,
+        &files,
     );
-    let _nsqd = NsqProcess::start(&program, flags.split(' ').map(String::from));
     member.wait_until_lists("orders", &["127.0.0.1"]);
     let create = "channel create orders billing --on-nsqds";
     let identity = format!("--nsqd-cert-file={certificate} --nsqd-key-file={key}");

@@ -218,19 +218,13 @@ fn a_real_nsqd_that_requires_tls_is_repaired_with_the_members_certificate() {
         (without_certificate, "--nsqd-tls-cert"),
         (member, "channels=a,b"),
     ] {
-        std::fs::write(
-            directory.path().join("nsqd.dat"),
-            r#"{"topics":[{"name":"orders"}]}"#,
-        )
-        .unwrap();
-        let flags = format!(
-            "--data-path={} --lookupd-tcp-address=127.0.0.1:{} --https-address=127.0.0.1:{} --tls-required=true \
-             --tls-client-auth-policy=require-verify --tls-root-ca-file={ca} --tls-cert={certificate} --tls-key={key}",
-            directory.path().display(),
+        let _nsqd = NsqProcess::tls_nsqd(
+            &program,
+            directory.path(),
             member.tcp_port,
-            free_port()
+            &authority.file,
+            &files,
         );
-        let _nsqd = NsqProcess::start(&program, flags.split(' ').map(String::from));
         member.wait_for_log(expected);
         member.wait_until_lists("orders", &["127.0.0.1"]);
     }
