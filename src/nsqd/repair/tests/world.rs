@@ -27,7 +27,7 @@ pub(super) const MEMBERS: usize = 3;
 pub(super) const MAX_VISITS: usize = 8;
 pub(super) const FIRST_CHANNEL: &str = "billing";
 
-const STEP: Duration = Duration::from_millis(20);
+const TICK_INTERVAL: Duration = Duration::from_millis(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// For each topic, its channels and whether each of them is declared.
@@ -270,7 +270,7 @@ impl World {
                 assert!(!task.is_finished(), "a member has broken a rule");
                 assert!(repair.scheduler.lock().counts().visits <= MAX_VISITS);
             }
-            sleep(STEP).await;
+            sleep(TICK_INTERVAL).await;
         }
     }
 }
@@ -501,7 +501,7 @@ impl Environment for SimulatedEnvironment {
         let latency = self.world.state().latency();
         sleep(latency).await;
         while self.world.state().members[self.member].has_hung_disk {
-            sleep(STEP).await;
+            sleep(TICK_INTERVAL).await;
         }
         let member = &mut self.world.state().members[self.member];
         if member.has_full_disk {
