@@ -7,8 +7,9 @@
 //! the nsqd is connected to all members that it keeps, and is restored if one of those connections depended on it.
 //! That check can take seconds, so once the first nsqd has passed it, it runs while the next nsqds are updated.
 //!
-//! `plan` decides which members each nsqd gets. PURE.
+//! `plan` (PURE) decides which members each nsqd gets, and `check` runs `nsqds check`.
 
+mod check;
 mod plan;
 
 use std::collections::BTreeSet;
@@ -60,6 +61,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[command(after_help = "\
 Examples:
   raftlookupd nsqds
+  raftlookupd nsqds check           fail unless every nsqd is connected to every endpoint
   raftlookupd nsqds update          show what would change
   raftlookupd nsqds update --yes    apply the changes, such as after adding a member")]
 pub(crate) struct NsqdsCommand {
@@ -71,6 +73,18 @@ pub(crate) struct NsqdsCommand {
 
 #[derive(Debug, Subcommand)]
 enum NsqdsSubcommand {
+    /// Checks that every nsqd is connected to every endpoint
+    ///
+    /// The endpoints can be members and nsqlookupds. While you replace nsqlookupds, list all of them, so that the
+    /// command finds an nsqd that a member shuts out. It cannot find an nsqd that is connected to no endpoint.
+    #[command(after_help = "\
+Example:
+  raftlookupd nsqds check --endpoints=host1:4161,host2:4161,host3:4161
+
+JSON fields: nsqds (their number) and missing [{nsqd, endpoint}].
+Exit status: 0 all endpoints have the same nsqds; 1 a connection is missing, or there is no nsqd;
+3 an endpoint does not respond.")]
+    Check,
     /// Adds missing members to the lookupd lists of running nsqds
     ///
     /// This includes nsqds that are hidden because all their members are down. The nsqds are updated one at a time. An
@@ -120,6 +134,7 @@ pub(crate) async fn run(nsqds: NsqdsCommand) -> Result<(), CliError> {
             let response = client.listed_nsqds().await?;
             print_result(output, &response.json, &nsqd_table(response.body))
         }
+        Some(NsqdsSubcommand::Check) => check::run(&client, &nsqds.client_args).await,
         Some(NsqdsSubcommand::Update(update)) => run_update(&client, output, update).await,
     }
 }

@@ -1,8 +1,12 @@
-//! Tests that `raftlookupd nsqds update` does not cut an nsqd off from its lookupds.
+//! Tests that `raftlookupd nsqds update` does not cut an nsqd off from its lookupds, and that `nsqds check` finds one that
+//! is cut off.
 
 use serde_json::{Value, json};
 
+use crate::support::cli::run_cli;
+use crate::support::cluster::Cluster;
 use crate::support::update_scenario::{UpdateScenario, nsqd_info};
+use crate::support::{free_port, mock_http};
 
 #[test]
 fn only_the_requested_changes_are_made() {
@@ -93,4 +97,38 @@ fn an_uncertain_address_is_dropped_only_by_the_command_that_is_printed() {
     scenario
         .update(&["--drop=0.0.0.0:1", "--yes"], &[&[0, 1, 3]])
         .expect_code(6);
+}
+
+#[test]
+fn the_check_fails_until_every_nsqd_is_connected_to_every_endpoint() {
+    let cluster = Cluster::start(2, &[]);
+    let [a, b] = [&cluster.members[0], &cluster.members[1]];
+    let nodes = json!({ "producers": [{
+        "remote_address": "127.0.0.1:1", "hostname": "h1", "broadcast_address": "h1", "tcp_port": 4150,
+        "http_port": 4151, "version": "1.3.0", "tombstones": [], "topics": [],
+    }] });
+    let nsqlookupd = mock_http::serve(move |_, target| {
+        if target.starts_with("/nodes") {
+            (200, nodes.to_string())
+        } else {
+            (404, r#"{"message":"NOT_FOUND"}"#.into())
+        }
+    });
+    let check = |ports: &[u16]| run_cli(ports, &["nsqds", "check"]);
+    let lacks = |port| format!("h1:4150 is not connected to http://127.0.0.1:{port}\n");
+
+    check(&[a.http_port, b.http_port]).expect_stderr(1, "no nsqd is connected");
+    let only_old = check(&[a.http_port, nsqlookupd]).expect_code(1);
+    assert_eq!(only_old.stdout, lacks(a.http_port));
+
+    // b lists the nsqd, but has no connection from it.
+    let all = [a.http_port, b.http_port, nsqlookupd];
+    let _at_a = a.register_nsqd("h1", "orders", "");
+    b.wait_until_lists("orders", &["h1"]);
+    assert_eq!(check(&all).expect_code(1).stdout, lacks(b.http_port));
+
+    let _at_b = b.register_nsqd("h1", "orders", "");
+    let complete = check(&all).expect_code(0);
+    assert_eq!(complete.stdout, "every endpoint has 1 nsqd\n");
+    check(&[a.http_port, free_port()]).expect_code(3);
 }
