@@ -44,6 +44,14 @@ pub struct Topics<S = String> {
     pub topics: Vec<S>,
 }
 
+/// The response of `/names`.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(JsonSchema))]
+pub struct Names {
+    /// The sorted channels of each topic. Pending registrations are not included.
+    pub topics: BTreeMap<String, Vec<String>>,
+}
+
 /// The response of `/channels`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
@@ -651,6 +659,9 @@ pub struct ClusterStatus {
     /// older than 0.3.0.
     #[serde(default)]
     pub http_address: Option<String>,
+    /// The address at which the member listens for nsqds. `null` for members older than 0.8.0.
+    #[serde(default)]
+    pub tcp_listen_address: Option<String>,
     /// The entries of the member's `--initial-cluster`, as `name=host:port`.
     #[serde(default)]
     pub initial_cluster: Vec<String>,

@@ -222,6 +222,8 @@ pub(crate) struct AppState {
     pub(crate) member_name: String,
     /// The `host:port` of this interface that nsqds learn from the response to IDENTIFY.
     pub(crate) announced_address: String,
+    /// The address at which the V1 interface listens.
+    pub(crate) tcp_listen_address: String,
     /// A session that has sent no PING for this long is hidden from lookups.
     pub(crate) inactive_producer_timeout: Duration,
     /// How long a tombstone hides a producer.

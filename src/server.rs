@@ -202,10 +202,8 @@ impl Member {
         let (config, metrics, owner) = (&self.config, &self.metrics, &self.owner);
         let tcp_limiter = connection_limiter("TCP", limits.tcp, config, &config.tcp_allow);
         let http_limiter = connection_limiter("HTTP", limits.http, config, &config.http_allow);
-        let (tcp_port, http_port) = (
-            local_address(&listeners.tcp)?.port(),
-            listeners.http.port()?,
-        );
+        let tcp_address = local_address(&listeners.tcp)?;
+        let http_port = listeners.http.port()?;
         let (_, election_timeout) = config.raft_timing();
         let tcp_state = TcpState {
             limiter: tcp_limiter.clone(),
@@ -217,7 +215,7 @@ impl Member {
             identify_response: IdentifyResponse {
                 broadcast_address: config.broadcast_address().into(),
                 hostname: config.hostname.clone(),
-                tcp_port,
+                tcp_port: tcp_address.port(),
                 http_port,
             },
             tls: security.client_tls.clone(),
@@ -225,6 +223,7 @@ impl Member {
         let app_state = AppState {
             member_name: config.name().into(),
             announced_address: join_host_port(config.broadcast_address(), http_port),
+            tcp_listen_address: tcp_address.to_string(),
             inactive_producer_timeout: config.inactive_producer_timeout,
             tombstone_lifetime: config.tombstone_lifetime,
             write_timeout: write_timeout(election_timeout.start),

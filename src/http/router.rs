@@ -88,6 +88,7 @@ pub(super) fn router(state: SharedState) -> (Router, Arc<AllowedMethods>) {
         .get("/events", READ, explain::events)
         .get("/gaps", READ, explain::gaps)
         .get("/idle", READ, explain::idle)
+        .get("/names", READ, lists::names)
         .get("/nsqds", READ, lists::nsqds)
         .get("/prometheus/targets", READ, lists::scrape_targets)
         .get("/pinned", READ, lists::pinned)

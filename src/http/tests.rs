@@ -48,6 +48,7 @@ impl TestMember {
         let mut context = AppState {
             member_name: "a".into(),
             announced_address: "here:4161".into(),
+            tcp_listen_address: "0.0.0.0:4160".into(),
             inactive_producer_timeout: timeout,
             tombstone_lifetime: Duration::from_secs(45),
             tcp_limiter: ConnectionLimiter::new("TCP", 1),

@@ -156,7 +156,7 @@ pub(super) fn parse_producer(text: &str) -> Option<ProducerId> {
     })
 }
 
-/// GET /gaps[?topic=TOPIC[&channel=CHANNEL]].
+/// GET /gaps[?topic=TOPIC[&channel=CHANNEL]][&producer=ADDRESS:PORT].
 pub(in crate::http) async fn gaps(
     State(state): State<SharedState>,
     client: ClientSocket,
@@ -165,7 +165,7 @@ pub(in crate::http) async fn gaps(
     let filter = GapFilter {
         topic: query.optional_name("topic")?,
         channel: query.optional_name("channel")?,
-        producer: None,
+        producer: query.optional("producer", parse_producer)?,
     };
     if filter.topic.is_none() && filter.channel.is_some() {
         return Err(HttpError::InvalidArg("channel"));

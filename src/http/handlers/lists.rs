@@ -1,5 +1,6 @@
 //! Serves GET /lookup, which consumers poll for the producers of a topic, /watch, which streams changes of the
-//! producers, and the listings: /topics, /channels, /nodes, /debug, /nsqds, /pinned, and /prometheus/targets.
+//! producers, and the listings: /topics, /channels, /names, /nodes, /debug, /nsqds, /pinned, and
+//! /prometheus/targets.
 
 use std::time::Duration;
 
@@ -83,6 +84,21 @@ pub(in crate::http) async fn channels(
     let topic = query.require("topic")?;
     let consistency = Consistency::from_params(&query)?;
     serve(&state, &client, Listing::Channels(topic), consistency, poll).await
+}
+
+/// GET /names.
+pub(in crate::http) async fn names(
+    State(state): State<SharedState>,
+    client: ClientSocket,
+    consistency: Consistency,
+) -> Result<ApiResponse, HttpError> {
+    let read = begin_read(&state, ReceiptScope::All, consistency, BARRIER_TIMEOUT).await?;
+    let pool = PoolKind::Registry;
+    let response = read.respond_large(&state, &client, pool, None, |registry, writer| {
+        registry.write_all_names(writer)?;
+        Ok(false)
+    });
+    Ok(response.await)
 }
 
 /// GET /nodes.

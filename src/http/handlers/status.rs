@@ -45,6 +45,7 @@ pub(in crate::http) async fn cluster_status(
         id: status.id,
         name: status.name,
         http_address: Some(state.announced_address.clone()),
+        tcp_listen_address: Some(state.tcp_listen_address.clone()),
         initial_cluster: initial.collect(),
         leader: status.leader,
         term: status.term,

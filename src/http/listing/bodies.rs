@@ -1,8 +1,7 @@
 //! Assembles the body of each endpoint from pages of the registry and from pending registrations.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::{GapFilter, OwnedProducer, RegistrationDb};
@@ -41,6 +40,25 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         writer.write_raw(b"\"channels\":");
         let read_page = |last: Option<&str>| self.channels_after(topic, last);
         write_names(read_page, &self.pending.channels, writer)
+    }
+
+    /// GET /names.
+    pub(in crate::http) fn write_all_names(
+        &self,
+        writer: &mut impl BodyWriter,
+    ) -> Result<(), BuildError> {
+        writer.write_raw(b"{\"topics\":{");
+        let mut is_first = true;
+        for topic in self.all_topics(writer)? {
+            write_separator(&mut is_first, writer);
+            writer.write_json(&*topic);
+            writer.write_raw(b":");
+            let read_page = |last: Option<&str>| self.channels_after(&topic, last);
+            write_names(read_page, &BTreeSet::new(), writer)?;
+            writer.end_page()?;
+        }
+        writer.write_raw(b"}}");
+        Ok(())
     }
 
     /// GET /lookup. Returns the pages that a later response may copy.
@@ -327,16 +345,7 @@ impl<S: RegistrySource> RegistryView<'_, S> {
 
     /// GET /debug. Keys are sorted as strings: channels, clients, topics.
     pub(super) fn write_debug(&self, writer: &mut impl BodyWriter) -> Result<(), BuildError> {
-        let mut topics: Vec<Arc<str>> = Vec::new();
-        loop {
-            let last = topics.last().map(|name| &**name);
-            let items = self.read(|db| db.topics_after(last, self.names_per_page));
-            writer.end_page()?;
-            if items.is_empty() {
-                break;
-            }
-            topics.extend(items);
-        }
+        let mut topics = self.all_topics(writer)?;
         topics.sort_unstable_by(|a, b| cmp_with_trailing_colon(a, b));
         let mut is_first = true;
         writer.write_raw(b"{");

@@ -123,6 +123,23 @@ impl<'a, S: RegistrySource> RegistryView<'a, S> {
         }
     }
 
+    /// Collects the names of all topics, sorted.
+    pub(super) fn all_topics(
+        &self,
+        writer: &mut impl BodyWriter,
+    ) -> Result<Vec<Arc<str>>, BuildError> {
+        let mut topics: Vec<Arc<str>> = Vec::new();
+        loop {
+            let last = topics.last().map(|name| &**name);
+            let page = self.read(|db| db.topics_after(last, self.names_per_page));
+            writer.end_page()?;
+            if page.is_empty() {
+                return Ok(topics);
+            }
+            topics.extend(page);
+        }
+    }
+
     /// The next page of a topic's channels, which is empty at the end.
     pub(super) fn channels_after(&self, topic: &str, last: Option<&str>) -> Vec<Arc<str>> {
         let page = self.read(|db| db.channels_after(topic, last, self.names_per_page));

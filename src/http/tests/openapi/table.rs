@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use crate::api::{
     ChangedMember, ChannelGaps, Channels, ClusterHealth, ClusterStatus, Explained, History,
-    IdleNames, Info, Lookup, Members, Nodes, Nsqds, PinnedNames, Registrations, ScrapeTargets,
-    Topics,
+    IdleNames, Info, Lookup, Members, Names, Nodes, Nsqds, PinnedNames, Registrations,
+    ScrapeTargets, Topics,
 };
 use crate::auth::AuthError;
 use crate::http::error::{HttpError, ProfileError};
@@ -153,6 +153,8 @@ arguments! {
     "Check only this topic."
     GAP_CHANNEL "channel" false (Name) "billing" ["bad!"]
     "Check only this channel, even if it is not declared. It requires `topic`."
+    GAP_PRODUCER "producer" false (HOST_AND_PORT) "h1:4150" ["h1"]
+    "Check only this nsqd, given as its broadcast address and its TCP port."
     ONE_CHANNEL "channel" false (Name) "billing" ["bad!"]
     "The channel's name. Without it, the request applies to the topic itself."
     CONSISTENCY "consistency" false (OneOf(&["linearizable", "stale"])) "linearizable" ["soon"]
@@ -317,6 +319,8 @@ pub(super) fn operations() -> Vec<Operation> {
             "Lists all topics."
             "GET /channels" (TOPIC, CONSISTENCY, WAIT, INDEX) json::<Channels>() => [Busy, ResponseTooLarge]
             "Lists a topic's channels."
+            "GET /names" (CONSISTENCY) json::<Names>() => [Busy, ResponseTooLarge]
+            "Lists all topics with their channels."
             "GET /nodes" (CONSISTENCY) json::<Nodes>() => [Busy, ResponseTooLarge]
             "Lists the connected nsqds and their topics."
             "GET /debug" (CONSISTENCY) json::<Registrations>() => [Busy, ResponseTooLarge]
@@ -329,7 +333,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Explains why lookups of a topic list or hide an nsqd."
             "GET /events" (ONE_TOPIC, PRODUCER, SINCE, LIMIT, DISTINCT, CONSISTENCY) json::<History>() => []
             "Returns the event history: what changed, when, and who caused it."
-            "GET /gaps" (GAP_TOPIC, GAP_CHANNEL, CONSISTENCY) json::<ChannelGaps>() => [Busy, ResponseTooLarge]
+            "GET /gaps" (GAP_TOPIC, GAP_CHANNEL, GAP_PRODUCER, CONSISTENCY) json::<ChannelGaps>() => [Busy, ResponseTooLarge]
             "Lists the declared channels that connected nsqds of their topic have not registered."
             "GET /idle" (DRY_RUN, CONSISTENCY) json::<IdleNames>() => []
             "Lists the topics and channels that have no nsqd, and when they expire."
