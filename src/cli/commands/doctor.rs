@@ -101,7 +101,11 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
         probe::survey_queues(&fleet, topic)
     );
     let mut findings = diagnose(&survey);
-    let mut warnings = queues::check_lookupds(&survey.nsqds);
+    let mut warnings = Vec::new();
+    // The address of a machine that is being swapped is dead only for a moment.
+    if !survey.is_swapping() {
+        warnings.extend(queues::check_lookupds(&survey.nsqds));
+    }
     findings.extend(repairs::check_unreachable(&survey));
     warnings.extend(repairs::check_settings(&survey));
     for queue in on_nsqds.queues() {

@@ -179,6 +179,30 @@ mod tests {
     }
 
     #[test]
+    fn a_swap_in_place_gets_no_advice_that_would_break_it() {
+        // a has the ports of its nsqlookupd, and b does not have them yet.
+        let mut survey = healthy_survey();
+        survey.nsqds[0].members = Some(["a".into()].into());
+        report_of(&mut survey, 0).tcp_listen_address = Some("0.0.0.0:4160".into());
+        let b = report_of(&mut survey, 1);
+        b.tcp_listen_address = Some("127.0.0.1:5160".into());
+        b.channels_error = Some(ChannelsError::Unreachable("refused".into()));
+        let text: String = diagnose(&survey).iter().map(Finding::to_text).collect();
+        assert!(text.contains("until you swap this machine"), "{text}");
+        for harmful in ["--broadcast-address", "nsqds update"] {
+            assert!(!text.contains(harmful), "{text}");
+        }
+        assert_eq!(survey.unused_members(), [""; 0]);
+
+        // A member on loopback that has nsqds, or that announces loopback, serves its own machine.
+        survey.nsqds[0].members = Some(["b".into()].into());
+        assert!(!survey.is_swapping());
+        survey.nsqds[0].members = Some(["a".into()].into());
+        report_of(&mut survey, 1).http_address = "127.0.0.1:5161".into();
+        assert!(!survey.is_swapping());
+    }
+
+    #[test]
     fn nsqd_address_problems_are_found() {
         let reason = || "reason".to_string();
         for (probe, kind) in [

@@ -123,6 +123,7 @@ async fn fetch_member_report(
         warnings: health.warnings,
         notices: health.notices,
         http_address,
+        tcp_listen_address: status.tcp_listen_address.clone(),
         repairs: status.repairs.clone(),
         channels_error: channels.err(),
     })

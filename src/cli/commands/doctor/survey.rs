@@ -37,6 +37,24 @@ impl Survey {
         counts.max().unwrap_or_default()
     }
 
+    /// Returns the address at which a member listens, if the member waits there for the ports of an nsqlookupd: it
+    /// announces its machine, but listens only on loopback, and has no nsqds.
+    pub(super) fn spare_address<'a>(&self, member: &'a MemberReport) -> Option<&'a str> {
+        let mut used = self.nsqds.iter().flat_map(|nsqd| &nsqd.members).flatten();
+        let address = member.tcp_listen_address.as_deref()?;
+        let is_spare = has_loopback_host(address)
+            && !member.announces_loopback()
+            && !used.any(|name| *name == member.name);
+        is_spare.then_some(address)
+    }
+
+    /// Whether a swap in place has not reached every machine yet. The nsqds must then keep their lists of lookupds, so no
+    /// advice may lead to `nsqds update`.
+    pub(super) fn is_swapping(&self) -> bool {
+        self.reports()
+            .any(|report| self.spare_address(report).is_some())
+    }
+
     /// Whether an nsqd depends on the one member to which it is connected, although there are more. It does not if it
     /// dials the name that all members announce, such as that of their load balancer.
     pub(super) fn needs_second_member(&self, nsqd: &SurveyedNsqd) -> bool {
@@ -49,13 +67,13 @@ impl Survey {
                 .lookupds
                 .iter()
                 .any(|entry| host(&entry.address) == host(announced[0]));
-        self.member_count() > 1 && !uses_balancer
+        self.member_count() > 1 && !uses_balancer && !self.is_swapping()
     }
 
     /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
     pub(super) fn unused_members(&self) -> Vec<&str> {
-        if self.topic.is_some() {
-            // The nsqds of other topics were not surveyed.
+        // With a topic, the nsqds of other topics were not surveyed.
+        if self.topic.is_some() || self.is_swapping() {
             return Vec::new();
         }
         let members = self.nsqds.iter().flat_map(|nsqd| &nsqd.members);
@@ -91,6 +109,8 @@ pub(super) struct MemberReport {
     pub(super) notices: Vec<String>,
     /// The `host:port` at which nsqds request the channels of a topic.
     pub(super) http_address: String,
+    /// `None` for members before 0.8.0.
+    pub(super) tcp_listen_address: Option<String>,
     /// Why nsqds do not get the channels there.
     pub(super) channels_error: Option<ChannelsError>,
     /// `None` without `--repair-channels=on`.
@@ -99,8 +119,12 @@ pub(super) struct MemberReport {
 
 impl MemberReport {
     pub(super) fn announces_loopback(&self) -> bool {
-        split_host_port(&self.http_address).is_ok_and(|(host, _)| is_loopback_host(host))
+        has_loopback_host(&self.http_address)
     }
+}
+
+fn has_loopback_host(address: &str) -> bool {
+    split_host_port(address).is_ok_and(|(host, _)| is_loopback_host(host))
 }
 
 /// Why an nsqd would not get the channels of a topic from a member.
@@ -136,6 +160,16 @@ pub(super) struct SurveyedNsqd {
 impl SurveyedNsqd {
     pub(super) fn address(&self) -> String {
         join_host_port(&self.host, self.tcp_port)
+    }
+
+    /// Whether each member to which the nsqd is connected is recognized among its lookupds. Otherwise, any other entry
+    /// may lead to a member: through a proxy or a Service, or by a name that only the nsqd can resolve.
+    pub(super) fn has_entry_for_each_member(&self) -> bool {
+        let mut members = self.members.iter().flatten();
+        members.all(|member| {
+            let mut recognized = self.lookupds.iter().flat_map(|entry| &entry.member);
+            recognized.any(|name| name == member)
+        })
     }
 }
 

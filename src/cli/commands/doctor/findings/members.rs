@@ -4,19 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, join_truncated};
 use crate::cli::client::MIXED_CLUSTERS_ADVICE;
-use crate::cli::commands::doctor::survey::{
-    ChannelsError, MemberReport, Survey, SurveyedMember, SurveyedNsqd,
-};
+use crate::cli::commands::doctor::survey::{ChannelsError, MemberReport, Survey, SurveyedMember};
 
 pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
     for member in &survey.members {
-        check_member(member, &survey.nsqds, findings);
+        check_member(member, survey, findings);
     }
     check_cluster(survey, findings);
     check_security(survey, findings);
 }
 
-fn check_member(member: &SurveyedMember, nsqds: &[SurveyedNsqd], findings: &mut Vec<Finding>) {
+fn check_member(member: &SurveyedMember, survey: &Survey, findings: &mut Vec<Finding>) {
     let mut add = |kind, problem, advice| {
         findings.push(Finding::new(kind, &member.endpoint, problem, advice));
     };
@@ -29,10 +27,18 @@ fn check_member(member: &SurveyedMember, nsqds: &[SurveyedNsqd], findings: &mut 
             return add("member-silent", problem, advice);
         }
     };
+    if let Some(spare) = survey.spare_address(report) {
+        let problem =
+            format!("listens only on {spare}, where nsqds on other machines cannot connect");
+        let advice = "During a swap in place, this is expected until you swap this machine. Otherwise, let the \
+                      member listen at the address that it announces, with --tcp-address and --http-address.";
+        return add("member-address", problem, advice);
+    }
     let address = &report.http_address;
     let broadcast_advice = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or \
                     channels can miss a topic's first messages.";
-    let has_remote_nsqds = nsqds
+    let has_remote_nsqds = survey
+        .nsqds
         .iter()
         .any(|nsqd| nsqd.remote_members.contains(&report.name));
     match &report.channels_error {

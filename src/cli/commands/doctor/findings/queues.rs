@@ -131,16 +131,9 @@ pub(crate) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding
 pub(crate) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
     let mut dialling = BTreeMap::<_, Vec<String>>::new();
     for nsqd in nsqds {
-        // A name that only the nsqd can resolve may lead to a member that no other entry accounts for.
-        let has_entry = |member: &String| {
-            nsqd.lookupds
-                .iter()
-                .any(|entry| entry.member.as_ref() == Some(member))
-        };
-        let are_members_found = nsqd.members.iter().flatten().all(has_entry);
         for entry in nsqd.lookupds.iter().filter(|entry| entry.member.is_none()) {
             let is_dead = entry.is_unreachable && !entry.is_uncertain;
-            if is_dead || entry.is_unresolved && are_members_found {
+            if is_dead || entry.is_unresolved && nsqd.has_entry_for_each_member() {
                 dialling
                     .entry((&entry.address, is_dead))
                     .or_default()

@@ -59,8 +59,11 @@ pub(crate) fn check_settings(survey: &Survey) -> Vec<Finding> {
         .filter(|report| report.repairs.is_none())
         .map(|report| &report.name)
         .collect();
-    let entries = survey.nsqds.iter().flat_map(|nsqd| &nsqd.lookupds);
-    let others: BTreeSet<&String> = entries
+    let others: BTreeSet<&String> = survey
+        .nsqds
+        .iter()
+        .filter(|nsqd| nsqd.has_entry_for_each_member())
+        .flat_map(|nsqd| &nsqd.lookupds)
         .filter(|entry| entry.member.is_none() && !entry.is_unreachable && !entry.is_uncertain)
         .map(|entry| &entry.address)
         .collect();
@@ -161,6 +164,15 @@ mod tests {
         let off = survey([None, None, None]);
         assert_eq!(check_settings(&off), []);
         assert!(note(&off).unwrap().contains(SETTING));
+    }
+
+    #[test]
+    fn an_address_that_may_lead_to_a_member_is_not_named() {
+        let mut survey = survey([(); 3].map(|()| Some(RepairStatus::default())));
+        survey.nsqds[0].members = Some(["a".into()].into());
+        assert_eq!(check_settings(&survey).len(), 1);
+        survey.nsqds[0].members = Some(["a".into(), "b".into()].into());
+        assert_eq!(check_settings(&survey), []);
     }
 
     #[test]
