@@ -15,6 +15,9 @@ use super::{KillOnDrop, WAIT_TIMEOUT, wait_until};
 /// Starts the browser with its debugging pipe, which is file descriptors 3 and 4.
 const LAUNCH_SCRIPT: &str = r#"exec chromium "$@" 3<"$COMMANDS" 4>"$ANSWERS""#;
 
+/// A name that the browser takes for another machine, although it leads to 127.0.0.1.
+pub const REMOTE_HOST: &str = "member.test";
+
 /// A browser with one tab.
 pub struct Browser {
     _process: KillOnDrop,
@@ -119,6 +122,7 @@ fn spawn_chromium(profile: &Path, commands: &Path, responses: &Path) -> Child {
     browser.args(["--disable-gpu", "--disable-quic", "--disable-sync"]);
     browser.arg("--disable-background-networking");
     browser.arg("--disable-component-update");
+    browser.arg(format!("--host-resolver-rules=MAP {REMOTE_HOST} 127.0.0.1"));
     browser.arg(format!("--user-data-dir={}", profile.display()));
     // The sandbox works neither for root nor without unprivileged user namespaces, which Ubuntu
     // 24.04 restricts. This browser opens only the pages of the test's own members.

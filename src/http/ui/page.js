@@ -10,10 +10,6 @@ import * as views from "./views.js";
 const POLL_INTERVAL_MS = 2000;
 const BACKUP_POLL_INTERVAL_MS = 60000;
 
-/** How long a topic's channel count is cached, and the delay between two requests for a count. */
-const CHANNEL_COUNT_TTL_MS = 30000;
-const CHANNEL_COUNT_DELAY_MS = 20;
-
 /** The number of events that the events view keeps. */
 const MAX_EVENTS = 1000;
 
@@ -21,13 +17,13 @@ const MAX_EVENTS = 1000;
 const RECENT_EVENTS = 10;
 
 /** The fields of `state` that belong to a single view, and are cleared on navigation. */
-const VIEW_FIELDS = ["topicName", "nsqdAddress", "lookup", "isLive", "explanation", "explainError", "events", "eventGaps"];
+const VIEW_FIELDS = ["topicName", "nsqdAddress", "lookup", "isLive", "explanation", "explainError", "events", "eventGaps", "gaps"];
 
 const byId = (id) => document.getElementById(id);
 const content = byId("content");
 
 /** The latest responses. A field is undefined until its first response has arrived. */
-const state = { channelCounts: new Map() };
+const state = {};
 let view = views.cluster;
 let viewController = new AbortController();
 
@@ -121,8 +117,12 @@ const pollPins = (signal) => poll(signal, "pinned", (json) => {
   state.pins = json?.pinned ?? state.pins;
 });
 
-const pollGaps = (signal) => poll(signal, "gaps", (json) => {
+const pollGaps = (signal, parameters = {}) => poll(signal, "gaps", (json) => {
   state.gaps = json?.gaps ?? state.gaps;
+}, () => parameters);
+
+const pollChannels = (signal) => poll(signal, "names", (json) => {
+  state.channelsByTopic = json ? new Map(Object.entries(json.topics)) : state.channelsByTopic;
 });
 
 const EXPLAIN_ERRORS = {
@@ -157,34 +157,6 @@ async function pollBackupTime(signal) {
   }
 }
 
-/**
- * Fetches the channel counts of the topics on the current page, one request at a time. No endpoint returns the counts
- * of all topics, and a cluster can have too many topics to request each.
- */
-async function pollChannelCounts(signal) {
-  const isFresh = (topic) => performance.now() < state.channelCounts.get(topic)?.expiresAt;
-  while (!signal.aborted) {
-    const cells = document.hidden ? [] : [...content.querySelectorAll("[data-channels-of]")];
-    const cell = cells.find(({ dataset }) => !isFresh(dataset.channelsOf));
-    if (!cell) {
-      await sleep(10 * CHANNEL_COUNT_DELAY_MS);
-      continue;
-    }
-    const topic = cell.dataset.channelsOf;
-    try {
-      const { json } = await getJson("channels", { topic, consistency: "stale" });
-      state.channelCounts.set(topic, { count: json.channels.length, expiresAt: performance.now() + CHANNEL_COUNT_TTL_MS });
-      // Update just this cell: a full render would sort all topics again.
-      if (cell.dataset.channelsOf === topic) {
-        patchChildren(cell, views.channelCount(state, topic));
-      }
-      await sleep(CHANNEL_COUNT_DELAY_MS);
-    } catch {
-      await sleep(POLL_INTERVAL_MS);
-    }
-  }
-}
-
 /** Each route starts fetching what its view needs, and returns the view. */
 const routes = {
   ""(signal) {
@@ -201,7 +173,7 @@ const routes = {
       watchTopicList(signal, (topics) => update({ topics }));
       pollNodes(signal);
       pollPendingNsqds(signal);
-      pollChannelCounts(signal);
+      pollChannels(signal);
       return views.topics;
     }
     state.topicName = topicName;
@@ -219,9 +191,11 @@ const routes = {
     pollNodes(signal);
     pollNsqds(signal);
     if (nsqdAddress === undefined) {
+      pollGaps(signal);
       return views.nsqds;
     }
     state.nsqdAddress = nsqdAddress;
+    pollGaps(signal, { producer: nsqdAddress });
     pollRecentEvents(signal, { producer: nsqdAddress });
     return views.nsqd;
   },
@@ -257,7 +231,6 @@ function navigate() {
   viewController.abort();
   viewController = new AbortController();
   VIEW_FIELDS.forEach((field) => delete state[field]);
-  state.channelCounts.clear();
   resetTables();
   const [section = "", ...names] = pathSegments();
   const route = Object.hasOwn(routes, section) ? section : "";

@@ -18,10 +18,12 @@ export function resetTables() {
  * - `id`: identifies the table within its view.
  * - `caption`: names the table for screen readers.
  * - `noun`: what one row is, such as "topic".
- * - `columns`: a list of `{ label, cell, sortKey, numeric }`. `cell` and the optional `sortKey` take an item.
+ * - `columns`: a list of `{ label, cell, sortKey, numeric }`. `cell` and the optional `sortKey` take an item. `cell`
+ *   also gets the text of the filter, in lower case.
  * - `empty`: the text to show if there are no items.
  * - `sortBy`, `descending` (optional): the initial sort order, by column label.
  * - `searchText` (optional): returns the text of an item that the filter field searches.
+ * - `filterLabel` (optional): the label of the filter field.
  * - `states` (optional): the choices of the "Show" menu, each with a predicate.
  * - `minItemsForFilter` (optional): shorter tables have no filter.
  */
@@ -49,8 +51,10 @@ export function table(items, options) {
     pageCount > 1 && h("div", { class: "toolbar bottom" }, pager(settings.page, pageCount)));
 }
 
+const queryOf = (filter) => filter.trim().toLowerCase();
+
 function filterItems(items, { filter, state }, { searchText, states }) {
-  const query = filter.trim().toLowerCase();
+  const query = queryOf(filter);
   const matches = query ? items.filter((item) => searchText(item).toLowerCase().includes(query)) : items;
   return states?.[state] ? matches.filter(states[state]) : matches;
 }
@@ -65,10 +69,10 @@ function sortItems(items, { sortBy, descending }, columns) {
   return items.toSorted((a, b) => direction * compare(sortKey(a), sortKey(b)));
 }
 
-function filterFields({ filter, state }, { noun, states }) {
+function filterFields({ filter, state }, { noun, states, filterLabel = `Filter ${noun}s` }) {
   const option = (name) => h("option", { selected: name === state }, name);
   return [
-    h("label", { class: "filter" }, `Filter ${noun}s`,
+    h("label", { class: "filter" }, filterLabel,
       h("input", { name: "filter", type: "search", value: filter, autocomplete: "off", spellcheck: "false" })),
     states && h("label", {}, "Show",
       h("select", { name: "state", autocomplete: "off" }, ["all", ...Object.keys(states)].map(option))),
@@ -87,15 +91,16 @@ function pager(page, pageCount) {
     button("Next", page + 1));
 }
 
-function tableElement(rows, { sortBy, descending }, { caption, columns }) {
+function tableElement(rows, { filter, sortBy, descending }, { caption, columns }) {
+  const query = queryOf(filter);
   const header = ({ label, sortKey, numeric }) => {
     const order = label === sortBy && (descending ? "descending" : "ascending");
     return h("th", { scope: "col", class: numeric && "numeric", "aria-sort": order },
       sortKey ? h("button", { type: "button", "data-sort": label }, label) : label);
   };
   const row = (item) => h("tr", {}, columns.map(({ label, cell, numeric }, index) => (index === 0
-    ? h("th", { scope: "row" }, cell(item))
-    : h("td", { class: numeric && "numeric", "data-label": label }, h("span", {}, cell(item))))));
+    ? h("th", { scope: "row" }, cell(item, query))
+    : h("td", { class: numeric && "numeric", "data-label": label }, h("span", {}, cell(item, query))))));
   return h("div", { class: "table" },
     h("table", {},
       h("caption", {}, caption),

@@ -14,7 +14,10 @@ const MAX_NSQDS_PER_ROW = 3;
 /** If their addresses have more characters than this in total, the row names only the first nsqd. */
 const MAX_ADDRESS_CHARS_PER_ROW = 48;
 
-/** The maximum number of deleted names that a banner lists. */
+/** The maximum number of channels that a row of the topic list names, because they match the filter. */
+const MAX_CHANNELS_PER_ROW = 5;
+
+/** The maximum number of deleted or missing names that a banner lists. */
 const MAX_MISSING_NAMES = 5;
 
 /** A member counts as up to date, or as reachable, if the last contact is more recent than this. */
@@ -28,7 +31,7 @@ const muted = (...children) => h("p", { class: "muted" }, ...children);
 const loading = (what) => muted(`Loading ${what}…`);
 const breadcrumb = (href, name) => h("p", { class: "breadcrumb" }, link(href, name));
 const tag = (severity, text) => h("span", { class: `tag ${severity}` }, text);
-const banner = (severity, ...children) => h("p", { class: `banner ${severity}` }, ...children);
+const banner = (severity, ...children) => h("div", { class: `banner ${severity}` }, ...children);
 const field = (label, value, severity) => h("div", { class: severity }, h("dt", {}, label), h("dd", {}, value));
 const listingTag = (isListed) => (isListed ? tag("good", "listed") : tag("warning", "hidden"));
 const pendingTag = (isPending) => isPending && [" ", tag("warning", "pending")];
@@ -52,29 +55,51 @@ function pendingNsqds({ status, nsqds = [] }) {
 /** Whether a set declares a name that was deleted. */
 const isMissing = ({ set, listed }) => Boolean(set) && !listed;
 
-/** Warns of declared names that were deleted. In the view of a topic, it covers only that topic. */
-function missingBanner({ pins = [], topicName }) {
-  const missing = pins.filter((pin) => isMissing(pin) && (topicName === undefined || pin.topic === topicName));
-  const names = missing.slice(0, MAX_MISSING_NAMES)
-    .map(({ topic: name, channel, set }) => `${channel ? `channel ${channel} of` : "topic"} ${name} (set ${set})`);
-  return h("div", {}, missing.length > 0 && banner("warning",
-    h("strong", {}, "Declared, but deleted: "), names.join(", "),
-    missing.length > names.length && ` and ${number(missing.length - names.length)} more`,
-    withCode(". To restore a name, run `raftlookupd apply --on-nsqds` with the set's file. "),
-    withCode("If the deletion was intended, remove the name from the file, and apply the file with `--prune`.")));
+const andMore = (total, shown) => total > shown && ` and ${number(total - shown)} more`;
+
+/** The command that creates a declared name again. Such a name needs no quotes, but can look like a flag. */
+function createCommand({ topic: name, channel }) {
+  const names = channel ? [name, channel] : [name];
+  const separator = names.some((one) => one.startsWith("-")) ? ["--"] : [];
+  const verb = channel ? "channel create --on-nsqds" : "topic create";
+  return h("code", { class: "command" }, ["raftlookupd", verb, ...separator, ...names].join(" "));
 }
 
-/** Warns of the declared channels that nsqds lack: those of the view's topic, or all. */
+/** A warning that describes the first few names, each with the command that creates it. */
+function remedyBanner(names, describe, ...introduction) {
+  const item = (name) => h("li", {}, describe(name), createCommand(name));
+  return h("div", {}, names.length > 0 && banner("warning", introduction,
+    h("ul", {}, names.slice(0, MAX_MISSING_NAMES).map(item),
+      names.length > MAX_MISSING_NAMES && h("li", {}, andMore(names.length, MAX_MISSING_NAMES)))));
+}
+
+/** In the view of a topic, keeps only the entries of that topic. */
+const ofTopic = (entries, topicName) => entries.filter((entry) => topicName === undefined || entry.topic === topicName);
+
+/** Warns of declared names that were deleted. */
+function missingBanner({ pins = [], topicName }) {
+  const describe = ({ topic: name, channel, set }) => `${channel ? `channel ${channel} of` : "topic"} ${name} (set ${set})`;
+  return remedyBanner(ofTopic(pins, topicName).filter(isMissing), describe,
+    h("strong", {}, "Declared names were deleted. "),
+    withCode("Restore each with its command, or remove it from the set's file and apply the file with `--prune`."));
+}
+
+/** Warns of the declared channels that nsqds lack. */
 function gapBanner({ gaps = [], topicName }) {
-  const shown = gaps.filter((gap) => topicName === undefined || gap.topic === topicName);
-  const describe = ({ topic: name, channel, nsqds, examples }) => h("li", {},
+  const describe = ({ topic: name, channel, nsqds, examples }) => [
     `channel ${channel} of ${name} is missing on ${count(nsqds, "nsqd")}: ${examples.join(", ")}`,
-    nsqds > examples.length && ` and ${number(nsqds - examples.length)} more`);
-  return h("div", {}, shown.length > 0 && banner("warning",
+    andMore(nsqds, examples.length),
+  ];
+  return remedyBanner(ofTopic(gaps, topicName), describe,
     h("strong", {}, "Declared channels can miss messages. "),
-    withCode("Run `raftlookupd apply --on-nsqds` with the set's file, or `raftlookupd doctor` to ask the nsqds first."),
-    h("ul", {}, shown.slice(0, MAX_MISSING_NAMES).map(describe),
-      shown.length > MAX_MISSING_NAMES && h("li", {}, `and ${number(shown.length - MAX_MISSING_NAMES)} more`))));
+    withCode("Create each with its command. If a gap returns, run `raftlookupd doctor`."));
+}
+
+/** Marks an nsqd with the channels that it lacks. A gap names at most ten of its nsqds, and the banner counts the rest. */
+function gapTag(gaps, nsqdAddress) {
+  const isThisNsqd = (example) => example.replace(/^\[(.*)\]:/, "$1:") === nsqdAddress;
+  const own = gaps.filter((gap) => gap.examples.some(isThisNsqd));
+  return own.length > 0 && [" ", tag("warning", `lacks ${own.length === 1 ? own[0].channel : count(own.length, "channel")}`)];
 }
 
 // Cluster health
@@ -190,7 +215,11 @@ export function login(errorCode, hasToken) {
   return h("form", { id: "login" },
     h("h1", {}, "Sign in"),
     h("p", {}, "This member requires a token with the ", h("code", {}, "read"), " scope."),
-    hasToken && h("p", { class: "banner critical", role: "alert" }, error),
+    h("div", {},
+      // Loopback counts as secure, as HTTPS does.
+      !isSecureContext && banner("warning", h("strong", {}, "This connection is not encrypted. "),
+        "Others on the network can read a token that you enter here. Open the member's HTTPS port instead, usually 4163."),
+      hasToken && h("p", { class: "banner critical", role: "alert" }, error)),
     h("label", {}, "Token", h("input", { name: "token", type: "password", required: true, autocomplete: "off" })),
     h("button", {}, "Sign in"),
     muted("The token is kept only until you close or reload this page."));
@@ -323,10 +352,6 @@ function topicsWithNsqds(names, nodes) {
   return topicCache.topics;
 }
 
-export function channelCount({ channelCounts }, topicName) {
-  return channelCounts.has(topicName) ? number(channelCounts.get(topicName).count) : "…";
-}
-
 /** Returns a function that gives the reasons why a topic does not expire. A pinned channel also keeps its topic. */
 function exemptionLookup({ pins = [] }) {
   const byTopic = new Map();
@@ -341,7 +366,7 @@ const exemptionTags = (reasons) => reasons.map((reason) => [" ", tag("neutral", 
 
 /** All topics, with their nsqds. */
 export function topics(state) {
-  const { topics: names, nodes } = state;
+  const { topics: names, nodes, channelsByTopic, gaps = [] } = state;
   if (!names) {
     return [h("h1", {}, "Topics"), loading("topics")];
   }
@@ -349,9 +374,17 @@ export function topics(state) {
   const pendingTopics = new Map(pendingNsqds(state).map((nsqd) => [address(nsqd), new Set(nsqd.pending_topics)]));
   const isPendingAt = (node, name) => pendingTopics.get(address(node))?.has(name);
   const pendingCount = ({ name, nsqds }) => nsqds.filter((node) => isPendingAt(node, name)).length;
+  const channelsOf = (name) => channelsByTopic?.get(name) ?? [];
+  const topicsWithGaps = new Set(gaps.map((gap) => gap.topic));
+  const nameAndMatches = ({ name }, query) => {
+    const matches = query ? channelsOf(name).filter((channel) => channel.toLowerCase().includes(query)) : [];
+    const shown = matches.slice(0, MAX_CHANNELS_PER_ROW);
+    return [topicLink(name), shown.length > 0 && h("small", { class: "muted" }, shown.join(", "), andMore(matches.length, shown.length))];
+  };
   const stateTags = (entry) => [
     entry.nsqds.length > 0 ? tag("good", "in use") : tag("neutral", "idle"),
     pendingCount(entry) > 0 && [" ", tag("warning", `${number(pendingCount(entry))} pending`)],
+    topicsWithGaps.has(entry.name) && [" ", tag("warning", "gap")],
     exemptionTags(exemptionsOf(entry.name)),
   ];
   const registeredBy = ({ name, nsqds, tombstones }) => {
@@ -360,7 +393,7 @@ export function topics(state) {
     const shortLink = (node) => h("span", { class: "short-host", title: escapeInvisible(address(node)) }, nsqdLink(address(node)));
     return [
       shown.map((node, index) => [index > 0 && ", ", shortLink(node), pendingTag(isPendingAt(node, name))]),
-      nsqds.length > shown.length && ` and ${number(nsqds.length - shown.length)} more`,
+      andMore(nsqds.length, shown.length),
       tombstones > 0 && [" ", tag("warning", `${number(tombstones)} tombstoned`)],
     ];
   };
@@ -374,7 +407,8 @@ export function topics(state) {
       noun: "topic",
       empty: "No topics are registered.",
       sortBy: "Topic",
-      searchText: ({ name }) => name,
+      searchText: ({ name }) => `${name}\n${channelsOf(name).join("\n")}`,
+      filterLabel: "Filter topics and channels",
       states: {
         idle: ({ nsqds }) => Boolean(nodes) && nsqds.length === 0,
         "pinned or declared": ({ name }) => exemptionsOf(name).length > 0,
@@ -382,10 +416,14 @@ export function topics(state) {
         "with tombstones": ({ tombstones }) => tombstones > 0,
       },
       columns: [
-        { label: "Topic", cell: ({ name }) => topicLink(name), sortKey: ({ name }) => name },
+        { label: "Topic", cell: nameAndMatches, sortKey: ({ name }) => name },
         { label: "State", cell: (entry) => (nodes ? stateTags(entry) : "…") },
-        // Not sortable, because the counts are fetched only for the current page.
-        { label: "Channels", numeric: true, cell: ({ name }) => h("span", { "data-channels-of": name }, channelCount(state, name)) },
+        {
+          label: "Channels",
+          numeric: true,
+          cell: ({ name }) => (channelsByTopic?.has(name) ? number(channelsOf(name).length) : "…"),
+          sortKey: ({ name }) => channelsOf(name).length,
+        },
         { label: "nsqds", numeric: true, cell: ({ nsqds }) => (nodes ? number(nsqds.length) : "…"), sortKey: ({ nsqds }) => nsqds.length },
         { label: "Registered by", cell: registeredBy },
       ],
@@ -396,6 +434,7 @@ export function topics(state) {
 /** One topic: its channels, and why each nsqd is listed or hidden. */
 export function topic(state) {
   const { topicName, lookup, explanation } = state;
+  const gaps = ofTopic(state.gaps ?? [], topicName);
   const heading = [
     breadcrumb("#/topics", "Topics"),
     h("h1", {}, topicName, " ", freshnessTag(state), exemptionTags(exemptionLookup(state)(topicName))),
@@ -416,9 +455,9 @@ export function topic(state) {
       field("Hidden nsqds", explanation ? number(hidden) : "…", hidden > 0 && "warning"),
       field("Channels", number(lookup.channels.length))),
     h("h2", {}, "Channels"),
-    channelList(lookup.channels),
+    channelList(lookup.channels, gaps),
     h("h2", {}, "nsqds"),
-    explanation ? producerTable(state) : loading("nsqds"),
+    explanation ? producerTable(state, gaps) : loading("nsqds"),
     h("form", { id: "explain" },
       h("label", {}, "Is an nsqd missing? Enter its address to find out why.",
         h("input", { name: "nsqd", required: true, placeholder: "host:4150", autocomplete: "off", spellcheck: "false" })),
@@ -427,9 +466,11 @@ export function topic(state) {
   ];
 }
 
-function channelList(channels) {
+function channelList(channels, gaps) {
+  const lacking = new Map(gaps.map((gap) => [gap.channel, gap.nsqds]));
+  const label = (name) => [name, lacking.has(name) && [" ", tag("warning", `missing on ${count(lacking.get(name), "nsqd")}`)]];
   if (channels.length > 0 && channels.length <= PAGE_SIZE) {
-    return h("ul", { class: "channels" }, channels.map((name) => h("li", {}, name)));
+    return h("ul", { class: "channels" }, channels.map((name) => h("li", {}, label(name))));
   }
   return table(channels, {
     id: "channels",
@@ -439,7 +480,7 @@ function channelList(channels) {
     sortBy: "Channel",
     searchText: (name) => name,
     minItemsForFilter: 1,
-    columns: [{ label: "Channel", cell: (name) => name, sortKey: (name) => name }],
+    columns: [{ label: "Channel", cell: label, sortKey: (name) => name }],
   });
 }
 
@@ -462,7 +503,7 @@ function memberNames(producer) {
 }
 
 /** The nsqds of a topic, with the reason why each is listed or hidden. */
-function producerTable(state) {
+function producerTable(state, gaps) {
   const { producers, summary, topic: { name, former_producers: former, deleted_channels: deleted } } = state.explanation;
   // The summary starts by naming the nsqd and the topic, which the table already shows.
   const reason = (producer) => link(route("explain", name, address(producer)),
@@ -489,7 +530,7 @@ function producerTable(state) {
         { label: "nsqd", cell: (producer) => nsqdLink(address(producer)), sortKey: address },
         {
           label: "State",
-          cell: (producer) => [listingTag(producer.listed), pendingTag(producer.pending)],
+          cell: (producer) => [listingTag(producer.listed), pendingTag(producer.pending), gapTag(gaps, address(producer))],
           sortKey: (producer) => Number(producer.listed),
         },
         { label: "Reason", cell: reason },
@@ -511,7 +552,7 @@ function nsqdLookup({ nsqds }) {
 
 /** All connected nsqds. */
 export function nsqds(state) {
-  const { nodes } = state;
+  const { nodes, gaps = [] } = state;
   if (!nodes) {
     return [h("h1", {}, "nsqds"), loading("nsqds")];
   }
@@ -521,6 +562,7 @@ export function nsqds(state) {
   const tombstones = (node) => node.tombstones.filter(Boolean).length;
   return [
     h("h1", {}, "nsqds"),
+    gapBanner(state),
     table(nodes, {
       id: "nsqds",
       caption: "Connected nsqds",
@@ -534,7 +576,11 @@ export function nsqds(state) {
         "with fewer than 2 members": (node) => memberCount(node) < 2,
       },
       columns: [
-        { label: "nsqd", cell: (node) => [nsqdLink(address(node)), pendingTag(nsqdOf(node)?.pending)], sortKey: address },
+        {
+          label: "nsqd",
+          cell: (node) => [nsqdLink(address(node)), pendingTag(nsqdOf(node)?.pending), gapTag(gaps, address(node))],
+          sortKey: address,
+        },
         { label: "Hostname", cell: (node) => node.hostname, sortKey: (node) => node.hostname },
         { label: "Members", cell: (node) => memberTags(membersOf(node)), sortKey: (node) => memberCount(node) ?? 0 },
         { label: "Version", cell: (node) => node.version, sortKey: (node) => node.version },
@@ -548,7 +594,7 @@ export function nsqds(state) {
 
 /** One nsqd and its topics. */
 export function nsqd(state) {
-  const { nsqdAddress, nodes } = state;
+  const { nsqdAddress, nodes, gaps = [] } = state;
   const node = nodes?.find((candidate) => address(candidate) === nsqdAddress);
   const { members, pending, pending_topics: pendingNames } = (node && nsqdLookup(state)(node)) ?? {};
   const heading = [breadcrumb("#/nsqds", "nsqds"), h("h1", {}, hostAndPort(nsqdAddress), pendingTag(pending))];
@@ -563,6 +609,7 @@ export function nsqd(state) {
   return [
     heading,
     h("div", {}, pending && banner("warning", "Some registrations of this nsqd are not committed yet, so other members may not list them.")),
+    gapBanner(state),
     h("dl", { class: "details" },
       field("Hostname", node.hostname),
       field("Members", memberTags(members)),
@@ -582,7 +629,7 @@ export function nsqd(state) {
         { label: "Topic", cell: ({ name }) => topicLink(name), sortKey: ({ name }) => name },
         {
           label: "State",
-          cell: ({ name, isListed }) => [listingTag(isListed), pendingTag(pendingTopics.has(name))],
+          cell: ({ name, isListed }) => [listingTag(isListed), pendingTag(pendingTopics.has(name)), gapTag(ofTopic(gaps, name), nsqdAddress)],
           sortKey: ({ isListed }) => Number(isListed),
         },
         { label: "Reason", cell: ({ name }) => link(route("explain", name, nsqdAddress), "Explain") },

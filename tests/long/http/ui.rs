@@ -1,6 +1,6 @@
 //! Tests the web UI in a browser, including while the leader is killed.
 
-use crate::support::browser::Browser;
+use crate::support::browser::{Browser, REMOTE_HOST};
 use crate::support::cli::new_token;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
@@ -148,7 +148,7 @@ fn the_ui_shows_who_changed_what() {
     browser.wait_for_texts(&["They are removed after 30 days", "Pinned", "archive"]);
     assert_eq!(browser.evaluate("document.title"), "Idle · a");
     member.post_ok("/topic/delete?topic=orders");
-    let missing = "Declared, but deleted: channel billing of orders (set shop)";
+    let missing = "channel billing of orders (set shop)\nraftlookupd channel create --on-nsqds orders billing";
     browser.wait_for_texts(&[missing, "declared by shop missing"]);
     browser.evaluate("location.hash = '#/topics/orders'");
     browser.wait_for_texts(&[missing, "This topic does not exist"]);
@@ -204,7 +204,14 @@ fn the_ui_prompts_for_a_token() {
     member.start();
     member.get_with_retry("/readyz");
     let _nsqd = member.register_nsqd("h1", "orders", "billing");
-    browser.open(&ui_url(&member, "#/topics/orders"));
+    let url = ui_url(&member, "#/topics/orders");
+    browser.open(&url.replace("127.0.0.1", REMOTE_HOST));
+    browser.wait_for_texts(&["Sign in", "This connection is not encrypted."]);
+    browser.open(&url);
+    wait_until("the form on loopback has no warning", || {
+        browser.evaluate("document.querySelector('#login')?.innerText.includes('encrypted')")
+            == false
+    });
     browser.wait_for_texts(&[
         "token required",
         "This member requires a token with the read scope.",
@@ -247,19 +254,67 @@ fn the_ui_shows_an_unregistration_once() {
 }
 
 #[test]
-fn the_ui_shows_a_gap_until_it_is_closed() {
+fn the_ui_marks_a_gap_until_it_is_closed() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
     let member = Member::start_single(&[]);
-    member.post_with_retry("/declare?set=shop&topic=orders&channel=billing");
-    let mut nsqd = member.register_nsqd("<i>h1", "orders", "");
-    for page in ["", "#/topics/orders"] {
+    member.post_with_retry("/declare?set=shop&topic=orders&channel=-billing");
+    member.post_with_retry("/declare?set=shop&topic=audit&channel=archive");
+    let mut lacking = member.register_nsqd("<i>h1", "orders", "shipping");
+    let _lacking_another = member.register_nsqd("::2", "audit", "");
+    let _complete = member.register_nsqd("h3", "orders", "-billing");
+    // Gives the first word of each marked channel and row.
+    let marked = "[...document.querySelectorAll('.channels li, tbody tr')]\
+                  .filter((line) => line.querySelector('.tag.warning'))\
+                  .map((line) => line.innerText.split(/\\s/)[0]).sort().join()";
+    for (page, expected) in [
+        ("", ""),
+        ("#/topics", "audit,orders"),
+        ("#/nsqds", "::2:4150,<i>h1:4150"),
+        ("#/nsqds/<i>h1:4150", "orders"),
+        ("#/topics/orders", "-billing,<i>h1:4150"),
+    ] {
         browser.open(&ui_url(&member, page));
-        browser.wait_for_texts(&["channel billing of orders is missing on 1 nsqd: <i>h1:4150"]);
+        browser.wait_for_texts(&["channel -billing of orders is missing on 1 nsqd: <i>h1:4150"]);
+        wait_until(&format!("{page} marks {expected}"), || {
+            browser.evaluate(marked) == expected
+        });
+        let shows_all = !page.contains("h1") && !page.contains("orders");
+        let shows_other =
+            browser.evaluate("document.body.innerText.includes('of audit is missing')");
+        assert_eq!(shows_other, shows_all, "{page}");
     }
-    nsqd.register_with_retry("orders", "billing");
-    wait_until("the warning is gone", || {
-        browser.evaluate("document.body.innerText.includes('is missing on')") == false
+
+    let command = browser.evaluate("document.querySelector('.command').innerText");
+    let arguments = command.as_str().unwrap().strip_prefix("raftlookupd ");
+    let dry_run = arguments.unwrap().replace("create", "create --dry-run");
+    // These nsqds cannot be visited, but the command has understood its arguments.
+    member.cli(&dry_run).expect_stderr(1, "did not confirm");
+
+    lacking.register_with_retry("orders", "-billing");
+    wait_until("the warning and the marks are gone", || {
+        browser.evaluate("document.querySelector('main .warning') === null") == true
     });
+}
+
+#[test]
+fn the_filter_of_topics_finds_channels() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let member = Member::start_single(&[]);
+    member.post_with_retry("/channel/create?topic=orders&channel=Billing");
+    member.post_with_retry("/channel/create?topic=orders&channel=shipping");
+    member.post_with_retry("/channel/create?topic=audit&channel=archive");
+    browser.open(&ui_url(&member, "#/topics"));
+    browser.wait_for_texts(&["2 topics"]);
+    browser.evaluate(
+        "const filter = document.querySelector('[name=filter]'); filter.value = 'bill'; \
+         filter.dispatchEvent(new Event('input', { bubbles: true }))",
+    );
+    browser.wait_for_texts(&["1 of 2 topics"]);
+    let row = browser.evaluate("document.querySelector('tbody th').innerText");
+    assert_eq!(row, "orders\nBilling");
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 }
