@@ -116,6 +116,47 @@ fn the_topics_job_shares_only_the_node_affinity() {
     assert!(!job.contains("podAntiAffinity:"), "{job}");
 }
 
+/// The recorded lines show that aliases change no object, so they restart no member.
+#[test]
+fn aliases_that_would_lead_nowhere_are_refused() {
+    if !has_helm() {
+        return;
+    }
+    for (flags, reason) in [
+        (
+            "clusterIPs={10.96.0.1}",
+            "requires nsqlookupd.aliases.service",
+        ),
+        ("service=lookup-nsqlookupd", "this release's own Service"),
+        (
+            "service=old,nsqlookupd.replicaCount=1,nsqlookupd.aliases.clusterIPs={10.96.0.1,10.96.0.2}",
+            "more addresses than there are members",
+        ),
+    ] {
+        let refused = template(&format!("--set=nsqlookupd.aliases.{flags}"));
+        let error = String::from_utf8_lossy(&refused.stderr);
+        assert!(error.contains(reason), "{refused:?}");
+    }
+    // `helm upgrade --reuse-values` from 0.7.0 lacks the value.
+    assert_eq!(render("--set=nsqlookupd.aliases=null"), render(""));
+}
+
+#[test]
+fn helm_test_asks_every_member_for_its_status() {
+    if !has_helm() {
+        return;
+    }
+    let output = template("--show-only=templates/test.yaml --set=nsqlookupd.replicaCount=2");
+    let pod = String::from_utf8(output.stdout).unwrap();
+    let endpoints = "value: lookup-nsqlookupd-0.lookup-nsqlookupd.nsq.svc:4161,\
+                     lookup-nsqlookupd-1.lookup-nsqlookupd.nsq.svc:4161\n";
+    for expected in ["helm.sh/hook: test", "[raftlookupd, status]", endpoints] {
+        assert!(pod.contains(expected), "{pod}");
+    }
+    // The members' services must not select the pod.
+    assert!(!pod.contains("app.kubernetes.io/instance"), "{pod}");
+}
+
 #[test]
 fn a_numeric_tag_is_printed_in_full() {
     if !has_helm() {
@@ -157,9 +198,9 @@ fn template(flags: &str) -> Output {
         .unwrap()
 }
 
-/// The lines of the chart's objects, without comments.
+/// The lines of the objects that an installation creates, without comments.
 fn render(flags: &str) -> Vec<String> {
-    let output = template(flags);
+    let output = template(&format!("--skip-tests {flags}"));
     assert!(output.status.success(), "{flags}: {output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
     let is_kept = |line: &&str| {

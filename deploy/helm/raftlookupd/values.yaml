@@ -15,8 +15,17 @@ commonLabels: {}
 commonAnnotations: {}
 
 nsqlookupd:
-  # Default: RELEASE-nsqlookupd, as in NSQ's chart. Pods and services are named after it.
+  # Pods and services are named after this. Default: RELEASE-nsqlookupd. Never use the name of the nsqlookupds of NSQ's
+  # release: its next upgrade would take the Service back, and the members would lose their DNS names. Use aliases instead.
   fullnameOverride:
+
+  # Lets the members also respond at the names of the nsqlookupds of NSQ's chart. Follow "In place of the nsqlookupds of
+  # NSQ's chart" in docs/kubernetes.md.
+  aliases:
+    # The Service of those nsqlookupds, such as nsq-nsqlookupd. With it, each member gets a Service of its own.
+    service:
+    # The addresses of the members' own Services, in order. With them, the Nth member gets the Nth nsqlookupd's name.
+    clusterIPs: []
 
   # Changing this later takes a second step: see docs/kubernetes.md.
   replicaCount: 3
@@ -26,7 +35,7 @@ nsqlookupd:
   nsqdAck: ""
 
   # Let the members create the channels that nsqds lack, for which they connect to the nsqds' HTTP ports. We recommend it,
-  # but it is off so that an upgrade changes nothing. See "How members repair channels" in docs/topics.md.
+  # but it is off so that an upgrade changes nothing. See docs/repairs.md.
   repairChannels: false
   # Behind a service mesh or a proxy: the networks of the nsqds' broadcast addresses, such as [10.244.0.0/16].
   repairAllow: []
@@ -72,9 +81,9 @@ nsqlookupd:
   # Let the Job create the channels on nsqds that already have their topic, and fail unless it reaches every listed nsqd.
   # With repairChannels, the members create these channels in any case.
   topicsOnNsqds: false
-  # If you use tokens: a Secret whose key `token` holds a token with the scopes read and write.
+  # If you use tokens: a Secret whose key `token` holds a token with the scopes read and write. `helm test` uses it too.
   topicsTokenSecret:
-  # For the pod of the Job that applies the topics, for example to keep the sidecar of a service mesh out of it.
+  # For the pods of the Job and of `helm test`, for example to keep the sidecar of a service mesh out of them.
   topicsPodLabels: {}
   topicsPodAnnotations: {}
 
@@ -131,7 +140,7 @@ nsqlookupd:
 
   serviceAccountName:
 
-  # The Job that applies the topics also uses nodeSelector, tolerations and affinity.nodeAffinity.
+  # The Job that applies the topics and `helm test` also use nodeSelector, tolerations and affinity.nodeAffinity.
   nodeSelector: {}
 
   tolerations: []

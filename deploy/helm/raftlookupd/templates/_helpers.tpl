@@ -77,3 +77,68 @@ The user's labels and annotations, to follow the chart's own labels. Takes `root
 nsqlookupd.enabled is false, but this chart always runs the members: remove the value, or uninstall the release
 {{- end -}}
 {{- end }}
+
+{{/* host:port of the HTTP interface of every member. */}}
+{{- define "raftlookupd.endpoints" -}}
+{{- $name := include "raftlookupd.fullname" . -}}
+{{- range until (int .Values.nsqlookupd.replicaCount) -}}
+{{- if . }},{{ end }}{{ $name }}-{{ . }}.{{ $name }}.{{ $.Release.Namespace }}.svc:4161
+{{- end -}}
+{{- end }}
+
+{{/* The spec of a pod that runs one command, apart from its containers and volumes. */}}
+{{- define "raftlookupd.commandPod" -}}
+{{- $lookupd := .Values.nsqlookupd -}}
+restartPolicy: Never
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with $lookupd.serviceAccountName }}
+serviceAccountName: {{ . }}
+{{- end }}
+{{- with $lookupd.priorityClassName }}
+priorityClassName: {{ . }}
+{{- end }}
+securityContext:
+  {{- toYaml $lookupd.podSecurityContext | nindent 2 }}
+{{- with $lookupd.nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with $lookupd.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with ($lookupd.affinity | default dict).nodeAffinity }}
+# Not the members' anti-affinity, which could leave no node for this pod.
+affinity:
+  nodeAffinity:
+    {{- toYaml . | nindent 4 }}
+{{- end }}
+{{- end }}
+
+{{/* The container of such a pod, apart from its name and command. Takes `root` and `endpoints`. */}}
+{{- define "raftlookupd.commandContainer" -}}
+{{- $lookupd := .root.Values.nsqlookupd -}}
+image: {{ include "raftlookupd.image" .root | quote }}
+imagePullPolicy: {{ .root.Values.image.pullPolicy }}
+env:
+  - name: RAFTLOOKUPD_ENDPOINTS
+    value: {{ .endpoints }}
+  {{- with $lookupd.topicsTokenSecret }}
+  - name: RAFTLOOKUPD_TOKEN
+    valueFrom:
+      secretKeyRef:
+        name: {{ . }}
+        key: token
+  {{- end }}
+resources:
+  {{- toYaml $lookupd.resources | nindent 2 }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}

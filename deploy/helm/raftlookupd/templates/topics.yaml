@@ -29,56 +29,12 @@ spec:
         app.kubernetes.io/name: raftlookupd-topics
       {{- include "raftlookupd.extraMetadata" (dict "root" . "indent" 6 "labels" $lookupd.topicsPodLabels "annotations" $lookupd.topicsPodAnnotations) }}
     spec:
-      restartPolicy: Never
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with $lookupd.serviceAccountName }}
-      serviceAccountName: {{ . }}
-      {{- end }}
-      {{- with $lookupd.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
-      securityContext:
-        {{- toYaml $lookupd.podSecurityContext | nindent 8 }}
-      {{- with $lookupd.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with $lookupd.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with ($lookupd.affinity | default dict).nodeAffinity }}
-      # Not the members' anti-affinity, which could leave no node for this pod.
-      affinity:
-        nodeAffinity:
-          {{- toYaml . | nindent 10 }}
-      {{- end }}
+      {{- include "raftlookupd.commandPod" . | nindent 6 }}
       containers:
         - name: apply
-          image: {{ include "raftlookupd.image" . | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [raftlookupd, apply, /topics/topics.json, --prune, --wait=4m{{ if $lookupd.topicsOnNsqds }}, --on-nsqds{{ end }}]
-          env:
-            - name: RAFTLOOKUPD_ENDPOINTS
-              value: {{ $name }}-http.{{ .Release.Namespace }}.svc:4161
-            {{- with $lookupd.topicsTokenSecret }}
-            - name: RAFTLOOKUPD_TOKEN
-              valueFrom:
-                secretKeyRef:
-                  name: {{ . }}
-                  key: token
-            {{- end }}
-          resources:
-            {{- toYaml $lookupd.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-          terminationMessagePolicy: FallbackToLogsOnError
+          {{- $endpoint := printf "%s-http.%s.svc:4161" $name .Release.Namespace }}
+          {{- include "raftlookupd.commandContainer" (dict "root" . "endpoints" $endpoint) | nindent 10 }}
           volumeMounts:
             - name: topics
               mountPath: /topics
