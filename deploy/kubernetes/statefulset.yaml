@@ -61,7 +61,7 @@ spec:
             # Recommended: see "When nsqd gets OK" in docs/behaviour.md.
             #- name: RAFTLOOKUPD_NSQD_ACK
             #  value: receipt
-            # Recommended: see "How members repair channels" in docs/topics.md.
+            # Recommended: see docs/repairs.md.
             #- name: RAFTLOOKUPD_REPAIR_CHANNELS
             #  value: "on"
             - name: POD_NAME

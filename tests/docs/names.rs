@@ -14,7 +14,7 @@ use crate::stories::run_story;
 use crate::{page_paths, parse_page, read_repo_file, repo_root};
 
 /// Flags of other programs, and of the benchmark.
-const FOREIGN_FLAGS: [&str; 8] = [
+const FOREIGN_FLAGS: [&str; 9] = [
     "--admin-user",
     "--consumer-opt",
     "--folder",
@@ -23,6 +23,7 @@ const FOREIGN_FLAGS: [&str; 8] = [
     "--lookupd-tcp-address",
     "--tls-required",
     "--profile",
+    "--skip-tests",
 ];
 
 /// File system paths, which look like endpoints.

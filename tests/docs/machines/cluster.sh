@@ -128,3 +128,7 @@ is_secure() {
   local url="https://$host:4163/topic/delete?topic=orders"
   [ "$(curl -s --cacert cluster/ca.crt -o /dev/null -w '%{http_code}' -X POST "$url")" = 401 ]
 }
+
+repairs_channels() {
+  curl -s "$host:4161/metrics" | grep -x 'nsqlookup_channel_repair_info{setting="on"} 1' >/dev/null
+}

@@ -1,27 +1,38 @@
 use_machines
+skip 'deploy/release/build' 'takes a quarter of an hour; see deploy/release/try-systemd'
 
-# Debian package
+# Form the cluster
 secure_cluster
-start_nsqd
 each is_secure
-repairs_channels() { curl -s "$host:4161/metrics" | grep -x 'nsqlookup_channel_repair_info{setting="on"} 1' >/dev/null; }
 each repairs_channels
-eventually raftlookupd doctor
+needs nsqd
+background 'nsqd --broadcast-address'
+eventually nsqd_is_connected_to 'a, b, c'
+curl -sf -d early 'nsqd1:4151/pub?topic=orders' >/dev/null
 
-skip 'systemd-sysusers' 'needs systemd and a checkout on the machine'
+# Declare your channels. Each gets the message that was waiting.
+enter 'set = "shop"'
+echo "$text" >topics.toml
+run 'raftlookupd apply'
+channels_with_message() { [ "$(raftlookupd queues orders | awk '$3 == 1 { print $2 }' | xargs)" = "$*" ]; }
+eventually channels_with_message billing shipping
 
-# A cluster from the command line
-lose host1 host2 host3
-each boot
-each background 'raftlookupd --name=a'
-eventually execute host1 raftlookupd status
-each repairs_channels
+# Go live
+run 'raftlookupd backup'
+run 'raftlookupd doctor'
 
-# A single member
-on host4 boot
-on host4 background 'raftlookupd --data-path'
-on host4 eventually repairs_channels
-
-skip 'docker run' 'needs Docker'
-skip 'docker compose up' 'needs Docker; see tests/scripts/compose'
-skip 'docker compose kill' 'needs Docker; see tests/scripts/compose'
+# Connect nsqadmin, while the first member's machine is down
+needs nginx nsqadmin
+sed "s/rlk_\.\.\./$(<cluster/nsqadmin.token)/" "$REPOSITORY/docs/examples/nginx.conf" >proxy.conf
+cp cluster/ca.crt .
+echo 'daemon off; pid nginx.pid; events {} http { access_log off; include proxy.conf; }' >nginx.conf
+spawn nginx -p "$PWD" -c "$PWD/nginx.conf" -e stderr
+background 'nsqadmin --lookupd-http-address'
+lose host1
+eventually curl -sf 127.0.0.1:4171/api/topics/orders
+# The proxy takes the members in turn, so one of these deletions meets the dead one.
+for channel in first second third; do
+  eventually raftlookupd channel create orders "$channel"
+  curl -sf -X DELETE "127.0.0.1:4171/api/topics/orders/$channel" >/dev/null
+  [ "$(curl -s 'host2:4161/channels?topic=orders')" = '{"channels":["billing","shipping"]}' ]
+done

@@ -1,16 +1,17 @@
-# The first pod is host1.
+# The first pod is host1, and the other pods' names are the other machines.
 kubectl() {
   [ "$1" = exec ]
   while [ "$1" != -- ]; do shift; done
-  "${@:2}"
+  local command=("${@:2}")
+  "${command[@]/#RAFTLOOKUPD_ENDPOINTS=*/RAFTLOOKUPD_ENDPOINTS=127.0.0.1:4161,127.0.0.2:4161,127.0.0.3:4161}"
 }
 
-for text in 'helm install lookup' 'helm get values' 'kubectl create secret' 'kubectl patch pvc' 'rl import' \
-  '-f members.yaml' 'nsqlookupd.enabled=false' 'kubectl apply'; do
+for text in 'helm install lookup' 'aliases.service' 'ips=$(' '--replicas=1' 'enabled=false' 'enabled=true' 'clusterIPs=null' \
+  'helm uninstall' 'helm get values' 'kubectl create secret' 'kubectl patch pvc' 'kubectl apply'; do
   skip "$text" 'needs Kubernetes'
 done
 cluster
-shows 'alias rl=' 'healthy'
+shows 'alias rl=' -x 'nothing is wrong: 3 members and 0 nsqds'
 run 'rl cluster add'
 run 'rl cluster remove'
 run 'rl nsqds update'

@@ -1,30 +1,7 @@
 use_machines
 needs nsqlookupd nsqd nsq_tail
 
-install_nsqlookupd() {
-  execute "$host" install /dev/stdin /usr/local/bin/nsqlookupd < <(cat "$(type -P nsqlookupd)")
-  execute "$host" tee /etc/systemd/system/nsqlookupd.service >/dev/null <<END
-[Service]
-User=nobody
-ExecStart=/usr/local/bin/nsqlookupd --broadcast-address=$host
-[Install]
-WantedBy=multi-user.target
-END
-  execute "$host" systemctl enable --now nsqlookupd 2>/dev/null
-  eventually curl -sf "$host:4161/ping"
-}
-
-lists_both_nsqds() { [ "$(curl -s "$host:4161/nodes" | grep -o '"nsqd[12]"' | wc -l)" = 2 ]; }
-post() { curl -sSf -X POST "$@" >/dev/null; }
-
-each boot
-each install_nsqlookupd
-for nsqd in nsqd1 nsqd2; do
-  mkdir $nsqd
-  spawn nsqd --data-path=$nsqd --broadcast-address=$nsqd --tcp-address=$nsqd:4150 --http-address=$nsqd:4151 \
-    --lookupd-tcp-address=host{1,2,3}:4160
-done
-each eventually lists_both_nsqds
+source "$REPOSITORY/tests/docs/machines/nsqlookupds.sh"
 
 # --- Traffic
 
@@ -38,10 +15,6 @@ reaches_both_channels() { # TOPIC
   post "nsqd2:4151/mpub?topic=$1" --data-binary "$(seq 5)"
   curl -s "nsqd2:4151/stats?format=json&topic=$1" | grep '"first".*"second"' >/dev/null
   for channel in first second; do [ "$(consume "$1" $channel -n 5 | sort)" = "$(seq 5)" ]; done
-}
-
-create_channels() { # ADDRESS TOPIC
-  post "$1/topic/create?topic=$2" "$1/channel/create?topic=$2&channel="{first,second}
 }
 
 traffic() {
@@ -68,26 +41,44 @@ eventually test -s received
 from docs/installation.md run 'raftlookupd init'
 from docs/installation.md run 'scp -r'
 each run 'systemctl enable --now raftlookupd'
-shows 'admin.env' -x healthy
+all_nsqds_are_connected() { shows 'nsqds check' -x 'every endpoint has 2 nsqds'; }
+all_nsqds_are_connected
 
-connected=
+gets_no_harmful_advice() {
+  raftlookupd doctor >advice 2>&1 || true
+  if grep -e --broadcast-address -e 'nsqds update' advice; then exit 1; fi
+}
+
+# The check must fail for an nsqd that the first member shuts out. Both nsqds connect from one address here, so
+# announce_allow stands in for tcp_allow.
+shut_out_nsqd2() {
+  execute host1 sed --in-place '$ a announce_allow = "10.0.0.0/8=nsqd1"' a/raftlookupd.toml
+  on host1 run 'disable --now nsqlookupd'
+  eventually eval "raftlookupd nsqds | grep nsqd1:4150"
+  shows 'nsqds check' -x 'nsqd2:4150 is not connected to http://host1:4161'
+  if eval "$text" >/dev/null 2>&1; then exit 1; fi
+  from docs/installation.md run 'scp -r'
+}
+
 for machine in host1 host2 host3; do
   # Only this nsqlookupd knows these channels.
   for topic in swapped back; do create_channels $machine:4161 $topic-$machine; done
   run 'import --from host1:4161,'
-  [ -n "$connected" ] || run '--to host2:4161'
+  [ $machine != host1 ] || run '--to host2:4161'
+  gets_no_harmful_advice
   # The topic's first messages arrive at the worst moment of the swap.
   execute $machine systemctl stop nsqlookupd
   reaches_both_channels swapped-$machine
+  [ $machine != host1 ] || shut_out_nsqd2
   on $machine run 'disable --now nsqlookupd'
-  connected+=${connected:+, }${member_on[$machine]}
-  for nsqd in nsqd1 nsqd2; do shows 'status && raftlookupd nsqds' "$nsqd:4150  $(nsqd --version | grep -oP ' v\K\S+')    $connected"; done
+  all_nsqds_are_connected
 done
 each is_secure
 
 # Finish the migration
 run '--output=declared'
-run 'raftlookupd apply'
+from docs/installation.md run 'raftlookupd apply'
+from docs/installation.md run 'raftlookupd backup'
 raftlookupd backup export raftlookupd.backup | grep back-host3 >/dev/null
 
 # Swap back
@@ -102,8 +93,7 @@ for machine in host3 host1 host2; do
   eventually raftlookupd health --endpoint=https://host2:4163 --probe=sync
   for_machine $machine '--to host1:4161'
   curl -s "$machine:4161/channels?topic=back-host1" | grep second >/dev/null
-  on $machine eventually lists_both_nsqds
-  for_machine $machine 'raftlookupd nodes'
+  all_nsqds_are_connected
 done
 each run 'disable --now raftlookupd'
 for machine in host1 host2 host3; do reaches_both_channels back-$machine; done
@@ -113,26 +103,10 @@ wait "$traffic"
 eventually eval 'sort -nu received | cmp - published'
 echo "The swaps have lost none of $((11 * $(wc -l <published) + 60)) deliveries."
 
-# --- Migrate beside the nsqlookupds
+# --- Swap again: a channel that was deleted meanwhile must stay deleted
 
-from docs/membership.md each run '--set-aside'
-rm -r cluster
-run 'OLD=http://host1'
-create_channels host2:4161 invoices
-run '--base-port=5160'
-from docs/installation.md run 'scp -r'
-from docs/installation.md each run 'install.sh'
-from docs/installation.md shows 'admin.env' -x healthy
-on host1 shows 'ENDPOINTS=127.0.0.1:5161' -x healthy
-run '"[$OLD_TCP,$NEW_TCP]"'
-shows 'raftlookupd nsqds' 'nsqd2:4150'
-shows 'raftlookupd import --from $OLD' '+ channel invoices/second'
-shows 'raftlookupd diff' 'no differences'
-run '"[$NEW_TCP]"'
-shows '$url/nodes' '"producers":[]'
-
-# Rolling back
-eventually raftlookupd channel create reports monthly
-run '"[$OLD_TCP,$NEW_TCP]"'
-run '--to $url'
-shows 'raftlookupd diff' 'no differences'
+post {host1:4161,host2:4161,host3:4161,nsqd2:4151}"/channel/delete?topic=back-host1&channel=second"
+each run 'systemctl enable --now raftlookupd'
+shows 'admin.env' -x healthy
+run 'import --from host1:4161,'
+[ "$(raftlookupd channels back-host1)" = first ]

@@ -84,21 +84,6 @@ from docs/operations.md run 'admin.env'
 each eventually accepts cluster/admin.token
 switch_to_new_ca
 each eventually accepts lost/deploy.token
+each eventually accepts lost/nsqadmin.token
 refuses() { ! accepts "$1" 2>refusal && grep 'the token is not known' refusal; }
 each eventually refuses lost/admin.token
-
-# nsqadmin, while the first member's machine is down
-needs nginx nsqadmin
-sed "s/rlk_\.\.\./$(<lost/nsqadmin.token)/" "$REPOSITORY/docs/examples/nginx.conf" >proxy.conf
-cp cluster/ca.crt .
-echo 'daemon off; pid nginx.pid; events {} http { access_log off; include proxy.conf; }' >nginx.conf
-spawn nginx -p "$PWD" -c "$PWD/nginx.conf" -e stderr
-background 'nsqadmin --lookupd-http-address'
-lose host1
-eventually curl -sf 127.0.0.1:4171/api/topics/orders
-# The proxy takes the members in turn, so one of these deletions meets the dead one.
-for channel in billing shipping audit; do
-  eventually raftlookupd channel create orders "$channel"
-  curl -sf -X DELETE "127.0.0.1:4171/api/topics/orders/$channel" >/dev/null
-  [ "$(curl -s 'host2:4161/channels?topic=orders')" = '{"channels":[]}' ]
-done

@@ -29,7 +29,7 @@ pub(super) fn new_cluster(
      raftlookupd status
 
 {flags}
-nsqadmin can delete and tombstone only through a proxy that adds {NSQADMIN_TOKEN}: see docs/security.md.
+nsqadmin can delete and tombstone only through a proxy that adds {NSQADMIN_TOKEN}: see docs/installation.md.
 ",
         count = pluralize(members.len(), "member"),
         root = root.display(),
