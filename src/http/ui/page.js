@@ -8,6 +8,7 @@ import * as views from "./views.js";
 
 /** The minimum interval between two requests to the same endpoint. */
 const POLL_INTERVAL_MS = 2000;
+const CHANNELS_POLL_INTERVAL_MS = 10000;
 const BACKUP_POLL_INTERVAL_MS = 60000;
 
 /** The number of events that the events view keeps. */
@@ -72,7 +73,7 @@ function pathSegments() {
  * Polls an endpoint while the tab is visible, until the signal aborts, and calls `onResult(json, error)` with each
  * result. Skips a request if `getParameters` returns null. Returns a function that triggers the next request early.
  */
-function poll(signal, path, onResult, getParameters = () => ({})) {
+function poll(signal, path, onResult, getParameters = () => ({}), interval = POLL_INTERVAL_MS) {
   let wake = () => {};
   const run = async () => {
     while (!signal.aborted) {
@@ -86,7 +87,7 @@ function poll(signal, path, onResult, getParameters = () => ({})) {
         }
       }
       // Back off if responses are slow, so that an open tab adds little load to a busy member.
-      const delay = Math.max(POLL_INTERVAL_MS, 10 * (performance.now() - start));
+      const delay = Math.max(interval, 10 * (performance.now() - start));
       await new Promise((resolve) => {
         wake = resolve;
         setTimeout(resolve, delay);
@@ -121,9 +122,10 @@ const pollGaps = (signal, parameters = {}) => poll(signal, "gaps", (json) => {
   state.gaps = json?.gaps ?? state.gaps;
 }, () => parameters);
 
-const pollChannels = (signal) => poll(signal, "names", (json) => {
+const pollChannels = (signal) => poll(signal, "names", (json, error) => {
   state.channelsByTopic = json ? new Map(Object.entries(json.topics)) : state.channelsByTopic;
-});
+  state.channelsError = error?.message;
+}, () => ({}), CHANNELS_POLL_INTERVAL_MS);
 
 const EXPLAIN_ERRORS = {
   TOPIC_NOT_FOUND: "This topic does not exist.",

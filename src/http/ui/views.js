@@ -57,42 +57,40 @@ const isMissing = ({ set, listed }) => Boolean(set) && !listed;
 
 const andMore = (total, shown) => total > shown && ` and ${number(total - shown)} more`;
 
-/** The command that creates a declared name again. Such a name needs no quotes, but can look like a flag. */
-function createCommand({ topic: name, channel }) {
-  const names = channel ? [name, channel] : [name];
-  const separator = names.some((one) => one.startsWith("-")) ? ["--"] : [];
-  const verb = channel ? "channel create --on-nsqds" : "topic create";
-  return h("code", { class: "command" }, ["raftlookupd", verb, ...separator, ...names].join(" "));
-}
-
-/** A warning that describes the first few names, each with the command that creates it. */
-function remedyBanner(names, describe, ...introduction) {
-  const item = (name) => h("li", {}, describe(name), createCommand(name));
-  return h("div", {}, names.length > 0 && banner("warning", introduction,
-    h("ul", {}, names.slice(0, MAX_MISSING_NAMES).map(item),
-      names.length > MAX_MISSING_NAMES && h("li", {}, andMore(names.length, MAX_MISSING_NAMES)))));
-}
-
 /** In the view of a topic, keeps only the entries of that topic. */
 const ofTopic = (entries, topicName) => entries.filter((entry) => topicName === undefined || entry.topic === topicName);
 
-/** Warns of declared names that were deleted. */
+/**
+ * Warns of declared names that were deleted. They need the whole file: if channels were created one by one, the first would
+ * take all waiting messages.
+ */
 function missingBanner({ pins = [], topicName }) {
-  const describe = ({ topic: name, channel, set }) => `${channel ? `channel ${channel} of` : "topic"} ${name} (set ${set})`;
-  return remedyBanner(ofTopic(pins, topicName).filter(isMissing), describe,
-    h("strong", {}, "Declared names were deleted. "),
-    withCode("Restore each with its command, or remove it from the set's file and apply the file with `--prune`."));
+  const missing = ofTopic(pins, topicName).filter(isMissing);
+  const names = missing.slice(0, MAX_MISSING_NAMES)
+    .map(({ topic: name, channel, set }) => `${channel ? `channel ${channel} of` : "topic"} ${name} (set ${set})`);
+  return h("div", {}, missing.length > 0 && banner("warning",
+    h("strong", {}, "Declared, but deleted: "), names.join(", "), andMore(missing.length, names.length),
+    withCode(". To restore a name, run `raftlookupd apply --on-nsqds` with the set's file. "),
+    withCode("If the deletion was intended, remove the name from the file, and apply the file with `--prune`.")));
+}
+
+/** The command that closes a gap. A declared name needs no quotes, but can look like a flag. */
+function gapCommand({ topic: name, channel }) {
+  const separator = name.startsWith("-") || channel.startsWith("-") ? "-- " : "";
+  return h("code", { class: "command" }, `raftlookupd channel create --on-nsqds ${separator}${name} ${channel}`);
 }
 
 /** Warns of the declared channels that nsqds lack. */
 function gapBanner({ gaps = [], topicName }) {
-  const describe = ({ topic: name, channel, nsqds, examples }) => [
-    `channel ${channel} of ${name} is missing on ${count(nsqds, "nsqd")}: ${examples.join(", ")}`,
-    andMore(nsqds, examples.length),
-  ];
-  return remedyBanner(ofTopic(gaps, topicName), describe,
+  const shown = ofTopic(gaps, topicName);
+  const describe = (gap) => h("li", {},
+    `channel ${gap.channel} of ${gap.topic} is missing on ${count(gap.nsqds, "nsqd")}: ${gap.examples.join(", ")}`,
+    andMore(gap.nsqds, gap.examples.length), gapCommand(gap));
+  return h("div", {}, shown.length > 0 && banner("warning",
     h("strong", {}, "Declared channels can miss messages. "),
-    withCode("Create each with its command. If a gap returns, run `raftlookupd doctor`."));
+    withCode("Create each with its command. If a gap returns, run `raftlookupd doctor`."),
+    h("ul", {}, shown.slice(0, MAX_MISSING_NAMES).map(describe),
+      shown.length > MAX_MISSING_NAMES && h("li", {}, andMore(shown.length, MAX_MISSING_NAMES)))));
 }
 
 /** Marks an nsqd with the channels that it lacks. A gap names at most ten of its nsqds, and the banner counts the rest. */
@@ -401,6 +399,7 @@ export function topics(state) {
     h("h1", {}, "Topics"),
     missingBanner(state),
     gapBanner(state),
+    h("div", {}, state.channelsError && muted(`The channels cannot be loaded (${state.channelsError}), so the filter may miss some.`)),
     table(topicsWithNsqds(names, nodes), {
       id: "topics",
       caption: "Topics",

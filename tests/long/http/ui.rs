@@ -1,5 +1,9 @@
 //! Tests the web UI in a browser, including while the leader is killed.
 
+use std::ffi::OsString;
+
+use raftlookupd::cli::{CliAction, select_action};
+
 use crate::support::browser::{Browser, REMOTE_HOST};
 use crate::support::cli::new_token;
 use crate::support::cluster::Cluster;
@@ -148,7 +152,7 @@ fn the_ui_shows_who_changed_what() {
     browser.wait_for_texts(&["They are removed after 30 days", "Pinned", "archive"]);
     assert_eq!(browser.evaluate("document.title"), "Idle · a");
     member.post_ok("/topic/delete?topic=orders");
-    let missing = "channel billing of orders (set shop)\nraftlookupd channel create --on-nsqds orders billing";
+    let missing = "Declared, but deleted: channel billing of orders (set shop)";
     browser.wait_for_texts(&[missing, "declared by shop missing"]);
     browser.evaluate("location.hash = '#/topics/orders'");
     browser.wait_for_texts(&[missing, "This topic does not exist"]);
@@ -287,10 +291,10 @@ fn the_ui_marks_a_gap_until_it_is_closed() {
     }
 
     let command = browser.evaluate("document.querySelector('.command').innerText");
-    let arguments = command.as_str().unwrap().strip_prefix("raftlookupd ");
-    let dry_run = arguments.unwrap().replace("create", "create --dry-run");
-    // These nsqds cannot be visited, but the command has understood its arguments.
-    member.cli(&dry_run).expect_stderr(1, "did not confirm");
+    let expected = "raftlookupd channel create --on-nsqds -- orders -billing";
+    assert_eq!(command, expected);
+    let parsed = select_action(expected.split(' ').skip(1).map(OsString::from));
+    assert!(matches!(parsed, Ok(CliAction::RunCommand(_))));
 
     lacking.register_with_retry("orders", "-billing");
     wait_until("the warning and the marks are gone", || {
