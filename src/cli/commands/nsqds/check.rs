@@ -68,15 +68,14 @@ async fn connected_nsqds(
     client: &ClusterClient,
     endpoint: &Address,
 ) -> Result<BTreeSet<String>, CliError> {
-    match client.listed_nsqds_of(endpoint).await {
+    match client.status_of(endpoint).await {
         // A member also lists the nsqds of its peers.
-        Ok(listed) => Ok(listed
-            .nsqds
-            .iter()
-            .filter(|nsqd| !nsqd.connections.is_empty())
-            .map(|nsqd| nsqd.producer.address())
-            .collect()),
-        // nsqlookupd lacks that route, and lists only its own nsqds.
+        Ok(_) => {
+            let listed = client.listed_nsqds_of(endpoint).await?.nsqds;
+            let own = listed.iter().filter(|nsqd| !nsqd.connections.is_empty());
+            Ok(own.map(|nsqd| nsqd.producer.address()).collect())
+        }
+        // nsqlookupd has no status, and lists only its own nsqds.
         Err(error) if error.kind == FailureKind::WrongServer => {
             let nodes = client.nodes_of(endpoint).await?.producers;
             Ok(nodes.iter().map(|node| node.producer.address()).collect())
