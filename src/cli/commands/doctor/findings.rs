@@ -183,6 +183,7 @@ mod tests {
         // a has the ports of its nsqlookupd, and b does not have them yet.
         let mut survey = healthy_survey();
         survey.nsqds[0].members = Some(["a".into()].into());
+        survey.hidden = [("nsqd2:4150".into(), vec!["c".into()])].into();
         report_of(&mut survey, 0).tcp_listen_address = Some("0.0.0.0:4160".into());
         let b = report_of(&mut survey, 1);
         b.tcp_listen_address = Some("127.0.0.1:5160".into());

@@ -23,7 +23,11 @@ pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
             "is hidden from consumers, because it was connected only to {}",
             members.join(" and ")
         );
-        let advice = "If the nsqd is still running, run raftlookupd nsqds update to connect it to the other members.";
+        let advice = if survey.is_swapping() {
+            "If the nsqd is still running, start that member, or swap its machine back."
+        } else {
+            "If the nsqd is still running, run raftlookupd nsqds update to connect it to the other members."
+        };
         findings.push(Finding::new("hidden", address, problem, advice));
     }
 }
