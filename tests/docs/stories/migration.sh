@@ -72,6 +72,7 @@ for machine in host1 host2 host3; do
   [ $machine != host1 ] || shut_out_nsqd2
   on $machine run 'disable --now nsqlookupd'
   all_nsqds_are_connected
+  on $machine shows not_allowed -x 'nsqlookup_connections_denied_total{interface="http",how="not_allowed"} 0'
 done
 each is_secure
 
