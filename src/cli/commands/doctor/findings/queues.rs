@@ -69,7 +69,7 @@ pub(crate) fn check_queue(
                 &mut *warnings,
                 "no-consumer",
                 format!("has messages, but no consumer on {nsqds}"),
-                format!("Start its consumer. {retire}"),
+                format!("Start its consumer, or wait until a running one polls and finds a new nsqd. {retire}"),
             ),
             (QueueProblem::NoChannel, _) => (
                 &mut *warnings,

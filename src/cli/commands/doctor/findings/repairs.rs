@@ -69,7 +69,9 @@ pub(crate) fn check_settings(survey: &Survey) -> Vec<Finding> {
         .collect();
     let member_advice = format!("Restart this member with {SETTING}.");
     let other_advice = format!(
-        "This lookupd is no member. Unless it runs with {SETTING}, finish the migration to this cluster."
+        "This lookupd is no member. Unless it runs with {SETTING}, finish the migration to this cluster. It may know \
+         nsqds that the members shut out, so before you stop it, run raftlookupd nsqds check with its HTTP address and \
+         the members' as --endpoints."
     );
     let members = members
         .into_iter()
