@@ -201,6 +201,11 @@ mod tests {
         survey.nsqds[0].members = Some(["a".into()].into());
         report_of(&mut survey, 1).http_address = "127.0.0.1:5161".into();
         assert!(!survey.is_swapping());
+        // A proxy on its machine can serve the address that the member announces.
+        assert_finds(&[], |survey| {
+            survey.nsqds.clear();
+            report_of(survey, 1).tcp_listen_address = Some("127.0.0.1:5160".into());
+        });
     }
 
     #[test]

@@ -38,12 +38,13 @@ impl Survey {
     }
 
     /// Returns the address at which a member listens, if the member waits there for the ports of an nsqlookupd: it
-    /// announces its machine, but listens only on loopback, and has no nsqds.
+    /// listens only on loopback, does not respond at the address that it announces, and has no nsqds.
     pub(super) fn spare_address<'a>(&self, member: &'a MemberReport) -> Option<&'a str> {
         let mut used = self.nsqds.iter().flat_map(|nsqd| &nsqd.members).flatten();
         let address = member.tcp_listen_address.as_deref()?;
         let is_spare = has_loopback_host(address)
             && !member.announces_loopback()
+            && matches!(member.channels_error, Some(ChannelsError::Unreachable(_)))
             && !used.any(|name| *name == member.name);
         is_spare.then_some(address)
     }
