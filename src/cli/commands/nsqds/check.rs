@@ -20,6 +20,16 @@ struct MissingConnection<'a> {
     endpoint: String,
 }
 
+impl MissingConnection<'_> {
+    fn to_text(&self) -> String {
+        format!(
+            "{} is not connected to {}\n",
+            escape(self.nsqd),
+            self.endpoint
+        )
+    }
+}
+
 /// Fails unless all endpoints have the same nsqds, and at least one.
 pub(super) async fn run(client: &ClusterClient, args: &ClientArgs) -> Result<(), CliError> {
     let mut by_endpoint = Vec::new();
@@ -38,29 +48,26 @@ pub(super) async fn run(client: &ClusterClient, args: &ClientArgs) -> Result<(),
         }));
     }
 
-    let mut text: String = missing
-        .iter()
-        .map(|MissingConnection { nsqd, endpoint }| {
-            format!("{} is not connected to {endpoint}\n", escape(nsqd))
-        })
-        .collect();
-    let problem = if all.is_empty() {
-        Some("no nsqd is connected to these endpoints")
-    } else if !missing.is_empty() {
-        Some("some nsqds are not connected to every endpoint")
+    let is_complete = !all.is_empty() && missing.is_empty();
+    let text = if is_complete {
+        format!("every endpoint has {}\n", pluralize(all.len(), "nsqd"))
     } else {
-        text = format!("every endpoint has {}\n", pluralize(all.len(), "nsqd"));
-        None
+        missing.iter().map(MissingConnection::to_text).collect()
     };
     let json_result = json!({ "nsqds": all.len(), "missing": missing });
     print_result(args.output, &json_result, &text)?;
-    match problem {
-        None => Ok(()),
-        Some(problem) => Err(CliError::other(format!(
-            "{problem}. An nsqd reconnects within 30 seconds; otherwise, check its --lookupd-tcp-address, the \
-             firewall, and the member's --tcp-allow"
-        ))),
+    if is_complete {
+        return Ok(());
     }
+    let problem = if all.is_empty() {
+        "no nsqd is connected to these endpoints"
+    } else {
+        "some nsqds are not connected to every endpoint"
+    };
+    Err(CliError::other(format!(
+        "{problem}. An nsqd reconnects within 30 seconds; otherwise, check its --lookupd-tcp-address, the firewall, \
+         and the member's --tcp-allow"
+    )))
 }
 
 /// The addresses of the nsqds that have a connection to this very member or nsqlookupd.
