@@ -116,7 +116,6 @@ fn the_topics_job_shares_only_the_node_affinity() {
     assert!(!job.contains("podAntiAffinity:"), "{job}");
 }
 
-/// The recorded lines show that aliases change no object, so they restart no member.
 #[test]
 fn aliases_that_would_lead_nowhere_are_refused() {
     if !has_helm() {

@@ -1,8 +1,8 @@
 {{- /*
 Gives the members the DNS names of the nsqlookupds of NSQ's chart, so that nsqds and consumers can keep their addresses.
 
-Those names belong to a headless Service that NSQ's release keeps, but anybody can add an EndpointSlice to it. A slice
-holds fixed IP addresses, and pods have none, so each member gets a Service. Their addresses are values, because Helm's
+Those names belong to a headless Service that NSQ's release keeps, but another release can add an EndpointSlice to it. A
+slice holds fixed IP addresses, and pods have none, so each member gets a Service. Their addresses are values, because Helm's
 `lookup` returns nothing in `helm template`.
 */ -}}
 {{- $name := include "raftlookupd.fullname" . -}}
