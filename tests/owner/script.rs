@@ -110,35 +110,35 @@ struct Scenario {
 #[test]
 fn all_scenarios_pass() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/owner/scripts");
+    let mut failures = Vec::new();
     for file in fs::read_dir(dir).unwrap() {
         let path = file.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "txt") {
-            run_scenarios(
-                &path.display().to_string(),
-                &fs::read_to_string(&path).unwrap(),
-            );
+            for scenario in fs::read_to_string(&path).unwrap().split("\n## ").skip(1) {
+                let (title, lines) = scenario.split_once('\n').expect("a scenario has lines");
+                if let Err(reason) = run_scenario(lines) {
+                    failures.push(format!("{}: {title}: {reason}", path.display()));
+                }
+            }
         }
     }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// Runs all scenarios of a file.
-fn run_scenarios(file: &str, scenarios: &str) {
-    for scenario in scenarios.split("\n## ").skip(1) {
-        let (title, lines) = scenario.split_once('\n').expect("a story has lines");
-        let mut state = Scenario::new(settings());
-        for line in lines.lines().map(str::trim) {
-            if line.is_empty() || line.starts_with("# ") {
-                continue;
-            }
-            if let Err(reason) = state.run_line(line) {
-                panic!("{file}: {title}: {line:?}: {reason}");
-            }
-        }
-        for member in state.members.values() {
-            let repairs = member.owner.counts(None).repairs;
-            assert_eq!(repairs, 0, "{file}: {title}: the routine check repaired");
+fn run_scenario(lines: &str) -> Result<(), String> {
+    let mut scenario = Scenario::new(settings());
+    for line in lines.lines().map(str::trim) {
+        if !line.is_empty() && !line.starts_with("# ") {
+            scenario
+                .run_line(line)
+                .map_err(|reason| format!("{line:?}: {reason}"))?;
         }
     }
+    let mut members = scenario.members.values();
+    if members.any(|member| member.owner.counts(None).repairs > 0) {
+        return Err("an audit has found a difference".into());
+    }
+    Ok(())
 }
 
 impl Scenario {
