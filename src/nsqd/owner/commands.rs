@@ -111,6 +111,7 @@ impl Owner {
         if producer.remote_removals.take_attachment() || is_topic_restored {
             // The command proves that the nsqd is alive. More than this name was removed, and has to be restored.
             producer.start_full_scan();
+            self.enqueue(&id);
         }
         if self.enforce_undecided_limits(session) {
             return CommandReply::Now(Verdict::Unavailable);
