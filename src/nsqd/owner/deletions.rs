@@ -45,15 +45,16 @@ impl Owner {
     ) -> impl Iterator<Item = (&'a SharedRegistrationKey, u64)> {
         // If only this member's disk hangs, names stay pending although they are committed, and ahead of the deletion.
         let is_applying = self.in_flight.front().is_none_or(|batch| !batch.is_overdue);
-        let producers = self
-            .outage
-            .overdue
-            .by_topic
-            .get(topic)
-            .into_iter()
-            .flatten();
-        let wanted = producers
-            .flat_map(|id| self.sessions_of(id))
+        // The producer need not be overdue: a name that is recorded already would also be claimed again after the deletion.
+        let wanted = self
+            .sessions
+            .values()
+            .filter(|session| session.overdue.contains(topic, None))
+            // Nothing is proposed for a removed attachment before the nsqd's next command, which may never come.
+            .filter(|session| {
+                let producer = self.producers.get(&session.producer);
+                producer.is_some_and(|known| !known.remote_removals.is_attachment_removed())
+            })
             .flat_map(|session| session.unconfirmed_registers(topic));
         // An orphan has lost its number, and counts as early.
         let orphans = self
