@@ -155,6 +155,8 @@ impl Owner {
             (WaitCondition::Claim(name), Some(session)) if session.is_unconfirmed(name) => {
                 session.overdue.insert(name);
                 session.recorded_until = None;
+                // A session can register names although it has stopped its PINGs.
+                session.has_left_orphans = false;
                 self.set_overdue(id);
             }
             (WaitCondition::Attached | WaitCondition::Active, Some(_)) => self.set_overdue(id),
