@@ -21,7 +21,6 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 use super::Owner;
 use super::orphans::is_listed;
 use super::overdue::ProducerSet;
-use super::producer::ProducerState;
 use super::session::Session;
 use super::wanted::WantedView;
 
@@ -332,7 +331,7 @@ impl PendingScan {
         let producer = owner.producers.get(id);
         let doubt = if self.has_quorum {
             let is_overdue = owner.outage.overdue.with_removals.contains(id)
-                && producer.is_some_and(ProducerState::has_unapplied_removals);
+                && owner.is_attachment_current(id, db);
             is_overdue
                 .then_some(Doubt::Disconnected)
                 .or(is_absent.then_some(Doubt::Unknown))
