@@ -420,8 +420,8 @@ impl World {
         }
     }
 
-    /// Checks an UNREGISTER that is answered `OK`.
-    pub fn check_unregistered(&mut self, connection: ConnectionId, name: Name) {
+    /// Checks an UNREGISTER that was received at this time, and is answered `OK`.
+    pub fn check_unregistered(&mut self, connection: ConnectionId, name: Name, received_at: Time) {
         let node_index = self.connections[connection].node_index;
         let producer = self.connections[connection].producer;
         let sessions = self.sessions_at(node_index, producer);
@@ -431,7 +431,13 @@ impl World {
                 .any(|id| self.connections[*id].oracle.state_of(Name(below)).wanted != Wanted::No)
         };
         let wanted = name.with_channels().any(is_wanted);
-        if !wanted && self.is_recorded(node_index, producer, name) {
+        // Another session that wanted the name at that time withdraws its own claim.
+        let may_have_been_wanted = self.connections.iter().enumerate().any(|(id, other)| {
+            id != connection
+                && (other.node_index, other.producer) == (node_index, producer)
+                && other.changed_at >= received_at
+        });
+        if !wanted && !may_have_been_wanted && self.is_recorded(node_index, producer, name) {
             let text = format!("h{producer} {name:?} at node {node_index} is recorded");
             self.report_violation("withdrawn", text);
         }

@@ -342,7 +342,7 @@ impl World {
                 }
             }
             Command::Unregister(name) if verdict == Verdict::Done => {
-                self.check_unregistered(connection, name);
+                self.check_unregistered(connection, name, since);
             }
             _ => {}
         }

@@ -123,7 +123,7 @@ impl World {
             if lookup.is_register {
                 self.check_acknowledged(connection, name);
             } else {
-                self.check_unregistered(connection, name);
+                self.check_unregistered(connection, name, started_at);
             }
         }
     }
