@@ -284,9 +284,13 @@ impl World {
             Event::Expire { producer, ended } => {
                 let number = producer_index(producer);
                 self.record_remote_removal(None, number);
-                let at = (0..MEMBER_COUNT)
-                    .filter(|node_index| self.attachment(*node_index, number).is_some())
-                    .collect();
+                // The leader cannot know of a session whose member has not recorded it.
+                let is_current = |node_index: &usize| {
+                    let incarnation = self.nodes[*node_index].member.incarnation;
+                    self.attachment(*node_index, number)
+                        .is_some_and(|known| known.incarnation == incarnation && !known.vacant)
+                };
+                let at = (0..MEMBER_COUNT).filter(is_current).collect();
                 self.checker
                     .expiring
                     .push((number, ended - START_CLOCK_MS, at));

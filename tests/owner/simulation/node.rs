@@ -164,6 +164,7 @@ impl World {
         let (db, applied) = &node.checkpoint;
         node.member.load(now, reloaded(db), *applied);
         self.apply_effects(node_index);
+        self.update_leader();
         self.schedule_in(node_index, 1, ProcessEvent::Apply(0));
         self.schedule_in(node_index, 1, ProcessEvent::BatcherBarrier);
     }
