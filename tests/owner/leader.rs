@@ -82,8 +82,8 @@ impl FailureDetector {
     }
 }
 
-/// Returns the events that expire claims: for names, and for producers whose last session ended at or before this time.
-pub fn expiry_events(db: &RegistrationDb, cutoff: UnixMillis) -> Vec<Event> {
+/// Returns the events that expire producers and names.
+pub fn expiry_events(db: &RegistrationDb, cutoff: Option<UnixMillis>) -> Vec<Event> {
     if !db.has_absent_attachments() {
         return Vec::new();
     }
@@ -98,5 +98,5 @@ pub fn expiry_events(db: &RegistrationDb, cutoff: UnixMillis) -> Vec<Event> {
     let producers = producers
         .into_iter()
         .map(|(producer, ended)| Event::Expire { producer, ended });
-    names.chain(producers).collect()
+    producers.chain(names).collect()
 }

@@ -97,14 +97,16 @@ impl Member {
         self.sequence = 0;
     }
 
-    /// Applies the next entry of the log.
-    pub fn apply(&mut self, now: Now, entry: &Proposal) {
+    /// Applies the next entry of the log. Returns whether that would wake a leader's task for expiry.
+    pub fn apply(&mut self, now: Now, entry: &Proposal) -> bool {
         let Some(db) = &mut self.db else {
-            return;
+            return false;
         };
+        let mut may_expire = false;
         let mut applying = ProposalApplier::new(entry, Some(self.id));
         loop {
             let step = applying.step(db).expect("the registry is usable");
+            may_expire |= step.invalidations.may_expire_producers();
             if !step.notifications.is_empty() {
                 self.owner.applied(now, step.notifications, db);
                 self.is_woken |= self.owner.has_work();
@@ -114,6 +116,7 @@ impl Member {
             }
         }
         self.applied += 1;
+        may_expire
     }
 
     pub fn awaits_barrier(&self) -> bool {

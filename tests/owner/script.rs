@@ -93,6 +93,8 @@ struct Scenario {
     log: Log,
     failure_detector: FailureDetector,
     grace_period: GracePeriod,
+    /// Whether an applied entry has woken the leader's task for expiry.
+    is_expiry_due: bool,
     has_quorum: bool,
     /// Isolated members.
     isolated: BTreeSet<MemberId>,
@@ -156,6 +158,7 @@ impl Scenario {
             log: Log::new(),
             failure_detector: FailureDetector::new(0, None),
             grace_period: GracePeriod::default(),
+            is_expiry_due: false,
             has_quorum: true,
             operator_sequence: 0,
             marked_log_len: 0,
@@ -435,6 +438,12 @@ impl Scenario {
                     }
                 }
             }
+            if self.has_quorum && std::mem::take(&mut self.is_expiry_due) {
+                let events = expiry_events(&self.log.registry, None);
+                if !events.is_empty() {
+                    self.log.commit(leader_entry(events));
+                }
+            }
             let idle = |member: &Member| member.is_idle() && member.applied == self.log.len();
             let mut reached = self
                 .members
@@ -493,7 +502,7 @@ impl Scenario {
             && member.applied < self.log.len()
         {
             let entry = self.log.entry(member.applied);
-            member.apply(now, &entry);
+            self.is_expiry_due |= member.apply(now, &entry);
         }
         self.apply_effects(id);
     }
@@ -528,9 +537,8 @@ impl Scenario {
                 let mut own =
                     detector.absence_events(self.millis, now.cluster, &all, leader_id, db);
                 let grace_period = self.grace_period.check(now.monotonic, true);
-                let until = grace_period.map_or(0, |grace_period| {
-                    now.cluster - grace_period.as_millis() as u64
-                });
+                let until =
+                    grace_period.map(|grace_period| now.cluster - grace_period.as_millis() as u64);
                 own.extend(expiry_events(db, until));
                 if db.needs_sweep() {
                     own.push(Event::Sweep);

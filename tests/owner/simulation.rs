@@ -10,8 +10,9 @@
 //! - A healthy member records exactly the names of its open sessions within seconds, and its
 //!   periodic checks never find anything to repair.
 //! - Names that every present member has withdrawn are removed in time. A running nsqd loses no
-//!   name that it has not unregistered, and reconnects within its grace period.
-//! - An nsqd that has stopped is unlisted within a minute, unless a member that is away holds it.
+//!   name that it has not unregistered, unless its sessions have ended at all present members.
+//! - Absent members lose such an nsqd at once, unless they had a later session of it.
+//! - Any other nsqd that has stopped is unlisted within a minute, unless a member that is away holds it.
 //! - A member that has its data lists every nsqd with a live session there, whether or not it can commit ([`pending`]).
 //! - A name that a member has refused outlives its session, and does not return after its deletion.
 //! - In half of the seeds, commands get `OK` on receipt. The next lookup at the same member shows them ([`receipts`]).

@@ -67,7 +67,7 @@ pub const NARROW_LINK: LinkState = LinkState::Narrow(125_000);
 /// A member is recorded as away 3 s after its last keep-alive.
 const AWAY_FAULT_DURATION: Duration = Duration::from_secs(4);
 
-/// Claims that only an absent member holds are removed 45 s after the nsqd has stopped.
+/// Claims that only an absent member holds are removed at most 45 s after the nsqd has stopped.
 const ABSENT_FAULT_DURATION: Duration = Duration::from_secs(70);
 
 impl Fault {

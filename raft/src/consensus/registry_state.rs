@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use raftlookupd_storage::event::{BatchResult, MemberBatch};
 use raftlookupd_storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::db::{RegistrationDb, StepResult};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::consensus::batch_tracker::BatchTracker;
 use crate::types::LogId;
@@ -34,6 +34,7 @@ pub(crate) struct RegistryState {
     /// Pairs of log index and state hash, oldest first.
     hash_history: Mutex<VecDeque<(u64, u128)>>,
     watchers: Arc<Watchers>,
+    may_expire_producers: Notify,
     /// Locked after `db`.
     batches: Mutex<BatchTracker>,
     diverged: AtomicBool,
@@ -48,6 +49,7 @@ impl RegistryState {
             apply_durations: Histogram::new(LATENCY_BUCKETS_MICROS),
             hash_history: Mutex::default(),
             watchers: Arc::default(),
+            may_expire_producers: Notify::new(),
             batches: Mutex::default(),
             diverged: AtomicBool::new(false),
         }
@@ -90,8 +92,16 @@ impl RegistryState {
         }
     }
 
+    /// Waits until a producer may have become expirable since the last call. Only one task may call this.
+    pub(crate) async fn wait_for_expirable_producers(&self) {
+        self.may_expire_producers.notified().await;
+    }
+
     /// Wakes the tasks that wait for something that an applied step may have changed.
     pub(crate) fn wake_watchers(&self, step: &StepResult) {
+        if step.invalidations.may_expire_producers() {
+            self.may_expire_producers.notify_one();
+        }
         if self.watchers.watch_count.load(Ordering::Relaxed) == 0 {
             return;
         }

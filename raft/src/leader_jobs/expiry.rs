@@ -6,7 +6,7 @@ use std::sync::Arc;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::{RegistrationDb, ReleasedCursor};
 use raftlookupd_storage::registry::values::UnixMillis;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::SCAN_PAGE_ROWS;
 use crate::cluster_state::leader_contact::LeaderContact;
@@ -26,7 +26,6 @@ pub(crate) struct ExpiryTask {
     pub(crate) state: Arc<RegistryState>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) leader_contact: Arc<LeaderContact>,
-    /// Also has the grace cutoffs that the other members report.
     pub(crate) reports: Arc<Reports>,
     pub(crate) proposer: Arc<Proposer>,
 }
@@ -37,16 +36,15 @@ impl ExpiryTask {
         let started_at = Instant::now();
         let mut grace = GracePeriod::default();
         loop {
-            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            // An nsqd can be back at its address within a second, and would then inherit its old listing. The timer is
+            // for names, for the grace period, and for what an earlier leader has left.
+            let _ = timeout(EXPIRY_INTERVAL, self.state.wait_for_expirable_producers()).await;
             let length = grace.check(started_at.elapsed(), self.has_quorum());
-            let own_cutoff = length.map(|length| self.clock.now().saturating_sub(millis(length)));
-            self.reports
-                .record_grace_cutoff(self.view.own_id(), own_cutoff);
+            let cutoff = length.map(|length| self.clock.now().saturating_sub(millis(length)));
+            self.reports.set_grace_cutoff(cutoff);
             if self.view.is_leader() && self.state.read(RegistrationDb::has_absent_attachments) {
+                self.expire_producers(cutoff).await;
                 self.expire_names().await;
-                if let Some(cutoff) = self.reports.latest_grace_cutoff() {
-                    self.expire_producers(cutoff).await;
-                }
             }
         }
     }
@@ -60,13 +58,12 @@ impl ExpiryTask {
             .is_some_and(|at| at.elapsed() < PEER_SILENCE_TIMEOUT)
     }
 
-    /// Expires producers whose last session ended up to this time.
-    async fn expire_producers(&self, until: UnixMillis) {
+    async fn expire_producers(&self, grace_cutoff: Option<UnixMillis>) {
         let mut cursor = None;
         loop {
             let (found, next_cursor) = self
                 .state
-                .read(|db| db.expirable_producers(until, cursor, SCAN_PAGE_ROWS));
+                .read(|db| db.expirable_producers(grace_cutoff, cursor, SCAN_PAGE_ROWS));
             let events = found
                 .into_iter()
                 .map(|(producer, ended)| Event::Expire { producer, ended });
@@ -76,7 +73,7 @@ impl ExpiryTask {
             if producers > 0 {
                 tracing::info!(
                     producers,
-                    "unlisted nsqds that stopped while a member that listed them was away"
+                    "unlisted disconnected nsqds that only away or restarted members still had"
                 );
             }
             cursor = next_cursor;

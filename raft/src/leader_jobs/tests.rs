@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_storage::event::{Event, Proposal};
+use raftlookupd_storage::registry::db::ProposalApplier;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 use tokio::time::{Instant, sleep};
 
@@ -11,6 +12,7 @@ use super::SCAN_PAGE_ROWS;
 use super::clock::slew_to_wall_clock;
 use super::expiry::ExpiryTask;
 use super::retention::RetentionTask;
+use crate::consensus::registry_state::RegistryState;
 use crate::health::Alarm;
 use crate::monitor::alarms::AlarmSource;
 use crate::monitor::reports::tests::empty_reports;
@@ -19,6 +21,7 @@ use crate::tasks::Tasks;
 use crate::tests::fixtures::{
     FakeLog, FakeMetrics, current_levels, empty_registry, first_batch, run,
 };
+use crate::timing::EXPIRY_INTERVAL;
 use crate::write::proposer::Proposer;
 
 const START_TIME: u64 = 1_000_000;
@@ -59,11 +62,11 @@ fn nsqds_have_45_seconds_with_a_quorum_to_reconnect() {
                 }
                 sleep(Duration::from_secs(1)).await;
                 assert!(
-                    second > 100 || reports.latest_grace_cutoff().is_none(),
+                    second > 100 || reports.grace_cutoff().is_none(),
                     "{second} s"
                 );
             }
-            let cutoff = reports.latest_grace_cutoff().unwrap();
+            let cutoff = reports.grace_cutoff().unwrap();
             assert!(
                 (START_TIME..START_TIME + 6_000).contains(&cutoff),
                 "{cutoff}"
@@ -131,53 +134,81 @@ fn only_the_wall_clock_of_the_leader_corrects_the_time() {
 }
 
 #[test]
-fn only_the_leader_expires_nsqds_and_only_up_to_a_reported_cutoff() {
+fn only_the_leader_expires_nsqds_and_it_waits_for_no_timer() {
     run(async {
-        let (metrics, mut tasks) = (FakeMetrics::new(&[&[1, 2, 3]], None), Tasks::default());
-        let (task, log) = expiry_task(&metrics, &mut tasks);
-        let nsqds = (0..=SCAN_PAGE_ROWS).map(|number| ProducerId {
-            broadcast_address: format!("h{number}"),
-            tcp_port: 4150,
-        });
-        let attach = |producer| Event::Attach {
-            producer,
-            remote_address: "10.0.0.1:50000".into(),
-            info: PeerInfo::default(),
-            at: 1,
-        };
-        // All nsqds connect to members 1 and 2, and leave member 1 after member 2 has died.
-        let mut batches = vec![first_batch(1, nsqds.clone().map(attach).collect()); 2];
-        batches[0].member = 2;
-        let ended = START_TIME;
-        batches[1]
-            .events
-            .extend(nsqds.map(|producer| Event::Detach {
-                producer,
-                at: ended,
-            }));
-        let leader_events = vec![Event::Away {
-            member: 2,
-            last_heard: 2,
-            at: ended,
-        }];
-        let entry = Proposal {
-            batches,
-            leader_events,
-        };
-        task.state.write(|db| db.apply(&entry)).unwrap();
-        let reports = task.reports.clone();
-        tasks.spawn(task.run());
-        sleep(Duration::from_millis(500)).await;
-        for (leader, cutoff, expired) in [
-            (1, None, 0),
-            (1, Some(ended - 1), 0),
-            (3, Some(ended), 0),
-            (1, Some(ended), SCAN_PAGE_ROWS + 1),
-        ] {
-            metrics.set_leader(Some(leader));
-            reports.record_grace_cutoff(3, cutoff);
-            sleep(Duration::from_secs(1)).await;
-            assert_eq!(log.take_proposed().len(), expired, "{leader}, {cutoff:?}");
+        for leader in [1, 3] {
+            for is_away_first in [true, false] {
+                let (metrics, mut tasks) = (
+                    FakeMetrics::new(&[&[1, 2, 3]], Some(leader)),
+                    Tasks::default(),
+                );
+                let (task, log) = expiry_task(&metrics, &mut tasks);
+                let nsqds = (0..=SCAN_PAGE_ROWS).map(|number| ProducerId {
+                    broadcast_address: format!("h{number}"),
+                    tcp_port: 4150,
+                });
+                let attach = |producer| Event::Attach {
+                    producer,
+                    remote_address: "10.0.0.1:50000".into(),
+                    info: PeerInfo::default(),
+                    at: 1,
+                };
+                // All nsqds connect to members 1 and 2, and leave member 1 after member 2 has died.
+                let mut batches = vec![first_batch(1, nsqds.clone().map(attach).collect()); 2];
+                batches[0].member = 2;
+                let at = START_TIME;
+                let mut ends = first_batch(
+                    1,
+                    nsqds
+                        .map(|producer| Event::Detach { producer, at })
+                        .collect(),
+                );
+                ends.sequence = 2;
+                let away = Event::Away {
+                    member: 2,
+                    last_heard: 2,
+                    at,
+                };
+                let mut entries = [
+                    (batches, vec![]),
+                    (vec![ends], vec![]),
+                    (vec![], vec![away]),
+                ];
+                if is_away_first {
+                    entries.swap(1, 2);
+                }
+                let state = task.state.clone();
+                tasks.spawn(task.run());
+                for (batches, leader_events) in entries {
+                    assert_eq!(log.take_proposed(), []);
+                    apply_and_wake(
+                        &state,
+                        &Proposal {
+                            batches,
+                            leader_events,
+                        },
+                    );
+                    sleep(EXPIRY_INTERVAL / 10).await;
+                }
+                let expired = if leader == 1 { SCAN_PAGE_ROWS + 1 } else { 0 };
+                assert_eq!(
+                    log.take_proposed().len(),
+                    expired,
+                    "{leader}, {is_away_first}"
+                );
+            }
         }
     });
+}
+
+/// Applies an entry as the state machine does.
+fn apply_and_wake(state: &RegistryState, entry: &Proposal) {
+    let mut applier = ProposalApplier::new(entry, None);
+    loop {
+        let step = state.write(|db| applier.step(db)).unwrap();
+        state.wake_watchers(&step);
+        if step.is_last {
+            return;
+        }
+    }
 }

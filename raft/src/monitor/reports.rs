@@ -1,5 +1,5 @@
 //! Polls the other members for their reports: their alarms (so that every member can show all alarms), their settings,
-//! their addresses for nsqds, and their grace cutoffs. The leader also reports the progress of all members.
+//! and their addresses for nsqds. The leader also reports the progress of all members.
 //!
 //! Reports are collected in advance, because a health probe has no time to wait for distant members. The handshakes of
 //! these requests also tell each member the versions of all other members.
@@ -33,14 +33,12 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a comparison waits for entries that the peer has applied. It delays the next reports.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// What one member has last reported. This member's own record has only a grace cutoff and an address.
+/// What one member has last reported. This member's own record has only an address.
 #[derive(Default)]
 struct MemberRecord {
     /// Of a member that does not respond, at most the result of its self-check is kept. The other fields outlast its
     /// silence.
     alarms: Vec<RaisedAlarm>,
-    /// The grace period has expired for every nsqd whose last session ended up to this time.
-    grace_cutoff: Option<UnixMillis>,
     /// The address at which nsqds reach the member.
     tcp_address: Option<String>,
     /// The member's name, and its settings.
@@ -52,6 +50,8 @@ pub(crate) struct Reports {
     pub(crate) alarms: Arc<OwnAlarms>,
     pub(crate) comparisons: Arc<ComparisonTracker>,
     pub(crate) settings: SettingsComparison,
+    /// This member's own, which it reports for leaders of 0.8.0.
+    grace_cutoff: Mutex<Option<UnixMillis>>,
     members: Mutex<BTreeMap<MemberId, MemberRecord>>,
     /// What the leader has last reported, and when.
     leader_progress: Mutex<Option<(Instant, Vec<ReplicationProgress>)>>,
@@ -63,6 +63,7 @@ impl Reports {
             alarms: Arc::new(alarms),
             comparisons: Arc::default(),
             settings,
+            grace_cutoff: Mutex::default(),
             members: Mutex::default(),
             leader_progress: Mutex::default(),
         }
@@ -153,27 +154,12 @@ impl Reports {
         !alarms.iter().any(RaisedAlarm::is_from_self_check)
     }
 
-    /// Records a member's grace cutoff. A member that has just started reports none, and its previous cutoff still
-    /// holds.
-    pub(crate) fn record_grace_cutoff(&self, member: MemberId, cutoff: Option<UnixMillis>) {
-        if let Some(cutoff) = cutoff {
-            self.update(member, |record| record.grace_cutoff = Some(cutoff));
-        }
+    pub(crate) fn set_grace_cutoff(&self, cutoff: Option<UnixMillis>) {
+        *self.grace_cutoff.lock() = cutoff;
     }
 
-    /// The latest grace cutoff of any member. A member that has just started cannot know by itself whether there was a
-    /// quorum.
-    pub(crate) fn latest_grace_cutoff(&self) -> Option<UnixMillis> {
-        self.members
-            .lock()
-            .values()
-            .filter_map(|record| record.grace_cutoff)
-            .max()
-    }
-
-    /// This member's own grace cutoff.
-    pub(crate) fn own_grace_cutoff(&self, me: MemberId) -> Option<UnixMillis> {
-        self.members.lock().get(&me)?.grace_cutoff
+    pub(crate) fn grace_cutoff(&self) -> Option<UnixMillis> {
+        *self.grace_cutoff.lock()
     }
 
     /// Records where nsqds reach a member.
@@ -269,7 +255,6 @@ impl ReportCollector {
         };
         self.reports
             .record_settings(id, &node.name, &report.settings);
-        self.reports.record_grace_cutoff(id, report.grace_cutoff);
         self.reports.record_tcp_address(id, report.tcp_address);
         self.reports
             .update(id, |record| record.alarms = report.alarms);
@@ -448,7 +433,7 @@ pub(crate) mod tests {
                         index: 1,
                         state_hash,
                     }),
-                    grace_cutoff: Some(id),
+                    grace_cutoff: None,
                     ..MemberReport::default()
                 }),
                 None => Response::Error(RemoteError::Loading),
@@ -489,16 +474,15 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_grace_cutoff_outlasts_a_restart_but_no_report_outlasts_a_removal() {
+    fn no_report_outlasts_a_removal() {
         run(async {
             let (collector, hashes) = comparing_collector();
             let (reports, removed) = (&collector.reports, 12);
             hashes.lock().extend([(2, 0), (3, 0)]);
-            reports.record_grace_cutoff(removed, Some(99));
+            reports.record_tcp_address(removed, "m12:4160".into());
             reports.comparisons.record_fork(removed, "m12", true);
             collector.collect().await;
-            reports.record_grace_cutoff(3, None);
-            assert_eq!(reports.latest_grace_cutoff(), Some(3));
+            assert!(!reports.members.lock().contains_key(&removed));
             assert_eq!(reports.own_alarms(), []);
         });
     }

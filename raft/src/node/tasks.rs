@@ -9,7 +9,7 @@
 //! | `ReadIndex`, or `Lease` with read leases | the leader | 2 s | the self-check tries a linearizable read |
 //! | an empty `ProbeEntry` | the leader | 2 s | the self-check tries the connection that carries writes |
 //! | an empty `ProbeEntry` | each other follower | 1 s | to keep a connection open for its heartbeats, should it be elected |
-//! | `Report` | each member | 2 s | to learn alarms, settings, grace cutoffs and state hashes |
+//! | `Report` | each member | 2 s | to learn alarms, settings and state hashes |
 //! | a new handshake, then `Links` | each member | 4 s | old connections would hide an expired certificate or a lost firewall rule |
 //!
 //! It also responds to the leader's heartbeats. A learner omits the two requests of the self-check.
@@ -47,7 +47,7 @@
 //! | `MembershipCoordinator::monitor_interrupted_changes` | leader | `CHECK_INTERVAL`, 0.5 s | - | completes membership changes |
 //! | [`report_address_periodically`] | moved member | `ADDRESS_REPORT_INTERVAL`, 1 s | `Promote` | lets peers verify this process |
 //! | [`sweep_periodically`] | leader | `SWEEP_INTERVAL`, 0.1 s | - | removes the claims of ended attachments |
-//! | [`ExpiryTask`] | any | `EXPIRY_INTERVAL`, 1 s | - | tracks the grace cutoff; the leader expires producers and names |
+//! | [`ExpiryTask`] | any | `EXPIRY_INTERVAL`, 1 s, and when a session ends | - | tracks the grace cutoff; the leader expires producers and names |
 //! | [`RetentionTask`] | leader | up to `MAX_TICK_INTERVAL`, 60 s | - | records the time, and marks idle names |
 //! | [`slew_to_wall_clock`] | leader | `CLOCK_SLEW_INTERVAL`, 1 s | - | corrects the cluster's time |
 //! | [`stop_when_fenced`] | any | once | - | stops a cloned or restored process |

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use crate::timing::SUSPENSION_THRESHOLD;
 
-/// How long an nsqd has to reconnect after its last session has ended or its member has restarted. nsqd 1.3.0 notices a
-/// closed connection at its next PING and reconnects at the following PING. That took 29 s when measured, and takes
-/// longer if other lookupds are slow.
+/// How long an nsqd has to reconnect after its member has restarted. nsqd 1.3.0 notices a closed connection at its next
+/// PING and reconnects at the following PING. That took 29 s when measured, and takes longer if other lookupds are slow.
 const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(45);
 
 /// Computes the start of the reconnect grace period that ends now.

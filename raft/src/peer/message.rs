@@ -436,7 +436,7 @@ pub(crate) struct MemberReport {
     /// The settings that must be the same at all members.
     pub(crate) settings: Vec<CommonSetting>,
     /// The [grace period](crate::owner::GracePeriod) has expired for every nsqd whose last session ended up to this
-    /// time. `None` if the member has not run for long enough to tell.
+    /// time. `None` if the member has not run for long enough to tell. Only leaders of 0.8.0 and earlier read it.
     pub(crate) grace_cutoff: Option<UnixMillis>,
     /// `host:port` at which nsqds reach the member.
     pub(crate) tcp_address: String,

@@ -13,6 +13,10 @@ use super::session::Session;
 /// Members adopt the leader's time, so their clocks differ by the network delay. In milliseconds.
 const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
 
+/// How long a session has to show that its nsqd is alive, after the nsqd has left the other members: three of nsqd's PING
+/// intervals, in milliseconds.
+const PING_TIMEOUT_MS: UnixMillis = 45_000;
+
 #[derive(Debug, Default)]
 pub(super) struct RemoteRemovals {
     names: BTreeSet<SharedRegistrationKey>,
@@ -65,6 +69,13 @@ impl RemoteRemovals {
     /// Whether the session has shown that the nsqd is alive, after whatever caused the removals.
     pub(super) fn are_refuted_by(&self, session: &Session) -> bool {
         session.last_heard.saturating_sub(CLOCK_SKEW_TOLERANCE_MS) > self.caused_at
+    }
+
+    /// Whether the attachment was removed, and the session has missed its chance to show that the nsqd is alive.
+    pub(super) fn is_half_open(&self, session: &Session, now: UnixMillis) -> bool {
+        self.is_attachment_removed
+            && !self.are_refuted_by(session)
+            && now >= self.caused_at.saturating_add(PING_TIMEOUT_MS)
     }
 
     /// Allows the attachment to be recorded again, and returns whether it was removed.

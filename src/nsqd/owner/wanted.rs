@@ -6,6 +6,7 @@
 //! | its REGISTER got a response, but is not applied here | yes, until the name is deleted over HTTP |
 //! | it is recorded, but the attachment is inactive or hidden | yes |
 //! | another member's event removed it | only if the session was heard after the cause of that event, because the connection may be half-open |
+//! | the leader has expired the nsqd, which has left the other members | yes, unless the session has missed its PINGs since |
 //! | a snapshot has closed the session | yes, unless the snapshot shows that the name was deleted |
 //!
 //! | the registry lists the nsqd for a topic that no live session wants | hidden |
@@ -121,18 +122,23 @@ impl WantedView<'_> {
 
 impl Owner {
     /// Returns `None` if the producer has no live session, or if another member has removed its attachment and the nsqd
-    /// has sent nothing since.
+    /// has missed its PINGs since.
     pub(super) fn wanted<'a>(
         &'a self,
         id: &'a ProducerId,
         db: &'a RegistrationDb,
     ) -> Option<WantedView<'a>> {
         let producer = self.producers.get(id);
-        let removed = producer.filter(|producer| producer.remote_removals.is_attachment_removed());
+        let is_half_open = |session: &Session| {
+            producer.is_some_and(|known| {
+                known
+                    .remote_removals
+                    .is_half_open(session, self.now.cluster)
+            })
+        };
         let sessions: Vec<&Session> = self
             .served_sessions_of(id)
-            .filter(|session| !self.is_silent(session))
-            .filter(|session| removed.is_none_or(|it| it.remote_removals.are_refuted_by(session)))
+            .filter(|session| !self.is_silent(session) && !is_half_open(session))
             .collect();
         // A member without an id has no registry either, so no id has any claims.
         let member = self.local.map_or(0, |local| local.member);

@@ -107,7 +107,7 @@ pub enum Event {
         /// When the leader noticed.
         at: UnixMillis,
     },
-    /// The grace period after a producer's last session has ended: its [absent
+    /// A producer's last session at a present member has ended: its [absent
     /// attachments](crate::registry::db) are removed. No effect if the producer has attached again
     /// since.
     Expire {

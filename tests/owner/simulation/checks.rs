@@ -25,6 +25,10 @@ const NAME_REMOVAL_TIMEOUT: Time = 15_000;
 /// Time within which an nsqd that has stopped must be unlisted.
 const UNLIST_TIMEOUT: Time = 60_000;
 
+/// Time within which absent members must have lost an nsqd that the present ones have seen leave. It is shorter than the
+/// leader's timer.
+const EXPIRY_TIMEOUT: Time = 200;
+
 /// The limit of events in ten seconds.
 const MAX_EVENTS_PER_WINDOW: usize = 1_000;
 
@@ -41,9 +45,10 @@ pub struct CheckerState {
     session_opened_at: [[Time; PRODUCER_COUNT]; MEMBER_COUNT],
     /// The incarnation of the member that last received a PING of the producer.
     pinged_incarnation: [[u64; PRODUCER_COUNT]; MEMBER_COUNT],
-    /// When the end of the last session at a present member was committed, unless another one has
-    /// started.
-    detached_at: [Option<Time>; PRODUCER_COUNT],
+    /// When the last session at a present member ended, and when that was committed, unless another one has started.
+    detached_at: [Option<(Time, Time)>; PRODUCER_COUNT],
+    /// When a member was last recorded as away, restarted or removed.
+    absence_recorded_at: Time,
     /// When a name was released at a present member, unless it was claimed again.
     released_at: BTreeMap<(usize, Name), Time>,
     /// For each member, its incarnations and when their first batches were committed.
@@ -174,6 +179,7 @@ impl World {
             if known.is_none_or(|row| row.incarnation < batch.incarnation) {
                 let starts = self.checker.incarnation_starts.entry(batch.member);
                 starts.or_default().push((batch.incarnation, self.now));
+                self.checker.absence_recorded_at = self.now;
             }
             self.checker.events_in_window += batch.events.len();
             let node_index = self.node_index_of(batch.member);
@@ -238,14 +244,15 @@ impl World {
             Event::Detach { producer, at } => {
                 let producer = producer_index(producer);
                 if node_index.is_some_and(|node_index| self.is_present(node_index, producer)) {
-                    self.checker.detached_at[producer] = Some(at.saturating_sub(START_CLOCK_MS));
+                    self.checker.detached_at[producer] =
+                        Some((at.saturating_sub(START_CLOCK_MS), self.now));
                 } else {
                     self.checker.released_inherited.push(producer);
                 }
             }
             Event::Vacate { producer, at } => {
                 self.checker.detached_at[producer_index(producer)] =
-                    Some(at.saturating_sub(START_CLOCK_MS));
+                    Some((at.saturating_sub(START_CLOCK_MS), self.now));
             }
             Event::CreateTopic { topic } => self.record_creation(Name::find(topic, None)),
             Event::CreateChannel { topic, channel } => {
@@ -274,7 +281,9 @@ impl World {
                     self.record_delete(name);
                 }
             }
+            Event::RemoveMember { .. } => self.checker.absence_recorded_at = self.now,
             Event::Away { member, .. } => {
+                self.checker.absence_recorded_at = self.now;
                 if let Some(node_index) = self.node_index_of(*member) {
                     for id in Vec::from_iter(self.connections_at(node_index)) {
                         self.connections[id].oracle.withdraw_guarantees();
@@ -447,7 +456,7 @@ impl World {
         }
     }
 
-    /// Checks that a running nsqd without faults reconnects within its grace period.
+    /// Checks that the end of one session does not expire a later one.
     fn check_expired(&mut self) {
         for (producer, ended, mut expired_at) in std::mem::take(&mut self.checker.expiring) {
             expired_at.retain(|node_index| self.attachment(*node_index, producer).is_none());
@@ -456,19 +465,10 @@ impl World {
             else {
                 continue;
             };
-            let was_disturbed = nsqd.disturbed_at > ended + 300;
-            let reachable = nsqd.lookupds.iter().any(|node_index| {
-                self.nodes[*node_index]
-                    .healthy_since
-                    .is_some_and(|since| since <= ended)
-            });
             let outlives =
                 |node_index: &usize| self.had_later_session(*node_index, producer, ended);
             if nsqd.is_running && expired_at.iter().any(outlives) {
                 let text = format!("h{producer} lives, and had a session after {ended}");
-                self.report_violation("expired", text);
-            } else if nsqd.is_running && nsqd.started_at < ended && !was_disturbed && reachable {
-                let text = format!("h{producer} lives, its session ended at {ended}");
                 self.report_violation("expired", text);
             }
         }
@@ -639,13 +639,9 @@ impl World {
             let Some(recorded) = recorded else {
                 return;
             };
-            let incarnation_starts = self.checker.incarnation_starts.get(&member);
-            let mut later = incarnation_starts.into_iter().flatten();
-            let next = later.find(|(number, _)| *number > recorded.incarnation);
+            let next = self.start_after(member, recorded.incarnation);
             if !protected
-                && next.is_none_or(|(_, at)| {
-                    at + self.conditions.inactive_timeout + settled <= self.now
-                })
+                && next.is_none_or(|at| at + self.conditions.inactive_timeout + settled <= self.now)
             {
                 self.report_violation("ghost", format!("{who} has no session"));
             }
@@ -781,6 +777,26 @@ impl World {
         }
     }
 
+    /// When the first batch after this incarnation of a member was committed.
+    fn start_after(&self, member: MemberId, incarnation: u64) -> Option<Time> {
+        let mut starts = self.checker.incarnation_starts.get(&member)?.iter();
+        starts
+            .find(|(number, _)| *number > incarnation)
+            .map(|(_, at)| *at)
+    }
+
+    /// When the leader must have expired an nsqd after the end of its last session.
+    fn expiry_deadline(&self, ended: Time, committed_at: Time) -> Time {
+        let mut starts = self.checker.incarnation_starts.values().flatten();
+        let deadline = committed_at.max(self.checker.absence_recorded_at) + EXPIRY_TIMEOUT;
+        // A member that has restarted since may have had a later session.
+        if starts.any(|(_, at)| *at > ended) {
+            deadline + GRACE_PERIOD_MS + SETTLE_TIMEOUT
+        } else {
+            deadline
+        }
+    }
+
     /// Checks that names withdrawn at every present member are removed in time.
     fn check_removals(&mut self, producer: usize) {
         let led_throughout = |since: Time| self.leader_since < since;
@@ -806,12 +822,19 @@ impl World {
                 continue;
             }
             let row = self.log.registry.member(member);
-            if let Some(away) = row.and_then(|row| row.away)
-                && sessions.iter().all(Vec::is_empty)
-                && let Some(ended) = self.checker.detached_at[producer]
-                && away.last_heard <= START_CLOCK_MS + ended
+            let away = row.and_then(|row| row.away);
+            let restarted_at =
+                recorded.and_then(|known| self.start_after(member, known.incarnation));
+            if let Some((ended, committed_at)) = self.checker.detached_at[producer]
+                && self
+                    .log
+                    .registry
+                    .members_of(&self.producers[producer])
+                    .is_empty()
+                && (away.is_some_and(|away| away.last_heard <= START_CLOCK_MS + ended)
+                    || restarted_at.is_some_and(|at| at <= ended))
                 && led_throughout(ended)
-                && ended + GRACE_PERIOD_MS + SETTLE_TIMEOUT < self.now
+                && self.expiry_deadline(ended, committed_at) < self.now
             {
                 violation = Some(format!(
                     "h{producer} at node {node_index} has ended at {ended}"

@@ -44,8 +44,8 @@ pub struct Node {
     pub restarts_at: Option<(Time, Time)>,
     /// How far its clock is behind.
     pub clock_lag: Time,
-    /// A session that ended at or before this time is past its grace period, according to this member's last report.
-    pub grace_cutoff: u64,
+    /// A session that ended at or before this time is past its grace period.
+    pub grace_cutoff: Option<u64>,
     grace_period: GracePeriod,
     /// Events to process after a pause.
     pub deferred_events: Vec<SimEvent>,
@@ -95,7 +95,7 @@ impl Node {
             read_only_until: 0,
             restarts_at: None,
             clock_lag: rng.between(0, 200),
-            grace_cutoff: 0,
+            grace_cutoff: None,
             grace_period: GracePeriod::default(),
             deferred_events: Vec::new(),
             sessions: BTreeMap::new(),
@@ -141,6 +141,7 @@ impl World {
         node.start_count += 1;
         node.excuses.forget_registers();
         node.grace_period = GracePeriod::default();
+        node.grace_cutoff = None;
         let (id, incarnation) = (node.member.id, node.member.incarnation + 1);
         node.member = Member::new(id, incarnation, self.conditions.settings());
         node.member
@@ -288,9 +289,7 @@ impl World {
         let has_quorum = self.reaches_leader(node_index);
         let node = &mut self.nodes[node_index];
         let grace_period = node.grace_period.check(now.monotonic, has_quorum);
-        if let Some(grace_period) = grace_period {
-            node.grace_cutoff = now.cluster - grace_period.as_millis() as u64;
-        }
+        node.grace_cutoff = grace_period.map(|length| now.cluster - length.as_millis() as u64);
         let member = &mut node.member;
         if member.is_recorded_away() {
             member.needs_empty_batch = true;
@@ -353,11 +352,12 @@ impl World {
             self.install_snapshot(node_index);
             return;
         }
+        let mut may_expire = false;
         while self.nodes[node_index].member.applied < until {
             let entry = self.log.entry(self.nodes[node_index].member.applied);
             self.record_exemptions(node_index, &entry);
             let member = &mut self.nodes[node_index].member;
-            member.apply(now, &entry);
+            may_expire |= member.apply(now, &entry);
             let applied = member.applied;
             let hash = member.db.as_ref().map(|db| db.state_hash());
             if applied.is_multiple_of(ENTRIES_PER_CHECKPOINT) {
@@ -366,6 +366,9 @@ impl World {
             if hash != Some(self.log.hash_at(applied)) {
                 self.report_violation("diverged", format!("node {node_index} at entry {applied}"));
             }
+        }
+        if may_expire {
+            self.expire_if_leader(node_index);
         }
         let node = &mut self.nodes[node_index];
         let is_passed = |(index, _): &mut (usize, Ticket)| *index <= node.member.applied;

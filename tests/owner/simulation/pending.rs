@@ -23,12 +23,17 @@ const DETECTION_TIMEOUT: Time = 5_000;
 /// Time within which a member that has a quorum learns of a deletion: the longest delay of an entry, and a tick.
 const DELETION_DELAY: Time = 4_000;
 
+/// Time without a PING after which a member may believe the others that an nsqd has stopped.
+const HALF_OPEN_TIMEOUT: Time = 44_000;
+
 /// When a member last applied the events that justify a missing name.
 #[derive(Default)]
 pub struct Exemptions {
     pub deleted_at: [Time; NAME_COUNT],
     /// Another member's event may have removed claims. They are recorded again at their session's next PING.
     pub remote_removal_at: Time,
+    /// The leader may have expired an nsqd. That justifies nothing while its session here keeps sending PINGs.
+    pub expiry_at: Time,
     /// The member learned that it was away, possibly for so long that its nsqds are hidden at once.
     away_at: Time,
     /// The sessions that the last snapshots closed are served until this time.
@@ -76,7 +81,11 @@ impl World {
             let deleted = match event {
                 Event::DeleteTopic { topic } => Name::find(topic, None),
                 Event::DeleteChannel { topic, channel } => Name::find(topic, Some(channel)),
-                Event::Release { .. } | Event::Expire { .. } | Event::ExpireName { .. }
+                Event::Expire { .. } => {
+                    node.excuses.expiry_at = self.now;
+                    continue;
+                }
+                Event::Release { .. } | Event::ExpireName { .. }
                     if member != Some(node.member.id) =>
                 {
                     node.excuses.remote_removal_at = self.now;
@@ -203,7 +212,10 @@ impl World {
             disturbed = disturbed.max(session.last_ping);
         }
         let is_live = self.now < session.last_ping + self.conditions.inactive_timeout;
+        let may_be_half_open = session.last_ping <= exemptions.expiry_at
+            && session.last_ping + HALF_OPEN_TIMEOUT < self.now;
         if !is_live
+            || may_be_half_open
             || session.last_ping <= exemptions.remote_removal_at
             || self.now < disturbed + DETECTION_TIMEOUT
         {

@@ -102,7 +102,8 @@ impl World {
         let node = &mut self.nodes[node_index];
         let is_slow = self.now > started_at.max(node.resumed_at) + MAX_DELAY;
         let must_be_committed = self.now < started_at + COMMIT_TIMEOUT
-            && node.read_only_until.max(node.excuses.remote_removal_at) < started_at;
+            && node.read_only_until.max(node.excuses.remote_removal_at) < started_at
+            && node.excuses.expiry_at < started_at;
         if lookup.is_register {
             // Like a refused name, it must never be forgotten.
             node.excuses

@@ -128,16 +128,14 @@ impl World {
             return;
         };
         for (node_index, node) in self.nodes.iter_mut().enumerate() {
-            let last_keep_alive = if node.is_reachable() {
-                self.now - node.rng.below(1_000).min(self.now)
-            } else if node.is_up {
-                continue;
+            // The member may have failed since the last check.
+            let in_contact_at = if node.is_reachable() {
+                self.now
             } else {
-                // The member may have died since the last check.
-                node.died_at - node.rng.below(1_000).min(node.died_at)
+                node.last_contact
             };
-            if node_index != leader.node_index && last_keep_alive + LEADER_CHECK_INTERVAL > self.now
-            {
+            let last_keep_alive = in_contact_at.saturating_sub(node.rng.below(1_000));
+            if node_index != leader.node_index && in_contact_at >= self.leader_since {
                 leader
                     .failure_detector
                     .record_keep_alive(node.member.id, last_keep_alive);
@@ -154,8 +152,7 @@ impl World {
                 node.member.id,
                 db,
             ));
-            let grace_cutoff = self.nodes.iter().map(|node| node.grace_cutoff).max();
-            own.extend(expiry_events(db, grace_cutoff.unwrap_or_default()));
+            own.extend(expiry_events(db, node.grace_cutoff));
             if db.needs_sweep() {
                 own.push(Event::Sweep);
             }
@@ -164,6 +161,23 @@ impl World {
             }
         }
         self.schedule(LEADER_CHECK_INTERVAL, SimEvent::LeaderCheck(epoch));
+    }
+
+    /// Proposes the expiries that follow from the entries which a member has just applied.
+    pub fn expire_if_leader(&mut self, node_index: usize) {
+        let node = &self.nodes[node_index];
+        let leader = self
+            .leader
+            .as_mut()
+            .filter(|it| it.node_index == node_index);
+        if let Some((leader, db)) = leader.zip(node.member.db.as_ref()) {
+            leader
+                .own_events
+                .extend(expiry_events(db, node.grace_cutoff));
+            if !leader.own_events.is_empty() {
+                self.schedule_commit();
+            }
+        }
     }
 
     fn schedule_commit(&mut self) {

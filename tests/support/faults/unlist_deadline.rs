@@ -1,8 +1,8 @@
 //! Computes when an nsqd that has stopped must be unlisted, even if members are down. PURE.
 //!
-//! A member that is down is away after 3 s, and the claims that only it holds are removed 45 s after the nsqd's last
-//! session ended elsewhere. So the nsqd is unlisted within a minute. That timeout restarts when a member starts, since
-//! the nsqd may be about to reconnect to it, and it pauses while there is no quorum.
+//! If no member has seen the nsqd stop, or its order with a restart is unknown, the nsqd has 45 s to reconnect. So it is
+//! unlisted within a minute. That timeout restarts when a member starts, since the nsqd may be about to reconnect to it,
+//! and it pauses while there is no quorum.
 
 use std::ops::Range;
 use std::time::Duration;

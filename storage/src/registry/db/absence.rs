@@ -2,8 +2,8 @@
 //! name at a present member.
 //!
 //! An attachment is *vacant* if the nsqd disconnected from a member before it had re-registered everything that an
-//! earlier incarnation of that member recorded. Its claims are kept in case it returns. The registry stores when the
-//! session ended, because the member may stop before it decides. A vacant attachment counts as absent.
+//! earlier incarnation of that member recorded. It counts as absent, so its claims stay only while a present member has
+//! a session of the nsqd.
 //!
 //! An nsqd sends UNREGISTER to all its lookupds, so the other claims are normally released within
 //! moments. If a member died just then and was not yet recorded as away, its claim must not keep
@@ -21,25 +21,21 @@ use crate::registry::db::topics::topic_mut;
 use crate::registry::db::{
     EventContext, Notification, RegistrationDb, SharedRegistrationKey, expect_entry, expect_found,
 };
-use crate::registry::rows::{AttachmentNumber, AwayState, ProducerNumber, Row};
+use crate::registry::rows::{AttachmentNumber, AwayState, IncarnationStart, ProducerNumber, Row};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis};
 
 /// Tolerance for clock differences, in milliseconds. Members adopt the leader's time, so their
 /// clocks are behind by the network delay.
 const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
 
-/// An nsqd needs at most 30 s to reconnect to a member that has restarted. That is this many milliseconds less than the
-/// grace period after its last session.
-const RECONNECT_MARGIN_MS: UnixMillis = 15_000;
-
 impl RegistrationDb {
     /// Finds the producers for which [`Event::Expire`](crate::registry::event::Event::Expire) would remove an
-    /// attachment, each with the end of its last session. That end must be no later than `until`, which is one grace
-    /// period ago. Skips producers that may still reconnect to a member that has restarted. Examines up to `limit`
-    /// producers after `cursor`, and returns the next cursor if there are more.
+    /// attachment, each with the end of its last session. A producer that may have had a later session is found only if
+    /// that end is no later than `grace_cutoff`. Examines up to `limit` producers after `cursor`, and returns the next
+    /// cursor if there are more.
     pub fn expirable_producers(
         &self,
-        until: UnixMillis,
+        grace_cutoff: Option<UnixMillis>,
         cursor: Option<ProducerNumber>,
         limit: usize,
     ) -> (Vec<(ProducerId, UnixMillis)>, Option<ProducerNumber>) {
@@ -51,15 +47,15 @@ impl RegistrationDb {
                 return (found, last);
             }
             last = Some(*number);
-            let Some(ended) = producer.row.ended.filter(|ended| *ended <= until) else {
+            let Some(ended) = producer.row.ended else {
                 continue;
             };
             let removed = self.expirable_attachments(*number, ended);
-            let may_return = |(_, attachment): &_| {
-                let restarted_at = self.restarted_at(*attachment);
-                restarted_at.is_some_and(|at| at > until.saturating_add(RECONNECT_MARGIN_MS))
-            };
-            if !removed.is_empty() && !removed.iter().any(may_return) {
+            let must_wait = grace_cutoff.is_none_or(|cutoff| cutoff < ended)
+                && removed
+                    .iter()
+                    .any(|(_, attachment)| self.may_have_outlived(*attachment, ended));
+            if !removed.is_empty() && !must_wait {
                 found.push((producer.row.id.clone(), ended));
             }
         }
@@ -205,11 +201,19 @@ impl RegistrationDb {
         Some(topics.into_iter().take(limit).cloned().collect())
     }
 
-    /// When the member of an attachment first restarted after recording it.
-    fn restarted_at(&self, number: AttachmentNumber) -> Option<UnixMillis> {
+    /// Whether the session of an absent attachment may have been open after this time, because its member has restarted
+    /// since, and no leader has noticed when it stopped. The nsqd may then be about to reconnect to its last member.
+    fn may_have_outlived(&self, number: AttachmentNumber, at: UnixMillis) -> bool {
+        !self.vacant_since.contains_key(&number)
+            && self
+                .restart_after(number)
+                .is_some_and(|start| start.is_last_heard_estimated() && at < start.at)
+    }
+
+    /// The first start of an attachment's member after it has recorded the attachment.
+    fn restart_after(&self, number: AttachmentNumber) -> Option<IncarnationStart> {
         let row = &self.attachments.get(&number)?.row;
-        let member = self.members.get(&row.member)?;
-        member.start_after(row.incarnation).map(|start| start.at)
+        self.members.get(&row.member)?.start_after(row.incarnation)
     }
 
     /// Whether the member of an absent attachment was last known to be alive before this time.

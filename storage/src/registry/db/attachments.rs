@@ -118,6 +118,7 @@ impl RegistrationDb {
     ) -> Result<()> {
         let known = expect_entry(&self.producers, &producer, "producer")?;
         let ended = known.row.ended.map_or(at, |ended| ended.max(at));
+        change_set.invalidations.session_ended = true;
         self.set_ended(producer, Some(ended), change_set)
     }
 

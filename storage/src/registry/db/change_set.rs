@@ -54,6 +54,15 @@ pub struct Invalidations {
     pub(super) producers: Vec<ProducerNumber>,
     /// Whether a member was found to be away, returned, restarted, or was removed.
     pub(super) members_changed: bool,
+    /// Whether a producer's last session at a member has ended, while it has other attachments.
+    pub(super) session_ended: bool,
+}
+
+impl Invalidations {
+    /// Whether a producer may have become [expirable](super::RegistrationDb::expirable_producers).
+    pub fn may_expire_producers(&self) -> bool {
+        self.session_ended || self.members_changed
+    }
 }
 
 /// Memory that is no longer used. Freeing it may take long, so the caller does it outside of locks.
