@@ -41,6 +41,8 @@ pub(crate) enum Scenario<'a> {
     Fleet(usize),
     /// A fleet of this many nsqds that connects to a member without a quorum.
     PendingFleet(usize),
+    /// A fleet of this many nsqds that stops while one lookupd is down.
+    StoppingFleet(usize),
     /// This many nsqds with the same declared channels.
     Channels(usize),
     /// This many nsqds that start at once, with topics that lack their channels.
@@ -62,6 +64,7 @@ impl fmt::Display for Scenario<'_> {
             Scenario::Registry(size) => write!(formatter, "a {size} registry"),
             Scenario::Fleet(nsqds) => write!(formatter, "a fleet of {nsqds} nsqds"),
             Scenario::PendingFleet(nsqds) => write!(formatter, "{nsqds} pending nsqds"),
+            Scenario::StoppingFleet(nsqds) => write!(formatter, "{nsqds} stopping nsqds"),
             Scenario::Channels(nsqds) => write!(formatter, "declared channels on {nsqds} nsqds"),
             Scenario::Repairs(nsqds) => write!(formatter, "repairs of channels on {nsqds} nsqds"),
             Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
@@ -85,6 +88,7 @@ impl<'a> Scenario<'a> {
         all.extend(sizes.iter().copied().map(Scenario::Registry));
         all.extend(fleets.iter().copied().map(Scenario::Fleet));
         all.extend(fleets.iter().copied().map(Scenario::PendingFleet));
+        all.extend(fleets.iter().copied().map(Scenario::StoppingFleet));
         all.extend(fleets.iter().copied().map(Scenario::Channels));
         all.extend(fleets.iter().copied().map(Scenario::Repairs));
         all.extend(nsqd.map(Scenario::NsqdStart));
@@ -122,6 +126,7 @@ impl<'a> Scenario<'a> {
             (Scenario::PendingFleet(_), _) if kind.is_lookupd() => {
                 vec![fleet::ALL_PENDING_WORKLOAD]
             }
+            (Scenario::StoppingFleet(_), _) if kind.is_lookupd() => vec![fleet::STOP_WORKLOAD],
             (Scenario::NsqdStart(_), _) if kind.is_lookupd() => nsqd_start::WORKLOADS.to_vec(),
             (Scenario::BusyNsqd(_), _) if kind.is_lookupd() => busy_nsqd::WORKLOADS.to_vec(),
             (Scenario::MissedMessages(_, startup), _) if kind.is_lookupd() => {
@@ -131,6 +136,7 @@ impl<'a> Scenario<'a> {
             (Scenario::Repairs(_), TargetKind::Raftlookupd) => vec![repairs::WORKLOAD],
             (
                 Scenario::PendingFleet(_)
+                | Scenario::StoppingFleet(_)
                 | Scenario::Channels(_)
                 | Scenario::Repairs(_)
                 | Scenario::NsqdStart(_)
@@ -151,6 +157,7 @@ impl<'a> Scenario<'a> {
             Scenario::Registry(size) => registry::run(context, size).await,
             Scenario::Fleet(nsqds) => fleet::run(context, nsqds).await,
             Scenario::PendingFleet(nsqds) => fleet::run_all_pending(context, nsqds).await,
+            Scenario::StoppingFleet(nsqds) => fleet::run_stop(context, nsqds).await,
             Scenario::Channels(nsqds) => channels::run(context, nsqds).await,
             Scenario::Repairs(nsqds) => repairs::run(context, nsqds).await,
             Scenario::NsqdStart(program) => nsqd_start::run(context, program).await,
@@ -215,6 +222,7 @@ impl ScenarioContext<'_> {
             Scenario::Registry(size) => format!("{workload} {size} {unit}"),
             Scenario::Fleet(nsqds)
             | Scenario::PendingFleet(nsqds)
+            | Scenario::StoppingFleet(nsqds)
             | Scenario::Channels(nsqds)
             | Scenario::Repairs(nsqds) => {
                 format!("{workload} {nsqds} {unit}")

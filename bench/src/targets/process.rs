@@ -94,6 +94,15 @@ pub(crate) struct NsqdProcess {
     pub(crate) tcp: SocketAddr,
     pub(crate) http: SocketAddr,
     pub(crate) process: Process,
+    data_path: PathBuf,
+}
+
+impl NsqdProcess {
+    /// Replaces the list of topics and channels that the nsqd reads at its next start.
+    pub(crate) fn write_metadata(&self, metadata: &str) -> Result<()> {
+        let file = self.data_path.join("nsqd.dat");
+        fs::write(&file, metadata).map_err(Error::io(format!("write {}", file.display())))
+    }
 }
 
 /// Prepares an nsqd that connects to these members, with a data path of its own below `dir`.
@@ -107,8 +116,6 @@ pub(super) fn prepare_nsqd(
     let http = free_address()?;
     let dir = dir.join(format!("nsqd-{}", tcp.port()));
     fs::create_dir(&dir).map_err(Error::io(format!("create {}", dir.display())))?;
-    let file = dir.join("nsqd.dat");
-    fs::write(&file, metadata).map_err(Error::io(format!("write {}", file.display())))?;
     let mut args = vec![
         format!("--data-path={}", dir.display()),
         format!("--tcp-address={tcp}"),
@@ -119,7 +126,14 @@ pub(super) fn prepare_nsqd(
     let lookupd = |member: &Member| format!("--lookupd-tcp-address={}", member.tcp);
     args.extend(members.iter().map(lookupd));
     let process = Process::new(program, args, dir.join("nsqd.log"));
-    Ok(NsqdProcess { tcp, http, process })
+    let nsqd = NsqdProcess {
+        tcp,
+        http,
+        process,
+        data_path: dir,
+    };
+    nsqd.write_metadata(metadata)?;
+    Ok(nsqd)
 }
 
 /// Below the ephemeral ports, because one of the many clients could otherwise take the port of a

@@ -9,7 +9,7 @@ use super::workers::{STALE_PARAM, lookup_path, lookup_paths, topic_name};
 use crate::clients::v1::Session;
 use crate::error::Result;
 use crate::load::{self, Outcome};
-use crate::targets::{Member, TargetKind};
+use crate::targets::{Member, Target, TargetKind};
 
 const CONNECT_WORKLOAD: &str = "fleet-connect";
 const MEMORY_WORKLOAD: &str = "fleet-memory";
@@ -18,6 +18,7 @@ const CHURN_WORKLOAD: &str = "fleet-churn";
 const CHURN_ALL_TOPICS_WORKLOAD: &str = "fleet-churn-every";
 const PENDING_WORKLOAD: &str = "fleet-pending";
 pub(super) const ALL_PENDING_WORKLOAD: &str = "fleet-all-pending";
+pub(super) const STOP_WORKLOAD: &str = "fleet-stop";
 
 /// Each nsqd has the topics and channels of a small registry.
 const REGISTRY_SIZE: RegistrySize = RegistrySize::Small;
@@ -27,6 +28,9 @@ const CHURN_INTERVAL: Duration = Duration::from_millis(25);
 
 /// nsqd closes its connection if a response takes longer.
 const NSQD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// By this time, the leader has recorded a dead member as away.
+const AWAY_DELAY: Duration = Duration::from_secs(6);
 
 /// Returns the workloads that are possible with a program, in the order in which they run.
 pub(super) fn workloads(kind: TargetKind) -> Vec<&'static str> {
@@ -129,14 +133,12 @@ async fn connect_fleet(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resul
     let started = Instant::now();
     let joins = (0..nsqds).map(|number| {
         let address = context.target.member_for(number).tcp;
-        connect_nsqd(address, format!("nsqd-{number}.example.org"))
+        connect_nsqd(address, host_name(number))
     });
     let (sessions, failures): (_, Vec<Failures>) =
         load::try_join_all(joins).await?.into_iter().unzip();
-    let path =
-        lookup_path(&topic_name(REGISTRY_SIZE.topic_count() - 1)) + "&consistency=linearizable";
     for member in context.target.replicas() {
-        wait_until_listed(member.http, &path, nsqds).await?;
+        wait_until_listed(member.http, &last_topic_path(), nsqds).await?;
     }
     context.record_elapsed(CONNECT_WORKLOAD, "s", started);
     record_failures(context, CONNECT_WORKLOAD, &failures);
@@ -201,13 +203,67 @@ pub(super) async fn run_all_pending(context: &mut ScenarioContext<'_>, nsqds: us
     let survivor = context.target.follower().await?;
     kill_others(context, survivor)?;
     let Member { tcp, http, .. } = context.target.members[survivor];
-    let joins = (0..nsqds).map(|number| connect_nsqd(tcp, format!("nsqd-{number}.example.org")));
+    let joins = (0..nsqds).map(|number| connect_nsqd(tcp, host_name(number)));
     let _sessions = load::try_join_all(joins).await?;
     let path = lookup_path(&topic_name(0)) + STALE_PARAM;
     wait_until_listed(http, &path, nsqds).await?;
     context
         .measure_lookups(ALL_PENDING_WORKLOAD, http, &[path])
         .await
+}
+
+/// Connects all nsqds at once, each to one lookupd after the other, as nsqd does. Returns when all lookupds list them.
+async fn connect_to_all(target: &Target, nsqds: usize) -> Result<(Vec<Session>, Vec<Failures>)> {
+    let joins = (0..nsqds).map(|number| {
+        let addresses: Vec<SocketAddr> = target.members.iter().map(|member| member.tcp).collect();
+        async move {
+            let mut sessions = Vec::new();
+            for address in addresses {
+                sessions.push(connect_nsqd(address, host_name(number)).await?);
+            }
+            Ok(sessions)
+        }
+    });
+    let sessions = load::try_join_all(joins).await?;
+    for member in &target.members {
+        wait_until_listed(member.http, &last_topic_path(), nsqds).await?;
+    }
+    Ok(sessions.into_iter().flatten().unzip())
+}
+
+/// Measures how long the remaining lookupds list nsqds that stop while one lookupd is down.
+pub(super) async fn run_stop(context: &mut ScenarioContext<'_>, nsqds: usize) -> Result<()> {
+    let (sessions, _) = connect_to_all(&context.target, nsqds).await?;
+    let [remaining @ .., dead] = &mut context.target.members[..] else {
+        return Ok(());
+    };
+    if remaining.is_empty() {
+        return Ok(());
+    }
+    dead.process.kill()?;
+    tokio::time::sleep(AWAY_DELAY).await;
+    let started = Instant::now();
+    drop(sessions);
+    for member in remaining {
+        wait_for_lookup(
+            "the nsqds to be unlisted",
+            member.http,
+            &last_topic_path(),
+            |count| count == 0,
+        )
+        .await?;
+    }
+    context.record_elapsed(STOP_WORKLOAD, "s", started);
+    Ok(())
+}
+
+fn host_name(number: usize) -> String {
+    format!("nsqd-{number}.example.org")
+}
+
+/// A lookup of the topic that each nsqd registers last.
+fn last_topic_path() -> String {
+    lookup_path(&topic_name(REGISTRY_SIZE.topic_count() - 1)) + "&consistency=linearizable"
 }
 
 fn kill_others(context: &mut ScenarioContext<'_>, survivor: usize) -> Result<()> {

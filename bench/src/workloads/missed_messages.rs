@@ -1,4 +1,4 @@
-//! Counts the real nsqds at which a channel misses messages, when new nsqds start beside their publishers.
+//! Counts the real nsqds at which a channel misses messages, when nsqds start beside their publishers.
 //!
 //! The lookupds know the channels beforehand: raftlookupd from `apply`, and nsqlookupd from a script that runs whenever
 //! it has started. An nsqd that creates the topic without asking a lookupd keeps the messages until the topic has a
@@ -26,6 +26,9 @@ const NSQDS: usize = 6;
 const TOPIC: &str = "orders";
 const CHANNELS: usize = 3;
 
+/// The metadata of an nsqd with an empty disk.
+const NO_TOPICS: &str = r#"{"topics":[]}"#;
+
 /// The last channel has no consumer during the run, like the channel of a batch job.
 const CONSUMED_CHANNELS: usize = 2;
 
@@ -35,11 +38,18 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(10);
 /// go-nsq's default is a minute, which would only make the run longer.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Each consumer polls when it starts, so a deployment of many consumers polls this often.
+const STARTING_CONSUMERS_INTERVAL: Duration = Duration::from_millis(100);
+
 /// How much later the late programs start.
 const START_DELAY: Duration = Duration::from_secs(2);
 
-/// How long a lookupd has been hanging when the nsqds start. This is enough to elect another leader.
-const HANG_DELAY: Duration = Duration::from_secs(5);
+/// How long a lookupd has been hanging when the nsqds start. This is enough to elect another leader, and for that leader
+/// to record the member as away.
+const HANG_DELAY: Duration = Duration::from_secs(6);
+
+/// How soon a container is back.
+const REPLACEMENT_DELAY: Duration = Duration::from_millis(500);
 
 /// The time that the nsqds get to copy the last messages to their channels.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,14 +65,35 @@ pub(crate) enum Startup {
     LookupdHangs,
     /// Everything starts after a power failure, and the lookupds are last.
     AllAtOnce,
+    /// The nsqds stop and return at their addresses. The consumers start with them, and the publishers later.
+    Replaced(Absence, Disk),
+}
+
+/// Why one lookupd does not see the nsqds stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Absence {
+    /// Its machine does not respond.
+    Down,
+    Restarted,
+}
+
+/// What an nsqd returns with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Disk {
+    Kept,
+    Empty,
 }
 
 impl Startup {
-    pub(super) const ALL: [Startup; 4] = [
+    pub(super) const ALL: [Startup; 8] = [
         Startup::PublishersLater,
         Startup::PublishersFirst,
         Startup::LookupdHangs,
         Startup::AllAtOnce,
+        Startup::Replaced(Absence::Down, Disk::Kept),
+        Startup::Replaced(Absence::Down, Disk::Empty),
+        Startup::Replaced(Absence::Restarted, Disk::Kept),
+        Startup::Replaced(Absence::Restarted, Disk::Empty),
     ];
 
     pub(super) fn workload(self) -> &'static str {
@@ -71,6 +102,10 @@ impl Startup {
             Startup::PublishersFirst => "missed-publishers-first",
             Startup::LookupdHangs => "missed-lookupd-hangs",
             Startup::AllAtOnce => "missed-all-at-once",
+            Startup::Replaced(Absence::Down, Disk::Kept) => "missed-down-kept-disk",
+            Startup::Replaced(Absence::Down, Disk::Empty) => "missed-down-empty-disk",
+            Startup::Replaced(Absence::Restarted, Disk::Kept) => "missed-restarted-kept-disk",
+            Startup::Replaced(Absence::Restarted, Disk::Empty) => "missed-restarted-empty-disk",
         }
     }
 }
@@ -80,8 +115,10 @@ pub(super) async fn run(
     program: &Path,
     startup: Startup,
 ) -> Result<()> {
-    // The consumers ask the first lookupd, so another one has to hang.
-    if startup == Startup::LookupdHangs && context.target.members.len() == 1 {
+    // The consumers ask the first lookupd, so another one has to fail.
+    if matches!(startup, Startup::LookupdHangs | Startup::Replaced(..))
+        && context.target.members.len() == 1
+    {
         return Ok(());
     }
     if context.target.kind == TargetKind::Raftlookupd {
@@ -89,13 +126,20 @@ pub(super) async fn run(
     }
     run_script(&context.target).await?;
     let mut nsqds = (0..NSQDS)
-        .map(|_| context.target.prepare_nsqd(program, r#"{"topics":[]}"#))
+        .map(|_| context.target.prepare_nsqd(program, NO_TOPICS))
         .collect::<Result<Vec<_>>>()?;
-    let consumers = connect_consumers(context.target.members[0].http);
+    let mut lookup_interval = LOOKUP_INTERVAL;
+    if let Startup::Replaced(absence, disk) = startup {
+        run_predecessors(&mut context.target, &mut nsqds, absence, disk).await?;
+        lookup_interval = STARTING_CONSUMERS_INTERVAL;
+    }
+    let consumers = connect_consumers(context.target.members[0].http, lookup_interval);
     let (mut publishers, _consumers) = tokio::try_join!(
         start(&mut context.target, &mut nsqds, startup),
         with_timeout("the consumers to find all nsqds", consumers),
     )?;
+    // Consumers can be there before the first message.
+    sleep(START_DELAY).await;
     publishers.shutdown().await;
     let count = count_nsqds_with_missed_messages(&nsqds).await?;
     context.record(startup.workload(), "nsqds", count as f64);
@@ -108,14 +152,62 @@ async fn run_script(target: &Target) -> Result<()> {
         return Ok(());
     }
     for member in &target.members {
-        for channel in (0..CHANNELS).map(channel_name) {
-            let path = format!("/channel/create?topic={TOPIC}&channel={channel}");
-            let (status, _) = post_once(member.http, &path).await?;
-            if status != 200 {
-                return Err(Error::UnexpectedResponse(format!("{status} to {path}")));
-            }
+        create_channels(member.http).await?;
+    }
+    Ok(())
+}
+
+/// Creates the topic with its channels, at a lookupd or an nsqd.
+async fn create_channels(address: SocketAddr) -> Result<()> {
+    let channels = (0..CHANNELS).map(|number| {
+        format!(
+            "/channel/create?topic={TOPIC}&channel={}",
+            channel_name(number)
+        )
+    });
+    for path in std::iter::once(format!("/topic/create?topic={TOPIC}")).chain(channels) {
+        let (status, _) = post_once(address, &path).await?;
+        if status != 200 {
+            return Err(Error::UnexpectedResponse(format!("{status} to {path}")));
         }
     }
+    Ok(())
+}
+
+/// Has the nsqds listed with their channels, and stops them while the last lookupd is absent.
+async fn run_predecessors(
+    target: &mut Target,
+    nsqds: &mut [NsqdProcess],
+    absence: Absence,
+    disk: Disk,
+) -> Result<()> {
+    start_nsqds(nsqds).await?;
+    for nsqd in &*nsqds {
+        create_channels(nsqd.http).await?;
+    }
+    // The nsqds register with every lookupd meanwhile, and write their metadata.
+    sleep(START_DELAY).await;
+    let last = target.members.len() - 1;
+    let lookupd = &mut target.members[last].process;
+    match absence {
+        Absence::Down => {
+            lookupd.signal(Signal::STOP)?;
+            sleep(HANG_DELAY).await;
+        }
+        Absence::Restarted => {
+            lookupd.kill()?;
+            lookupd.start()?;
+            target.wait_until_ready().await?;
+            run_script(target).await?;
+        }
+    }
+    for nsqd in nsqds {
+        nsqd.process.kill()?;
+        if disk == Disk::Empty {
+            nsqd.write_metadata(NO_TOPICS)?;
+        }
+    }
+    sleep(REPLACEMENT_DELAY).await;
     Ok(())
 }
 
@@ -126,7 +218,7 @@ async fn start(
     startup: Startup,
 ) -> Result<JoinSet<()>> {
     match startup {
-        Startup::PublishersLater => {
+        Startup::PublishersLater | Startup::Replaced(..) => {
             start_nsqds(nsqds).await?;
             sleep(START_DELAY).await;
             Ok(start_publishers(nsqds))
@@ -189,19 +281,31 @@ async fn publish(nsqd: SocketAddr) {
 }
 
 /// Subscribes to the consumed channels at each nsqd that the lookupd lists, until it has listed all nsqds.
-async fn connect_consumers(lookupd: SocketAddr) -> Result<BTreeMap<u16, Vec<Client>>> {
-    let mut consumers = BTreeMap::<_, Vec<_>>::new();
+async fn connect_consumers(
+    lookupd: SocketAddr,
+    interval: Duration,
+) -> Result<BTreeMap<u16, Vec<Client>>> {
+    let mut consumers = BTreeMap::new();
     while consumers.len() < NSQDS {
-        sleep(LOOKUP_INTERVAL).await;
-        for port in listed_ports(lookupd, TOPIC).await {
-            let nsqd = SocketAddr::new(lookupd.ip(), port);
-            let clients = consumers.entry(port).or_default();
-            for channel in (clients.len()..CONSUMED_CHANNELS).map(channel_name) {
-                clients.push(Client::subscribe(nsqd, TOPIC, &channel).await?);
+        sleep(interval).await;
+        let mut ports = listed_ports(lookupd, TOPIC).await;
+        ports.retain(|port| !consumers.contains_key(port));
+        for port in ports {
+            // A listed nsqd may not be running. A consumer then tries again after its next poll.
+            if let Ok(clients) = subscribe(SocketAddr::new(lookupd.ip(), port)).await {
+                consumers.insert(port, clients);
             }
         }
     }
     Ok(consumers)
+}
+
+async fn subscribe(nsqd: SocketAddr) -> Result<Vec<Client>> {
+    let mut clients = Vec::new();
+    for channel in (0..CONSUMED_CHANNELS).map(channel_name) {
+        clients.push(Client::subscribe(nsqd, TOPIC, &channel).await?);
+    }
+    Ok(clients)
 }
 
 /// The used fields of nsqd's /stats for one topic.

@@ -6,6 +6,7 @@
 //!
 //! - A channel that is declared before an nsqd first starts delivers each message that the nsqd accepts, even if
 //!   members are down at the start, and a consumer of another channel subscribes as soon as the nsqd is listed.
+//! - That also holds for an nsqd that replaces another at its address, while a member is down or has just restarted.
 //! - A channel that is declared later reaches every nsqd, and delivers each message from then on.
 //! - A deleted channel returns neither to the registry nor to an nsqd.
 //! - No topic stays paused.
@@ -39,6 +40,11 @@ enum Step {
     RemoveNsqd,
     /// The nsqd is down while a channel is declared.
     RestartNsqd,
+    /// The nsqd returns at its address, while one member is absent.
+    ReplaceNsqd {
+        absence: Absence,
+        keeps_disk: bool,
+    },
     /// Kills a member, after it has restarted the one that was killed before.
     KillMember,
 }
@@ -51,7 +57,17 @@ enum Outage {
     Killed(usize),
 }
 
+/// Why a member has not seen an nsqd stop.
+#[derive(Debug, Clone, Copy)]
+enum Absence {
+    Killed,
+    Restarted,
+}
+
 const MEMBERS: usize = 3;
+
+/// Shorter than the 45 seconds that an nsqd has to reconnect if no member has seen it stop.
+const UNLIST_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// For the HTTP port of each nsqd that runs or is about to start, the messages that each channel must deliver.
 type Owed = Mutex<BTreeMap<u16, BTreeMap<String, Vec<String>>>>;
@@ -77,15 +93,6 @@ impl Nsqd {
         self.process.post("/topic/delete?topic=probe");
     }
 
-    fn is_listed_by(&self, member: &Member) -> bool {
-        let response = member.get("/lookup?topic=orders");
-        response.is_some_and(|response| {
-            let listing = response.json();
-            let mut producers = listing["producers"].as_array().into_iter().flatten();
-            producers.any(|producer| producer["tcp_port"] == self.process.tcp_port)
-        })
-    }
-
     /// Subscribes, and leaves without taking a message. If the channel is missing, this creates it, and the channel
     /// gets all messages that wait in the topic.
     fn subscribe(&self, channel: &str) {
@@ -96,6 +103,15 @@ impl Nsqd {
         stream.read_exact(&mut response).unwrap();
         assert!(response.ends_with(b"OK"), "{response:?}");
     }
+}
+
+fn lists(member: &Member, tcp_port: u16) -> bool {
+    let response = member.get("/lookup?topic=orders");
+    response.is_some_and(|response| {
+        let listing = response.json();
+        let mut producers = listing["producers"].as_array().into_iter().flatten();
+        producers.any(|producer| producer["tcp_port"] == tcp_port)
+    })
 }
 
 struct Site<'a> {
@@ -150,8 +166,7 @@ fn start_cluster(directory: &Path) -> Cluster {
 impl Site<'_> {
     /// Runs a command as the operator, who repeats it until it succeeds.
     fn command(&self, line: &str) -> CommandOutput {
-        // An nsqd that stops soon after a member's restart stays listed for 45 seconds, and counts as left until then.
-        let deadline = Instant::now() + Duration::from_secs(45) + WAIT_TIMEOUT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let mut shell = Command::new("sh");
             shell
@@ -202,8 +217,16 @@ impl Site<'_> {
     /// Starts an nsqd that owes all its messages to these channels, and waits until it has accepted one. The publisher
     /// is already trying, so the topic may be created before the nsqd has reached any member.
     fn start_nsqd(&mut self, directory: TempDir, channels: BTreeSet<String>) {
-        let tcp_port = free_port();
-        let http_port = free_port();
+        self.start_nsqd_at(free_port(), free_port(), directory, channels);
+    }
+
+    fn start_nsqd_at(
+        &mut self,
+        tcp_port: u16,
+        http_port: u16,
+        directory: TempDir,
+        channels: BTreeSet<String>,
+    ) {
         let messages = channels.into_iter().map(|channel| (channel, Vec::new()));
         self.owed.lock().insert(http_port, messages.collect());
         let mut flags = vec![format!("--data-path={}", directory.path().display())];
@@ -229,7 +252,7 @@ impl Site<'_> {
         wait_until("a member lists the new nsqd", || {
             (0..MEMBERS)
                 .filter(|index| Some(*index) != hanging)
-                .any(|index| nsqd.is_listed_by(&self.cluster.members[index]))
+                .any(|index| lists(&self.cluster.members[index], nsqd.process.tcp_port))
         });
         nsqd.subscribe(self.declared.first().unwrap());
     }
@@ -259,6 +282,38 @@ impl Site<'_> {
             }
         }
         self.restart_members();
+    }
+
+    fn replace_nsqd(&mut self, index: usize, member: usize, absence: Absence, keeps_disk: bool) {
+        self.restart_members();
+        let NsqProcess {
+            tcp_port,
+            http_port,
+            ..
+        } = self.nsqds[index].process;
+        self.cluster.members[member].kill();
+        if let Absence::Restarted = absence {
+            self.cluster.members[member].start();
+            self.cluster.wait_ready();
+        }
+        let mut directory = self.stop_nsqd(index);
+        let stopped_at = Instant::now();
+        wait_until("no member lists the stopped nsqd", || {
+            !self
+                .cluster
+                .members
+                .iter()
+                .any(|member| lists(member, tcp_port))
+        });
+        assert!(
+            stopped_at.elapsed() < UNLIST_TIMEOUT,
+            "the nsqd was given time to reconnect"
+        );
+        if !keeps_disk {
+            directory = tempfile::tempdir().unwrap();
+        }
+        self.start_nsqd_at(tcp_port, http_port, directory, self.declared.clone());
+        self.subscribe_when_listed(None);
     }
 
     /// Waits until every nsqd has all declared channels, and owes its further messages to them.
@@ -347,6 +402,17 @@ impl Site<'_> {
                     self.subscribe_when_listed(None);
                 }
             }
+            Step::ReplaceNsqd {
+                absence,
+                keeps_disk,
+            } => {
+                self.replace_nsqd(
+                    random.index(self.nsqds.len()),
+                    random.index(MEMBERS),
+                    absence,
+                    keeps_disk,
+                );
+            }
             Step::KillMember => {
                 self.restart_members();
                 self.cluster.members[random.index(MEMBERS)].kill();
@@ -401,6 +467,12 @@ fn history(random: &mut Random) -> Vec<Step> {
     let mut shuffled = [Delete, RemoveNsqd, RestartNsqd, KillMember].repeat(2);
     shuffled.extend([Declare, AddNsqd]);
     shuffled.extend([Hanging, Killed(1), Killed(2), Killed(MEMBERS)].map(AddNsqdDuring));
+    for absence in [Absence::Killed, Absence::Restarted] {
+        shuffled.extend([true, false].map(|keeps_disk| Step::ReplaceNsqd {
+            absence,
+            keeps_disk,
+        }));
+    }
     shuffled.sort_by_cached_key(|_| random.below(1000));
     // The first consumer can only take messages away from other channels if there are several.
     let first = [Declare, Declare, AddNsqd, AddNsqd, AddNsqd];
