@@ -62,6 +62,9 @@ impl Owner {
                 until: now.monotonic + RECONNECT_GRACE_PERIOD,
             };
         }
+        if state.remote_removals.take_attachment() {
+            state.start_full_scan();
+        }
         state.sessions.push(session);
         let opened = Session::new(id.clone(), remote_address, info, now.cluster, now.monotonic);
         self.sessions.insert(session, opened);
