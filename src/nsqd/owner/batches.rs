@@ -466,9 +466,11 @@ impl Owner {
                 .sessions
                 .get(&session)
                 .is_some_and(|session| session.claims.contains(topic, channel.as_deref()));
-            if wants {
-                self.update_session(session, |session| session.confirm(&name, last_register));
-            }
+            // If the channel was unregistered since, its topic is what is left of the REGISTER.
+            let confirmed = (topic.clone(), channel.clone().filter(|_| wants));
+            self.update_session(session, |session| {
+                session.confirm(&confirmed, last_register)
+            });
         }
         self.requeue_if_unconfirmed(id, name.clone());
         let (Some(producer), Some(local)) = (self.producers.get_mut(id), self.local) else {

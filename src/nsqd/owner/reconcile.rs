@@ -156,7 +156,8 @@ impl Reconciler<'_> {
         &mut self,
         name: SharedRegistrationKey,
     ) -> Option<(Event, ProposedChange)> {
-        if self.producer.undecided.contains(&name) {
+        let undecided = &self.producer.undecided;
+        if undecided.contains(&name) || undecided.affects(&name) && !self.is_recorded(&name) {
             // The registry does not show the outcome yet, so the name is compared once that change is applied.
             self.producer.blocked.registered.insert(name);
             return None;
