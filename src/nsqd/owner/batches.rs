@@ -562,10 +562,16 @@ impl Owner {
         producer
             .remote_removals
             .record(name.clone(), at, !producer.sessions.is_empty());
+        let mut has_reconnected = false;
         for session in &producer.sessions {
             if let Some(session) = self.sessions.get_mut(session) {
                 session.recorded_until = None;
+                has_reconnected |= session.identified_at > at;
             }
+        }
+        // A member that catches up applies removals from before its sessions began.
+        if name.is_none() && has_reconnected && producer.restore_attachment() {
+            self.enqueue(&id);
         }
         // An nsqd that was heard since is alive, and must not be unlisted until the next check.
         let wanted = self.wanted(&id, db);

@@ -62,9 +62,7 @@ impl Owner {
                 until: now.monotonic + RECONNECT_GRACE_PERIOD,
             };
         }
-        if state.remote_removals.take_attachment() {
-            state.start_full_scan();
-        }
+        state.restore_attachment();
         state.sessions.push(session);
         let opened = Session::new(id.clone(), remote_address, info, now.cluster, now.monotonic);
         self.sessions.insert(session, opened);
@@ -181,9 +179,8 @@ impl Owner {
             withdrawn.channels = channels.unwrap_or_default();
         }
         if let Some(producer) = self.producers.get_mut(&id)
-            && producer.remote_removals.take_attachment()
+            && producer.restore_attachment()
         {
-            producer.start_full_scan();
             self.enqueue(&id);
         }
         self.withdraw(session, &id, name, withdrawn, db, can_commit)
@@ -218,10 +215,7 @@ impl Owner {
             producer.start_full_scan();
             changed = true;
         }
-        if producer.remote_removals.take_attachment() {
-            producer.start_full_scan();
-            changed = true;
-        }
+        changed |= producer.restore_attachment();
         let wanted = producer
             .remote_removals
             .take_names(|(topic, channel)| state.claims.contains(topic, channel.as_deref()));

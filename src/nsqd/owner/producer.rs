@@ -247,6 +247,15 @@ impl ProducerState {
         self.is_active = true;
     }
 
+    /// Has everything recorded again if another member's event has removed the attachment. Returns whether it has.
+    pub(super) fn restore_attachment(&mut self) -> bool {
+        let was_removed = self.remote_removals.take_attachment();
+        if was_removed {
+            self.start_full_scan();
+        }
+        was_removed
+    }
+
     pub(super) fn withdraw_all(&mut self, claims: Claims) {
         self.withdrawn.extend(
             claims
