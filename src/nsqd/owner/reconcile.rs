@@ -89,6 +89,9 @@ impl Reconciler<'_> {
             // The cluster believes that the nsqd has stopped. The connection may be half-open, so only a command or a
             // PING proves otherwise.
             (Some(_), _) if self.producer.remote_removals.is_attachment_removed() => {
+                // The claims that these would release went with the attachment.
+                self.producer.withdrawn.clear();
+                self.producer.unregistered.clear();
                 ReconcileStep::Idle
             }
             // A read-only member cannot attach, but must still unlist what the nsqd no longer has.
