@@ -160,7 +160,15 @@ impl Reconciler<'_> {
         name: SharedRegistrationKey,
     ) -> Option<(Event, ProposedChange)> {
         let undecided = &self.producer.undecided;
-        if undecided.contains(&name) || undecided.affects(&name) && !self.is_recorded(&name) {
+        // The claim of a channel includes its topic, and a second claim could undo a deletion. But a command that needs
+        // only a barrier does not wait, because a busy session may always have some undecided channel.
+        let needs_barrier = || {
+            self.producer
+                .waiters
+                .contains_key(&WaitCondition::Claim(name.clone()))
+                && self.is_recorded(&name)
+        };
+        if undecided.contains(&name) || undecided.affects(&name) && !needs_barrier() {
             // The registry does not show the outcome yet, so the name is compared once that change is applied.
             self.producer.blocked.registered.insert(name);
             return None;
