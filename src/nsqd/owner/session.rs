@@ -67,17 +67,6 @@ impl Claims {
         }
     }
 
-    /// Removes a name that the registry now has. A recorded channel implies its topic, which stays only for other
-    /// channels.
-    pub(super) fn remove_recorded(&mut self, (topic, channel): &SharedRegistrationKey) {
-        if let Some(channel) = channel {
-            self.remove_channel(topic, channel);
-        }
-        if self.0.get(topic).is_some_and(Channels::is_empty) {
-            self.0.remove(topic);
-        }
-    }
-
     /// The first channel of a topic.
     pub(super) fn first_channel(&self, topic: &str) -> Option<&Arc<str>> {
         self.0.get(topic)?.keys().next()
@@ -251,7 +240,16 @@ impl Session {
             .is_some_and(|unconfirmed| unconfirmed.number <= last_register)
         {
             self.remove_unconfirmed(name);
-            self.overdue.remove_recorded(name);
+            let (topic, channel) = name;
+            if let Some(channel) = channel {
+                self.overdue.remove_channel(topic, channel);
+            }
+            // A recorded channel implies its topic, which stays only for other channels or a REGISTER of its own.
+            if self.overdue.first_channel(topic).is_none()
+                && !self.is_unconfirmed(&(topic.clone(), None))
+            {
+                self.overdue.remove_topic(topic);
+            }
         }
     }
 
