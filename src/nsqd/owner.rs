@@ -187,6 +187,13 @@ struct LocalMember {
     started_at: MonotonicTime,
 }
 
+impl LocalMember {
+    fn is_first_batch_applied(self, db: &RegistrationDb) -> bool {
+        db.member(self.member)
+            .is_some_and(|row| row.incarnation == self.incarnation)
+    }
+}
+
 /// A proposed batch that is not applied here yet.
 #[derive(Debug)]
 struct InFlightBatch {

@@ -298,7 +298,10 @@ impl Owner {
         self.begin_work();
         let producer = self.producers.get_mut(id)?;
         if let (ReceiptKind::Attach(_), Some((local, db))) = (&receipt.kind, self.local.zip(db)) {
-            producer.begin_attachment(db.recorded_attachment(local.member, id).is_none());
+            // Before the first batch, the registry may not show all that earlier incarnations have recorded.
+            let is_new = local.is_first_batch_applied(db)
+                && db.recorded_attachment(local.member, id).is_none();
+            producer.begin_attachment(is_new);
         }
         producer.undecided.insert(&receipt.change());
         producer.queued_receipt_bytes += receipt.bytes();

@@ -221,8 +221,7 @@ impl Owner {
 
     fn release_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {
         // Before the first batch of this incarnation is applied, the clock may not be the cluster's.
-        let member = db.member(local.member);
-        if member.is_none_or(|row| row.incarnation != local.incarnation) {
+        if !local.is_first_batch_applied(db) {
             return;
         }
         let timeout = to_millis(self.settings.inactive_producer_timeout);
