@@ -49,8 +49,8 @@ pub struct CheckerState {
     detached_at: [Option<(Time, Time)>; PRODUCER_COUNT],
     /// When a member was last recorded as away, restarted or removed.
     absence_recorded_at: Time,
-    /// When a name was released at a present member, unless it was claimed again.
-    released_at: BTreeMap<(usize, Name), Time>,
+    /// When a present member proposed the release of a name, and when that was committed, unless it was claimed again.
+    released_at: BTreeMap<(usize, Name), (Time, Time)>,
     /// For each member, its incarnations and when their first batches were committed.
     incarnation_starts: BTreeMap<MemberId, Vec<(u64, Time)>>,
     /// When a request to delete each name was last committed, whether or not the name was listed.
@@ -183,17 +183,25 @@ impl World {
             }
             self.checker.events_in_window += batch.events.len();
             let node_index = self.node_index_of(batch.member);
+            let clock_lag = node_index.map_or(0, |index| self.nodes[index].clock_lag);
+            let proposed_at = batch.at + clock_lag - START_CLOCK_MS;
             for event in &batch.events {
-                self.before_event(node_index, event, entry);
+                self.before_event(node_index, proposed_at, event, entry);
             }
         }
         self.checker.events_in_window += entry.leader_events.len();
         for event in &entry.leader_events {
-            self.before_event(None, event, entry);
+            self.before_event(None, self.now, event, entry);
         }
     }
 
-    fn before_event(&mut self, node_index: Option<usize>, event: &Event, entry: &Proposal) {
+    fn before_event(
+        &mut self,
+        node_index: Option<usize>,
+        proposed_at: Time,
+        event: &Event,
+        entry: &Proposal,
+    ) {
         match event {
             Event::Attach { producer, .. } => {
                 self.checker.detached_at[producer_index(producer)] = None;
@@ -224,11 +232,12 @@ impl World {
                 let name = Name::find(topic, channel.as_deref());
                 self.record_remote_removal(node_index, producer);
                 // The remaining older session may not have registered the newer ones' names.
-                let remaining_sessions = node_index
-                    .map(|node_index| self.sessions_at(node_index, producer))
-                    .unwrap_or_default();
-                let is_old = |id: &ConnectionId| !self.connections[*id].is_open_at_client;
-                if remaining_sessions.iter().any(is_old) {
+                let is_old = |session: &Connection| {
+                    (Some(session.node_index), session.producer) == (node_index, producer)
+                        && !session.is_open_at_client
+                        && (session.session.is_some() || session.changed_at > proposed_at)
+                };
+                if self.connections.iter().any(is_old) {
                     self.checker
                         .released_by_old_session
                         .extend(name.with_channels().map(|name| (producer, Name(name))));
@@ -237,7 +246,9 @@ impl World {
                 }
                 if node_index.is_some_and(|node_index| self.is_present(node_index, producer)) {
                     for below in name.with_channels().map(Name) {
-                        self.checker.released_at.insert((producer, below), self.now);
+                        self.checker
+                            .released_at
+                            .insert((producer, below), (proposed_at, self.now));
                     }
                 }
             }
@@ -764,7 +775,7 @@ impl World {
                     && session.oracle.state_of(*name).wanted == Wanted::No
                     && self.is_recorded(there, producer, *name)
                     && !(0..MEMBER_COUNT).any(holds)
-                    && released_at.is_none_or(|at| *at < session.last_ping)
+                    && released_at.is_none_or(|(_, at)| *at < session.last_ping)
             };
             stale = stale.or(Name::all()
                 .find(is_stale)
@@ -841,7 +852,8 @@ impl World {
                 ));
             }
             for name in Name::all() {
-                let Some(released_at) = self.checker.released_at.get(&(producer, name)).copied()
+                let Some((proposed_at, released_at)) =
+                    self.checker.released_at.get(&(producer, name)).copied()
                 else {
                     continue;
                 };
@@ -856,7 +868,7 @@ impl World {
                 };
                 let is_still_wanted = is_still_wanted || (0..MEMBER_COUNT).any(holds);
                 if !is_still_wanted
-                    && died <= released_at
+                    && died <= proposed_at
                     && released_or_ended + NAME_REMOVAL_TIMEOUT < self.now
                     && self.is_recorded(node_index, producer, name)
                 {

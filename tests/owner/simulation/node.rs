@@ -60,7 +60,8 @@ pub struct Node {
     caught_up_at: Time,
     /// The end of its last pause.
     pub resumed_at: Time,
-    /// When its process last died.
+    /// When its process last started, and when it last died.
+    pub started_at: Time,
     pub died_at: Time,
     pub rng: Random,
     pub excuses: Exemptions,
@@ -105,6 +106,7 @@ impl Node {
             last_contact: 0,
             caught_up_at: 0,
             resumed_at: 0,
+            started_at: 0,
             died_at: 0,
             rng,
             excuses: Exemptions::default(),
@@ -138,6 +140,7 @@ impl World {
             return;
         }
         node.is_up = true;
+        node.started_at = self.now;
         node.start_count += 1;
         node.excuses.forget_registers();
         node.grace_period = GracePeriod::default();

@@ -49,7 +49,12 @@ impl SessionOracle {
         self.0[name.0] = fresh(name, false);
         let topic = name.topic();
         if topic != name && self.state_of(topic).wanted != Wanted::Yes {
-            self.0[topic.0] = fresh(topic, true);
+            // The topic's own REGISTER may still wait for its response.
+            let was_deleted = self.state_of(topic).was_deleted;
+            self.0[topic.0] = NameState {
+                was_deleted,
+                ..fresh(topic, true)
+            };
         }
     }
 

@@ -115,11 +115,14 @@ impl World {
         let is_last_word = !lookup.is_superseded && session.session.is_some();
         let must_be_listed =
             lookup.is_register && is_live && !was_deleted && (is_last_word || is_persistent(name));
+        // A repeated name has no event, so it becomes pending if an earlier deletion is applied only afterwards.
+        let repeats_deleted_name = was_deleted && !session.oracle.state_of(name).was_deleted;
         if is_slow {
             self.report_violation("slow", format!("a lookup of {name:?}"));
         } else if must_be_listed && !self.shows(node_index, name) {
             self.report_violation("missed", format!("{name:?} at node {node_index}"));
-        } else if must_be_committed && is_last_word {
+        } else if must_be_committed && is_last_word && !(lookup.is_register && repeats_deleted_name)
+        {
             // From here on, `OK` means what it means after a commit.
             if lookup.is_register {
                 self.check_acknowledged(connection, name);

@@ -76,6 +76,7 @@ impl World {
         };
         trace!(self, "node {} leads no longer", leader.node_index);
         self.earlier_leader_time += self.now - self.leader_since;
+        self.leader_lost_at = self.now;
         self.epoch += 1;
         // The next leader may commit its last entry.
         if leader.is_busy && self.conditions.has_message_loss && self.rng.percent_chance(50) {
@@ -105,7 +106,9 @@ impl World {
         }
         let leader_index = self.rng.pick(&candidates);
         trace!(self, "node {leader_index} leads");
-        let last_leader_contact = Some(self.nodes[leader_index].last_contact).filter(|at| *at > 0);
+        // In Raft, a member that has fallen behind cannot win. A new process knows nothing of the previous leader.
+        let last_leader_contact =
+            Some(self.leader_lost_at).filter(|at| *at > self.nodes[leader_index].started_at);
         self.leader = Some(Leader {
             node_index: leader_index,
             failure_detector: FailureDetector::new(self.now, last_leader_contact),

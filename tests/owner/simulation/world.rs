@@ -99,6 +99,7 @@ pub struct World {
     pub epoch: u32,
     /// Since when there has been a leader with a quorum.
     pub leader_since: Time,
+    pub leader_lost_at: Time,
     /// The total time with earlier leaders.
     pub earlier_leader_time: Time,
     pub membership: BTreeSet<MemberId>,
@@ -169,6 +170,7 @@ impl World {
             leader: None,
             epoch: 0,
             leader_since: 0,
+            leader_lost_at: 0,
             earlier_leader_time: 0,
             membership: (1..=MEMBER_COUNT as MemberId).collect(),
             last_member_id: MEMBER_COUNT as MemberId,
