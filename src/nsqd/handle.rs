@@ -12,7 +12,7 @@ mod verdicts;
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use raftlookupd_raft::NodeHandle;
@@ -23,8 +23,8 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use crate::metrics::{Metrics, SessionCounts};
 use crate::nsqd::owner::{
-    CloseReason, CommandReply, Now, Owner, OwnerSettings, ReceiptId, ReceiptScope, Register,
-    STALL_TIMEOUT, SessionId, Verdict,
+    CloseReason, CommandReply, EMPTY_REGISTRY, Now, Owner, OwnerSettings, ReceiptId, ReceiptScope,
+    Register, STALL_TIMEOUT, SessionId, Verdict,
 };
 use crate::nsqd::shared_scans::SharedScans;
 use state::OwnerState;
@@ -43,9 +43,6 @@ const MAX_STALENESS: Duration = Duration::from_secs(3);
 
 /// How often a stopping member checks whether its receipts are committed.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// Stands in for the registry of a member that has none to serve.
-static EMPTY_REGISTRY: LazyLock<RegistrationDb> = LazyLock::new(RegistrationDb::new);
 
 /// A handle to the owner of this member's sessions. Clones share the owner.
 #[derive(Clone)]

@@ -110,7 +110,7 @@ mod waiting;
 mod wanted;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use raftlookupd_raft::owner::{DisconnectTimes, GracePeriod};
@@ -135,6 +135,9 @@ const MAX_IN_FLIGHT_BATCHES: usize = 64;
 
 /// A member that has been unable to commit for this long answers every command at once. An election takes less time.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Stands in for the registry of a member that has none to serve.
+pub static EMPTY_REGISTRY: LazyLock<RegistrationDb> = LazyLock::new(RegistrationDb::new);
 
 /// Owns the sessions of one member.
 #[derive(Debug)]

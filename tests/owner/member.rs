@@ -2,7 +2,8 @@
 //! between them.
 
 use raftlookupd::nsqd::owner::{
-    Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope, Register, SessionId,
+    EMPTY_REGISTRY, Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope,
+    Register, SessionId,
 };
 use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
@@ -245,8 +246,7 @@ impl Member {
         query_context: QueryContext,
         has_quorum: bool,
     ) -> PendingRegistrations {
-        let no_registry = RegistrationDb::new();
-        let db = self.db.as_ref().unwrap_or(&no_registry);
+        let db = self.db.as_ref().unwrap_or(&EMPTY_REGISTRY);
         let mut scan = PendingScan::new(scope, query_context, has_quorum);
         loop {
             if let Some(pending) = scan.step(&self.owner, db) {

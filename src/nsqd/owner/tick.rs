@@ -12,7 +12,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 use crate::nsqd::owner::kept_claims::KeptClaims;
 use crate::nsqd::owner::producer::{AbsentScan, ProducerState, Withdrawal};
 use crate::nsqd::owner::session::Session;
-use crate::nsqd::owner::{CloseReason, Effect, MonotonicTime, Now};
+use crate::nsqd::owner::{CloseReason, EMPTY_REGISTRY, Effect, MonotonicTime, Now};
 use crate::nsqd::owner::{LocalMember, Owner, SessionId};
 use crate::text::durations::to_millis;
 
@@ -46,7 +46,6 @@ impl Owner {
             .map(|(id, _)| id.clone())
             .collect();
         self.check_cursor = ids.last().cloned();
-        let no_registry = RegistrationDb::new();
         // Without a quorum, the registry may be outdated about which attachments are absent.
         let with_absent = db.filter(|db| has_quorum && db.has_absent_attachments());
         for id in ids {
@@ -57,7 +56,7 @@ impl Owner {
             self.keep_orphans_of_silent_sessions(&id, db);
             self.check_producer(&id);
             self.count_unregistered(&id);
-            self.check_overdue(&id, db.unwrap_or(&no_registry));
+            self.check_overdue(&id, db.unwrap_or(&EMPTY_REGISTRY));
         }
         self.mark_unapplied();
         self.expire_closed_sessions();
