@@ -1,26 +1,19 @@
 //! Reads the configuration file: TOML, with the flags' names as keys and underscores for dashes.
 
+use std::any::TypeId;
 use std::path::Path;
 
 use clap::Arg;
+use raftlookupd_raft::Networks;
 use toml::{Table, Value};
 
 use crate::config::flags::{canonical_setting, config_key, declared_flags, type_name};
-use crate::config::{SourceSettings, Warning};
+use crate::config::initial_cluster::InitialCluster;
+use crate::config::{AnnounceAllowList, SourceSettings, Warning};
 use crate::error::{Error, Result};
 use crate::text::suggestion::closest_match;
 use crate::text::toml_file::{decode, explain_error};
 use crate::text::user_file;
-
-/// Flags whose value is a list separated by commas. In the file it can also be a list or, if its
-/// entries have the form `a=b`, a table.
-const LIST_FLAGS: [&str; 5] = [
-    "initial-cluster",
-    "tcp-allow",
-    "http-allow",
-    "peer-allow",
-    "announce-allow",
-];
 
 /// The smallest `registration_retention` without a unit, other than 0: a day. A user who writes a smaller integer means
 /// days or seconds, and reading it as milliseconds would remove every idle name at startup.
@@ -49,7 +42,7 @@ fn from_table(table: &Table) -> Result<SourceSettings> {
             Some(flag) if type_name(flag) == "bool" || flag.get_long() == Some("config") => {}
             Some(flag) => {
                 let name = flag.get_long().unwrap_or_default();
-                let value = to_flag_value(name, type_name(flag), value)?;
+                let value = to_flag_value(flag, value)?;
                 file.settings.push(canonical_setting(name, &value));
             }
             None if value.is_table() => file.warnings.push(Warning::Mistake(format!(
@@ -63,8 +56,9 @@ fn from_table(table: &Table) -> Result<SourceSettings> {
 }
 
 /// Converts a value to the form used on the command line.
-fn to_flag_value(name: &str, kind: &str, value: &Value) -> Result<String> {
-    let expected_form = match (kind, value) {
+fn to_flag_value(flag: &Arg, value: &Value) -> Result<String> {
+    let name = flag.get_long().unwrap_or_default();
+    let expected_form = match (type_name(flag), value) {
         (_, Value::String(text)) => return Ok(text.clone()),
         (_, Value::Integer(1..MIN_RETENTION_MILLIS)) if name == "registration-retention" => {
             "must have a unit, like \"30d\" or \"12h\": an integer would be milliseconds"
@@ -73,7 +67,7 @@ fn to_flag_value(name: &str, kind: &str, value: &Value) -> Result<String> {
         ("int", Value::Integer(number)) => return Ok(number.to_string()),
         ("on|off", Value::Boolean(is_on)) => return Ok(is_on.to_string()),
         _ if name == "log-level" => return Ok(value.to_string()),
-        _ if LIST_FLAGS.contains(&name) => match join_entries(value) {
+        _ if takes_list(flag) => match join_entries(value) {
             Some(list) => return Ok(list),
             None => "must be a comma-separated string, or a list of strings",
         },
@@ -86,6 +80,19 @@ fn to_flag_value(name: &str, kind: &str, value: &Value) -> Result<String> {
         value: value.to_string(),
         reason: expected_form.into(),
     })
+}
+
+/// Whether the flag's value is a list separated by commas. In the file it can also be a list or, if its entries have the
+/// form `a=b`, a table.
+fn takes_list(flag: &Arg) -> bool {
+    let lists = [
+        TypeId::of::<Networks>(),
+        TypeId::of::<AnnounceAllowList>(),
+        TypeId::of::<InitialCluster>(),
+    ];
+    lists
+        .iter()
+        .any(|list| flag.get_value_parser().type_id() == *list)
 }
 
 /// The entries of a list or table, separated by commas.
@@ -152,6 +159,13 @@ mod tests {
             ("data_path = '/data'", "--data-path=/data"),
             ("\u{feff}data_path = '/data'", "--data-path=/data"),
             ("http_allow = ['::1', '::2']", "--http-allow=::1,::2"),
+            ("tcp_allow = ['::1', '::2']", "--tcp-allow=::1,::2"),
+            ("peer_allow = ['::1', '::2']", "--peer-allow=::1,::2"),
+            ("repair_allow = ['::1', '::2']", "--repair-allow=::1,::2"),
+            (
+                "announce_allow = ['::1=a', '::2=b']",
+                "--announce-allow=::1=a,::2=b",
+            ),
             ("initial_cluster = ['a=h1:1', 'b=h2:1']", cluster),
             ("[initial_cluster]\na = 'h1:1'\nb = 'h2:1'", cluster),
             ("verbose = true\nversion = true\nconfig = '/missing'", ""),
