@@ -100,7 +100,7 @@ name that does not resolve.
 
 JSON fields: changes [{nsqd, added, dropped}] and skipped [{nsqd, reason}].
 Exit status: 0 done (without --yes: changes shown); 1 an nsqd could not be changed; 3 no endpoint responds;
-5 there is no such nsqd; 6 a member does not respond, so nothing can be dropped.")]
+5 there is no such nsqd; 6 nothing was changed, because --drop names a member, or a member does not respond.")]
     Update(UpdateArgs),
 }
 
@@ -205,7 +205,9 @@ async fn run_update(
         .collect();
     let planned = plan_changes(&members, &states, &other_connections, options);
     let mut changes: Vec<_> = verified.iter().zip(planned).collect();
-    changes.retain(|(_, change)| !change.is_empty());
+    // The exit status of a refusal promises that nothing was changed.
+    let permitted = check_drops(&states, &update.drop);
+    changes.retain(|(_, change)| permitted.is_ok() && !change.is_empty());
 
     let shown = changes.iter().map(|(nsqd, change)| {
         json!({ "nsqd": nsqd.name, "added": change.added, "dropped": change.dropped })
@@ -215,6 +217,7 @@ async fn run_update(
         .iter()
         .map(|(nsqd, change)| format_change(&nsqd.name, change, &members));
     print_result(output, &json_result, &lines.collect::<String>())?;
+    permitted?;
     let problems = unfixable_problems(&verified, &skipped, options);
     problems
         .iter()
@@ -243,6 +246,22 @@ async fn run_update(
     if update.yes && left_out > 0 {
         let reason = format!("{} left out", pluralize(left_out, "nsqd"));
         return Err(CliError::other(reason));
+    }
+    Ok(())
+}
+
+/// Refuses to drop the address of a member.
+fn check_drops(nsqds: &[NsqdState], addresses: &[String]) -> Result<(), CliError> {
+    for entry in nsqds.iter().flat_map(|nsqd| &nsqd.lookupds) {
+        if let Some(member) = &entry.member
+            && addresses.contains(&entry.address)
+        {
+            let reason = format!(
+                "cannot drop {}, because it is the member {member}; nothing was changed",
+                entry.address
+            );
+            return Err(CliError::new(FailureKind::Refused, reason));
+        }
     }
     Ok(())
 }
@@ -332,17 +351,10 @@ fn unfixable_problems(
     }
     let entries = || verified.iter().flat_map(|nsqd| &nsqd.state.lookupds);
     for address in options.addresses_to_drop {
-        match entries()
-            .find(|entry| entry.address == *address)
-            .map(|entry| &entry.member)
-        {
-            None => problems.push(format!(
+        if !entries().any(|entry| entry.address == *address) {
+            problems.push(format!(
                 "no nsqd that has responded has {address} in its list"
-            )),
-            Some(Some(member)) => problems.push(format!(
-                "{address} is not dropped, because it is the member {member}"
-            )),
-            Some(None) => {}
+            ));
         }
     }
     problems

@@ -92,7 +92,7 @@ fn an_uncertain_address_is_dropped_only_by_the_command_that_is_printed() {
     let member = format!("--drop={}", scenario.lookupds[1]);
     scenario
         .update(&[&member, "--yes"], &[&[0, 1]])
-        .expect_stderr(0, "it is the member b");
+        .expect_stderr(6, "it is the member b");
     scenario.members["leader"] = Value::Null;
     scenario
         .update(&["--drop=0.0.0.0:1", "--yes"], &[&[0, 1, 3]])
