@@ -342,11 +342,14 @@ impl NsqdClient {
             .http
             .request_with_body(&method, &url, body.into(), max_bytes, timeout);
         let port = self.address.port();
-        successful_body(sent.await.map_err(|error| match error {
-            RequestError::NotSent(reason) => NsqdError::Unreachable { port, reason },
-            RequestError::ResponseLost(reason) => NsqdError::ResponseLost { port, reason },
-            RequestError::BodyTooLarge(_, limit) => NsqdError::ResponseTooLarge(limit),
-        })?)
+        successful_body(
+            port,
+            sent.await.map_err(|error| match error {
+                RequestError::NotSent(reason) => NsqdError::Unreachable { port, reason },
+                RequestError::ResponseLost(reason) => NsqdError::ResponseLost { port, reason },
+                RequestError::BodyTooLarge(_, limit) => NsqdError::ResponseTooLarge(limit),
+            })?,
+        )
     }
 }
 
@@ -431,7 +434,7 @@ fn name_query(topic: &str, channel: Option<&str>) -> String {
         .finish()
 }
 
-fn successful_body(response: BufferedResponse) -> Result<Vec<u8>, NsqdError> {
+fn successful_body(port: u16, response: BufferedResponse) -> Result<Vec<u8>, NsqdError> {
     if response.status.is_success() {
         return Ok(response.body);
     }
@@ -440,6 +443,11 @@ fn successful_body(response: BufferedResponse) -> Result<Vec<u8>, NsqdError> {
     Err(match &*refusal.message {
         "TLS_REQUIRED" => NsqdError::TlsRequired(refusal.https_port),
         "TOPIC_NOT_FOUND" | "CHANNEL_NOT_FOUND" => NsqdError::NotFound,
+        // These come from a proxy, which may or may not have passed the request on.
+        _ if (502..=504).contains(&status) => NsqdError::ResponseLost {
+            port,
+            reason: format!("it answers {status}"),
+        },
         "" => format!("it answers {status}").into(),
         message => format!("it answers {status} {}", shorten(message)).into(),
     })

@@ -229,3 +229,27 @@ fn a_real_nsqd_that_requires_tls_is_repaired_with_the_members_certificate() {
         member.wait_until_lists("orders", &["127.0.0.1"]);
     }
 }
+
+#[test]
+fn a_topic_stays_paused_while_a_proxy_loses_the_requests_for_its_channels() {
+    let member = start(&[]);
+    let nsqds = [502, 503, 504].map(|status| {
+        let nsqd = ImitatedNsqd::start(&member, &[]);
+        nsqd.intercept(move |_, state| {
+            state
+                .query
+                .ends_with("channel=b")
+                .then(|| (status, String::new()))
+        });
+        create_topic(&nsqd);
+        nsqd
+    });
+    wait_until("all repairs have failed", || {
+        member.metric(UNREACHABLE_NSQDS) == 3
+    });
+    for nsqd in nsqds {
+        assert_eq!(nsqd.depths(), "orders=5 (paused) orders/a=0");
+        nsqd.intercept(|_, _| None);
+        wait_until("the repair is finished", || nsqd.depths() == REPAIRED);
+    }
+}
