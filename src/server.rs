@@ -42,8 +42,8 @@ use crate::net::address::join_host_port;
 use crate::net::listen;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
-use crate::nsqd::repair::ChannelRepair;
 use crate::nsqd::repair::live::LiveEnvironment;
+use crate::nsqd::repair::{ChannelRepair, pause_file};
 use crate::nsqd::{IdentifyResponse, TcpState, connection};
 use crate::security::InterfaceSecurity;
 use crate::security::settings_exchange::LocalSecuritySettings;
@@ -268,6 +268,11 @@ impl Member {
             error = node.wait_for_fatal_error() => return Err(Error::Fatal(error)),
         }
         self.loaded.send_replace(Some(node.clone()));
+        if self.repair.is_none() {
+            // Only now, because a start that fails must change nothing on disk.
+            let dir = dir.clone();
+            let _ = tokio::task::spawn_blocking(move || pause_file::discard_notes(&dir)).await;
+        }
         Ok(node)
     }
 

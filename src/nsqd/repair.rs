@@ -21,7 +21,7 @@
 mod address;
 mod environment;
 pub(crate) mod live;
-mod pause_file;
+pub(crate) mod pause_file;
 mod scheduler;
 mod visit;
 
@@ -151,6 +151,12 @@ impl<E: Environment> ChannelRepair<E> {
         self.update(|scheduler, _| scheduler.stop());
         drop(timeout(STOP_TIMEOUT, self.changes.write()).await);
         self.wait_until_saved().await;
+        for note in self.scheduler.lock().pause_notes() {
+            pause_file::warn_of_pause(
+                &note,
+                "this member stops, and finishes the repair only at its next start",
+            );
+        }
     }
 
     pub(crate) fn counts(&self) -> RepairCounts {

@@ -81,14 +81,11 @@ impl ChannelRepair {
             .pause_file
             .get_or_init(|| Arc::new(PauseFile::new(data_path)))
             .clone();
-        let loaded = spawn_blocking(move || file.load()).await;
-        match loaded.unwrap_or_else(|error| Err(error.to_string())) {
-            Ok(notes) => self.restore_pauses(notes),
-            Err(error) => tracing::warn!(
-                error,
-                "cannot read which topics were paused for a repair; run raftlookupd doctor to find them"
-            ),
-        }
+        self.restore_pauses(
+            spawn_blocking(move || file.load())
+                .await
+                .unwrap_or_default(),
+        );
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use raftlookupd_raft::storage::Error;
 use raftlookupd_raft::storage::fs::record_file::RecordFile;
 use raftlookupd_raft::storage::own_files::PAUSED_TOPICS_FILE;
 
@@ -15,10 +16,31 @@ impl PauseFile {
         PauseFile(RecordFile::new(data_path.join(PAUSED_TOPICS_FILE)))
     }
 
-    pub(super) fn load(&self) -> Result<Vec<PauseNote>, String> {
-        match self.0.load().map_err(|error| error.to_string())? {
-            Some(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
-            None => Ok(Vec::new()),
+    /// Returns the notes of an earlier process. Removes a damaged file, so that it is reported only once.
+    pub(super) fn load(&self) -> Vec<PauseNote> {
+        let (error, is_damaged) = match self.0.load() {
+            Ok(None) => return Vec::new(),
+            Ok(Some(bytes)) => match serde_json::from_slice(&bytes) {
+                Ok(notes) => return notes,
+                Err(error) => (error.to_string(), true),
+            },
+            // The rest of this error advises emptying the member, whose registry does not depend on this file.
+            Err(Error::Corrupt { what, .. }) => (what, true),
+            Err(error) => (error.to_string(), error.is_damage()),
+        };
+        tracing::warn!(
+            error,
+            "cannot read which topics were paused for a repair; run raftlookupd doctor to find them"
+        );
+        if is_damaged {
+            self.remove();
+        }
+        Vec::new()
+    }
+
+    fn remove(&self) {
+        if let Err(error) = self.0.remove() {
+            tracing::warn!(%error, "cannot remove the notes about paused topics; delete the file");
         }
     }
 
@@ -29,6 +51,28 @@ impl PauseFile {
         let bytes = serde_json::to_vec(notes).map_err(|error| error.to_string())?;
         self.0.save(&bytes).map_err(|error| error.to_string())
     }
+}
+
+/// Reports and drops the notes at a start without repairs. If they were kept until repairs are on again, they would end
+/// a pause that an operator has made since.
+pub(crate) fn discard_notes(data_path: &Path) {
+    let file = PauseFile::new(data_path);
+    for note in file.load() {
+        warn_of_pause(&note, "repairs are off");
+    }
+    if file.0.path().exists() {
+        file.remove();
+    }
+}
+
+/// Tells the operator of a pause that this process will not end.
+pub(super) fn warn_of_pause(note: &PauseNote, reason: &str) {
+    tracing::warn!(
+        nsqd = note.target.nsqd.address(),
+        topic = &*note.topic,
+        reason,
+        "an unfinished repair may have left a topic paused; create its missing channels on the nsqd, and then unpause it"
+    );
 }
 
 #[cfg(test)]
@@ -43,9 +87,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = PauseFile::new(dir.path());
         file.0.save(STORED.as_bytes()).unwrap();
-        let notes = file.load().unwrap();
+        let notes = file.load();
         file.save(&[]).unwrap();
-        assert!(!file.0.path().exists() && file.load().unwrap().is_empty());
+        assert!(!file.0.path().exists() && file.load().is_empty());
         file.save(&notes).unwrap();
         assert_eq!(file.0.load().unwrap().unwrap(), STORED.as_bytes());
     }

@@ -253,3 +253,42 @@ fn a_topic_stays_paused_while_a_proxy_loses_the_requests_for_its_channels() {
         wait_until("the repair is finished", || nsqd.depths() == REPAIRED);
     }
 }
+
+/// Stops a member whose repair has left `orders` paused.
+fn stop_during_a_pause() -> (Member, ImitatedNsqd) {
+    let mut member = start(&[]);
+    let nsqd = ImitatedNsqd::start(&member, &[]);
+    nsqd.intercept(|path, _| (path == "/channel/create").then(|| (503, String::new())));
+    create_topic(&nsqd);
+    member.wait_for_log(FAILURE);
+    member.stop();
+    (member, nsqd)
+}
+
+#[test]
+fn a_pause_that_a_member_leaves_is_logged_and_a_start_without_repairs_drops_its_note() {
+    let (mut member, nsqd) = stop_during_a_pause();
+    member.wait_for_log("finishes the repair only at its next start");
+    let notes = member.data_path.join("paused-topics");
+    assert!(notes.exists());
+    member.args.push("--repair-channels=off".into());
+    member.start_and_wait();
+    member.wait_for_log(&format!(
+        "nsqd={} topic=orders reason=\"repairs are off\"",
+        nsqd.address
+    ));
+    wait_until("the note is dropped", || !notes.exists());
+    assert_eq!(nsqd.depths(), "orders=5 (paused)");
+}
+
+#[test]
+fn damaged_notes_are_dropped_without_advice_to_empty_the_member() {
+    let (mut member, _nsqd) = stop_during_a_pause();
+    let notes = member.data_path.join("paused-topics");
+    let bytes = std::fs::read(&notes).unwrap();
+    std::fs::write(&notes, &bytes[..bytes.len() - 1]).unwrap();
+    member.start_and_wait();
+    member.wait_for_log("cannot read which topics were paused");
+    member.expect_log_count("--set-aside", 0);
+    assert!(!notes.exists());
+}
