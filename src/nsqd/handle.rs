@@ -253,6 +253,13 @@ impl OwnerHandle {
         self.lock().owner.has_topic(session, topic)
     }
 
+    /// Runs a short query on the owner and, if it has loaded, the registry.
+    pub(crate) fn read<T>(&self, query: impl FnOnce(&Owner, Option<&RegistrationDb>) -> T) -> T {
+        let node = self.node();
+        let state = self.lock();
+        read_if_loaded(node.as_ref(), |db| query(&state.owner, db))
+    }
+
     /// The remote addresses of a producer's connections to this member.
     pub(crate) fn remote_addresses(&self, producer: &ProducerId) -> Vec<String> {
         self.lock().owner.remote_addresses(producer)

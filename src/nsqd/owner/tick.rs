@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::owner::DisconnectTimes;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
-use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
+use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
 use crate::nsqd::owner::kept_claims::KeptClaims;
 use crate::nsqd::owner::producer::{AbsentScan, ProducerState, Withdrawal};
@@ -89,6 +89,30 @@ impl Owner {
         self.sessions_of(producer)
             .map(|session| session.remote_address.clone())
             .collect()
+    }
+
+    /// Finds another nsqd that connects from the same IP address, here or to another member, and announces the same HTTP
+    /// port.
+    pub fn other_nsqd_at(
+        &self,
+        id: &ProducerId,
+        remote_address: &str,
+        http_port: i64,
+        db: &RegistrationDb,
+    ) -> Option<ProducerId> {
+        let ip_and_colon = &remote_address[..=remote_address.rfind(':')?];
+        let matches = |remote: &str, info: &PeerInfo| {
+            info.http_port == http_port && remote.starts_with(ip_and_colon)
+        };
+        self.sessions
+            .values()
+            .filter(|session| {
+                matches(&session.remote_address, &session.info) && !self.is_silent(session)
+            })
+            .map(|session| &*session.producer)
+            .chain(db.producers_connected_by(matches))
+            .find(|other| *other != id)
+            .cloned()
     }
 
     pub(super) fn sessions_of(&self, producer: &ProducerId) -> impl Iterator<Item = &Session> {

@@ -59,9 +59,9 @@ impl LiveEnvironment {
         allowed: Option<Networks>,
     ) -> LiveEnvironment {
         LiveEnvironment {
+            connector: NsqdConnector::new(owner.clone(), tls, allowed),
             owner,
             node,
-            connector: NsqdConnector::new(tls, allowed),
             large_stats_permits: Semaphore::new(MAX_LARGE_STATS_READERS),
             pause_file: OnceLock::new(),
             revision_without_gaps: Mutex::new(None),
@@ -203,7 +203,7 @@ impl Environment for LiveEnvironment {
     }
 
     async fn connect(&self, target: &Target) -> Result<NsqdClient, NsqdError> {
-        self.connector.connect(&target.nsqd).await
+        self.connector.connect(target).await
     }
 
     async fn topic_stats(

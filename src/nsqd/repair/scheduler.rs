@@ -77,7 +77,7 @@ impl Target {
         Target { nsqd }
     }
 
-    fn producer_id(&self) -> ProducerId {
+    pub(super) fn producer_id(&self) -> ProducerId {
         ProducerId {
             broadcast_address: self.nsqd.broadcast_address.clone(),
             tcp_port: self.nsqd.tcp_port,

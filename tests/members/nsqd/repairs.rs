@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::sync::mpsc;
 
 use crate::support::certificates::CertificateAuthority;
+use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
@@ -291,4 +292,37 @@ fn damaged_notes_are_dropped_without_advice_to_empty_the_member() {
     member.wait_for_log("cannot read which topics were paused");
     member.expect_log_count("--set-aside", 0);
     assert!(!notes.exists());
+}
+
+#[test]
+fn an_allowed_broadcast_address_replaces_the_source_address_even_if_it_fails() {
+    let member = start(&["--repair-allow=127.0.0.2"]);
+    let balancer = TcpListener::bind("127.0.0.1:0").unwrap();
+    balancer.set_nonblocking(true).unwrap();
+    let port = balancer.local_addr().unwrap().port();
+    let mut client = FakeNsqd::announce_host(member.tcp_port, "127.0.0.2", 1, port);
+    client.register_with_retry("orders", "");
+    member.wait_for_log(FAILURE);
+    balancer.accept().unwrap_err();
+}
+
+#[test]
+fn a_source_address_and_port_that_two_nsqds_share_get_no_request() {
+    let mut cluster = Cluster::start(2, &["--repair-channels=on", "--nsqd-ack=receipt"]);
+    // The registry shows the other nsqd. Without a quorum, only the member's own sessions do.
+    for (tcp_port, has_quorum) in [(1, true), (2, false)] {
+        let nsqd = ImitatedNsqd::start(&cluster.members[0], &[]);
+        if !has_quorum {
+            cluster.members[1].kill();
+        }
+        let member = &cluster.members[usize::from(has_quorum)];
+        let mut other = FakeNsqd::announce(member.tcp_port, tcp_port, nsqd.http_port);
+        if has_quorum {
+            other.register_with_retry("orders", "a");
+            cluster.members[0].wait_until_lists("orders", &["127.0.0.1"]);
+        }
+        create_topic(&nsqd);
+        cluster.members[0].wait_for_log(&format!("127.0.0.1:{tcp_port} also connects from there"));
+        assert!(!nsqd.was_changed());
+    }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::RegistrationDb;
 use crate::registry::rows::AttachmentNumber;
-use crate::registry::values::{MemberId, ProducerId, UnixMillis, is_ephemeral};
+use crate::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis, is_ephemeral};
 
 /// A topic, and optionally one of its channels, with strings that are shared with the registry.
 pub type SharedRegistrationKey = (Arc<str>, Option<Arc<str>>);
@@ -138,6 +138,25 @@ impl RegistrationDb {
                 .into_iter();
             names.extend(channels.map(|channel| (name.clone(), Some(channel))));
         }
+    }
+
+    /// The producers with a connection that may still be open, and that `matches` accepts by its remote address and by
+    /// what the nsqd has announced.
+    pub fn producers_connected_by(
+        &self,
+        matches: impl Fn(&str, &PeerInfo) -> bool,
+    ) -> impl Iterator<Item = &ProducerId> {
+        self.attachments
+            .values()
+            .map(|attachment| &attachment.row)
+            .filter(move |row| {
+                row.active && !row.is_leaving && matches(&row.remote_address, &row.info)
+            })
+            .filter(|row| {
+                self.member(row.member)
+                    .is_some_and(|member| member.away.is_none())
+            })
+            .filter_map(|row| Some(&self.producers.get(&row.producer)?.row.id))
     }
 
     /// Whether an UNREGISTER at a member has an effect although the name is not recorded there: an
