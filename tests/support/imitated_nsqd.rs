@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use raftlookupd_test_kit::nsqd::{Channel, Topic};
 use serde_json::{Value, json};
 
 use super::member::Member;
@@ -36,38 +37,6 @@ pub struct State {
     pub has_seen_token: bool,
     session: Option<FakeNsqd>,
     interceptor: Option<Box<Interceptor>>,
-}
-
-#[derive(Default)]
-pub struct Topic {
-    pub depth: u64,
-    pub paused: bool,
-    pub channels: BTreeMap<String, Channel>,
-}
-
-#[derive(Default)]
-pub struct Channel {
-    pub depth: u64,
-    pub in_flight: u64,
-    pub deferred: u64,
-    pub consumers: u64,
-    pub paused: bool,
-    /// Whether it reports a negative depth, as after a crash.
-    pub is_miscounted: bool,
-}
-
-impl Topic {
-    /// Whether the topic, or this one of its channels, has messages or consumers.
-    pub fn is_in_use(&self, only_channel: Option<&str>) -> bool {
-        let mut channels = self
-            .channels
-            .iter()
-            .filter(|(name, _)| only_channel.is_none_or(|only| only == *name));
-        only_channel.is_none() && self.depth > 0
-            || channels.any(|(_, channel)| {
-                channel.depth + channel.in_flight + channel.deferred + channel.consumers > 0
-            })
-    }
 }
 
 impl ImitatedNsqd {
@@ -168,9 +137,9 @@ impl ImitatedNsqd {
 impl State {
     /// Creates and registers a topic, and a channel unless its name is empty.
     pub fn create(&mut self, topic: &str, channel: &str) {
-        let channels = &mut self.topics.entry(topic.into()).or_default().channels;
+        let queues = self.topics.entry(topic.into()).or_default();
         if !channel.is_empty() {
-            channels.entry(channel.into()).or_default();
+            queues.create_channel(channel);
         }
         self.tell_member("REGISTER", topic, channel);
     }
@@ -184,23 +153,7 @@ impl State {
     }
 
     pub fn publish(&mut self, topic: &str, messages: u64) {
-        self.topic(topic).depth += messages;
-        self.deliver();
-    }
-
-    /// As in nsqd, waiting messages go to the channels that exist at this moment.
-    fn deliver(&mut self) {
-        for topic in self
-            .topics
-            .values_mut()
-            .filter(|topic| !topic.paused && !topic.channels.is_empty())
-        {
-            let messages = std::mem::take(&mut topic.depth);
-            topic
-                .channels
-                .values_mut()
-                .for_each(|channel| channel.depth += messages);
-        }
+        self.topic(topic).publish(messages);
     }
 
     /// Closes its session for good.
@@ -253,8 +206,8 @@ impl State {
             "/channel/pause" => self.channel(topic, channel).paused = true,
             "/channel/unpause" => self.channel(topic, channel).paused = false,
             "/channel/create" => self.create(topic, channel),
-            "/topic/pause" => self.topic(topic).paused = true,
-            "/topic/unpause" => self.topic(topic).paused = false,
+            "/topic/pause" => self.topic(topic).set_paused(true),
+            "/topic/unpause" => self.topic(topic).set_paused(false),
             "/channel/delete" => drop(self.topic(topic).channels.remove(channel)),
             "/topic/delete" => drop(self.topics.remove(topic)),
             _ => panic!("unexpected request for {path}"),
@@ -262,27 +215,11 @@ impl State {
         if path.ends_with("/delete") {
             self.tell_member("UNREGISTER", topic, channel);
         }
-        self.deliver();
         (200, String::new())
     }
 
     pub fn stats(&self) -> Value {
-        let channel = |(name, channel): (&String, &Channel)| {
-            let depth = if channel.is_miscounted {
-                -20
-            } else {
-                channel.depth as i64
-            };
-            json!({
-                "channel_name": name, "depth": depth, "backend_depth": depth / 2, "paused": channel.paused,
-                "in_flight_count": channel.in_flight, "deferred_count": channel.deferred,
-                "client_count": channel.consumers, "clients": null,
-            })
-        };
-        let topics = self.topics.iter().map(|(name, topic)| {
-            let channels = Vec::from_iter(topic.channels.iter().map(channel));
-            json!({"topic_name": name, "depth": topic.depth, "paused": topic.paused, "channels": channels})
-        });
+        let topics = self.topics.iter().map(|(name, topic)| topic.stats(name));
         json!({"topics": Vec::from_iter(topics)})
     }
 }

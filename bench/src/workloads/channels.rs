@@ -79,7 +79,7 @@ async fn connect_fleet(
     servers: &mut JoinSet<()>,
 ) -> Result<Vec<Session>> {
     let is_visited = context.is_selected(QUEUES_WORKLOAD) || context.is_selected(APPLY_WORKLOAD);
-    let stats = stats_body(TOPIC, 0, false, 0..CHANNELS);
+    let stats = stats_body(TOPIC, 0..CHANNELS);
     let mut sessions = Vec::new();
     let mut wave = Vec::new();
     for (number, tcp_port) in (0..nsqds).zip(1..=u16::MAX) {

@@ -75,12 +75,7 @@ fn info_body(tcp_port: u16) -> Bytes {
 }
 
 /// The response to /stats for one topic, which has the channels with these numbers.
-pub(super) fn stats_body(
-    topic: &str,
-    depth: u64,
-    is_paused: bool,
-    channels: impl Iterator<Item = usize>,
-) -> Bytes {
+pub(super) fn stats_body(topic: &str, channels: impl Iterator<Item = usize>) -> Bytes {
     let channel = |number| {
         json!({
             "channel_name": channel_name(number), "depth": 10, "backend_depth": 0, "in_flight_count": 1,
@@ -89,7 +84,6 @@ pub(super) fn stats_body(
         })
     };
     let channels: Value = channels.map(channel).collect();
-    let topic =
-        json!({"topic_name": topic, "depth": depth, "paused": is_paused, "channels": channels});
+    let topic = json!({"topic_name": topic, "depth": 0, "paused": false, "channels": channels});
     json!({"topics": [topic]}).to_string().into()
 }

@@ -4,6 +4,7 @@
 
 pub mod copy;
 pub mod golden;
+pub mod nsqd;
 pub mod random;
 pub mod seeds;
 pub mod skip;

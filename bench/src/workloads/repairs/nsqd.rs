@@ -1,6 +1,6 @@
 //! Imitates an nsqd that has accepted messages before it has connected to its lookupds.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Uri;
 use parking_lot::Mutex;
+use raftlookupd_test_kit::nsqd::Topic;
+use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -15,7 +17,6 @@ use super::{CHANNELS, TOPICS};
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
 use crate::workloads::fleet::Failures;
-use crate::workloads::imitated_nsqd::stats_body;
 use crate::workloads::workers::{channel_name, topic_name};
 
 const WAITING_MESSAGES: u64 = 100;
@@ -39,48 +40,16 @@ struct State {
     is_stopped: bool,
 }
 
-#[derive(Default)]
-struct Topic {
-    channels: BTreeSet<usize>,
-    is_paused: bool,
-    /// The number of channels that got the waiting messages; 0 while the messages wait.
-    receivers: usize,
-}
-
-impl Topic {
-    /// As in nsqd, the waiting messages go to the channels that exist when the topic first runs with any.
-    fn deliver(&mut self) {
-        if self.receivers == 0 && !self.is_paused {
-            self.receivers = self.channels.len();
-        }
-    }
-
-    fn set_paused(&mut self, is_paused: bool) {
-        self.is_paused = is_paused;
-        self.deliver();
-    }
-
-    fn stats(&self, number: usize) -> Bytes {
-        let depth = if self.receivers == 0 {
-            WAITING_MESSAGES
-        } else {
-            0
-        };
-        stats_body(
-            &topic_name(number),
-            depth,
-            self.is_paused,
-            self.channels.iter().copied(),
-        )
-    }
-}
-
 impl Nsqd {
     pub(super) fn new(tcp_port: u16, http_port: u16) -> Nsqd {
+        let mut state = State::default();
+        for topic in &mut state.topics {
+            topic.publish(WAITING_MESSAGES);
+        }
         Nsqd {
             tcp_port,
             http_port,
-            state: Mutex::default(),
+            state: Mutex::new(state),
             changed: Notify::new(),
         }
     }
@@ -91,7 +60,10 @@ impl Nsqd {
             return Bytes::new();
         };
         match (uri.path(), name_number(uri, "channel=channel-")) {
-            ("/stats", _) => return self.state.lock().topics[topic].stats(topic),
+            ("/stats", _) => {
+                let stats = self.state.lock().topics[topic].stats(&topic_name(topic));
+                return json!({"topics": [stats]}).to_string().into();
+            }
             ("/topic/pause", _) => self.state.lock().topics[topic].set_paused(true),
             ("/topic/unpause", _) => self.state.lock().topics[topic].set_paused(false),
             ("/channel/create", Some(channel)) => self.create_channel(topic, channel),
@@ -107,9 +79,9 @@ impl Nsqd {
 
     fn create_channel(&self, topic: usize, channel: usize) {
         let mut state = self.state.lock();
-        if state.topics[topic].channels.insert(channel) {
-            state.topics[topic].deliver();
-            state.outbox.push_back(register_command(topic, channel));
+        let channel = channel_name(channel);
+        if state.topics[topic].create_channel(&channel) {
+            state.outbox.push_back(register_command(topic, &channel));
             self.changed.notify_one();
         }
     }
@@ -121,12 +93,17 @@ impl Nsqd {
             && state
                 .topics
                 .iter()
-                .all(|topic| topic.receivers == CHANNELS && !topic.is_paused)
+                .all(|topic| topic.depth == 0 && !topic.paused && !has_missed_messages(topic))
     }
 
     pub(super) fn check_no_message_missed(&self) -> Result<()> {
-        let has_missed = |topic: &Topic| (1..CHANNELS).contains(&topic.receivers);
-        match self.state.lock().topics.iter().position(has_missed) {
+        match self
+            .state
+            .lock()
+            .topics
+            .iter()
+            .position(has_missed_messages)
+        {
             Some(topic) => Err(Error::MissedMessages {
                 topic: topic_name(topic),
                 tcp_port: self.tcp_port,
@@ -176,8 +153,8 @@ impl Nsqd {
             lines.extend(
                 topic
                     .channels
-                    .iter()
-                    .map(|channel| register_command(number, *channel)),
+                    .keys()
+                    .map(|channel| register_command(number, channel)),
             );
         }
         lines
@@ -200,8 +177,12 @@ impl Nsqd {
     }
 }
 
-fn register_command(topic: usize, channel: usize) -> String {
-    format!("REGISTER {} {}", topic_name(topic), channel_name(channel))
+fn has_missed_messages(topic: &Topic) -> bool {
+    (0..CHANNELS).any(|number| topic.has_missed_messages(&channel_name(number)))
+}
+
+fn register_command(topic: usize, channel: &str) -> String {
+    format!("REGISTER {} {channel}", topic_name(topic))
 }
 
 /// Returns the number that follows this prefix in a parameter of the query.
@@ -215,6 +196,8 @@ fn name_number(uri: &Uri, prefix: &str) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use raftlookupd_test_kit::nsqd::Channel;
+
     use super::*;
 
     /// Creates the channels of the first topic, between two other requests.
@@ -240,7 +223,15 @@ mod tests {
             ("/stats", "/stats", 1, true),
         ] {
             let nsqd = create_channels(first, last);
-            assert_eq!(nsqd.state.lock().topics[0].receivers, receivers);
+            let has_messages = |channel: &&Channel| channel.depth > 0;
+            assert_eq!(
+                nsqd.state.lock().topics[0]
+                    .channels
+                    .values()
+                    .filter(has_messages)
+                    .count(),
+                receivers
+            );
             assert_eq!(nsqd.check_no_message_missed().is_err(), has_missed);
         }
     }
