@@ -40,6 +40,9 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - name: Sessions
         run: SIM_SEEDS=50000 cargo test --release --locked --test owner simulation
+      - name: Repairs of channels
+        if: ${{ !cancelled() }}
+        run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd --lib repair::tests::histories
       - name: Members
         if: ${{ !cancelled() }}
         run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd-raft --test simulation random_histories

@@ -248,11 +248,6 @@ impl OwnerHandle {
         Some(state.now().monotonic.saturating_sub(last_ping))
     }
 
-    /// Whether a session has registered a topic.
-    pub(crate) fn has_topic(&self, session: SessionId, topic: &str) -> bool {
-        self.lock().owner.has_topic(session, topic)
-    }
-
     /// Runs a short query on the owner and, if it has loaded, the registry.
     pub(crate) fn read<T>(&self, query: impl FnOnce(&Owner, Option<&RegistrationDb>) -> T) -> T {
         let node = self.node();

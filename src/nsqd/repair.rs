@@ -8,6 +8,7 @@
 //!
 //! - `scheduler` decides what is withheld, and when to visit which nsqd. PURE.
 //! - `visit` repairs the topics of one nsqd.
+//! - `registry` finds out which channels a topic needs.
 //! - `environment` is all that the repair needs of the rest of the member. `live` implements it with the help of
 //!   `address` and `pause_file`, and the tests simulate it.
 //!
@@ -22,6 +23,7 @@ mod address;
 mod environment;
 pub(crate) mod live;
 pub(crate) mod pause_file;
+mod registry;
 mod scheduler;
 mod visit;
 
@@ -38,6 +40,7 @@ use crate::api::{RepairStatus, UnreachableNsqd};
 use crate::metrics::{Metrics, RepairCounts, RepairResult};
 use crate::nsqd::owner::SessionId;
 use environment::Environment;
+use registry::{GapFinder, need_for_channels};
 pub(crate) use scheduler::Target;
 use scheduler::{Decision, PauseNote, Scheduler, Time};
 
@@ -112,7 +115,7 @@ impl<E: Environment> ChannelRepair<E> {
 
     /// Handles REGISTER. Unless it is withheld, the caller passes it to the owner.
     pub(crate) fn withholds(&self, session: SessionId, topic: &str, channel: Option<&str>) -> bool {
-        let need = || self.environment.need_for_channels(session, topic);
+        let need = || need_for_channels(&self.environment, session, topic);
         let decision =
             self.update(|scheduler, now| scheduler.register(now, session, topic, channel, need));
         if decision == Decision::OverLimit {
@@ -240,9 +243,10 @@ impl<E: Environment> ChannelRepair<E> {
     }
 
     async fn watch_gaps(&self) {
+        let mut finder = GapFinder::default();
         loop {
             let started_at = Instant::now();
-            let gaps = self.environment.find_gaps().await;
+            let gaps = finder.find(&self.environment).await;
             self.update(|scheduler, now| scheduler.set_gaps(now, &gaps));
             drop(gaps);
             sleep(MIN_GAP_SCAN_INTERVAL.max(started_at.elapsed() * GAP_SCAN_SHARE_DIVISOR)).await;

@@ -50,6 +50,7 @@ use std::time::Instant;
 
 use actions::{Conditions, TimedAction, generate_actions, generate_racing_deletions};
 use raftlookupd::config::NsqdAck;
+use raftlookupd_test_kit::seeds;
 use world::Violation;
 
 /// Default number of seeds, which take some seconds without optimization.
@@ -102,11 +103,10 @@ fn the_registry_matches_the_open_sessions() {
     if let Some(seed) = env_number("SIM_SEED") {
         return shrink_and_print(seed);
     }
-    let first = env_number("SIM_FIRST").unwrap_or(0);
-    let seeds = env_number("SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT);
+    let seeds = seeds::from_environment(DEFAULT_SEED_COUNT);
     let started = Instant::now();
     let mut failed = Vec::new();
-    for seed in first..first + seeds {
+    for seed in seeds.clone() {
         if let Some(Violation { kind, text }) =
             failure_of(Conditions::from_seed(seed), &generate_actions(seed))
         {
@@ -118,7 +118,7 @@ fn the_registry_matches_the_open_sessions() {
         }
     }
     let took = started.elapsed().as_secs_f64();
-    println!("{seeds} seeds in {took:.1} s, {} failed", failed.len());
+    println!("seeds {seeds:?} in {took:.1} s, {} failed", failed.len());
     if let Some(seed) = failed.first() {
         shrink_and_print(*seed);
         panic!("seed {seed} does not fail every time");

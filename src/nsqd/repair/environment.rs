@@ -1,21 +1,32 @@
 //! Declares what the repair needs of the rest of the member, so that the tests can simulate all of it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::scheduler::{FoundGaps, Need, PauseNote, Target};
+use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
+
+use super::scheduler::{PauseNote, Target};
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::channels::TopicRequests;
 use crate::nsqd::client::stats::TopicStats;
-use crate::nsqd::owner::SessionId;
+use crate::nsqd::owner::{Owner, SessionId};
 
 /// The owner, the registry, the data path and the nsqds.
 pub(crate) trait Environment: Send + Sync + 'static {
     /// A connection to an nsqd.
     type Client: TopicRequests;
 
-    /// Whether a topic that a session registers without a durable channel needs channels.
-    fn need_for_channels(&self, session: SessionId, topic: &str) -> Need;
+    /// Runs a short query on the owner and, if it has loaded, the registry.
+    fn read_owner<T>(&self, query: impl FnOnce(&Owner, Option<&RegistrationDb>) -> T) -> T;
+
+    /// Runs a short query on the registry; `None` if that has not loaded.
+    fn read_registry<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> Option<T>;
+
+    /// Whether the registry has been current at any time since this member's start.
+    fn is_caught_up(&self) -> bool;
+
+    /// This member's id and the cluster's time; `None` if the registry has not loaded.
+    fn member_and_time(&self) -> Option<(MemberId, UnixMillis)>;
 
     /// Passes a REGISTER to the owner. It already has its response.
     fn register(&self, session: SessionId, topic: &str, channel: Option<&str>);
@@ -23,19 +34,6 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// Waits until this member's registry includes everything that was committed before the call. Returns `false` if no
     /// quorum has confirmed that in time.
     fn confirm_registry(&self, timeout: Duration) -> impl Future<Output = bool> + Send;
-
-    /// The durable channels that this member's registry lists for a topic.
-    fn durable_channels(
-        &self,
-        topic: &str,
-    ) -> impl Future<Output = Result<BTreeSet<String>, NoChannelList>> + Send;
-
-    fn is_listed(&self, topic: &str, channel: &str) -> bool;
-
-    fn is_declared(&self, topic: &str, channel: &str) -> bool;
-
-    /// The declared and listed channels that the nsqds of this member have not registered.
-    fn find_gaps(&self) -> impl Future<Output = FoundGaps> + Send;
 
     /// Replaces the stored notes.
     fn save_pauses(&self, notes: Vec<PauseNote>)
@@ -53,11 +51,4 @@ pub(crate) trait Environment: Send + Sync + 'static {
         client: &Self::Client,
         topic: &str,
     ) -> impl Future<Output = Result<Option<TopicStats>, NsqdError>> + Send;
-}
-
-/// Why this member cannot say which channels a topic needs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NoChannelList {
-    NotLoaded,
-    TooManyChannels,
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::ChannelRepair;
-use super::environment::{Environment, NoChannelList};
+use super::environment::Environment;
+use super::registry::{NoChannelList, durable_channels, is_gap_channel, is_listed};
 use super::scheduler::{Task, TaskResult, Time, Visit, VisitResult};
 use crate::metrics::RepairResult;
 use crate::nsqd::client::NsqdError;
@@ -159,7 +160,7 @@ impl<E: Environment> Visitor<'_, E> {
 
     /// Returns `None` if the task has to wait for the registry.
     async fn listed_channels(&self, task: &Task) -> Option<BTreeSet<String>> {
-        let (listed, reason) = match self.repair.environment.durable_channels(&task.topic).await {
+        let (listed, reason) = match durable_channels(&self.repair.environment, &task.topic).await {
             Ok(listed) => return Some(listed),
             Err(NoChannelList::NotLoaded) => (None, "the registry has not loaded"),
             Err(NoChannelList::TooManyChannels) => {
@@ -224,10 +225,6 @@ impl<E: Environment> Visitor<'_, E> {
     }
 }
 
-fn is_gap_channel(environment: &impl Environment, topic: &str, channel: &str) -> bool {
-    environment.is_listed(topic, channel) && environment.is_declared(topic, channel)
-}
-
 /// Confirms this member's registry with a quorum.
 struct Confirmation<'a, E> {
     environment: &'a E,
@@ -269,7 +266,7 @@ impl<E: Environment> PlanObserver for Observer<'_, '_, E> {
         }
         // Without a quorum, this member's own copy is better than losing the waiting messages.
         self.registry.confirm(CONFIRMATION_TTL).await;
-        environment.is_listed(self.topic, channel)
+        is_listed(environment, self.topic, channel)
     }
 
     fn on_created(&mut self, channel: &str) {

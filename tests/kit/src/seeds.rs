@@ -1,5 +1,6 @@
-//! Runs a check on its seeds, and writes them for cargo-fuzz.
+//! Chooses the seeds of simulations, and runs those of fuzz targets.
 
+use std::ops::Range;
 use std::path::Path;
 use std::{env, fs};
 
@@ -13,4 +14,14 @@ pub fn run(target: &str, check: fn(&[u8]), seeds: &[Vec<u8>]) {
             fs::write(corpus.join(format!("seed-{number}")), seed).unwrap();
         }
     }
+}
+
+/// The seeds of a simulation: `SIM_SEED` alone, or else `SIM_SEEDS` of them from `SIM_FIRST` on.
+pub fn from_environment(default_count: u64) -> Range<u64> {
+    let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    if let Some(seed) = number("SIM_SEED") {
+        return seed..seed + 1;
+    }
+    let first = number("SIM_FIRST").unwrap_or(0);
+    first..first + number("SIM_SEEDS").unwrap_or(default_count)
 }

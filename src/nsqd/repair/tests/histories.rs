@@ -3,16 +3,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftlookupd_test_kit::nsqd::Topic;
 use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::seeds;
 
-use super::world::{FIRST_CHANNEL, Fault, MEMBERS, World};
+use super::cluster::MEMBERS;
+use super::nsqd::{Fault, producer_id};
+use super::world::{FIRST_CHANNEL, World};
 
-const SEEDS: u64 = 60;
+const DEFAULT_SEED_COUNT: u64 = 60;
 const ACTIONS: usize = 25;
 const TOPICS: [&str; 3] = ["orders", "mails", "logs"];
 
 /// The channels that the registry has throughout. Each of them must get every message.
 const LASTING_CHANNELS: [&str; 3] = [FIRST_CHANNEL, "audit", "shipping"];
+
+const EPHEMERAL_CHANNEL: &str = "tail#ephemeral";
 
 const FAULTS: [Fault; 4] = [
     Fault::Hangs,
@@ -26,6 +32,7 @@ struct History {
     random: Random,
     /// A pause that arrives late is undone only by a member that keeps running.
     has_crashes: bool,
+    /// The nsqds at which channels may miss messages.
     faulty: BTreeSet<usize>,
     paused_by_operator: BTreeSet<(usize, &'static str)>,
     /// The topics that had their channels from the start.
@@ -34,10 +41,7 @@ struct History {
 
 #[test]
 fn no_channel_misses_a_message_and_no_topic_stays_paused() {
-    let only_seed = std::env::var("SIM_SEED")
-        .ok()
-        .map(|seed| seed.parse().unwrap());
-    for seed in only_seed.map_or(0..SEEDS, |seed| seed..seed + 1) {
+    for seed in seeds::from_environment(DEFAULT_SEED_COUNT) {
         println!("SIM_SEED={seed}");
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime
@@ -60,8 +64,9 @@ async fn run_history(seed: u64) {
         paused_by_operator: BTreeSet::new(),
         complete: BTreeSet::new(),
     };
+    history.start_nsqd();
     for _ in 0..ACTIONS {
-        history.act();
+        history.act().await;
         // Short intervals hit repairs halfway.
         let max_millis = history.random.pick(&[100, 500, 3_000]);
         history
@@ -76,40 +81,62 @@ async fn run_history(seed: u64) {
     history.world.run_for(50_000).await;
     history.check_channels();
     history.check_members_are_idle().await;
+    history.world.end();
 }
 
 impl History {
-    fn act(&mut self) {
+    async fn act(&mut self) {
         let world = self.world.clone();
         let member = self.random.index(MEMBERS);
         let topic = self.random.pick(&TOPICS);
         let count = world.state().nsqds.len();
-        match self.random.index(10) {
-            _ if count == 0 => self.start_nsqd(),
+        let nsqd = self.random.index(count);
+        match self.random.index(13) {
             0..=2 => self.start_nsqd(),
-            3 => self.create_topic_normally(count, topic),
+            3 => self.create_topic_normally(nsqd, topic),
             4 if self.has_crashes => {
-                world.kill_member(member);
-                world.start_member(member, Duration::from_millis(self.random.between(0, 2_500)));
+                let load_time = Duration::from_millis(self.random.between(0, 2_500));
+                world.restart_member(member, load_time).await;
             }
-            4 | 5 => world.disconnect(self.random.index(count), member),
-            6 => (0..count).for_each(|nsqd| world.connect(nsqd)),
-            7 => {
-                let mut state = world.state();
-                let copy = state.registry.clone();
-                let old_registry = &mut state.members[member].old_registry;
-                *old_registry = old_registry.is_none().then_some(copy);
+            4 | 5 => world.disconnect(nsqd, member),
+            6 => self.reconnect_all(),
+            7 => world.state().cluster.members[member].is_cut_off ^= true,
+            8 => world.state().cluster.delete(topic, "retired"),
+            9 => world.state().cluster.set_declared(topic, "late", true),
+            10 => self.restart_nsqd(nsqd).await,
+            11 if world.state().is_listed(member, nsqd, topic) => {
+                world.state().nsqds[nsqd].create_channel(topic, EPHEMERAL_CHANNEL);
             }
-            8 => world.state().delete_from_registry(topic, "retired"),
-            _ => drop(
-                world
-                    .state()
-                    .registry
-                    .entry(topic.into())
-                    .or_default()
-                    .insert("late".into(), true),
-            ),
+            _ => world.state().nsqds[nsqd].delete(topic, Some(EPHEMERAL_CHANNEL)),
         }
+    }
+
+    fn reconnect_all(&self) {
+        let count = self.world.state().nsqds.len();
+        for nsqd in 0..count {
+            (0..MEMBERS).for_each(|member| self.world.reconnect_to(nsqd, member));
+        }
+    }
+
+    /// Restarts an nsqd at its address, with or without its disk.
+    async fn restart_nsqd(&mut self, nsqd: usize) {
+        let world = self.world.clone();
+        (0..MEMBERS).for_each(|member| world.disconnect(nsqd, member));
+        world.run_for(0).await;
+        let mut state = world.state();
+        state.nsqds[nsqd].restarts += 1;
+        if self.random.percent_chance(50) {
+            for topic in state.nsqds[nsqd].topics.values_mut() {
+                *topic = Topic::default();
+            }
+            self.paused_by_operator.retain(|(other, _)| *other != nsqd);
+            self.complete.retain(|(other, _)| *other != nsqd);
+            // An old listing sends consumers to the nsqd before any repair.
+            self.faulty
+                .extend(state.cluster.remembers(&producer_id(nsqd)).then_some(nsqd));
+        }
+        drop(state);
+        world.connect(nsqd);
     }
 
     /// Starts an nsqd that has accepted messages before it greets the members.
@@ -127,15 +154,14 @@ impl History {
             let is_paused = self.random.percent_chance(10);
             let mut state = self.world.state();
             state.nsqds[nsqd].create_topic(topic, &[]);
-            state.nsqds[nsqd].topics.get_mut(*topic).unwrap().is_paused = is_paused;
+            state.nsqds[nsqd].set_paused(topic, is_paused).unwrap();
             self.paused_by_operator
                 .extend(is_paused.then_some((nsqd, *topic)));
         }
         self.world.connect(nsqd);
     }
 
-    fn create_topic_normally(&mut self, count: usize, topic: &'static str) {
-        let nsqd = self.random.index(count);
+    fn create_topic_normally(&mut self, nsqd: usize, topic: &'static str) {
         let mut state = self.world.state();
         if !state.nsqds[nsqd].topics.contains_key(topic) {
             state.nsqds[nsqd].create_topic(topic, &LASTING_CHANNELS);
@@ -144,18 +170,15 @@ impl History {
     }
 
     fn recover(&self, includes_nsqds: bool) {
-        self.world
-            .state()
-            .members
-            .iter_mut()
-            .for_each(|member| member.old_registry = None);
-        let count = self.world.state().nsqds.len();
-        for nsqd in 0..count {
-            if includes_nsqds {
-                self.world.state().nsqds[nsqd].fault = Fault::None;
-            }
-            self.world.connect(nsqd);
+        for member in &mut self.world.state().cluster.members {
+            member.is_cut_off = false;
         }
+        if includes_nsqds {
+            for nsqd in &mut self.world.state().nsqds {
+                nsqd.fault = Fault::None;
+            }
+        }
+        self.reconnect_all();
     }
 
     /// This includes the nsqds that still fail.
@@ -181,13 +204,15 @@ impl History {
                     nsqd.requests
                 );
                 assert_eq!(
-                    topic.is_paused,
+                    topic.paused,
                     self.paused_by_operator.contains(&key),
                     "{context}"
                 );
-                for (channel, is_declared) in &state.registry[name] {
+                let registry = &state.cluster.registry;
+                for channel in registry.channels(name).unwrap() {
                     assert!(
-                        !is_declared || topic.channels.contains_key(channel),
+                        !registry.is_declared(name, channel)
+                            || topic.channels.contains_key(channel),
                         "{channel} is missing in {context}"
                     );
                 }
@@ -199,11 +224,11 @@ impl History {
                     );
                 }
                 if !self.faulty.contains(&index) {
-                    let expected = if topic.is_paused { 0 } else { topic.accepted };
                     assert!(
                         LASTING_CHANNELS
                             .iter()
-                            .all(|channel| topic.channels.get(*channel) == Some(&expected)),
+                            .all(|channel| topic.channels.contains_key(*channel)
+                                && !topic.has_missed_messages(channel)),
                         "{context}"
                     );
                 }
@@ -219,7 +244,7 @@ impl History {
             .for_each(|nsqd| nsqd.requests.clear());
         self.world.run_for(10_000).await;
         for member in 0..MEMBERS {
-            let counts = self.world.repair(member).unwrap().counts();
+            let counts = self.world.repair(member).counts();
             assert_eq!(
                 (
                     counts.withheld,
@@ -228,7 +253,7 @@ impl History {
                 ),
                 (0, 0, 0)
             );
-            assert!(self.world.state().members[member].notes.is_empty());
+            assert!(self.world.state().disks[member].notes.is_empty());
         }
         for nsqd in &self.world.state().nsqds {
             assert!(

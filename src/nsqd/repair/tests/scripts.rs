@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use super::world::{Fault, MAX_VISITS, MEMBERS, World};
+use raftlookupd_raft::storage::event::Event;
+
+use super::cluster::MEMBERS;
+use super::nsqd::{Fault, producer_id};
+use super::world::{MAX_VISITS, World};
 
 const REGISTRY: &str = "orders/billing! orders/shipping";
 
@@ -19,10 +23,29 @@ fn take_requests(world: &World, nsqd: usize) -> String {
     std::mem::take(&mut world.state().nsqds[nsqd].requests).join(", ")
 }
 
+/// The number of an nsqd's channels that the first member has recorded.
+fn registered_channels(world: &World, nsqd: usize) -> usize {
+    let cluster = &world.state().cluster;
+    let claims = cluster.registry.recorded_claims_after(
+        cluster.members[0].id,
+        &producer_id(nsqd),
+        None,
+        usize::MAX,
+    );
+    claims
+        .iter()
+        .filter(|(_, channel)| channel.is_some())
+        .count()
+}
+
 fn assert_no_message_is_missed(world: &World, nsqd: usize) {
     let state = world.state();
     let topic = &state.nsqds[nsqd].topics["orders"];
-    let counts: Vec<u64> = topic.channels.values().copied().collect();
+    let counts: Vec<u64> = topic
+        .channels
+        .values()
+        .map(|channel| channel.depth)
+        .collect();
     assert_eq!(counts, [topic.accepted; 2], "{topic:?}");
 }
 
@@ -53,17 +76,11 @@ async fn an_nsqd_that_needs_nothing_is_only_checked_and_not_at_once() {
     );
     world.state().nsqds[nsqd].create_channel("orders", "billing");
     world.run_for(29_000).await;
-    assert_eq!(
-        world.state().members[0].claims[&(nsqd, "orders".into())].len(),
-        2
-    );
+    assert_eq!(registered_channels(&world, nsqd), 2);
     assert_eq!(take_requests(&world, nsqd), "");
     world.state().nsqds[nsqd].fault = Fault::Hangs;
     world.run_for(7_000).await;
-    assert_eq!(
-        world.repair(0).unwrap().status().unreachable[0].nsqd,
-        "nsqd:0"
-    );
+    assert_eq!(world.repair(0).status().unreachable[0].nsqd, "nsqd:0");
 }
 
 #[tokio::test(start_paused = true)]
@@ -81,14 +98,26 @@ async fn a_single_channel_needs_no_pause() {
 async fn a_topic_that_is_given_up_is_passed_on_only_if_its_name_may_be_new() {
     for (load_time, is_created) in [(Duration::ZERO, false), (Duration::from_secs(2), true)] {
         let world = World::start(0, REGISTRY);
-        world.kill_member(0);
-        world.start_member(0, load_time);
+        let delete = || {
+            world.state().cluster.change(Event::DeleteTopic {
+                topic: "orders".into(),
+            })
+        };
+        if is_created {
+            delete();
+        }
+        world.restart_member(0, load_time).await;
         let nsqd = start_bare_nsqd(&world, Fault::None);
         world.run_for(100).await;
-        world.state().registry.clear();
+        if !is_created {
+            delete();
+        }
         world.state().nsqds[nsqd].delete("orders", None);
         world.run_for(5_000).await;
-        assert_eq!(world.state().registry.contains_key("orders"), is_created);
+        assert_eq!(
+            world.state().cluster.registry.channels("orders").is_some(),
+            is_created
+        );
         assert!(!world.state().is_listed(0, nsqd, "orders"));
         assert_eq!(take_requests(&world, nsqd), "");
     }
@@ -101,15 +130,9 @@ async fn an_old_registry_is_used_only_if_no_current_member_repairs_first() {
         (false, ["billing", "retired"]),
     ] {
         let world = World::start(0, "orders/billing orders/retired");
-        let old_registry = world.state().registry.clone();
-        world.state().members[0].old_registry = Some(old_registry);
-        world.state().delete_from_registry("orders", "retired");
-        world
-            .state()
-            .registry
-            .get_mut("orders")
-            .unwrap()
-            .insert("shipping".into(), false);
+        world.state().cluster.members[0].is_cut_off = true;
+        world.state().cluster.delete("orders", "retired");
+        world.state().cluster.create("orders", "shipping");
         let nsqd = start_bare_nsqd(&world, Fault::None);
         world.run_for(2_000).await;
         if has_current_member {
@@ -123,8 +146,7 @@ async fn an_old_registry_is_used_only_if_no_current_member_repairs_first() {
 #[tokio::test(start_paused = true)]
 async fn a_member_that_does_not_load_lists_the_nsqd_unrepaired() {
     let world = World::start(0, REGISTRY);
-    world.kill_member(0);
-    world.start_member(0, Duration::from_secs(60));
+    world.restart_member(0, Duration::from_secs(60)).await;
     let nsqd = start_bare_nsqd(&world, Fault::None);
     world.run_for(3_000).await;
     assert!(!world.state().is_listed(0, nsqd, "orders"));
@@ -149,7 +171,7 @@ async fn nothing_is_withheld_from_a_failing_nsqd_and_a_retry_repairs_it() {
     world.run_for(2_000).await;
     assert_no_message_is_missed(&world, nsqd);
     assert_eq!(world.state().nsqds[nsqd].channels("mails"), ["billing"]);
-    assert_eq!(world.repair(0).unwrap().counts().unreachable_nsqds, 0);
+    assert_eq!(world.repair(0).counts().unreachable_nsqds, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,7 +181,7 @@ async fn dead_nsqds_do_not_hold_up_a_new_one() {
         start_bare_nsqd(&world, Fault::Hangs);
     }
     world.run_for(45_000).await;
-    assert_eq!(world.repair(0).unwrap().counts().visits, MAX_VISITS / 4);
+    assert_eq!(world.repair(0).counts().visits, MAX_VISITS / 4);
     let nsqd = start_bare_nsqd(&world, Fault::None);
     world.run_for(1_000).await;
     assert_no_message_is_missed(&world, nsqd);
@@ -180,7 +202,7 @@ async fn nsqds_with_many_topics_take_turns_with_a_new_one() {
     let nsqd = start_bare_nsqd(&world, Fault::None);
     world.run_for(2_500).await;
     assert_no_message_is_missed(&world, nsqd);
-    assert!(world.repair(0).unwrap().counts().withheld > 0);
+    assert!(world.repair(0).counts().withheld > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -209,7 +231,7 @@ async fn a_pause_that_was_never_sent_leaves_no_note() {
         take_requests(&world, nsqd),
         "info, stats orders, pause orders"
     );
-    assert!(world.state().members[0].notes.is_empty());
+    assert!(world.state().disks[0].notes.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -228,13 +250,13 @@ async fn a_note_that_a_full_disk_has_kept_is_removed_later() {
     let world = World::start(0, REGISTRY);
     let nsqd = start_bare_nsqd(&world, Fault::HangsHalfway);
     world.run_for(1_000).await;
-    world.state().members[0].has_full_disk = true;
+    world.state().disks[0].is_full = true;
     world.state().nsqds[nsqd].fault = Fault::None;
     world.run_for(15_000).await;
-    assert_eq!(world.state().members[0].notes.len(), 1);
-    world.state().members[0].has_full_disk = false;
+    assert_eq!(world.state().disks[0].notes.len(), 1);
+    world.state().disks[0].is_full = false;
     world.run_for(11_000).await;
-    assert!(world.state().members[0].notes.is_empty());
+    assert!(world.state().disks[0].notes.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -243,7 +265,7 @@ async fn a_member_whose_stop_has_timed_out_pauses_nothing_more() {
     start_bare_nsqd(&world, Fault::HangsHalfway);
     let slow = start_bare_nsqd(&world, Fault::IsSlow);
     world.run_for(2_000).await;
-    world.repair(0).unwrap().stop().await;
+    world.repair(0).stop().await;
     world.run_for(15_000).await;
     assert_eq!(take_requests(&world, slow), "info, stats orders");
 }
@@ -266,7 +288,7 @@ async fn a_topic_whose_nsqd_refuses_its_channels_is_unpaused() {
     world.run_for(20_000).await;
     let state = world.state();
     let topic = &state.nsqds[nsqd].topics["orders"];
-    assert_eq!(topic.channels["billing"], topic.accepted);
+    assert_eq!(topic.channels["billing"].depth, topic.accepted);
 }
 
 #[tokio::test(start_paused = true)]
@@ -275,11 +297,10 @@ async fn the_next_process_finishes_a_repair_that_was_killed_at_any_moment() {
         let world = World::start(millis, REGISTRY);
         let nsqd = start_bare_nsqd(&world, Fault::None);
         world.run_for(millis).await;
-        world.kill_member(0);
-        world.start_member(0, Duration::from_millis(500));
+        world.restart_member(0, Duration::from_millis(500)).await;
         world.run_for(2_000).await;
         // The nsqd has not reconnected yet.
-        assert!(!world.state().nsqds[nsqd].topics["orders"].is_paused);
+        assert!(!world.state().nsqds[nsqd].topics["orders"].paused);
         world.connect_to(nsqd, 0);
         world.run_for(2_000).await;
         assert_no_message_is_missed(&world, nsqd);
@@ -292,11 +313,11 @@ async fn a_member_that_stops_at_any_moment_leaves_no_pause_and_no_note() {
         let world = World::start(millis, REGISTRY);
         let nsqd = start_bare_nsqd(&world, Fault::None);
         world.run_for(millis).await;
-        world.repair(0).unwrap().stop().await;
+        world.repair(0).stop().await;
         for _ in 0..10 {
             assert!(
-                !world.state().nsqds[nsqd].topics["orders"].is_paused
-                    && world.state().members[0].notes.is_empty()
+                !world.state().nsqds[nsqd].topics["orders"].paused
+                    && world.state().disks[0].notes.is_empty()
             );
             world.run_for(40).await;
         }
@@ -306,7 +327,7 @@ async fn a_member_that_stops_at_any_moment_leaves_no_pause_and_no_note() {
 #[tokio::test(start_paused = true)]
 async fn a_disk_that_hangs_only_delays_a_repair() {
     let world = World::start(0, REGISTRY);
-    world.state().members[0].has_hung_disk = true;
+    world.state().disks[0].is_hung = true;
     let nsqd = start_bare_nsqd(&world, Fault::None);
     world.run_for(2_000).await;
     assert_no_message_is_missed(&world, nsqd);
@@ -315,14 +336,13 @@ async fn a_disk_that_hangs_only_delays_a_repair() {
 #[tokio::test(start_paused = true)]
 async fn a_gap_is_closed_only_with_a_quorum_and_only_for_a_declared_channel() {
     let world = World::start(0, "orders/billing! orders/audit! orders/sample");
-    let old_registry = world.state().registry.clone();
-    world.state().members[0].old_registry = Some(old_registry);
+    world.state().cluster.members[0].is_cut_off = true;
     let nsqd = world.add_nsqd(Fault::None);
     world.state().nsqds[nsqd].create_topic("orders", &["billing"]);
     world.connect_to(nsqd, 0);
     world.run_for(10_000).await;
     assert_eq!(world.state().nsqds[nsqd].channels("orders"), ["billing"]);
-    world.state().members[0].old_registry = None;
+    world.state().cluster.members[0].is_cut_off = false;
     world.run_for(3_000).await;
     assert_eq!(
         world.state().nsqds[nsqd].channels("orders"),
@@ -338,12 +358,7 @@ async fn a_gap_is_left_alone_from_the_moment_that_its_channel_is_withdrawn() {
         world.state().nsqds[nsqd].create_topic("orders", &["billing"]);
         world.connect_to(nsqd, 0);
         world.run_for(millis).await;
-        world
-            .state()
-            .registry
-            .get_mut("orders")
-            .unwrap()
-            .insert("audit".into(), false);
+        world.state().cluster.set_declared("orders", "audit", false);
         take_requests(&world, nsqd);
         world.run_for(3_000).await;
         assert!(!take_requests(&world, nsqd).contains("create"));
@@ -357,13 +372,8 @@ async fn an_nsqd_that_has_an_unregistered_channel_is_asked_again_only_when_it_de
     world.state().nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
     world.connect_to(nsqd, 0);
     world.run_for(100).await;
-    world.state().delete_from_registry("orders", "audit");
-    world
-        .state()
-        .registry
-        .get_mut("orders")
-        .unwrap()
-        .insert("audit".into(), true);
+    world.state().cluster.delete("orders", "audit");
+    world.state().cluster.set_declared("orders", "audit", true);
     world.run_for(20_000).await;
     assert_eq!(take_requests(&world, nsqd), "info, stats orders");
     world.state().nsqds[nsqd].delete("orders", Some("audit"));
@@ -381,10 +391,11 @@ async fn a_channel_that_is_deleted_at_any_moment_of_a_repair_is_not_requested_af
         let nsqd = start_bare_nsqd(&world, Fault::None);
         world.connect(nsqd);
         world.run_for(millis).await;
-        world.state().delete_from_registry("orders", "shipping");
-        take_requests(&world, nsqd);
+        world.state().cluster.delete("orders", "shipping");
+        // A request that is on its way creates the channel, which the nsqd then registers again.
+        let was_requested = take_requests(&world, nsqd).contains("shipping");
         world.run_for(2_000).await;
-        assert!(!take_requests(&world, nsqd).contains("shipping"));
+        assert!(was_requested || !take_requests(&world, nsqd).contains("shipping"));
         assert!((0..MEMBERS).all(|member| world.state().is_listed(member, nsqd, "orders")));
     }
 }
@@ -397,12 +408,9 @@ async fn one_session_cannot_have_more_than_its_share_withheld() {
         world.state().nsqds[nsqd].create_channel("orders", &format!("c{number}#ephemeral"));
     }
     world.run_for(20).await;
-    assert_eq!(world.repair(0).unwrap().counts().withheld, 10_000);
+    assert_eq!(world.repair(0).counts().withheld, 10_000);
     world.state().nsqds[nsqd].create_channel("orders", "last#ephemeral");
     world.run_for(20).await;
-    assert_eq!(world.repair(0).unwrap().counts().withheld, 0);
-    assert_eq!(
-        world.state().members[0].claims[&(nsqd, "orders".into())].len(),
-        10_000
-    );
+    assert_eq!(world.repair(0).counts().withheld, 0);
+    assert_eq!(registered_channels(&world, nsqd), 10_000);
 }

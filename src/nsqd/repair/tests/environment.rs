@@ -1,0 +1,218 @@
+//! Connects the repair of one member to the simulated cluster, disk and nsqds. The rules for each request are checked here.
+
+use std::time::Duration;
+
+use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis, is_ephemeral};
+use raftlookupd_test_kit::nsqd::Topic;
+use tokio::time::sleep;
+
+use super::nsqd::{Fault, Nsqd};
+use super::world::World;
+use crate::nsqd::client::NsqdError;
+use crate::nsqd::client::channels::TopicRequests;
+use crate::nsqd::client::stats::TopicStats;
+use crate::nsqd::owner::{Owner, Register, SessionId};
+use crate::nsqd::repair::environment::Environment;
+use crate::nsqd::repair::scheduler::{PauseNote, Target};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone)]
+pub(super) struct SimulatedEnvironment {
+    pub(super) world: World,
+    pub(super) member: usize,
+}
+
+impl Environment for SimulatedEnvironment {
+    type Client = SimulatedClient;
+
+    fn read_owner<T>(&self, query: impl FnOnce(&Owner, Option<&RegistrationDb>) -> T) -> T {
+        let member = &self.world.state().cluster.members[self.member];
+        query(&member.owner, member.registry())
+    }
+
+    fn read_registry<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> Option<T> {
+        self.read_owner(|_, db| db.map(query))
+    }
+
+    fn is_caught_up(&self) -> bool {
+        self.world.state().cluster.members[self.member].is_caught_up()
+    }
+
+    fn member_and_time(&self) -> Option<(MemberId, UnixMillis)> {
+        let cluster = &self.world.state().cluster;
+        let member = &cluster.members[self.member];
+        member
+            .registry()
+            .map(|_| (member.id, cluster.now().cluster))
+    }
+
+    fn register(&self, session: SessionId, topic: &str, channel: Option<&str>) {
+        let command = Register {
+            topic,
+            channel,
+            is_pipelined: true,
+        };
+        self.world
+            .state()
+            .cluster
+            .command(self.member, |owner, now, db, can_commit| {
+                owner.register(now, session, command, db, can_commit)
+            });
+        self.world.wake();
+    }
+
+    async fn confirm_registry(&self, _: Duration) -> bool {
+        let latency = self.world.state().latency();
+        sleep(latency).await;
+        self.world.state().cluster.members[self.member].has_quorum()
+    }
+
+    async fn save_pauses(&self, notes: Vec<PauseNote>) -> Result<(), String> {
+        let latency = self.world.state().latency();
+        sleep(latency).await;
+        while self.world.state().disks[self.member].is_hung {
+            sleep(latency).await;
+        }
+        let disk = &mut self.world.state().disks[self.member];
+        if disk.is_full {
+            return Err("no space left".into());
+        }
+        disk.notes = notes;
+        Ok(())
+    }
+
+    async fn connect(&self, target: &Target) -> Result<SimulatedClient, NsqdError> {
+        let nsqd = target.nsqd.tcp_port as usize;
+        let client = SimulatedClient {
+            environment: self.clone(),
+            nsqd,
+            restarts: self.world.state().nsqds[nsqd].restarts,
+        };
+        client.request("info".into(), |_| Ok(())).await?;
+        Ok(client)
+    }
+
+    async fn topic_stats(
+        &self,
+        client: &SimulatedClient,
+        name: &str,
+    ) -> Result<Option<TopicStats>, NsqdError> {
+        let stats = |topic: &Topic| serde_json::from_value(topic.stats(name)).unwrap();
+        client
+            .request(format!("stats {name}"), |nsqd| {
+                Ok(nsqd.topics.get(name).map(stats))
+            })
+            .await
+    }
+}
+
+pub(super) struct SimulatedClient {
+    environment: SimulatedEnvironment,
+    nsqd: usize,
+    restarts: u32,
+}
+
+impl SimulatedClient {
+    async fn request<T>(
+        &self,
+        request: String,
+        serve: impl FnOnce(&mut Nsqd) -> Result<T, NsqdError>,
+    ) -> Result<T, NsqdError> {
+        let world = &self.environment.world;
+        let latency = world.state().latency();
+        world.state().nsqds[self.nsqd].requests.push(request);
+        sleep(latency).await;
+        let response = match &mut world.state().nsqds[self.nsqd] {
+            nsqd if nsqd.restarts != self.restarts => Err(connection_refused()),
+            nsqd if nsqd.fault == Fault::Hangs => Err(no_response()),
+            nsqd => serve(nsqd),
+        };
+        world.wake();
+        let is_lost = matches!(response, Err(NsqdError::ResponseLost { .. }));
+        let is_slow = world.state().nsqds[self.nsqd].fault == Fault::IsSlow;
+        sleep(if is_lost || is_slow {
+            REQUEST_TIMEOUT
+        } else {
+            latency
+        })
+        .await;
+        response
+    }
+}
+
+fn connection_refused() -> NsqdError {
+    NsqdError::Unreachable {
+        port: 4151,
+        reason: "connection refused".into(),
+    }
+}
+
+fn no_response() -> NsqdError {
+    NsqdError::ResponseLost {
+        port: 4151,
+        reason: "no response".into(),
+    }
+}
+
+impl TopicRequests for SimulatedClient {
+    async fn create_channel(&self, topic: &str, channel: &str) -> Result<(), NsqdError> {
+        let listed = self
+            .environment
+            .read_registry(|db| db.shared_key(topic, Some(channel)));
+        assert!(
+            listed.flatten().is_some() && !is_ephemeral(channel),
+            "{topic}/{channel} is not listed"
+        );
+        let create = |nsqd: &mut Nsqd| match (nsqd.fault, nsqd.topics.get(topic)) {
+            (_, None) => Err(NsqdError::NotFound),
+            (Fault::RefusesCreations, _) => Err(NsqdError::Other("it answers 500".into())),
+            (Fault::HangsHalfway, Some(topic)) if !topic.channels.is_empty() => Err(no_response()),
+            _ => {
+                nsqd.create_channel(topic, channel);
+                Ok(())
+            }
+        };
+        self.request(format!("create {topic}/{channel}"), create)
+            .await
+    }
+
+    async fn set_paused(&self, topic: &str, is_paused: bool) -> Result<(), NsqdError> {
+        let SimulatedEnvironment { world, member } = &self.environment;
+        if !is_paused {
+            return self
+                .request(format!("unpause {topic}"), |nsqd| {
+                    nsqd.set_paused(topic, false)
+                })
+                .await;
+        }
+        {
+            let disk = &world.state().disks[*member];
+            let is_noted = |note: &PauseNote| {
+                *note.topic == *topic && note.target.nsqd.tcp_port == self.nsqd as i64
+            };
+            assert!(
+                disk.is_hung || disk.notes.iter().any(is_noted),
+                "{topic} is paused without a note"
+            );
+        }
+        let pause = |nsqd: &mut Nsqd| {
+            if nsqd.fault == Fault::RefusesPauses {
+                return Err(connection_refused());
+            }
+            if nsqd.fault != Fault::DelaysPauses {
+                return nsqd.set_paused(topic, true);
+            }
+            let world = world.clone();
+            let index = self.nsqd;
+            let topic = topic.to_string();
+            tokio::spawn(async move {
+                sleep(REQUEST_TIMEOUT + Duration::from_secs(2)).await;
+                world.state().nsqds[index].set_paused(&topic, true)
+            });
+            Err(no_response())
+        };
+        self.request(format!("pause {topic}"), pause).await
+    }
+}

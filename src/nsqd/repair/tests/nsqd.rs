@@ -1,0 +1,116 @@
+//! Simulates an nsqd: its topics, its faults, and the commands that it has yet to send.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use raftlookupd_raft::storage::registry::values::ProducerId;
+use raftlookupd_test_kit::nsqd::Topic;
+
+use super::cluster::MEMBERS;
+use crate::nsqd::client::NsqdError;
+use crate::nsqd::owner::SessionId;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Fault {
+    #[default]
+    None,
+    Hangs,
+    RefusesCreations,
+    /// A pause arrives two seconds after its timeout.
+    DelaysPauses,
+    /// The first creation works, and later ones hang.
+    HangsHalfway,
+    /// Every response arrives just before its timeout.
+    IsSlow,
+    /// It stops accepting connections right before a pause.
+    RefusesPauses,
+}
+
+#[derive(Default)]
+pub(super) struct Nsqd {
+    pub(super) topics: BTreeMap<String, Topic>,
+    pub(super) fault: Fault,
+    /// The requests of members, such as `pause orders`.
+    pub(super) requests: Vec<String>,
+    /// A restart breaks the members' connections.
+    pub(super) restarts: u32,
+    pub(super) sessions: [Option<SessionId>; MEMBERS],
+    pub(super) commands: VecDeque<Command>,
+    pub(super) next_ping_at: Duration,
+}
+
+pub(super) enum Command {
+    Register(String, Option<String>),
+    Unregister(String, Option<String>),
+    Ping,
+}
+
+impl Nsqd {
+    /// Creates a topic with these channels at once, as nsqd does if it can ask its lookupds.
+    pub(super) fn create_topic(&mut self, topic: &str, channels: &[&str]) {
+        self.topics.entry(topic.into()).or_default();
+        self.commands
+            .push_back(Command::Register(topic.into(), None));
+        for channel in channels {
+            self.create_channel(topic, channel);
+        }
+    }
+
+    pub(super) fn create_channel(&mut self, topic: &str, channel: &str) {
+        if self
+            .topics
+            .get_mut(topic)
+            .is_some_and(|topic| topic.create_channel(channel))
+        {
+            self.commands
+                .push_back(Command::Register(topic.into(), Some(channel.into())));
+        }
+    }
+
+    pub(super) fn delete(&mut self, topic: &str, channel: Option<&str>) {
+        match channel {
+            Some(channel) => drop(
+                self.topics
+                    .get_mut(topic)
+                    .map(|topic| topic.channels.remove(channel)),
+            ),
+            None => drop(self.topics.remove(topic)),
+        }
+        self.commands
+            .push_back(Command::Unregister(topic.into(), channel.map(String::from)));
+    }
+
+    pub(super) fn channels(&self, topic: &str) -> Vec<&str> {
+        self.topics[topic]
+            .channels
+            .keys()
+            .map(String::as_str)
+            .collect()
+    }
+
+    pub(super) fn set_paused(&mut self, topic: &str, is_paused: bool) -> Result<(), NsqdError> {
+        self.topics
+            .get_mut(topic)
+            .ok_or(NsqdError::NotFound)?
+            .set_paused(is_paused);
+        Ok(())
+    }
+
+    /// What it sends on a new connection. As in nsqd, only a topic without channels has a REGISTER of its own.
+    pub(super) fn greeting(&self) -> Vec<Command> {
+        let mut commands = Vec::new();
+        for (name, topic) in &self.topics {
+            let channels = topic.channels.keys().cloned().map(Some);
+            let names = channels.chain(topic.channels.is_empty().then_some(None));
+            commands.extend(names.map(|channel| Command::Register(name.clone(), channel)));
+        }
+        commands
+    }
+}
+
+pub(super) fn producer_id(nsqd: usize) -> ProducerId {
+    ProducerId {
+        broadcast_address: "nsqd".into(),
+        tcp_port: nsqd as i64,
+    }
+}
