@@ -281,7 +281,12 @@ impl Connection {
         match (action, session) {
             (Action::Ping, Some(session)) => {
                 let timer = timer(CommandKind::Ping);
-                let outcome = owner.ping(session);
+                let repair = self.state.repair.as_ref();
+                let outcome = if repair.is_some_and(|repair| repair.withholds_ping(session)) {
+                    CommandOutcome::Ready(Verdict::Done)
+                } else {
+                    owner.ping(session)
+                };
                 Some(QueuedResponse::Verdict(timer, outcome))
             }
             (Action::Ping, None) => Some(QueuedResponse::Body(OK.to_vec())),

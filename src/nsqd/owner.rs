@@ -457,6 +457,19 @@ pub struct Register<'a> {
     pub is_pipelined: bool,
 }
 
+/// Whether a session's nsqd is listed for a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Listing {
+    /// The session itself has registered the topic.
+    Registered,
+    /// Another session has registered it, at any member.
+    Listed,
+    /// The registry still lists the nsqd, but this member knows that it has unregistered the topic or has disconnected.
+    Ending,
+    /// The topic is new for the nsqd, as far as this member knows.
+    Unlisted,
+}
+
 /// The outcome of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {

@@ -17,6 +17,7 @@
 //! # Invariants
 //! - A member never deletes or empties anything on an nsqd, and creates no topic there.
 //! - A member notes a pause before it requests it, and unpauses only topics that it has noted.
+//! - A reconnect changes neither the listing of a working nsqd nor its channels.
 //! - Every withheld topic is listed in the end, whatever its nsqd does.
 
 mod address;
@@ -42,7 +43,7 @@ use crate::nsqd::owner::SessionId;
 use environment::Environment;
 use registry::{GapFinder, need_for_channels};
 pub(crate) use scheduler::Target;
-use scheduler::{Decision, PauseNote, Scheduler, Time};
+use scheduler::{Decision, NsqdKey, PauseNote, Scheduler, Time};
 
 /// The longest time between two looks at the schedule. Only work that is due sooner has to wake the loop.
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -115,13 +116,28 @@ impl<E: Environment> ChannelRepair<E> {
 
     /// Handles REGISTER. Unless it is withheld, the caller passes it to the owner.
     pub(crate) fn withholds(&self, session: SessionId, topic: &str, channel: Option<&str>) -> bool {
-        let need = || need_for_channels(&self.environment, session, topic);
+        let need = || need_for_channels(&self.environment, session, topic, channel.is_some());
         let decision =
             self.update(|scheduler, now| scheduler.register(now, session, topic, channel, need));
         if decision == Decision::OverLimit {
             self.record_skipped(topic, "too many topics wait for a repair");
         }
         decision == Decision::Withhold
+    }
+
+    /// Handles PING. Unless it is withheld, the caller passes it to the owner, for which it means that the nsqd has no
+    /// topics but those that the owner has got.
+    pub(crate) fn withholds_ping(&self, session: SessionId) -> bool {
+        self.resolve_unknown(NsqdKey::Session(session), None);
+        self.scheduler.lock().ping(session)
+    }
+
+    /// Passes on what turns out to be no new topic, now that the registry may have loaded.
+    fn resolve_unknown(&self, key: NsqdKey, topic: Option<&str>) {
+        let need = |session, topic: &str, has_channel| {
+            need_for_channels(&self.environment, session, topic, has_channel)
+        };
+        self.update(|scheduler, _| scheduler.resolve_unknown(key, topic, need));
     }
 
     /// Handles UNREGISTER, before the owner does.

@@ -271,6 +271,12 @@ impl ProducerState {
         has_ended || !self.unregistered.is_empty() || !self.undecided.topics.is_empty()
     }
 
+    /// Whether the UNREGISTER of this topic is not applied yet.
+    pub(super) fn is_releasing_topic(&self, name: &SharedRegistrationKey) -> bool {
+        let (topic, _) = name;
+        self.unregistered.contains(name) || self.undecided.releases_topic(topic)
+    }
+
     /// Clears the names queued for comparison. Returns their channel sets, so that the caller can free them outside of
     /// locks.
     pub(super) fn clear_queued_names(&mut self) -> Vec<Channels> {

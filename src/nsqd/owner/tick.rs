@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::owner::DisconnectTimes;
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
 use crate::nsqd::owner::kept_claims::KeptClaims;
 use crate::nsqd::owner::producer::{AbsentScan, ProducerState, Withdrawal};
 use crate::nsqd::owner::session::Session;
 use crate::nsqd::owner::{CloseReason, EMPTY_REGISTRY, Effect, MonotonicTime, Now};
-use crate::nsqd::owner::{LocalMember, Owner, SessionId};
+use crate::nsqd::owner::{Listing, LocalMember, Owner, SessionId};
 use crate::text::durations::to_millis;
 
 /// Minimum number of producers checked per tick.
@@ -77,11 +77,35 @@ impl Owner {
             .max()
     }
 
-    /// Whether a session has registered a topic.
-    pub fn has_topic(&self, session: SessionId, topic: &str) -> bool {
-        self.sessions
-            .get(&session)
-            .is_some_and(|session| session.claims.contains(topic, None))
+    /// Whether a session's nsqd is already listed for a topic.
+    pub fn listing(&self, session: SessionId, topic: &str, db: Option<&RegistrationDb>) -> Listing {
+        let Some(session) = self.sessions.get(&session) else {
+            return Listing::Unlisted;
+        };
+        if session.claims.contains(topic, None) {
+            return Listing::Registered;
+        }
+        let id = &session.producer;
+        let name = (topic.into(), None);
+        let context = QueryContext {
+            now: self.now.cluster,
+            tombstone_lifetime_ms: 0,
+            away_timeout_ms: to_millis(self.settings.inactive_producer_timeout),
+        };
+        // This member's own claim may be hidden, but the new session ends that.
+        let Some(db) =
+            db.filter(|db| db.lists_topic(id, topic, context) || self.is_recorded(id, &name, db))
+        else {
+            return Listing::Unlisted;
+        };
+        let is_ending = self.producers.get(id).is_some_and(|producer| {
+            producer.undecided.detach || producer.is_releasing_topic(&name)
+        });
+        if is_ending || db.topic_released_at(id, topic).is_some() {
+            Listing::Ending
+        } else {
+            Listing::Listed
+        }
     }
 
     /// The remote addresses of a producer's sessions.

@@ -167,10 +167,10 @@ impl Owner {
             return false;
         }
         let is_unregistered = was_unregistered
-            || self.producers.get(id).is_some_and(|producer| {
-                producer.unregistered.contains(&(topic.clone(), None))
-                    || producer.undecided.releases_topic(topic)
-            });
+            || self
+                .producers
+                .get(id)
+                .is_some_and(|producer| producer.is_releasing_topic(&(topic.clone(), None)));
         let Some(wanted) = self.wanted(id, db) else {
             return is_unregistered;
         };

@@ -8,7 +8,7 @@ use tokio::task::yield_now;
 
 use super::environment::Environment;
 use super::scheduler::{FoundGaps, Need};
-use crate::nsqd::owner::SessionId;
+use crate::nsqd::owner::{Listing, SessionId};
 
 /// How many channels are read while the registry is locked.
 const CHANNELS_PER_PAGE: usize = 1_024;
@@ -31,6 +31,7 @@ pub(super) fn need_for_channels(
     environment: &impl Environment,
     session: SessionId,
     topic: &str,
+    has_ephemeral_channel: bool,
 ) -> Need {
     let is_caught_up = environment.is_caught_up();
     if is_caught_up
@@ -38,12 +39,13 @@ pub(super) fn need_for_channels(
     {
         return Need::None;
     }
-    if environment.read_owner(|owner, _| owner.has_topic(session, topic)) {
-        Need::None
-    } else if is_caught_up {
-        Need::Channels
-    } else {
-        Need::Unknown
+    match environment.read_owner(|owner, db| owner.listing(session, topic, db)) {
+        Listing::Registered => Need::None,
+        // The nsqd has reconnected. No messages wait, and it may lack the other channels on purpose.
+        Listing::Listed | Listing::Ending if has_ephemeral_channel => Need::None,
+        Listing::Listed => Need::ChannelsIfEmpty,
+        Listing::Ending | Listing::Unlisted if is_caught_up => Need::Channels,
+        Listing::Ending | Listing::Unlisted => Need::Unknown,
     }
 }
 

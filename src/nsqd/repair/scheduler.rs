@@ -6,6 +6,8 @@
 //! | then registers a durable channel, which nsqd normally does within milliseconds | passes everything on, and visits nothing |
 //! | then unregisters the topic, or ends | passes on only a topic that the registry may not know, so that its name is created |
 //! | does none of that for 250 ms | has the topic repaired, and passes everything on afterwards |
+//! | registers a topic for which its nsqd is already listed | passes it on, and has it repaired only if it has no channel at all |
+//! | sends its first PING while it is unknown whether a withheld topic is listed | keeps the PING from the owner, which would unlist the topic |
 //! | has a gap for two seconds | has the gap closed. If the nsqd has the channel already, it is not asked again |
 //! | has waited a minute for a visit | passes everything on, and still has the topics repaired |
 //! | belongs to an nsqd whose visit has failed | passes everything on, and withholds nothing until a retry has succeeded |
@@ -96,9 +98,11 @@ pub(crate) struct PauseNote {
 /// Whether a topic that a session registers without a durable channel needs channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// The session has the topic already, or the registry has no durable channel for it.
+    /// The nsqd is at work with the topic, or the registry has no durable channel for it.
     None,
     Channels,
+    /// The nsqd is listed for the topic already, but may have lost its disk.
+    ChannelsIfEmpty,
     /// The registry has not loaded.
     Unknown,
 }
@@ -262,6 +266,26 @@ impl Scheduler {
             Some(channel) => nsqd.unregister_channel(now, topic, channel),
             None => nsqd.unregister_topic(topic, released),
         });
+    }
+
+    /// Decides again about the topics that were withheld because the registry had not loaded: about one, or all. `need`
+    /// also gets whether a topic has an ephemeral channel.
+    pub(super) fn resolve_unknown(
+        &mut self,
+        key: NsqdKey,
+        topic: Option<&str>,
+        need: impl Fn(SessionId, &str, bool) -> Need,
+    ) {
+        self.change(key, |nsqd, released| {
+            nsqd.resolve_unknown(topic, need, released)
+        });
+    }
+
+    /// Handles PING. Returns whether it is kept from the owner.
+    pub(super) fn ping(&mut self, session: SessionId) -> bool {
+        self.nsqds
+            .get_mut(&NsqdKey::Session(session))
+            .is_some_and(Nsqd::ping)
     }
 
     pub(super) fn close(&mut self, session: SessionId) {

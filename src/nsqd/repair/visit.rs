@@ -84,6 +84,7 @@ impl<E: Environment> Visitor<'_, E> {
             if let Some(task) = task().filter(Task::may_have_messages) {
                 self.wait_for_registry(task.new_since.unwrap_or(task.started_at))
                     .await;
+                repair.resolve_unknown(key, Some(topic));
             }
             // Another member may have repaired the topic meanwhile.
             let Some(task) = task() else {
@@ -146,7 +147,8 @@ impl<E: Environment> Visitor<'_, E> {
             .collect();
         let listed = self.listed_channels(task).await.unwrap_or_default();
         let plan = task.plan(&stats, &listed, &gap);
-        let is_gap = stats.has_durable_channel() && !plan.needs_unpause;
+        let is_gap =
+            !task.needs_first_channels(&stats) && !stats.channels.is_empty() && !plan.needs_unpause;
         let created = self.execute(&client, task, &plan, is_gap).await?;
         let is_complete = lacking
             .iter()

@@ -1,6 +1,7 @@
 //! Holds what the scheduler knows about one nsqd: what its topics need, and when it has to be visited. PURE.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +47,7 @@ pub(super) struct Nsqd {
     pub(super) id: ProducerId,
     pub(super) target: Arc<Target>,
     session: Option<SessionId>,
+    has_pinged: bool,
     new_topics: BTreeMap<Arc<str>, NewTopic>,
     /// The number of new topics and of their withheld channels.
     names: usize,
@@ -64,10 +66,16 @@ pub(super) struct Nsqd {
 #[derive(Debug)]
 struct NewTopic {
     due_at: Time,
-    /// The withheld ephemeral channels; `None` if the owner has the topic already, because a visit has failed or was too late.
+    /// The withheld ephemeral channels; `None` if the owner has the topic already.
     withheld: Option<BTreeSet<String>>,
-    /// Whether the registry may not have the topic's name.
-    may_create_name: bool,
+    need: Need,
+}
+
+impl NewTopic {
+    /// Whether it is withheld only because the registry had not loaded.
+    fn is_unknown(&self) -> bool {
+        self.need == Need::Unknown && self.withheld.is_some()
+    }
 }
 
 #[derive(Debug)]
@@ -102,6 +110,8 @@ pub(crate) struct Task {
     pub(crate) started_at: Time,
     /// Since when the repair of a topic that may have no durable channel is due.
     pub(crate) new_since: Option<Time>,
+    /// Whether the nsqd was not listed for the topic when it registered the topic.
+    was_unlisted: bool,
     /// Declared channels that the nsqd has not registered.
     pub(crate) gap: Vec<Arc<str>>,
     /// Whether this member may have left the topic paused.
@@ -122,6 +132,12 @@ impl Task {
         self.new_since.is_some() || self.has_pause_note
     }
 
+    /// Whether the topic gets all listed channels, as it would have if its nsqd had asked for them.
+    pub(crate) fn needs_first_channels(&self, stats: &TopicStats) -> bool {
+        self.may_have_messages() && stats.channels.is_empty()
+            || self.was_unlisted && !stats.has_durable_channel()
+    }
+
     /// Decides what to do to the topic. `listed` has its durable channels, and `gap` those of this task's gap that a
     /// quorum has just confirmed.
     pub(crate) fn plan(
@@ -132,7 +148,7 @@ impl Task {
     ) -> ChannelPlan {
         if self.has_pause_note && stats.paused {
             ChannelPlan::resuming(stats, listed)
-        } else if self.may_have_messages() && !stats.has_durable_channel() {
+        } else if self.needs_first_channels(stats) {
             ChannelPlan::new(stats, listed, listed)
         } else {
             // Channels that nobody has declared may differ between nsqds on purpose.
@@ -148,6 +164,7 @@ impl Nsqd {
             id: target.producer_id(),
             target: Arc::new(target),
             session,
+            has_pinged: false,
             new_topics: BTreeMap::new(),
             names: 0,
             gaps: BTreeMap::new(),
@@ -170,8 +187,9 @@ impl Nsqd {
         if !self.new_topics.contains_key(topic) {
             let new_topic = NewTopic {
                 due_at: now + REPAIR_DELAY,
-                withheld: self.failure().is_none().then(BTreeSet::new),
-                may_create_name: need == Need::Unknown,
+                withheld: (self.failure().is_none() && need != Need::ChannelsIfEmpty)
+                    .then(BTreeSet::new),
+                need,
             };
             self.add_task_at(new_topic.due_at);
             self.new_topics.insert(topic.into(), new_topic);
@@ -186,6 +204,45 @@ impl Nsqd {
         };
         self.names += usize::from(channel.is_some_and(|channel| withheld.insert(channel.into())));
         true
+    }
+
+    pub(super) fn resolve_unknown(
+        &mut self,
+        only_topic: Option<&str>,
+        need: impl Fn(SessionId, &str, bool) -> Need,
+        released: &mut Vec<Released>,
+    ) {
+        let Some(session) = self.session else {
+            return;
+        };
+        let bound = only_topic.map_or(Unbounded, Included);
+        let mut needless = Vec::new();
+        for (name, topic) in self
+            .new_topics
+            .range_mut::<str, _>((bound, bound))
+            .filter(|(_, topic)| topic.is_unknown())
+        {
+            let has_channel = topic.withheld.iter().any(|channels| !channels.is_empty());
+            topic.need = need(session, name, has_channel);
+            if topic.need == Need::None {
+                needless.push(name.clone());
+            } else if let Some(channels) = topic
+                .withheld
+                .take_if(|_| topic.need == Need::ChannelsIfEmpty)
+            {
+                self.names -= channels.len();
+                released.extend(registers(session, name.clone(), channels));
+            }
+        }
+        for name in needless {
+            self.release(&name, released);
+        }
+    }
+
+    /// Returns whether the PING is kept from the owner. Only the first can be, or the session could count as silent.
+    pub(super) fn ping(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_pinged, true)
+            && self.new_topics.values().any(NewTopic::is_unknown)
     }
 
     /// The REGISTER of a durable channel implies its topic, so only ephemeral channels are left to pass on.
@@ -220,10 +277,7 @@ impl Nsqd {
 
     /// Passing on a topic that the registry knows would only list the nsqd for a moment, or undo the topic's deletion.
     pub(super) fn unregister_topic(&mut self, topic: &str, released: &mut Vec<Released>) {
-        let creates_name = self
-            .new_topics
-            .get(topic)
-            .is_some_and(|topic| topic.may_create_name);
+        let creates_name = self.new_topics.get(topic).is_some_and(NewTopic::is_unknown);
         released.extend(
             self.remove_new_topic(topic)
                 .filter(|released| creates_name && released.channel.is_none()),
@@ -326,14 +380,16 @@ impl Nsqd {
             .gaps
             .get(topic)
             .filter(|gap| gap.due_at.is_some_and(|at| at <= now));
+        let new_topic = self
+            .new_topics
+            .get(topic)
+            .filter(|topic| topic.due_at <= now);
         let task = Task {
             topic: topic.clone(),
             started_at: now,
-            new_since: self
-                .new_topics
-                .get(topic)
-                .map(|topic| topic.due_at)
-                .filter(|at| *at <= now),
+            new_since: new_topic.map(|topic| topic.due_at),
+            was_unlisted: new_topic
+                .is_some_and(|topic| topic.need == Need::Channels || topic.is_unknown()),
             gap: gap.map(|gap| gap.channels.clone()).unwrap_or_default(),
             has_pause_note: self.has_pause_note(topic),
         };

@@ -1,15 +1,19 @@
 //! Checks what must be true after a seeded history of starts, crashes, partitions, faulty nsqds and operators' changes.
+//!
+//! Two nsqds are at work throughout, with a topic that has only an ephemeral consumer there. Whatever happens to the
+//! members, these nsqds stay listed, keep their tombstone, and get no channel.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftlookupd_raft::storage::event::Event;
 use raftlookupd_test_kit::nsqd::Topic;
 use raftlookupd_test_kit::random::Random;
 use raftlookupd_test_kit::seeds;
 
-use super::cluster::MEMBERS;
+use super::cluster::{MEMBERS, Member};
 use super::nsqd::{Fault, producer_id};
-use super::world::{FIRST_CHANNEL, World};
+use super::world::{FIRST_CHANNEL, State, World};
 
 const DEFAULT_SEED_COUNT: u64 = 60;
 const ACTIONS: usize = 25;
@@ -19,6 +23,11 @@ const TOPICS: [&str; 3] = ["orders", "mails", "logs"];
 const LASTING_CHANNELS: [&str; 3] = [FIRST_CHANNEL, "audit", "shipping"];
 
 const EPHEMERAL_CHANNEL: &str = "tail#ephemeral";
+
+/// The working nsqds come first. This one is connected only to the first member, and the other one to all.
+const LONE_NSQD: usize = 0;
+const WORKING_NSQDS: usize = 2;
+const WORKING_TOPIC: &str = "prices";
 
 const FAULTS: [Fault; 4] = [
     Fault::Hangs,
@@ -64,6 +73,7 @@ async fn run_history(seed: u64) {
         paused_by_operator: BTreeSet::new(),
         complete: BTreeSet::new(),
     };
+    start_working_nsqds(&history.world).await;
     history.start_nsqd();
     for _ in 0..ACTIONS {
         history.act().await;
@@ -84,19 +94,63 @@ async fn run_history(seed: u64) {
     history.world.end();
 }
 
+async fn start_working_nsqds(world: &World) {
+    for _ in 0..WORKING_NSQDS {
+        let nsqd = world.add_nsqd(Fault::None);
+        world.state().nsqds[nsqd].create_topic(WORKING_TOPIC, &[EPHEMERAL_CHANNEL]);
+        reconnect(world, nsqd);
+    }
+    world.run_for(0).await;
+    let mut state = world.state();
+    let at = state.cluster.now().cluster;
+    state.cluster.create(WORKING_TOPIC, "sample");
+    state.cluster.change(Event::Tombstone {
+        topic: WORKING_TOPIC.into(),
+        node: "nsqd:0".into(),
+        at,
+    });
+    state.invariant = check_working_nsqds;
+}
+
+fn check_working_nsqds(state: &State) {
+    let registry = &state.cluster.registry;
+    let context = state.cluster.query_context();
+    for nsqd in 0..WORKING_NSQDS {
+        let id = producer_id(nsqd);
+        assert_eq!(
+            state.nsqds[nsqd].channels(WORKING_TOPIC),
+            [EPHEMERAL_CHANNEL],
+            "nsqd {nsqd} was changed"
+        );
+        // A tombstone ends with the last claim, so it also shows an unlisting between two checks.
+        assert!(
+            registry.lists_topic(&id, WORKING_TOPIC, context)
+                && registry.is_tombstoned(&id, WORKING_TOPIC, context),
+            "nsqd {nsqd} was unlisted"
+        );
+    }
+}
+
+fn reconnect(world: &World, nsqd: usize) {
+    let members = if nsqd == LONE_NSQD { 1 } else { MEMBERS };
+    (0..members).for_each(|member| world.reconnect_to(nsqd, member));
+}
+
 impl History {
     async fn act(&mut self) {
         let world = self.world.clone();
         let member = self.random.index(MEMBERS);
         let topic = self.random.pick(&TOPICS);
         let count = world.state().nsqds.len();
-        let nsqd = self.random.index(count);
-        match self.random.index(13) {
+        let nsqd = WORKING_NSQDS + self.random.index(count - WORKING_NSQDS);
+        match self.random.index(14) {
             0..=2 => self.start_nsqd(),
             3 => self.create_topic_normally(nsqd, topic),
             4 if self.has_crashes => {
                 let load_time = Duration::from_millis(self.random.between(0, 2_500));
                 world.restart_member(member, load_time).await;
+                world.run_for(self.random.between(0, 3_000)).await;
+                (0..WORKING_NSQDS).for_each(|nsqd| reconnect(&world, nsqd));
             }
             4 | 5 => world.disconnect(nsqd, member),
             6 => self.reconnect_all(),
@@ -107,14 +161,39 @@ impl History {
             11 if world.state().is_listed(member, nsqd, topic) => {
                 world.state().nsqds[nsqd].create_channel(topic, EPHEMERAL_CHANNEL);
             }
+            12 => self.break_working_connection(member).await,
             _ => world.state().nsqds[nsqd].delete(topic, Some(EPHEMERAL_CHANNEL)),
+        }
+    }
+
+    /// Breaks one connection of the working nsqd that has three, unless that could be its last one at a present member.
+    async fn break_working_connection(&mut self, member: usize) {
+        let nsqd = LONE_NSQD + 1;
+        let recorded = self
+            .world
+            .state()
+            .cluster
+            .registry
+            .members_of(&producer_id(nsqd));
+        if recorded.len() == MEMBERS
+            && self
+                .world
+                .state()
+                .cluster
+                .members
+                .iter()
+                .all(Member::has_quorum)
+        {
+            self.world.disconnect(nsqd, member);
+            self.world.run_for(self.random.between(0, 500)).await;
+            self.world.reconnect_to(nsqd, member);
         }
     }
 
     fn reconnect_all(&self) {
         let count = self.world.state().nsqds.len();
         for nsqd in 0..count {
-            (0..MEMBERS).for_each(|member| self.world.reconnect_to(nsqd, member));
+            reconnect(&self.world, nsqd);
         }
     }
 
@@ -196,7 +275,7 @@ impl History {
 
     fn check_channels(&self) {
         let state = self.world.state();
-        for (index, nsqd) in state.nsqds.iter().enumerate() {
+        for (index, nsqd) in state.nsqds.iter().enumerate().skip(WORKING_NSQDS) {
             for (name, topic) in &nsqd.topics {
                 let key = (index, name.as_str());
                 let context = format!(

@@ -414,3 +414,44 @@ async fn one_session_cannot_have_more_than_its_share_withheld() {
     assert_eq!(world.repair(0).counts().withheld, 0);
     assert_eq!(registered_channels(&world, nsqd), 10_000);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_listed_nsqd_that_returns_without_its_channels_stays_listed_and_gets_them() {
+    for load_time in [Duration::ZERO, Duration::from_secs(1)] {
+        let world = World::start(0, REGISTRY);
+        world.state().has_consumers = false;
+        let nsqd = start_bare_nsqd(&world, Fault::None);
+        world.run_for(1_000).await;
+        world.state().invariant = |state| assert!(state.is_listed(1, 0, "orders"));
+        world.restart_member(0, load_time).await;
+        world.state().nsqds[nsqd].topics.clear();
+        world.state().nsqds[nsqd].create_topic("orders", &[]);
+        world.reconnect_to(nsqd, 0);
+        world.run_for(3_000).await;
+        assert_no_message_is_missed(&world, nsqd);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_that_returns_before_its_unregister_is_committed_is_withheld() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(1_000).await;
+    world.state().nsqds[nsqd].delete("orders", None);
+    world.state().nsqds[nsqd].create_topic("orders", &[]);
+    world.run_for(1_000).await;
+    assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_topic_gets_all_channels_although_an_ephemeral_consumer_was_first() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = world.add_nsqd(Fault::None);
+    world.state().nsqds[nsqd].create_topic("orders", &["tail#ephemeral"]);
+    world.connect(nsqd);
+    world.run_for(1_000).await;
+    assert_eq!(
+        world.state().nsqds[nsqd].channels("orders"),
+        ["billing", "shipping", "tail#ephemeral"]
+    );
+}

@@ -219,6 +219,7 @@ impl World {
                         owner.unregister(now, session, topic, channel.as_deref(), db, can_commit)
                     });
             }
+            Command::Ping if repair.withholds_ping(session) => {}
             Command::Ping => {
                 self.state()
                     .cluster
