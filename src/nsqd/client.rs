@@ -31,7 +31,7 @@ use stats::NsqdStats;
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for /stats and for changes, which can wait for the nsqd's disk.
-const WORK_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const WORK_TIMEOUT: Duration = Duration::from_secs(5);
 
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
@@ -121,6 +121,7 @@ pub(crate) struct NsqdClient {
     tls: ClientConfig,
     address: SocketAddr,
     base_url: String,
+    pause_timeout: Duration,
 }
 
 impl NsqdClient {
@@ -171,6 +172,15 @@ impl NsqdClient {
             tls: tls.clone(),
             address,
             base_url,
+            pause_timeout: WORK_TIMEOUT,
+        }
+    }
+
+    /// Changes the timeout for pausing and unpausing a topic.
+    pub(crate) fn with_pause_timeout(self, pause_timeout: Duration) -> NsqdClient {
+        NsqdClient {
+            pause_timeout,
+            ..self
         }
     }
 
@@ -271,7 +281,7 @@ impl NsqdClient {
     /// Deletes a topic or one of its channels, with the messages.
     pub(crate) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<(), NsqdError> {
         let path = channel.map_or("/topic/delete", |_| "/channel/delete");
-        self.post(path, topic, channel).await
+        self.post(path, topic, channel, WORK_TIMEOUT).await
     }
 
     /// Makes the nsqd write its list of topics and channels again. It may have written the list while it was still
@@ -297,20 +307,28 @@ impl NsqdClient {
                 } else {
                     "/channel/unpause"
                 };
-                return self.post(path, &topic.name, Some(&channel.name)).await;
+                return self
+                    .post(path, &topic.name, Some(&channel.name), WORK_TIMEOUT)
+                    .await;
             }
         }
         Err(NsqdError::Other("it has no channel left".into()))
     }
 
-    async fn post(&self, path: &str, topic: &str, channel: Option<&str>) -> Result<(), NsqdError> {
+    async fn post(
+        &self,
+        path: &str,
+        topic: &str,
+        channel: Option<&str>,
+        timeout: Duration,
+    ) -> Result<(), NsqdError> {
         let target = format!("{path}?{}", name_query(topic, channel));
         self.send(
             Method::POST,
             &target,
             Vec::new(),
             MAX_RESPONSE_BYTES,
-            WORK_TIMEOUT,
+            timeout,
         )
         .await
         .map(drop)
@@ -355,7 +373,8 @@ impl NsqdClient {
 
 impl TopicRequests for NsqdClient {
     async fn create_channel(&self, topic: &str, channel: &str) -> Result<(), NsqdError> {
-        self.post("/channel/create", topic, Some(channel)).await
+        self.post("/channel/create", topic, Some(channel), WORK_TIMEOUT)
+            .await
     }
 
     async fn set_paused(&self, topic: &str, is_paused: bool) -> Result<(), NsqdError> {
@@ -364,7 +383,7 @@ impl TopicRequests for NsqdClient {
         } else {
             "/topic/unpause"
         };
-        self.post(path, topic, None).await
+        self.post(path, topic, None, self.pause_timeout).await
     }
 }
 

@@ -7,7 +7,7 @@
 //! channels that an nsqd lacks although it has their topic.
 //!
 //! - `scheduler` decides what is withheld, and when to visit which nsqd. PURE.
-//! - `visit` repairs the topics of one nsqd.
+//! - `visit` repairs the topics of one nsqd, and `slow_pauses` limits how many visits wait for a busy one.
 //! - `registry` finds out which channels a topic needs.
 //! - `environment` is all that the repair needs of the rest of the member. `live` implements it with the help of
 //!   `address` and `pause_file`, and the tests simulate it.
@@ -26,6 +26,7 @@ pub(crate) mod live;
 pub(crate) mod pause_file;
 mod registry;
 mod scheduler;
+mod slow_pauses;
 mod visit;
 
 use std::sync::Arc;
@@ -33,7 +34,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_raft::LogRateLimiter;
-use tokio::sync::{Notify, RwLock, watch};
+use tokio::sync::{Notify, RwLock, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -77,6 +78,7 @@ pub(crate) struct ChannelRepair<E = live::LiveEnvironment> {
     saved: watch::Sender<u64>,
     /// Each repair holds a read lock while it changes a topic, and a stopping member takes the write lock.
     changes: RwLock<()>,
+    slow_pause_permits: Semaphore,
     started_at: Instant,
     metrics: Arc<Metrics>,
     warnings: LogRateLimiter,
@@ -103,6 +105,9 @@ impl<E: Environment> ChannelRepair<E> {
             noted: watch::Sender::new(0),
             saved: watch::Sender::new(0),
             changes: RwLock::new(()),
+            slow_pause_permits: Semaphore::new(
+                max_visits.div_ceil(slow_pauses::SLOW_SHARE_DIVISOR),
+            ),
             started_at: Instant::now(),
             metrics,
             warnings: LogRateLimiter::default(),

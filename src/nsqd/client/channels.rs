@@ -15,6 +15,9 @@ use super::stats::TopicStats;
 const MAX_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// An unpause is not repeated after this time, because a member's timeout for each attempt is long.
+const UNPAUSE_RETRY_PERIOD: Duration = Duration::from_secs(30);
+
 /// The requests that a plan needs. The simulation of repairs replaces them.
 pub(crate) trait TopicRequests: Send + Sync {
     /// Creates a channel. Unlike a consumer's subscription, this never creates the topic.
@@ -201,11 +204,16 @@ async fn create_each<O: PlanObserver>(
 }
 
 async fn unpause_with_retries(nsqd: &impl TopicRequests, topic: &str) -> Result<(), NsqdError> {
+    let started_at = tokio::time::Instant::now();
     let mut attempts = 1;
     loop {
         match nsqd.set_paused(topic, false).await {
             Ok(()) | Err(NsqdError::NotFound) => return Ok(()),
-            Err(error) if attempts == MAX_ATTEMPTS => return Err(error),
+            Err(error)
+                if attempts == MAX_ATTEMPTS || started_at.elapsed() > UNPAUSE_RETRY_PERIOD =>
+            {
+                return Err(error);
+            }
             Err(_) => attempts += 1,
         }
         tokio::time::sleep(RETRY_DELAY).await;

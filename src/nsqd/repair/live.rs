@@ -16,6 +16,7 @@ use super::address::NsqdConnector;
 use super::environment::Environment;
 use super::pause_file::PauseFile;
 use super::scheduler::{PauseNote, Target};
+use super::slow_pauses::PAUSE_TIMEOUT;
 use crate::nsqd::client::stats::TopicStats;
 use crate::nsqd::client::{MAX_STATS_BYTES, NsqdClient, NsqdError};
 use crate::nsqd::handle::OwnerHandle;
@@ -125,7 +126,8 @@ impl Environment for LiveEnvironment {
     }
 
     async fn connect(&self, target: &Target) -> Result<NsqdClient, NsqdError> {
-        self.connector.connect(target).await
+        let client = self.connector.connect(target).await?;
+        Ok(client.with_pause_timeout(PAUSE_TIMEOUT))
     }
 
     async fn topic_stats(

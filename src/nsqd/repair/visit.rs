@@ -10,9 +10,10 @@ use super::ChannelRepair;
 use super::environment::Environment;
 use super::registry::{NoChannelList, durable_channels, is_gap_channel, is_listed};
 use super::scheduler::{Task, TaskResult, Time, Visit, VisitResult};
+use super::slow_pauses::LimitedClient;
 use crate::metrics::RepairResult;
-use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanObserver, execute};
+use crate::nsqd::client::{NsqdError, http_port};
 
 /// After this time, an nsqd with many topics goes to the back of the queue.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -203,7 +204,12 @@ impl<E: Environment> Visitor<'_, E> {
             is_gap,
             created: Vec::new(),
         };
-        let result = execute(client, plan, &mut observer).await;
+        let client = LimitedClient {
+            client,
+            permits: &repair.slow_pause_permits,
+            http_port: http_port(&self.visit.target.nsqd),
+        };
+        let result = execute(&client, plan, &mut observer).await;
         if plan.needs_unpause {
             let state = result
                 .as_ref()

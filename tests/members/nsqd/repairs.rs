@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
@@ -325,4 +326,19 @@ fn a_source_address_and_port_that_two_nsqds_share_get_no_request() {
         cluster.members[0].wait_for_log(&format!("127.0.0.1:{tcp_port} also connects from there"));
         assert!(!nsqd.was_changed());
     }
+}
+
+#[test]
+fn a_pause_may_take_longer_than_other_requests() {
+    let member = start(&[]);
+    let nsqd = ImitatedNsqd::start(&member, &[]);
+    nsqd.intercept(|path, _| {
+        if path == "/topic/pause" {
+            std::thread::sleep(Duration::from_secs(6));
+        }
+        None
+    });
+    create_topic(&nsqd);
+    member.wait_for_log("repaired the channels of a topic");
+    member.expect_log_count(FAILURE, 0);
 }

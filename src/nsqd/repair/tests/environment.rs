@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis, is_ephemeral};
 use raftlookupd_test_kit::nsqd::Topic;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::nsqd::{Fault, Nsqd};
 use super::world::World;
@@ -15,8 +15,10 @@ use crate::nsqd::client::stats::TopicStats;
 use crate::nsqd::owner::{Owner, Register, SessionId};
 use crate::nsqd::repair::environment::Environment;
 use crate::nsqd::repair::scheduler::{PauseNote, Target};
+use crate::nsqd::repair::slow_pauses::PAUSE_TIMEOUT;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// With the latency, this stays just below the client's timeout.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(4_950);
 
 #[derive(Clone)]
 pub(super) struct SimulatedEnvironment {
@@ -213,6 +215,13 @@ impl TopicRequests for SimulatedClient {
             });
             Err(no_response())
         };
-        self.request(format!("pause {topic}"), pause).await
+        let response = self.request(format!("pause {topic}"), pause).await;
+        let fault = world.state().nsqds[self.nsqd].fault;
+        if let Fault::WritesMetadata(seconds) = fault {
+            timeout(PAUSE_TIMEOUT, sleep(Duration::from_secs(seconds)))
+                .await
+                .map_err(|_| no_response())?;
+        }
+        response
     }
 }

@@ -24,6 +24,8 @@ pub(super) enum Fault {
     IsSlow,
     /// It stops accepting connections right before a pause.
     RefusesPauses,
+    /// A pause takes this many seconds, behind the writes of metadata.
+    WritesMetadata(u64),
 }
 
 #[derive(Default)]

@@ -455,3 +455,27 @@ async fn a_new_topic_gets_all_channels_although_an_ephemeral_consumer_was_first(
         ["billing", "shipping", "tail#ephemeral"]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_nsqd_that_writes_its_metadata_has_not_failed() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::WritesMetadata(50));
+    world.run_for(50_000).await;
+    assert!(!world.state().is_listed(0, nsqd, "orders"));
+    world.run_for(1_000).await;
+    assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nsqds_that_hang_in_their_pauses_leave_visits_for_a_new_one() {
+    let world = World::start(0, REGISTRY);
+    for _ in 0..MAX_VISITS + 2 {
+        start_bare_nsqd(&world, Fault::WritesMetadata(3_600));
+    }
+    world.run_for(100).await;
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(6_500).await;
+    assert_no_message_is_missed(&world, nsqd);
+    world.run_for(55_000).await;
+    assert!((0..nsqd).all(|hanging| world.state().is_listed(0, hanging, "orders")));
+}
