@@ -1,6 +1,6 @@
 //! Converts the registry's explanations and history entries into JSON types with human-readable summaries. PURE.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftlookupd_raft::storage::history::{Action, ActionKind, Cause, HistoryEntry};
@@ -34,6 +34,8 @@ pub(super) struct ExplainContext {
     pub(super) now: UnixMillis,
     /// Whether this member has too little disk space or memory to commit registrations.
     pub(super) is_read_only: bool,
+    /// The nsqds whose REGISTER of the explained topic waits for a repair by this member.
+    pub(super) withheld: BTreeSet<ProducerId>,
 }
 
 impl ExplainContext {
@@ -255,7 +257,18 @@ pub(in crate::http) fn topic_summary(
     listed: usize,
     registered: usize,
     retention: RetentionStatus,
+    withheld: &BTreeSet<ProducerId>,
 ) -> String {
+    if let Some(first) = withheld.first() {
+        let total = registered + withheld.len();
+        let waiting = match withheld.len() - 1 {
+            0 => format!("{} waits", address_of(first)),
+            others => format!("{} and {others} more wait", address_of(first)),
+        };
+        return format!(
+            "{topic} lists {listed} of {total} nsqds; {waiting} for a repair of the topic's channels"
+        );
+    }
     match registered {
         0 => {
             let kept = match retention {
@@ -308,6 +321,12 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
             clauses
                 .extend(ended.map(|ago| format!("disconnected from the other members {ago} ago")));
         }
+        return clauses;
+    }
+    if context.withheld.contains(&explanation.producer) {
+        clauses.push(
+            "has registered the topic, which waits for a repair of its channels there".into(),
+        );
         return clauses;
     }
     let ago = |at| context.elapsed_text(at);
@@ -601,6 +620,7 @@ mod tests {
             unreachable: [(4, 92_000)].into(),
             now: 100_000,
             is_read_only: false,
+            withheld: BTreeSet::new(),
         };
         let sentence = producer_summary("orders", explanation, &context);
         assert_eq!(sentence, format!("h1:4150 {expected}"));
@@ -728,7 +748,13 @@ mod tests {
             (0, 1, "has 1 nsqd, which is hidden"),
             (2, 3, "has 3 nsqds, and lists 2 of them"),
         ] {
-            let sentence = topic_summary("orders", listed, registered, RetentionStatus::InUse);
+            let sentence = topic_summary(
+                "orders",
+                listed,
+                registered,
+                RetentionStatus::InUse,
+                &BTreeSet::new(),
+            );
             assert_eq!(sentence, format!("orders {expected}"));
         }
         let idle = |left| RetentionStatus::Idle {
@@ -746,7 +772,7 @@ mod tests {
             ),
             (idle(None), ""),
         ] {
-            let sentence = topic_summary("orders", 0, 0, retention);
+            let sentence = topic_summary("orders", 0, 0, retention, &BTreeSet::new());
             let begin = "orders has no nsqd";
             assert_eq!(sentence, format!("{begin}{expected}"));
         }

@@ -29,11 +29,13 @@ mod scheduler;
 mod slow_pauses;
 mod visit;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_raft::LogRateLimiter;
+use raftlookupd_raft::storage::registry::values::ProducerId;
 use tokio::sync::{Notify, RwLock, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -181,6 +183,11 @@ impl<E: Environment> ChannelRepair<E> {
                 "this member stops, and finishes the repair only at its next start",
             );
         }
+    }
+
+    /// The nsqds whose REGISTER of this topic waits for a repair.
+    pub(crate) fn withheld_nsqds(&self, topic: &str) -> BTreeSet<ProducerId> {
+        self.scheduler.lock().withheld_nsqds(topic)
     }
 
     pub(crate) fn counts(&self) -> RepairCounts {

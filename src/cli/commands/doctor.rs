@@ -63,6 +63,7 @@ These kinds are warnings:
   paused             A topic or channel is paused.
   negative-depth     An nsqd has miscounted the messages of a queue after a crash.
   dead-lookupd       An nsqd still dials a lookupd that is no member, and does not respond or resolve.
+  repair-waiting     Topics of an nsqd are not listed yet, because members are creating their channels.
   repairs-off        A lookupd lacks --repair-channels=on, although members have it.
 
 Any client can register any address, so the doctor only connects to an nsqd's TCP port and lookupds, and reads
@@ -108,7 +109,9 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     }
     findings.extend(repairs::check_unreachable(&survey));
     warnings.extend(repairs::check_settings(&survey));
-    for queue in on_nsqds.queues() {
+    let mut found_queues = on_nsqds.queues();
+    warnings.extend(repairs::take_waiting_topics(&survey, &mut found_queues));
+    for queue in found_queues {
         queues::check_queue(
             &queue,
             repairs::has_repairs(&survey),

@@ -42,11 +42,18 @@ pub(in crate::http) async fn explain(
     )
     .await?;
     let owner = state.owner.clone();
+    let withheld = state
+        .repair
+        .as_ref()
+        .map(|repair| repair.withheld_nsqds(&topic));
     let scope = Some(PendingScope::Lookup(topic.as_str().into()));
     let pool = PoolKind::Topic;
     let response = read.respond_large(&state, &client, pool, scope, move |registry, writer| {
         let pending = registry.pending;
-        let context = explain_context(registry.source, registry.query_context);
+        let context = ExplainContext {
+            withheld: withheld.unwrap_or_default(),
+            ..explain_context(registry.source, registry.query_context)
+        };
         // An explanation lists no channels, and its order has no meaning.
         let mut has_pending = !pending.topics.is_empty();
         let found = if let Some(producer) = producer {
@@ -140,6 +147,7 @@ pub(super) fn explain_context(node: &NodeHandle, query_context: QueryContext) ->
         unreachable,
         now: query_context.now,
         is_read_only: node.is_read_only(),
+        withheld: [].into(),
     }
 }
 

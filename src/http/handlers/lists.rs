@@ -136,6 +136,7 @@ pub(in crate::http) async fn nsqds(
             unreachable: [].into(),
             now: query_context.now,
             is_read_only: false,
+            withheld: [].into(),
         };
         return Ok(serve_nsqds(&state, &client, read, is_requested, context).await);
     }

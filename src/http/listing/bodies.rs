@@ -338,7 +338,13 @@ impl<S: RegistrySource> RegistryView<'_, S> {
             write(explained, writer);
         }
         writer.write_raw(b"],\"summary\":");
-        writer.write_json(&topic_summary(topic, listed, registered, retention));
+        writer.write_json(&topic_summary(
+            topic,
+            listed,
+            registered,
+            retention,
+            &context.withheld,
+        ));
         writer.write_raw(b"}");
         Ok(Some(()))
     }

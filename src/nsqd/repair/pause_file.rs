@@ -26,6 +26,10 @@ impl PauseFile {
             },
             // The rest of this error advises emptying the member, whose registry does not depend on this file.
             Err(Error::Corrupt { what, .. }) => (what, true),
+            Err(Error::NewerFormat { found, .. }) => (
+                format!("`{PAUSED_TOPICS_FILE}` has the unknown format {found}"),
+                true,
+            ),
             Err(error) => (error.to_string(), error.is_damage()),
         };
         tracing::warn!(

@@ -481,6 +481,14 @@ impl Scheduler {
             .filter_map(|nsqd| Some((&*nsqd.target, nsqd.failure()?)))
     }
 
+    pub(super) fn withheld_nsqds(&self, topic: &str) -> BTreeSet<ProducerId> {
+        self.nsqds
+            .values()
+            .filter(|nsqd| nsqd.withholds(topic))
+            .map(|nsqd| nsqd.id.clone())
+            .collect()
+    }
+
     pub(super) fn counts(&self) -> RepairCounts {
         let nsqds = || self.nsqds.values();
         RepairCounts {

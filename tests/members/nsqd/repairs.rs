@@ -53,6 +53,12 @@ fn an_nsqd_is_listed_for_a_topic_only_once_it_is_safe_to_consume() {
         member.metric("nsqlookup_channel_repair_withheld_registrations"),
         1
     );
+    for line in [
+        "explain orders".into(),
+        format!("explain orders {}", nsqd.address),
+    ] {
+        assert_contains(&member.cli(&line).stdout, "waits for a repair");
+    }
     drop(release);
     member.wait_for_log("repaired the channels of a topic");
     assert_eq!(nsqd.depths(), format!("{REPAIRED} unknown=0"));
@@ -263,7 +269,7 @@ fn stop_during_a_pause() -> (Member, ImitatedNsqd) {
     nsqd.intercept(|path, _| (path == "/channel/create").then(|| (503, String::new())));
     create_topic(&nsqd);
     member.wait_for_log(FAILURE);
-    member.stop();
+    member.terminate();
     (member, nsqd)
 }
 

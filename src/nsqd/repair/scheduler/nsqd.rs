@@ -530,6 +530,12 @@ impl Nsqd {
         self.new_topics.contains_key(topic)
     }
 
+    pub(super) fn withholds(&self, topic: &str) -> bool {
+        self.new_topics
+            .get(topic)
+            .is_some_and(|topic| topic.withheld.is_some())
+    }
+
     pub(super) fn has_gaps(&self) -> bool {
         !self.gaps.is_empty()
     }

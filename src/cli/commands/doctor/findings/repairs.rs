@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
+
 use super::Finding;
 use crate::cli::commands::doctor::survey::Survey;
+use crate::cli::fleet::comparison::{Queue, QueueProblem};
 use crate::cli::output::{join_some, pluralize};
 
 const SETTING: &str = "--repair-channels=on";
@@ -80,6 +83,48 @@ pub(crate) fn check_settings(survey: &Survey) -> Vec<Finding> {
         .into_iter()
         .map(|address| Finding::new("repairs-off", address, problem(), &other_advice));
     members.chain(others).collect()
+}
+
+/// Removes the problems that a repair in progress explains, and returns one warning in their place.
+pub(crate) fn take_waiting_topics(survey: &Survey, queues: &mut [Queue<'_>]) -> Option<Finding> {
+    let mut repairs = survey.reports().flat_map(|report| &report.repairs);
+    if repairs.all(|repairs| repairs.withheld_registrations == 0) {
+        return None;
+    }
+    // Members withhold only topics for which the registry has durable channels, and so no deleted topic.
+    let listed: BTreeSet<&str> = survey.topics.iter().map(String::as_str).collect();
+    let repairable: BTreeSet<&str> = queues
+        .iter()
+        .filter(|queue| {
+            listed.contains(queue.topic) && queue.channel.is_some_and(|name| !is_ephemeral(name))
+        })
+        .map(|queue| queue.topic)
+        .collect();
+    let waiting: Vec<&Vec<&str>> = queues
+        .iter()
+        .filter(|queue| queue.channel.is_none() && repairable.contains(queue.topic))
+        .filter_map(|queue| queue.problems.get(&QueueProblem::Unlisted))
+        .collect();
+    let topics = waiting.len();
+    let nsqds: BTreeSet<&str> = waiting.into_iter().flatten().copied().collect();
+    // The other topics of these nsqds may be paused right now, or so newly listed that they have no consumers.
+    for queue in queues
+        .iter_mut()
+        .filter(|queue| repairable.contains(queue.topic))
+    {
+        queue.problems.retain(|_, affected| {
+            affected.retain(|nsqd| !nsqds.contains(nsqd));
+            !affected.is_empty()
+        });
+    }
+    (topics > 0).then(|| {
+        Finding::new(
+            "repair-waiting",
+            &join_some(&nsqds, nsqds.len()),
+            format!("not listed yet for {}, whose channels wait for a repair", pluralize(topics, "topic")),
+            "The messages are safe. Thousands of topics take minutes, so run raftlookupd doctor again later.",
+        )
+    })
 }
 
 /// Says what was not checked, or that repairs are off.
@@ -166,6 +211,38 @@ mod tests {
         let off = survey([None, None, None]);
         assert_eq!(check_settings(&off), []);
         assert!(note(&off).unwrap().contains(SETTING));
+    }
+
+    #[test]
+    fn only_a_repair_in_progress_explains_an_unlisted_topic_and_never_a_deleted_one() {
+        use QueueProblem::{Missing, Unlisted};
+        for (withheld_registrations, expected) in [(0, "h1 h1 h2 h1 h1"), (1, "h2 h1 h1")] {
+            let status = RepairStatus {
+                withheld_registrations,
+                ..RepairStatus::default()
+            };
+            let mut survey = survey([None, Some(status), None]);
+            survey.topics = vec!["orders".into()];
+            let mut queues = [
+                ("orders", None, Unlisted, vec!["h1"]),
+                ("orders", Some("billing"), Missing, vec!["h1", "h2"]),
+                ("deleted", None, Unlisted, vec!["h1"]),
+                ("deleted", Some("billing"), Unlisted, vec!["h1"]),
+            ]
+            .map(|(topic, channel, problem, nsqds)| Queue {
+                topic,
+                channel,
+                problems: [(problem, nsqds)].into(),
+                ..Queue::default()
+            });
+            let warning = take_waiting_topics(&survey, &mut queues);
+            assert_eq!(warning.is_some(), withheld_registrations > 0);
+            let left = queues
+                .iter()
+                .flat_map(|queue| queue.problems.values())
+                .flatten();
+            assert_eq!(Vec::from_iter(left.copied()).join(" "), expected);
+        }
     }
 
     #[test]
