@@ -26,6 +26,7 @@
 //! | `limits 1000 2000` | at the start: limits of undecided bytes, per session and in total |
 //! | `answering on receipt` | at the start: `--nsqd-ack=receipt` |
 //! | `1 delays requests for t` | expects HTTP requests about a topic to wait for a receipt; also `serves`, `/channels for t` and `requests for /nodes` |
+//! | `1 expires a receipt` | its oldest unsettled receipt becomes pending |
 //! | `1 delays deleting t/c` | expects a deletion at any member to wait for member 1; also `allows` |
 //! | `after 10s` | advances time, and settles each second; the leader records absences |
 //! | `t: h1 h2` | expects lookups to list these nsqds for a topic; also `nobody`, `not listed` |
@@ -47,8 +48,8 @@ use std::time::Duration;
 
 use raftlookupd::config::NsqdAck;
 use raftlookupd::nsqd::owner::{
-    CloseReason, CommandReply, Doubt, Effect, Now, OwnerSettings, PendingScope, ReceiptScope,
-    SessionId, Ticket, Verdict,
+    CloseReason, CommandReply, Doubt, Effect, Now, OwnerSettings, PendingScope, ReceiptId,
+    ReceiptScope, SessionId, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::{BatchBudget, GracePeriod};
 use raftlookupd_storage::event::{Event, MemberBatch};
@@ -308,6 +309,11 @@ impl Scenario {
                     .owner
                     .undecided_registers(topic, channel, u64::MAX);
                 return expect_equal(awaited.map_or("allows", |_| "delays"), words[0]);
+            }
+            ["expires", "a", "receipt"] => {
+                let now = self.now();
+                let Member { owner, db, .. } = self.member(id);
+                owner.expire_receipts(now, ReceiptId(owner.settled_receipt().0 + 1), db.as_ref());
             }
             ["gets", "a", "snapshot"] => self.install_snapshot(id),
             ["applies"] => self.apply(id),

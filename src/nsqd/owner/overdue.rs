@@ -152,7 +152,7 @@ impl Owner {
         condition: &WaitCondition,
     ) {
         match (condition, self.sessions.get_mut(&session)) {
-            (WaitCondition::Claim(name), Some(session)) if session.is_unconfirmed(name) => {
+            (WaitCondition::Claim(name), Some(session)) if !session.is_confirmed(name) => {
                 session.overdue.insert(name);
                 session.recorded_until = None;
                 // A session can register names although it has stopped its PINGs.
