@@ -17,6 +17,7 @@ use super::orphans::is_listed;
 use super::producer::{EVENT_OVERHEAD_BYTES, ProposedChange, Withdrawal, claim_event, event_size};
 use super::receipts::Receipt;
 use super::reconcile::{ReconcileStep, Reconciler};
+use super::session::Channels;
 use super::{Effect, Now, Ticket, Verdict};
 use super::{InFlightBatch, LocalMember, MAX_IN_FLIGHT_BATCHES, Owner};
 
@@ -461,6 +462,7 @@ impl Owner {
         let name = db.shared_key(topic, channel.as_deref()).unwrap_or(name);
         let (topic, channel) = &name;
         let is_wanted = self.is_wanted(id, topic, channel.as_deref());
+        let leaves_topic = !is_wanted && channel.is_some() && !self.is_wanted(id, topic, None);
         for session in self.session_ids(id) {
             let wants = self
                 .sessions
@@ -476,6 +478,13 @@ impl Owner {
         let (Some(producer), Some(local)) = (self.producers.get_mut(id), self.local) else {
             return;
         };
+        if leaves_topic && !producer.undecided.releases_topic(topic) {
+            // The claim has recorded the topic too, perhaps after the deletion that took it from the other sessions.
+            producer.withdrawn.push_back(Withdrawal::session_ended(
+                topic.clone(),
+                Channels::default(),
+            ));
+        }
         if producer.undecided.contains(&name) {
             // A later receipt decides about the name.
             return;
