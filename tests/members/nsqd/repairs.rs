@@ -348,3 +348,80 @@ fn a_pause_may_take_longer_than_other_requests() {
     member.wait_for_log("repaired the channels of a topic");
     member.expect_log_count(FAILURE, 0);
 }
+
+#[test]
+fn a_gap_is_not_closed_without_a_quorum() {
+    let mut cluster = Cluster::start(2, &["--repair-channels=on"]);
+    cluster.members[0].wait_for_history();
+    let nsqd = ImitatedNsqd::start(&cluster.members[0], &["orders/a"]);
+    nsqd.intercept(|_, _| Some((500, String::new())));
+    cluster.members[0].post_with_retry("/declare?set=shop&topic=orders&channel=b");
+    cluster.members[0].wait_for_log(FAILURE);
+    cluster.members[1].kill();
+    nsqd.intercept(|_, _| None);
+    cluster.members[0].wait_for_log("can be repaired again");
+    assert!(!nsqd.was_changed());
+    cluster.members[1].start();
+    wait_until("the gap is closed", || nsqd.depths().contains("orders/b"));
+}
+
+#[test]
+fn a_topic_that_is_unregistered_during_its_visit_is_not_listed() {
+    let member = start(&[]);
+    let nsqd = ImitatedNsqd::start(&member, &[]);
+    nsqd.intercept(|path, state| {
+        if path == "/stats" {
+            state.change("/topic/delete");
+        }
+        None
+    });
+    create_topic(&nsqd);
+    wait_until("the visit has ended", || {
+        member.status().unwrap()["repairs"]["unchecked_nsqds"] == 0
+    });
+    assert!(member.lists("orders", &[]));
+}
+
+#[test]
+fn a_failing_nsqd_is_listed_with_its_ephemeral_channel_and_forgotten_with_its_session() {
+    let member = start(&[]);
+    let mut nsqd = FakeNsqd::announce(member.tcp_port, 1, free_port());
+    assert_eq!(nsqd.register("orders", "tail#ephemeral").unwrap(), "OK");
+    wait_until("the visit has failed", || {
+        member.metric(UNREACHABLE_NSQDS) == 1
+    });
+    member
+        .cli("channels orders")
+        .expect_stdout(0, "tail#ephemeral");
+    drop(nsqd);
+    wait_until("the nsqd is forgotten", || {
+        member.metric(UNREACHABLE_NSQDS) == 0
+    });
+}
+
+#[test]
+fn a_member_with_an_old_registry_withholds_any_new_topic_and_the_ping_after_it() {
+    let mut cluster = Cluster::start(2, &["--repair-channels=on"]);
+    let announce = |member: &Member| FakeNsqd::announce(member.tcp_port, 1, free_port());
+    let mut nsqd = announce(&cluster.members[0]);
+    nsqd.register_with_retry("orders", "a");
+    cluster.members[0].wait_until_lists("orders", &["127.0.0.1"]);
+    cluster.members[1].kill();
+    let member = &mut cluster.members[0];
+    member.terminate();
+    member.start();
+    let is_listed = || {
+        member
+            .get("/lookup?topic=orders")
+            .is_some_and(|response| response.body.contains("127.0.0.1"))
+    };
+    wait_until("the member serves its old registry", is_listed);
+    let mut nsqd = announce(member);
+    nsqd.send(b"REGISTER unknown\nPING\n").unwrap();
+    assert_contains(&nsqd.read_response().unwrap(), "topic has no channels yet");
+    assert_eq!(nsqd.read_response().unwrap(), "OK");
+    // A PING that reaches the owner hides the topics that the session has not registered.
+    assert!(is_listed());
+    nsqd.command("PING").unwrap();
+    wait_until("the second PING hides the topic", || !is_listed());
+}

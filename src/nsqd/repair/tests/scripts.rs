@@ -479,3 +479,84 @@ async fn nsqds_that_hang_in_their_pauses_leave_visits_for_a_new_one() {
     world.run_for(55_000).await;
     assert!((0..nsqd).all(|hanging| world.state().is_listed(0, hanging, "orders")));
 }
+
+#[tokio::test(start_paused = true)]
+async fn durable_channels_are_found_behind_a_page_of_ephemeral_ones() {
+    for durable in [false, true] {
+        let count = if durable { 1_100 } else { 1 };
+        let ephemeral: String = (0..count)
+            .map(|number| format!("orders/a{number}#ephemeral "))
+            .collect();
+        let world = World::start(0, &(ephemeral + if durable { REGISTRY } else { "" }));
+        let nsqd = start_bare_nsqd(&world, Fault::None);
+        world.run_for(0).await;
+        assert_eq!(world.state().is_listed(0, nsqd, "orders"), !durable);
+        world.run_for(1_000).await;
+        assert_eq!(
+            world.state().nsqds[nsqd].channels("orders").len(),
+            if durable { 2 } else { 0 }
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_with_too_many_channels_is_listed_without_them() {
+    let names: String = (0..=2_048)
+        .map(|number| format!("orders/c{number} "))
+        .collect();
+    let world = World::start(0, &names);
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(1_000).await;
+    assert!(world.state().is_listed(0, nsqd, "orders"));
+    assert_eq!(take_requests(&world, nsqd), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_declared_channel_that_is_deleted_during_a_visit_is_not_created() {
+    // The channel is deleted while the nsqd sends its statistics, or creates the channel before it.
+    for millis in [10_000, 15_000] {
+        let world = World::start(0, "orders/billing! orders/audit! orders/shipping!");
+        let nsqd = world.add_nsqd(Fault::IsSlow);
+        world.state().nsqds[nsqd].create_topic("orders", &["billing"]);
+        world.connect_to(nsqd, 0);
+        world.run_for(millis).await;
+        world.state().cluster.delete("orders", "shipping");
+        world.run_for(20_000).await;
+        assert_eq!(
+            world.state().nsqds[nsqd].channels("orders"),
+            ["audit", "billing"]
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_channel_of_a_gap_needs_a_quorum_and_a_declaration_of_its_own() {
+    for loses_quorum in [true, false] {
+        let world = World::start(0, "orders/billing! orders/audit! orders/shipping!");
+        let nsqd = world.add_nsqd(Fault::IsSlow);
+        world.state().nsqds[nsqd].create_topic("orders", &["billing"]);
+        world.connect_to(nsqd, 0);
+        world.run_for(15_000).await;
+        world.state().cluster.members[0].is_cut_off = loses_quorum;
+        world
+            .state()
+            .cluster
+            .set_declared("orders", "shipping", false);
+        world.run_for(20_000).await;
+        assert_eq!(
+            world.state().nsqds[nsqd].channels("orders"),
+            ["audit", "billing"]
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_whose_nsqd_restarts_during_its_pause_gets_no_early_unpause() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::WritesMetadata(2));
+    world.run_for(1_000).await;
+    world.state().nsqds[nsqd].restarts += 1;
+    world.run_for(10_000).await;
+    assert_eq!(take_requests(&world, nsqd).matches("unpause").count(), 1);
+    assert_no_message_is_missed(&world, nsqd);
+}
