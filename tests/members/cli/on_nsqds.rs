@@ -1,12 +1,15 @@
 //! Tests `--on-nsqds`, and what the commands say without it, by counting messages at imitated nsqds.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 
+use raftlookupd_test_kit::nsqd::Channel;
 use serde_json::json;
 
 use crate::support::cli::{
     program_command, run_cli, run_command, spawn_cli, spawn_line_reader, wait_for_output,
 };
+use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
 use crate::support::{WAIT_TIMEOUT, assert_contains, http, mock_http, signal, wait_until};
@@ -665,4 +668,65 @@ fn the_flags_for_nsqds_may_precede_the_command() {
             .cli(&format!("{flag}=missing queues"))
             .expect_stderr(1, &format!("{flag}: cannot read"));
     }
+}
+
+#[test]
+fn no_command_changes_an_nsqd_that_differs_in_one_part_of_its_identity() {
+    let (member, apply) = start();
+    let nsqds = [
+        ("version", json!("1.2.1")),
+        ("broadcast_address", json!("other")),
+        ("tcp_port", json!(1)),
+    ]
+    .map(|(field, value)| {
+        let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
+        let port = nsqd.address.parse::<SocketAddr>().unwrap().port();
+        let mut info =
+            json!({"version": "1.3.0", "broadcast_address": "127.0.0.1", "tcp_port": port});
+        info[field] = value;
+        nsqd.intercept(move |path, _| match path {
+            "/info" => Some((200, info.to_string())),
+            "/config/broadcast_tcp_port" => Some((200, "0".into())),
+            _ => None,
+        });
+        nsqd
+    });
+    for command in [format!("{apply} --on-nsqds"), format!("{DELETE} --force")] {
+        member.cli(&command).expect_stderr(1, "another nsqd");
+    }
+    assert!(!nsqds.iter().any(ImitatedNsqd::was_changed));
+}
+
+#[test]
+fn without_a_quorum_no_nsqd_is_changed_or_compared_with_the_registry() {
+    let mut cluster = Cluster::start(2, &[]);
+    let nsqd = ImitatedNsqd::start(&cluster.members[0], &["orders/old"]);
+    nsqd.state().topics.entry("unlisted".into()).or_default();
+    cluster.members[1].kill();
+    let member = &cluster.members[0];
+    assert_contains(&member.cli(DELETE).stderr, "quorum");
+    assert!(!nsqd.was_changed());
+    let findings = member.cli("doctor").stdout;
+    assert!(!findings.contains("topic-unlisted"), "{findings}");
+}
+
+#[test]
+fn each_kind_of_use_alone_stops_the_deletion_of_a_channel_and_of_its_topic() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
+    let uses: [fn(&mut Channel); 5] = [
+        |channel| channel.depth = 1,
+        |channel| channel.in_flight = 1,
+        |channel| channel.deferred = 1,
+        |channel| channel.consumers = 1,
+        |channel| channel.is_miscounted = true,
+    ];
+    for begin_use in uses {
+        *nsqd.state().channel("orders", "old") = Channel::default();
+        begin_use(nsqd.state().channel("orders", "old"));
+        for command in [DELETE, "topic delete orders --on-nsqds"] {
+            member.cli(command).expect_stderr(6, "nothing was changed");
+        }
+    }
+    assert!(!nsqd.was_changed());
 }

@@ -77,11 +77,14 @@ fn a_deletion_waits_for_a_register_at_another_member_unless_that_member_is_down(
 
     assert_eq!(nsqd.register("job", "worker").unwrap(), "OK");
     near.post_with_retry("/topic/delete?topic=job");
+    assert_eq!(nsqd.register("orders", "worker").unwrap(), "OK");
+    near.post_with_retry("/channel/delete?topic=orders&channel=worker");
     members.links.heal();
     // Commands are committed in order, so the first one has arrived once this one is listed.
     nsqd.register("later", "").unwrap();
     near.wait_until_lists("later", &["h1"]);
     assert_eq!(near.wait_for_topics(), ["later", "orders"]);
+    assert_eq!(near.cli("channels orders").stdout, "");
 
     distant.pause();
     near.post_ok("/topic/delete?topic=later");
