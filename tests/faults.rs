@@ -5,7 +5,7 @@
 //!
 //! The two tests share the faults, so that each fault is injected once. With `FAULT_SECONDS`, each test continues with
 //! random faults for that time. `FAULT_SEED` chooses another schedule, and `FAULT_ONLY` selects the faults whose names
-//! contain it. The seed also decides which of the two tests runs with `--nsqd-ack=receipt`.
+//! contain it. The seed also decides which of the two tests has the settings that `init` writes, and which the defaults.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
 mod support;
@@ -148,6 +148,7 @@ fn check_faults(read_lease: bool) {
         } else {
             "--nsqd-ack=commit"
         },
+        &format!("--repair-channels={acks_on_receipt}"),
         &format!("--read-lease={read_lease}"),
         if is_timed_run() {
             DEFAULT_ELECTION_TIMEOUT_FLAG

@@ -18,15 +18,18 @@ impl FakeNsqd {
     }
 
     pub fn announce_host(port: u16, host: &str, tcp_port: u16, http_port: u16) -> FakeNsqd {
+        FakeNsqd::try_announce(port, host, tcp_port, http_port).unwrap()
+    }
+
+    pub fn try_announce(port: u16, host: &str, tcp_port: u16, http_port: u16) -> Result<FakeNsqd> {
         let body = format!(
             r#"{{"broadcast_address":"{host}","hostname":"h1","tcp_port":{tcp_port},"http_port":{http_port},"version":"1.3.0"}}"#
         );
         let length = u32::try_from(body.len()).unwrap().to_be_bytes();
-        let mut nsqd = FakeNsqd::connect(port).unwrap();
-        nsqd.send(&[b"IDENTIFY\n", &length[..], body.as_bytes()].concat())
-            .unwrap();
-        nsqd.read_response().unwrap();
-        nsqd
+        let mut nsqd = FakeNsqd::connect(port)?;
+        nsqd.send(&[b"IDENTIFY\n", &length[..], body.as_bytes()].concat())?;
+        nsqd.read_response()?;
+        Ok(nsqd)
     }
 
     /// Connects and sends the magic.

@@ -27,7 +27,7 @@ use crate::support::http::{self, Response};
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
 use crate::support::timing::DEFAULT_ELECTION_TIMEOUT_FLAG;
-use crate::support::wait_until;
+use crate::support::{free_port, wait_until};
 
 const SERVER_COUNT: usize = 3;
 const STEP_COUNT: usize = 16;
@@ -238,7 +238,8 @@ impl Sessions {
 }
 
 fn connect(port: u16, host: Host, nsqd: &Nsqd) -> std::io::Result<FakeNsqd> {
-    let mut session = FakeNsqd::connect_and_identify(port, host)?;
+    // Members visit this port, where a developer's own nsqd must not be listening.
+    let mut session = FakeNsqd::try_announce(port, host, 4150, free_port())?;
     for (topic, channels) in &nsqd.topics {
         for channel in std::iter::once(&"").chain(channels) {
             session.register(topic, channel)?;
@@ -340,7 +341,10 @@ fn find_violations(
 
 /// Plays a history, and checks the rules after each step.
 fn play(ack_flag: &str, mut next_step: impl FnMut(&Model) -> Option<Step>) {
-    let mut members = FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG, ack_flag]);
+    // The members have either the defaults, or both settings that `init` writes.
+    let repair_flag = format!("--repair-channels={}", ack_flag.ends_with("receipt"));
+    let mut members =
+        FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG, ack_flag, &repair_flag]);
     let (mut model, mut sessions) = (Model::default(), Sessions::default());
     let mut reference = find_program("nsqlookupd").map(|program| Nsqlookupds {
         program,

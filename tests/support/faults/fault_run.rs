@@ -44,7 +44,7 @@ pub struct FaultRun {
     started_at: Instant,
     is_stopped: AtomicBool,
     pub nsqd_count: usize,
-    /// Whether the members have `--nsqd-ack=receipt`.
+    /// Whether the members have `--nsqd-ack=receipt`, and repairs.
     pub acks_on_receipt: bool,
     history: Mutex<History>,
     unlist_delays: Mutex<UnlistDelays>,

@@ -313,6 +313,13 @@ pub fn is_committed(
     if !run.acks_on_receipt {
         return true;
     }
+    // A member that has just started withholds new topics, and lookups do not wait for these.
+    let status = http::request(ports.http, "GET", "/cluster/status");
+    if !status.is_some_and(|status| {
+        status.status == 200 && status.json()["repairs"]["withheld_registrations"] == 0
+    }) {
+        return false;
+    }
     let response = http::request(ports.http, "GET", &format!("/lookup?topic={topic}"));
     response.is_some_and(|response| [200, 404].contains(&response.status) && !response.is_stale())
         && run.now() < sent_at + COMMIT_TIMEOUT
