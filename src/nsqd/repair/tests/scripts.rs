@@ -403,6 +403,7 @@ async fn a_channel_that_is_deleted_at_any_moment_of_a_repair_is_not_requested_af
 #[tokio::test(start_paused = true)]
 async fn one_session_cannot_have_more_than_its_share_withheld() {
     let world = World::start(0, REGISTRY);
+    world.state().has_consumers = false;
     let nsqd = start_bare_nsqd(&world, Fault::None);
     for number in 1..10_000 {
         world.state().nsqds[nsqd].create_channel("orders", &format!("c{number}#ephemeral"));
