@@ -136,7 +136,7 @@ impl<E: Environment> ChannelRepair<E> {
     /// topics but those that the owner has got.
     pub(crate) fn withholds_ping(&self, session: SessionId) -> bool {
         self.resolve_unknown(NsqdKey::Session(session), None);
-        self.scheduler.lock().ping(session)
+        self.scheduler.lock().ping(self.now(), session)
     }
 
     /// Passes on what turns out to be no new topic, now that the registry may have loaded.

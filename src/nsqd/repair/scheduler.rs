@@ -282,10 +282,10 @@ impl Scheduler {
     }
 
     /// Handles PING. Returns whether it is kept from the owner.
-    pub(super) fn ping(&mut self, session: SessionId) -> bool {
+    pub(super) fn ping(&mut self, now: Time, session: SessionId) -> bool {
         self.nsqds
             .get_mut(&NsqdKey::Session(session))
-            .is_some_and(Nsqd::ping)
+            .is_some_and(|nsqd| nsqd.ping(now))
     }
 
     pub(super) fn close(&mut self, session: SessionId) {

@@ -422,6 +422,8 @@ fn a_member_with_an_old_registry_withholds_any_new_topic_and_the_ping_after_it()
     assert_eq!(nsqd.read_response().unwrap(), "OK");
     // A PING that reaches the owner hides the topics that the session has not registered.
     assert!(is_listed());
-    nsqd.command("PING").unwrap();
-    wait_until("the second PING hides the topic", || !is_listed());
+    wait_until("a later PING hides the topic", || {
+        nsqd.command("PING").unwrap();
+        !is_listed()
+    });
 }

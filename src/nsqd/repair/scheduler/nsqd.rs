@@ -15,6 +15,10 @@ use crate::nsqd::owner::SessionId;
 /// How long an nsqd may take to fetch and register the channels of a new topic by itself.
 const REPAIR_DELAY: Duration = Duration::from_millis(250);
 
+/// For how long after the first one PINGs can be withheld. An nsqd that was held up sends two in a row. Its next regular
+/// PING passes, or the session could count as silent.
+const WITHHELD_PINGS_PERIOD: Duration = Duration::from_secs(10);
+
 /// How long a gap must last. An nsqd registers its channels one at a time.
 const GAP_DELAY: Duration = Duration::from_secs(2);
 
@@ -47,7 +51,7 @@ pub(super) struct Nsqd {
     pub(super) id: ProducerId,
     pub(super) target: Arc<Target>,
     session: Option<SessionId>,
-    has_pinged: bool,
+    first_ping_at: Option<Time>,
     new_topics: BTreeMap<Arc<str>, NewTopic>,
     /// The number of new topics and of their withheld channels.
     names: usize,
@@ -164,7 +168,7 @@ impl Nsqd {
             id: target.producer_id(),
             target: Arc::new(target),
             session,
-            has_pinged: false,
+            first_ping_at: None,
             new_topics: BTreeMap::new(),
             names: 0,
             gaps: BTreeMap::new(),
@@ -239,9 +243,9 @@ impl Nsqd {
         }
     }
 
-    /// Returns whether the PING is kept from the owner. Only the first can be, or the session could count as silent.
-    pub(super) fn ping(&mut self) -> bool {
-        !std::mem::replace(&mut self.has_pinged, true)
+    /// Returns whether the PING is kept from the owner.
+    pub(super) fn ping(&mut self, now: Time) -> bool {
+        now < *self.first_ping_at.get_or_insert(now) + WITHHELD_PINGS_PERIOD
             && self.new_topics.values().any(NewTopic::is_unknown)
     }
 
