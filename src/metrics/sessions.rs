@@ -51,8 +51,8 @@ pub(crate) struct SessionCounts {
     pub(crate) undecided_bytes: usize,
     /// Attachments of earlier incarnations.
     pub(crate) inherited: usize,
-    /// Differences that periodic checks have found and repaired.
-    pub(crate) repairs: u64,
+    /// Differences that periodic checks have found and corrected.
+    pub(crate) corrections: u64,
     /// Attachments, topics and channels that could not be committed in time.
     pub(crate) pending: usize,
     /// Kinds of responses whose pending registrations are cached.
@@ -115,7 +115,7 @@ impl SessionMetrics {
         encoder.counter(
             "nsqlookup_reconciler_repairs_total",
             "Differences between sessions and registry that a periodic check repaired",
-            counts.repairs,
+            counts.corrections,
         );
     }
 }

@@ -64,7 +64,7 @@ impl ConnectionPermit {
     }
 
     /// Frees the slot, because the socket is closed.
-    pub(crate) fn release(&mut self) {
+    pub(crate) fn free(&mut self) {
         self.slot = None;
     }
 }

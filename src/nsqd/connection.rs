@@ -92,7 +92,7 @@ async fn serve(
         if connection.is_evicted {
             // Another client waits for the slot, and should not wait for the registry as well.
             stream = None;
-            connection.permit.release();
+            connection.permit.free();
         }
         if let Some(OpenSession { session, .. }) = connection.open_session {
             let state = &connection.state;

@@ -270,7 +270,7 @@ impl OwnerHandle {
             surplus_sessions: counts.surplus_sessions,
             undecided_bytes: counts.undecided_bytes,
             inherited: counts.inherited,
-            repairs: counts.repairs,
+            corrections: counts.corrections,
             pending: counts.pending,
             cached_scans: self.pending.scans.len(),
         }

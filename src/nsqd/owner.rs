@@ -544,8 +544,8 @@ pub struct OwnerCounts {
     pub surplus_sessions: usize,
     /// Bytes of undecided changes.
     pub undecided_bytes: usize,
-    /// Differences that periodic checks have found and repaired.
-    pub repairs: u64,
+    /// Differences that periodic checks have found and corrected.
+    pub corrections: u64,
     /// Attachments of earlier incarnations.
     pub inherited: usize,
     /// Attachments, topics and channels that could not be committed in time.
@@ -566,7 +566,7 @@ impl Owner {
             undecided_bytes: self.undecided_bytes
                 + self.outage.orphans.bytes
                 + self.receipts.bytes(),
-            repairs: self.audit.repairs(),
+            corrections: self.audit.corrections(),
             inherited: inherited.map_or(0, |(local, db)| {
                 db.inherited_count(local.member, local.incarnation)
             }),

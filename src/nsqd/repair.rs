@@ -223,12 +223,9 @@ impl<E: Environment> ChannelRepair<E> {
         let next_visit = scheduler.next_visit_at();
         let result = change(&mut scheduler, self.now());
         // Still under the lock, so that these REGISTERs reach the owner before any later command of their sessions.
-        for released in scheduler.take_released() {
-            self.environment.register(
-                released.session,
-                &released.topic,
-                released.channel.as_deref(),
-            );
+        for passed in scheduler.take_passed() {
+            self.environment
+                .register(passed.session, &passed.topic, passed.channel.as_deref());
         }
         if scheduler.next_visit_at() != next_visit {
             self.schedule_changed.notify_one();

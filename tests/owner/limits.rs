@@ -89,7 +89,7 @@ fn a_large_producer_is_audited_incrementally() {
     };
     assert!(ticks > 10, "found after {ticks} ticks");
     assert!(matches!(&repair[..], [Event::Claim { .. }]), "{repair:?}");
-    assert_eq!(owner.counts(Some(db)).repairs, 1);
+    assert_eq!(owner.counts(Some(db)).corrections, 1);
 }
 
 #[test]

@@ -138,7 +138,7 @@ fn run_scenario(lines: &str) -> Result<(), String> {
         }
     }
     let mut members = scenario.members.values();
-    if members.any(|member| member.owner.counts(None).repairs > 0) {
+    if members.any(|member| member.owner.counts(None).corrections > 0) {
         return Err("an audit has found a difference".into());
     }
     Ok(())

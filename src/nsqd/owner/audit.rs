@@ -21,7 +21,7 @@ pub(super) struct Audit {
     cursor: Option<Arc<ProducerId>>,
     /// How many more names may be audited before the next tick.
     budget: usize,
-    repairs: u64,
+    corrections: u64,
 }
 
 impl Audit {
@@ -60,12 +60,12 @@ impl Audit {
         has_budget
     }
 
-    pub(super) fn record_repair(&mut self) {
-        self.repairs += 1;
+    pub(super) fn record_correction(&mut self) {
+        self.corrections += 1;
     }
 
     /// The number of differences that were found.
-    pub(super) fn repairs(&self) -> u64 {
-        self.repairs
+    pub(super) fn corrections(&self) -> u64 {
+        self.corrections
     }
 }

@@ -195,7 +195,7 @@ impl Owner {
             if is_listed(&name, builder.db) {
                 self.outage
                     .orphans
-                    .settle(self.now.monotonic, name, builder.db);
+                    .forget_or_requeue(self.now.monotonic, name, builder.db);
                 continue;
             }
             let (topic, channel) = &name;
@@ -360,7 +360,9 @@ impl Owner {
             self.confirm_if_still_recorded(&id, name, batch.last_register, db);
         }
         for name in batch.orphans {
-            self.outage.orphans.settle(self.now.monotonic, name, db);
+            self.outage
+                .orphans
+                .forget_or_requeue(self.now.monotonic, name, db);
         }
     }
 
@@ -527,12 +529,12 @@ impl Owner {
             .filter_map(|holder| self.producers.get_key_value(holder));
         let mut ids: Vec<Arc<ProducerId>> = known.map(|(id, _)| id.clone()).collect();
         // Other producers have no recorded claim on the name, but may have an undecided one.
-        let unsettled = self.producers.iter().filter(|(_, producer)| {
+        let changing = self.producers.iter().filter(|(_, producer)| {
             !producer.remote_removals.is_empty()
                 || producer.full_scan.is_some()
-                || !producer.is_settled()
+                || !producer.has_no_changes()
         });
-        ids.extend(unsettled.map(|(id, _)| id.clone()));
+        ids.extend(changing.map(|(id, _)| id.clone()));
         for id in ids {
             let Some(producer) = self.producers.get_mut(&id) else {
                 continue;

@@ -121,7 +121,7 @@ impl Owner {
         let facts = CommandFacts {
             can_commit,
             changes_nothing: !can_queue_receipt
-                && db.is_some_and(|db| self.is_claim_settled(&id, &name, db)),
+                && db.is_some_and(|db| self.is_claim_current(&id, &name, db)),
             can_queue_receipt,
             // A new name waits, because nsqds at other members cannot learn it before it is committed.
             is_deferrable: self.may_defer(session, &name, command.is_pipelined)

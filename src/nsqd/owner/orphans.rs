@@ -63,8 +63,8 @@ impl Orphans {
         next.is_some_and(|(queued_at, _)| Some(*queued_at) < self.caught_up_at)
     }
 
-    /// Takes the next name that is due off the queue, unless it was deleted. It stays an orphan until it is
-    /// [settled](Self::settle).
+    /// Takes the next name that is due off the queue, unless it was deleted. It stays an orphan until
+    /// [`forget_or_requeue`](Self::forget_or_requeue).
     pub(super) fn pop_due(&mut self) -> Option<SharedRegistrationKey> {
         let name = self.is_due().then(|| self.pop()).flatten()?;
         self.names.contains(&name).then_some(name)
@@ -72,7 +72,7 @@ impl Orphans {
 
     /// Forgets a name that the registry lists. Otherwise queues the name again, because a creation is withdrawn if it is
     /// retried or arrives late.
-    pub(super) fn settle(
+    pub(super) fn forget_or_requeue(
         &mut self,
         now: MonotonicTime,
         name: SharedRegistrationKey,

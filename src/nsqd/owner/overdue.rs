@@ -232,7 +232,7 @@ impl Owner {
     pub(super) fn check_overdue(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
         let has_names = self.skip_recorded(id, db);
         let wanted = self.wanted(id, db);
-        let needs_repair = wanted.as_ref().is_some_and(|wanted| wanted.needs_repair());
+        let is_unlisted = wanted.as_ref().is_some_and(|wanted| wanted.is_unlisted());
         let has_names = has_names && wanted.is_some();
         let is_stalled = self.is_stalled();
         let Some(producer) = self.producers.get_mut(id) else {
@@ -242,10 +242,9 @@ impl Owner {
         if !producer.is_reconciling() {
             producer.remote_removals.on_reconciled();
         }
-        producer.needs_repair_since =
-            needs_repair.then(|| producer.needs_repair_since.unwrap_or(now));
+        producer.unlisted_since = is_unlisted.then(|| producer.unlisted_since.unwrap_or(now));
         let is_late = producer
-            .needs_repair_since
+            .unlisted_since
             .is_some_and(|since| since + self.settings.commit_timeout <= now);
         // After a first PING, the comparison of all names finds the topics that the nsqd no longer has.
         let has_removals = is_stalled && producer.is_reconciling()
@@ -257,7 +256,7 @@ impl Owner {
         self.outage.overdue.revision += u64::from(self.outage.overdue.with_removals.remove(id));
         if has_names || is_late {
             self.set_overdue(id);
-        } else if !needs_repair {
+        } else if !is_unlisted {
             self.outage.overdue.remove(id);
         }
     }

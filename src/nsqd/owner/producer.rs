@@ -29,7 +29,7 @@ pub(super) struct ProducerState {
     pub(super) kept_claims: KeptClaims,
     pub(super) remote_removals: RemoteRemovals,
     /// Since when the registry has failed to show the attachment, or names that were confirmed earlier.
-    pub(super) needs_repair_since: Option<MonotonicTime>,
+    pub(super) unlisted_since: Option<MonotonicTime>,
     /// The comparison with the topics of absent attachments, if one is due since the last PING.
     pub(super) absent_scan: Option<AbsentScan>,
     /// Registered names to compare with the registry.
@@ -332,13 +332,13 @@ impl ProducerState {
     }
 
     /// Whether nothing is undecided or queued for comparison.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn has_no_changes(&self) -> bool {
         self.has_withdrawn_all() && self.registered.is_empty() && self.blocked.registered.is_empty()
     }
 
     /// Whether a difference from the registry may still be waiting to be committed.
     pub(super) fn is_reconciling(&self) -> bool {
-        !self.is_settled() || self.full_scan.as_ref().is_some_and(|scan| !scan.is_audit)
+        !self.has_no_changes() || self.full_scan.as_ref().is_some_and(|scan| !scan.is_audit)
     }
 
     /// Whether all claims of ended sessions are removed.

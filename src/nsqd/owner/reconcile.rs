@@ -430,8 +430,8 @@ impl Reconciler<'_> {
             return;
         }
         // While changes are under way, a difference is expected and does not count as missed.
-        if is_audit && self.producer.is_settled() {
-            self.audit.record_repair();
+        if is_audit && self.producer.has_no_changes() {
+            self.audit.record_correction();
         }
         self.producer
             .withdrawn
@@ -444,8 +444,8 @@ impl Reconciler<'_> {
         if is_undecided || self.is_recorded(&name) || self.is_implied_by_channel(&name) {
             return;
         }
-        if is_audit && self.producer.is_settled() {
-            self.audit.record_repair();
+        if is_audit && self.producer.has_no_changes() {
+            self.audit.record_correction();
         }
         self.producer.registered.insert(name);
     }

@@ -245,7 +245,7 @@ impl Owner {
         } = waiting;
         match condition {
             WaitCondition::Claim(name) => {
-                if self.is_claim_settled(&id, &name, db) {
+                if self.is_claim_current(&id, &name, db) {
                     self.confirm_registers(&id, name, last_register);
                     return CommandReply::Now(Verdict::Done);
                 }
@@ -264,7 +264,7 @@ impl Owner {
     }
 
     /// Whether the claim is recorded, and no change of it or of its attachment is undecided.
-    pub(super) fn is_claim_settled(
+    pub(super) fn is_claim_current(
         &self,
         id: &Arc<ProducerId>,
         name: &SharedRegistrationKey,

@@ -63,7 +63,7 @@ impl Owner {
         self.producer_queue
             .retain(|id| self.producers.contains_key(id));
         if let Some((local, db)) = self.local.zip(db) {
-            self.release_abandoned(local, db);
+            self.detach_abandoned(local, db);
             if let Some(id) = self.audit.tick(&mut self.producers) {
                 self.enqueue(&id);
             }
@@ -158,9 +158,9 @@ impl Owner {
         let has_sessions = !producer.sessions.is_empty();
         let is_gone = !has_sessions && (1..=self.grace_cutoff).contains(&producer.disconnected_at);
         if is_gone || producer.kept_claims.have_timed_out(now, has_sessions) {
-            let released = std::mem::take(&mut producer.kept_claims);
-            should_enqueue |= released.is_some();
-            if released.is_reconnecting() {
+            let kept = std::mem::take(&mut producer.kept_claims);
+            should_enqueue |= kept.is_some();
+            if kept.is_reconnecting() {
                 producer.start_full_scan();
             }
         }
@@ -266,7 +266,7 @@ impl Owner {
         }
     }
 
-    fn release_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {
+    fn detach_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {
         // Before the first batch of this incarnation is applied, the clock may not be the cluster's.
         if !local.is_first_batch_applied(db) {
             return;
@@ -279,19 +279,19 @@ impl Owner {
         let mut abandoned = 0;
         for id in found {
             let id = self.intern_id(id);
-            abandoned += usize::from(self.release_producer(&id, self.now.cluster));
+            abandoned += usize::from(self.queue_detach(&id, self.now.cluster));
         }
         if abandoned > 0 {
             self.effects.push(Effect::Abandoned(abandoned));
         }
         for (id, ended) in self.unrecorded_disconnects(local, db) {
-            self.release_producer(&id, ended);
+            self.queue_detach(&id, ended);
         }
     }
 
-    /// Queues the release of what is recorded for an nsqd without a session. Returns whether the nsqd was not queued
+    /// Queues the removal of what is recorded for an nsqd without a session. Returns whether the nsqd was not queued
     /// before.
-    fn release_producer(&mut self, id: &Arc<ProducerId>, disconnected_at: UnixMillis) -> bool {
+    fn queue_detach(&mut self, id: &Arc<ProducerId>, disconnected_at: UnixMillis) -> bool {
         let producer = self
             .producers
             .get_or_insert_with(id.clone(), || ProducerState {

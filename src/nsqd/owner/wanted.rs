@@ -94,7 +94,7 @@ impl WantedView<'_> {
     }
 
     /// Whether the registry fails to show the attachment or the names that were confirmed earlier, or soon will.
-    pub(super) fn needs_repair(&self) -> bool {
+    pub(super) fn is_unlisted(&self) -> bool {
         let member = self.db.member(self.member);
         !self.is_active()
             || self.is_held_back
@@ -108,7 +108,7 @@ impl WantedView<'_> {
             })
     }
 
-    /// The number of overdue names, plus one if the attachment needs repair.
+    /// The number of overdue names, plus one if the attachment is unlisted.
     pub(super) fn count_pending(&self) -> usize {
         let names: usize = self
             .sessions
@@ -116,7 +116,7 @@ impl WantedView<'_> {
             .filter(|session| session.next_overdue_name().is_some())
             .map(|session| session.overdue.len())
             .sum();
-        names + usize::from(self.needs_repair())
+        names + usize::from(self.is_unlisted())
     }
 }
 

@@ -118,7 +118,7 @@ pub(super) enum Decision {
 
 /// A REGISTER that is no longer withheld.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Released {
+pub(super) struct PassedRegister {
     pub(super) session: SessionId,
     pub(super) topic: Arc<str>,
     pub(super) channel: Option<String>,
@@ -167,7 +167,7 @@ pub(super) struct Scheduler {
     max_visits: usize,
     /// The sum of [`Nsqd::names`].
     names: usize,
-    released: Vec<Released>,
+    passed: Vec<PassedRegister>,
     is_stopping: bool,
     random: StdRng,
 }
@@ -186,7 +186,7 @@ impl Scheduler {
             background_visits: 0,
             max_visits,
             names: 0,
-            released: Vec::new(),
+            passed: Vec::new(),
             is_stopping: false,
             random: StdRng::seed_from_u64(seed),
         }
@@ -229,8 +229,8 @@ impl Scheduler {
         let is_known = nsqd.has_new_topic(topic);
         if channel.is_some_and(|channel| !is_ephemeral(channel)) {
             if is_known {
-                self.change(key, |nsqd, released| {
-                    nsqd.on_durable_channel(topic, released);
+                self.change(key, |nsqd, passed| {
+                    nsqd.on_durable_channel(topic, passed);
                 });
             }
             return Decision::Pass;
@@ -244,7 +244,7 @@ impl Scheduler {
         if need == Need::None {
             Decision::Pass
         } else if self.names >= max_names || nsqd.names() >= MAX_NAMES_PER_SESSION {
-            self.change(key, |nsqd, released| nsqd.release(topic, released));
+            self.change(key, |nsqd, passed| nsqd.pass_on(topic, passed));
             Decision::OverLimit
         } else if self.change(key, |nsqd, _| nsqd.withhold(now, topic, channel, need)) == Some(true)
         {
@@ -262,9 +262,9 @@ impl Scheduler {
         topic: &str,
         channel: Option<&str>,
     ) {
-        self.change(NsqdKey::Session(session), |nsqd, released| match channel {
+        self.change(NsqdKey::Session(session), |nsqd, passed| match channel {
             Some(channel) => nsqd.unregister_channel(now, topic, channel),
-            None => nsqd.unregister_topic(topic, released),
+            None => nsqd.unregister_topic(topic, passed),
         });
     }
 
@@ -276,8 +276,8 @@ impl Scheduler {
         topic: Option<&str>,
         need: impl Fn(SessionId, &str, bool) -> Need,
     ) {
-        self.change(key, |nsqd, released| {
-            nsqd.resolve_unknown(topic, need, released)
+        self.change(key, |nsqd, passed| {
+            nsqd.resolve_unknown(topic, need, passed)
         });
     }
 
@@ -308,8 +308,8 @@ impl Scheduler {
     }
 
     /// Returns the REGISTERs that the caller has to pass to the owner, in order.
-    pub(super) fn take_released(&mut self) -> Vec<Released> {
-        std::mem::take(&mut self.released)
+    pub(super) fn take_passed(&mut self) -> Vec<PassedRegister> {
+        std::mem::take(&mut self.passed)
     }
 }
 
@@ -340,7 +340,7 @@ impl Scheduler {
                 .open_queues()
                 .filter_map(BTreeSet::first)
                 .find(|(at, _)| *at <= now)?;
-            // What the nsqd was scheduled for may have been settled since.
+            // What the nsqd was scheduled for may have been done since.
             let is_due = self.change(key, |nsqd, _| {
                 nsqd.reschedule().is_some_and(|(_, at)| at <= now)
             });
@@ -380,7 +380,7 @@ impl Scheduler {
         newest.unwrap_or(nsqd).target.clone()
     }
 
-    /// What a topic needs now; `None` if that has been settled, for example by another member.
+    /// What a topic needs now; `None` if that has been done, for example by another member.
     pub(super) fn task(&self, now: Time, key: NsqdKey, topic: &Arc<str>) -> Option<Task> {
         self.nsqds
             .get(&key)
@@ -389,8 +389,8 @@ impl Scheduler {
     }
 
     pub(super) fn finish_task(&mut self, now: Time, key: NsqdKey, task: &Task, result: TaskResult) {
-        self.change(key, |nsqd, released| {
-            nsqd.finish_task(now, task, result, released);
+        self.change(key, |nsqd, passed| {
+            nsqd.finish_task(now, task, result, passed);
         });
     }
 
@@ -399,12 +399,12 @@ impl Scheduler {
         let keeps_topics = self.names < MAX_NAMES_WITH_FAILURES;
         self.background_visits -=
             usize::from(self.visits.remove(&key) == Some(Priority::Background));
-        let has_changed = self.change(key, |nsqd, released| {
+        let has_changed = self.change(key, |nsqd, passed| {
             let was_failing = nsqd.failure().is_some();
             match result {
                 VisitResult::NotNeeded => {}
                 VisitResult::Succeeded => nsqd.on_success(now),
-                VisitResult::Failed(reason) => nsqd.on_failure(now, reason, keeps_topics, released),
+                VisitResult::Failed(reason) => nsqd.on_failure(now, reason, keeps_topics, passed),
             }
             nsqd.end_turn(now);
             nsqd.failure().is_some() != was_failing
@@ -414,7 +414,7 @@ impl Scheduler {
 
     /// Lists the nsqds that have waited too long for a visit, and returns their topics. They keep their places.
     pub(super) fn expire_queue(&mut self, now: Time) -> BTreeSet<Arc<str>> {
-        let released_before = self.released.len();
+        let passed_before = self.passed.len();
         let overdue = self
             .urgent
             .iter()
@@ -423,8 +423,8 @@ impl Scheduler {
         for key in overdue {
             self.change(key, Nsqd::list_unrepaired);
         }
-        let released = self.released.iter().skip(released_before);
-        released.map(|released| released.topic.clone()).collect()
+        let passed = self.passed.iter().skip(passed_before);
+        passed.map(|passed| passed.topic.clone()).collect()
     }
 
     /// Starts no further visit or task.
@@ -513,13 +513,13 @@ impl Scheduler {
     fn change<T>(
         &mut self,
         key: NsqdKey,
-        change: impl FnOnce(&mut Nsqd, &mut Vec<Released>) -> T,
+        change: impl FnOnce(&mut Nsqd, &mut Vec<PassedRegister>) -> T,
     ) -> Option<T> {
         let nsqd = self.nsqds.get_mut(&key)?;
         let old_schedule = nsqd.schedule();
         let old_pauses = nsqd.pause_count();
         self.names -= nsqd.names();
-        let result = change(nsqd, &mut self.released);
+        let result = change(nsqd, &mut self.passed);
         self.names += nsqd.names();
         self.pause_revision += u64::from(nsqd.pause_count() != old_pauses);
         set_member(&mut self.paused, key, nsqd.pause_count() > 0);

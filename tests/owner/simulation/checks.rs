@@ -908,7 +908,7 @@ impl World {
             // Removed claims of a silent session wait for its next PING.
             let undecided = counts.undecided_bytes > 0 && !silent;
             let is_overdue = node.member.owner.has_overdue();
-            if undecided || is_overdue || counts.inherited > 0 || counts.repairs > 0 {
+            if undecided || is_overdue || counts.inherited > 0 || counts.corrections > 0 {
                 self.report_violation("restless", format!("{name}: {counts:?}"));
                 return;
             }

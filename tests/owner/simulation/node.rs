@@ -444,8 +444,8 @@ impl World {
         self.serve_delayed_requests(node_index);
         let node = &mut self.nodes[node_index];
         node.member.is_woken |= node.member.owner.has_work();
-        let repairs = node.member.owner.counts(None).repairs;
-        if repairs > 0 {
+        let corrections = node.member.owner.counts(None).corrections;
+        if corrections > 0 {
             self.report_violation("repaired", format!("node {node_index}"));
         }
         let node = &mut self.nodes[node_index];

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::{Need, PauseNote, Released, Target, Time};
+use super::{Need, PassedRegister, PauseNote, Target, Time};
 use crate::nsqd::client::channels::{ChannelPlan, PauseState};
 use crate::nsqd::client::stats::TopicStats;
 use crate::nsqd::owner::SessionId;
@@ -214,7 +214,7 @@ impl Nsqd {
         &mut self,
         only_topic: Option<&str>,
         need: impl Fn(SessionId, &str, bool) -> Need,
-        released: &mut Vec<Released>,
+        passed: &mut Vec<PassedRegister>,
     ) {
         let Some(session) = self.session else {
             return;
@@ -235,11 +235,11 @@ impl Nsqd {
                 .take_if(|_| topic.need == Need::ChannelsIfEmpty)
             {
                 self.names -= channels.len();
-                released.extend(registers(session, name.clone(), channels));
+                passed.extend(registers(session, name.clone(), channels));
             }
         }
         for name in needless {
-            self.release(&name, released);
+            self.pass_on(&name, passed);
         }
     }
 
@@ -250,16 +250,16 @@ impl Nsqd {
     }
 
     /// The REGISTER of a durable channel implies its topic, so only ephemeral channels are left to pass on.
-    pub(super) fn on_durable_channel(&mut self, topic: &str, released: &mut Vec<Released>) {
-        released.extend(
+    pub(super) fn on_durable_channel(&mut self, topic: &str, passed: &mut Vec<PassedRegister>) {
+        passed.extend(
             self.remove_new_topic(topic)
-                .filter(|released| released.channel.is_some()),
+                .filter(|passed| passed.channel.is_some()),
         );
     }
 
     /// Passes on what is withheld of a topic, and forgets the topic.
-    pub(super) fn release(&mut self, topic: &str, released: &mut Vec<Released>) {
-        released.extend(self.remove_new_topic(topic));
+    pub(super) fn pass_on(&mut self, topic: &str, passed: &mut Vec<PassedRegister>) {
+        passed.extend(self.remove_new_topic(topic));
     }
 
     pub(super) fn unregister_channel(&mut self, now: Time, topic: &str, channel: &str) {
@@ -280,19 +280,19 @@ impl Nsqd {
     }
 
     /// Passing on a topic that the registry knows would only list the nsqd for a moment, or undo the topic's deletion.
-    pub(super) fn unregister_topic(&mut self, topic: &str, released: &mut Vec<Released>) {
+    pub(super) fn unregister_topic(&mut self, topic: &str, passed: &mut Vec<PassedRegister>) {
         let creates_name = self.new_topics.get(topic).is_some_and(NewTopic::is_unknown);
-        released.extend(
+        passed.extend(
             self.remove_new_topic(topic)
-                .filter(|released| creates_name && released.channel.is_none()),
+                .filter(|passed| creates_name && passed.channel.is_none()),
         );
         self.gaps.remove(topic);
     }
 
-    pub(super) fn disconnect(&mut self, released: &mut Vec<Released>) {
+    pub(super) fn disconnect(&mut self, passed: &mut Vec<PassedRegister>) {
         let topics: Vec<Arc<str>> = self.new_topics.keys().cloned().collect();
         for topic in topics {
-            self.unregister_topic(&topic, released);
+            self.unregister_topic(&topic, passed);
         }
         self.gaps.clear();
         self.session = None;
@@ -328,7 +328,7 @@ impl Nsqd {
     }
 
     /// Returns the REGISTERs that were withheld.
-    fn remove_new_topic(&mut self, topic: &str) -> impl Iterator<Item = Released> + use<> {
+    fn remove_new_topic(&mut self, topic: &str) -> impl Iterator<Item = PassedRegister> + use<> {
         let removed = self.new_topics.remove_entry(topic);
         self.names -= usize::from(removed.is_some());
         let withheld = removed.and_then(|(name, topic)| Some((name, topic.withheld?)));
@@ -406,7 +406,7 @@ impl Nsqd {
         now: Time,
         task: &Task,
         result: TaskResult,
-        released: &mut Vec<Released>,
+        passed: &mut Vec<PassedRegister>,
     ) {
         let topic = &task.topic;
         if self
@@ -414,7 +414,7 @@ impl Nsqd {
             .get(topic)
             .is_some_and(|topic| topic.due_at <= task.started_at)
         {
-            self.release(topic, released);
+            self.pass_on(topic, passed);
         }
         if let Some(gap) = self.gaps.get_mut(topic)
             && gap.due_at.is_some_and(|at| at <= task.started_at)
@@ -445,7 +445,7 @@ impl Nsqd {
         now: Time,
         reason: String,
         keeps_topics: bool,
-        released: &mut Vec<Released>,
+        passed: &mut Vec<PassedRegister>,
     ) {
         let retry_delay = match self.health {
             Health::Failing { retry_delay, .. } => (2 * retry_delay).min(MAX_RETRY_DELAY),
@@ -456,7 +456,7 @@ impl Nsqd {
             retry_delay,
         };
         self.check_at = now + retry_delay;
-        self.list_unrepaired(released);
+        self.list_unrepaired(passed);
         if !keeps_topics {
             self.new_topics.clear();
             self.names = 0;
@@ -465,10 +465,10 @@ impl Nsqd {
     }
 
     /// Passes on all that is withheld, and keeps the topics for a later repair.
-    pub(super) fn list_unrepaired(&mut self, released: &mut Vec<Released>) {
+    pub(super) fn list_unrepaired(&mut self, passed: &mut Vec<PassedRegister>) {
         for (name, topic) in &mut self.new_topics {
             if let Some((session, channels)) = self.session.zip(topic.withheld.take()) {
-                released.extend(registers(session, name.clone(), channels));
+                passed.extend(registers(session, name.clone(), channels));
             }
         }
         self.names = self.new_topics.len();
@@ -579,9 +579,9 @@ fn registers(
     session: SessionId,
     topic: Arc<str>,
     channels: BTreeSet<String>,
-) -> impl Iterator<Item = Released> {
+) -> impl Iterator<Item = PassedRegister> {
     let channels = std::iter::once(None).chain(channels.into_iter().map(Some));
-    channels.map(move |channel| Released {
+    channels.map(move |channel| PassedRegister {
         session,
         topic: topic.clone(),
         channel,
