@@ -86,52 +86,40 @@
 //!   `wanted` has the rules for what responses say about them, and `pending` applies these rules to one response.
 //!   `orphans` keeps the pending names that outlive their sessions, and `recovery` covers the time after an outage.
 
-mod audit;
 mod batches;
 mod budget;
 mod commands;
-mod deletions;
-mod kept_claims;
-mod orphans;
+mod inherited;
 mod outage;
-mod overdue;
-mod pending;
 mod producer;
+mod queries;
 mod receipts;
-mod reconcile;
-mod recovery;
-mod remote_removals;
-mod replies;
 mod session;
 mod start;
 mod tick;
 mod wait_share;
 mod waiting;
-mod wanted;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use raftlookupd_raft::owner::{DisconnectTimes, GracePeriod};
-use raftlookupd_raft::storage::registry::db::{
-    InheritedCursor, RegistrationDb, SharedRegistrationKey,
-};
+use raftlookupd_raft::storage::registry::db::{InheritedCursor, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use crate::config::NsqdAck;
-use audit::Audit;
-use budget::{LatencyTracker, SampleStart};
+use batches::InFlightBatch;
+use batches::audit::Audit;
+use budget::LatencyTracker;
 use outage::OutageState;
-pub use pending::{Doubt, PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
-use producer::{ProducerState, ProposedChange, WaitCondition};
-use receipts::{Receipt, ReceiptQueue};
+pub use outage::pending::{Doubt, PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
+use producer::ProducerState;
+use receipts::ReceiptQueue;
 pub use receipts::{ReceiptId, ReceiptScope};
 use session::{Channels, Session};
-
-/// Limit of batches that are proposed but not applied here yet. A member at the limit is lagging.
-const MAX_IN_FLIGHT_BATCHES: usize = 64;
+use waiting::WaitingCommand;
 
 /// A member that has been unable to commit for this long answers every command at once. An election takes less time.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -197,41 +185,6 @@ impl LocalMember {
     }
 }
 
-/// A proposed batch that is not applied here yet.
-#[derive(Debug)]
-struct InFlightBatch {
-    sequence: u64,
-    /// The receipts, whose events come right before those of the changes.
-    receipts: Vec<Receipt>,
-    /// The position of the first change in the batch.
-    first_position: usize,
-    changes: Vec<ProposedChange>,
-    /// The last REGISTER before the batch was made. A delete acknowledged before that REGISTER is
-    /// applied before this batch.
-    last_register: u64,
-    /// Already recorded names whose REGISTERs this batch confirms.
-    unconfirmed: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
-    /// The orphans that this batch creates, after its changes.
-    orphans: Vec<SharedRegistrationKey>,
-    started: SampleStart,
-    /// When the batch became known to be committed, and the waiting commands got their replies.
-    committed_at: Option<MonotonicTime>,
-    /// Whether its names are served as pending, because it is committed but still not applied here.
-    is_overdue: bool,
-}
-
-#[derive(Debug)]
-struct WaitingCommand {
-    session: SessionId,
-    producer: Arc<ProducerId>,
-    condition: WaitCondition,
-    /// The last REGISTER before this command.
-    last_register: u64,
-    started_at: MonotonicTime,
-    /// Set if the command waits only for a barrier.
-    barrier: Option<SampleStart>,
-}
-
 impl Owner {
     /// Creates an owner without sessions, whose registry has not loaded.
     pub fn new(settings: OwnerSettings) -> Self {
@@ -283,63 +236,6 @@ impl Owner {
     pub fn is_incarnation(&self, incarnation: u64) -> bool {
         self.local
             .is_some_and(|local| local.incarnation == incarnation)
-    }
-
-    /// Whether there may be something to propose.
-    pub fn has_work(&self) -> bool {
-        let can_create = self.outage.orphans.is_due() && !self.was_removals_only;
-        (!self.producer_queue.is_empty() || !self.receipts.is_empty() || can_create)
-            && self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
-    }
-
-    /// Whether any change waits to be proposed or applied.
-    fn is_busy(&self) -> bool {
-        !self.producer_queue.is_empty() || !self.receipts.is_empty() || !self.in_flight.is_empty()
-    }
-
-    /// Whether this member's changes have not advanced for [`STALL_TIMEOUT`]. This also covers causes that the caller
-    /// cannot see, such as a disk that hangs.
-    fn is_stalled(&self) -> bool {
-        self.is_busy() && self.now.monotonic >= self.progress_at + STALL_TIMEOUT
-    }
-
-    /// Starts the clock of [`is_stalled`](Self::is_stalled), unless there is work already.
-    fn begin_work(&mut self) {
-        if !self.is_busy() {
-            self.progress_at = self.now.monotonic;
-        }
-    }
-
-    /// Queues a producer for the next batch.
-    fn enqueue(&mut self, id: &Arc<ProducerId>) {
-        self.begin_work();
-        let Some(producer) = self.producers.get_mut(id) else {
-            return;
-        };
-        if !std::mem::replace(&mut producer.is_queued, true) {
-            self.producer_queue.push_back(id.clone());
-        }
-    }
-
-    /// Queues a registered name for comparison with the registry.
-    fn enqueue_registered(&mut self, id: &Arc<ProducerId>, name: SharedRegistrationKey) {
-        if let Some(producer) = self.producers.get_mut(id) {
-            producer.registered.insert(name);
-        }
-        self.enqueue(id);
-    }
-
-    /// The open sessions of a producer, the oldest first.
-    fn session_ids(&self, id: &ProducerId) -> Vec<SessionId> {
-        let producer = self.producers.get(id);
-        producer.map_or_else(Vec::new, |producer| producer.sessions.clone())
-    }
-
-    fn enqueue_all(&mut self) {
-        let ids: Vec<Arc<ProducerId>> = self.producers.keys().cloned().collect();
-        for id in ids {
-            self.enqueue(&id);
-        }
     }
 
     fn intern_id(&self, id: ProducerId) -> Arc<ProducerId> {

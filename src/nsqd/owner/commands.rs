@@ -7,14 +7,12 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
-use super::Owner;
-use super::kept_claims::KeptClaims;
-use super::orphans::is_listed;
-use super::producer::{AbsentScan, ProducerState, WaitCondition, Withdrawal};
+use super::producer::kept_claims::KeptClaims;
+use super::producer::{AbsentScan, MAX_QUEUED_NAMES, ProducerState, WaitCondition, Withdrawal};
+use super::queries::is_listed;
 use super::session::Session;
-use super::waiting::{CommandFacts, Wait};
-use super::{CloseReason, CommandReply, Effect, Now, Register, SessionId, Verdict};
-use crate::config::NsqdAck;
+use super::waiting::policy::{CommandFacts, Wait};
+use super::{CloseReason, CommandReply, Effect, Now, Owner, Register, SessionId, Verdict};
 
 /// How long the registrations of an old connection are kept while the new one has not sent its
 /// first PING. nsqd sends one every 15 seconds.
@@ -133,18 +131,6 @@ impl Owner {
             self.enqueue_registered(&id, name);
         }
         self.begin_wait(session, &id, condition, wait, db)
-    }
-
-    /// Counts a REGISTER towards the start of its session. Returns whether the start has waited long enough.
-    fn may_defer(
-        &mut self,
-        session: SessionId,
-        name: &SharedRegistrationKey,
-        is_pipelined: bool,
-    ) -> bool {
-        self.sessions.get_mut(&session).is_some_and(|session| {
-            !session.has_pinged && session.start.register(name, is_pipelined)
-        })
     }
 
     /// Handles UNREGISTER. All earlier commands of the session have their responses.
@@ -356,6 +342,52 @@ impl Owner {
         }
     }
 
+    pub(super) fn queue_release(
+        &mut self,
+        session: SessionId,
+        id: &Arc<ProducerId>,
+        name: SharedRegistrationKey,
+        withdrawn: Withdrawal,
+        can_commit: bool,
+    ) -> CommandReply {
+        if let Some(producer) = self.producers.get_mut(id) {
+            // Without a quorum, the queue would otherwise grow with each repetition.
+            let (_, channel) = &name;
+            let has_other_names = channel.is_none() && !withdrawn.channels.is_empty();
+            if producer.unregistered.insert(name.clone()) || has_other_names {
+                producer.withdrawn.push_back(withdrawn);
+            }
+            if producer.withdrawn.len() > MAX_QUEUED_NAMES {
+                self.force_close(session, CloseReason::SessionUndecidedLimit);
+                return CommandReply::Now(Verdict::Unavailable);
+            }
+        }
+        self.enqueue(id);
+        let condition = WaitCondition::Release(name);
+        let wait = self.decide_wait(
+            session,
+            &condition,
+            CommandFacts::needing_commit(can_commit),
+        );
+        if wait == Wait::Refused {
+            self.count_unregistered(id);
+            self.enforce_undecided_limits(session);
+        }
+        self.begin_wait(session, id, condition, wait, None)
+    }
+
+    /// Counts the queued UNREGISTERs of a producer as undecided changes of its newest session.
+    pub(super) fn count_unregistered(&mut self, id: &ProducerId) {
+        let Some(producer) = self.producers.get(id) else {
+            return;
+        };
+        let mut queued = producer.unregistered.len();
+        for session in producer.sessions.clone().into_iter().rev() {
+            let queued = std::mem::take(&mut queued);
+            self.update_session(session, |session| session.queued_unregisters = queued);
+        }
+    }
+
     /// Closes a session on this member's initiative.
     pub(super) fn force_close(&mut self, session: SessionId, reason: CloseReason) {
         if self.remove_session(session).is_some() {
@@ -364,7 +396,7 @@ impl Owner {
     }
 
     /// Forgets a session, and withdraws the names that only it wanted.
-    pub(super) fn remove_session(&mut self, session: SessionId) -> Option<Arc<ProducerId>> {
+    fn remove_session(&mut self, session: SessionId) -> Option<Arc<ProducerId>> {
         let closed = self.sessions.remove(&session)?;
         self.undecided_bytes -= closed.undecided_bytes();
         let id = closed.producer.clone();
@@ -407,7 +439,7 @@ impl Owner {
     }
 
     /// Closes a session if there are too many undecided changes. Returns whether the given session was closed.
-    pub(super) fn enforce_undecided_limits(&mut self, session: SessionId) -> bool {
+    fn enforce_undecided_limits(&mut self, session: SessionId) -> bool {
         let bytes = self.sessions.get(&session).map(Session::undecided_bytes);
         if bytes.is_some_and(|bytes| bytes > self.settings.max_undecided_bytes_per_session) {
             self.force_close(session, CloseReason::SessionUndecidedLimit);
@@ -451,18 +483,6 @@ impl Owner {
         let before = session.undecided_bytes();
         change(session);
         self.undecided_bytes = self.undecided_bytes - before + session.undecided_bytes();
-    }
-
-    fn report_if_held_up(&mut self, session: SessionId, db: Option<&RegistrationDb>) {
-        if self.settings.nsqd_ack == NsqdAck::Commit
-            && let Some((session, db)) = self.sessions.get_mut(&session).zip(db)
-            && session
-                .wait_share
-                .should_report(|| db.members_of(&session.producer).len())
-        {
-            self.effects
-                .push(Effect::NsqdHeldUp((*session.producer).clone()));
-        }
     }
 
     fn report_duplicate(&mut self, id: &Arc<ProducerId>) {

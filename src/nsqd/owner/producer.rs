@@ -1,6 +1,9 @@
 //! Holds the owner's state for one producer: its sessions, the names to compare with the registry, and its undecided
 //! changes.
 
+pub(super) mod kept_claims;
+mod remote_removals;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -8,10 +11,10 @@ use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use super::kept_claims::KeptClaims;
-use super::remote_removals::RemoteRemovals;
 use super::session::{Channels, Claims, Session};
 use super::{MonotonicTime, SessionId, Ticket, Verdict};
+use kept_claims::KeptClaims;
+use remote_removals::RemoteRemovals;
 
 /// Limit of names queued for comparison. Beyond it, a full scan replaces the queue.
 pub(super) const MAX_QUEUED_NAMES: usize = 50_000;

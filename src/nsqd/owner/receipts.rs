@@ -9,7 +9,7 @@
 //! | a waiting command would have timed out, or a request cannot wait any longer | *expires*: it becomes pending, which settles it |
 //! | the registry refuses its claim, or the member has become read-only | expires, and the reconciler retries the claim |
 //! | its name is unregistered, or its session ends | is proposed all the same, because it creates the name |
-//! | the same, and it has expired | is not proposed, and leaves an [orphan](super::orphans) |
+//! | the same, and it has expired | is not proposed, and leaves an orphan |
 //!
 //! # Why each receipt has an event of its own
 //! The reconciler sees only the result of a series of commands, but their order matters. A REGISTER that is undone
@@ -21,6 +21,8 @@
 //! restart of a member. Such a receipt travels with a batch, but has no event. Once the batch is applied, so is every
 //! earlier deletion, and a name that is no longer recorded counts as a refused claim.
 
+mod deletions;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -29,11 +31,12 @@ use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
+use super::batches::MAX_IN_FLIGHT_BATCHES;
 use super::producer::{
     ProducerState, ProposedChange, WaitCondition, attach_event, claim_event, event_size,
     name_event_size, release_event,
 };
-use super::{MAX_IN_FLIGHT_BATCHES, MonotonicTime, Now, Owner, SessionId};
+use super::{MonotonicTime, Now, Owner, SessionId};
 use crate::config::NsqdAck;
 
 /// A producer that has queued this much is throttled. It is less than a batch holds, so that one busy nsqd does not
@@ -516,9 +519,7 @@ impl Owner {
     }
 
     /// The names and numbers of the REGISTERs among the receipts that are not known to be committed.
-    pub(super) fn uncommitted_registers(
-        &self,
-    ) -> impl Iterator<Item = (&SharedRegistrationKey, u64)> {
+    fn uncommitted_registers(&self) -> impl Iterator<Item = (&SharedRegistrationKey, u64)> {
         self.in_flight
             .iter()
             .filter(|batch| batch.committed_at.is_none())

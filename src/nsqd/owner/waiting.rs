@@ -1,157 +1,293 @@
-//! Decides how long a command waits for its response. PURE.
-//!
-//! The first row that matches applies:
-//!
-//! | situation | the command |
-//! |---|---|
-//! | the member knows that it cannot commit | is refused at once, and becomes pending |
-//! | `--nsqd-ack=receipt`, and the change can be queued as a [receipt](super::receipts) | gets `OK` at once, unless it is far ahead of the cluster |
-//! | `--nsqd-ack=receipt`, and an IDENTIFY cannot be queued | gets its response at once, and becomes pending |
-//! | `--fast-nsqd-start=on`, and a [starting](super::start) nsqd registers a listed name | is deferred at once, and becomes pending |
-//! | a REGISTER follows an IDENTIFY that has timed out, and is still not committed | is refused at once, and becomes pending |
-//! | the cluster is slow, and the session has spent its [budget](super::budget) | is refused at once, and becomes pending |
-//! | the local registry shows the change already | waits for a barrier |
-//! | otherwise | waits for its commit |
+//! Replies to waiting commands: when their change is decided, when a barrier has proven that the change is recorded
+//! already, or when they time out.
 
-use std::time::Duration;
+pub(super) mod policy;
 
+use std::sync::Arc;
+
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::producer::{ProducerState, WaitCondition};
-use super::{MonotonicTime, Now, Owner, SessionId, Ticket};
+use super::budget::SampleStart;
+use super::producer::{ProposedChange, WaitCondition, Withdrawal};
+use super::{CommandReply, Effect, MonotonicTime, Now, Owner, SessionId, Ticket, Verdict};
 use crate::config::NsqdAck;
+use policy::{BACKLOG_TIMEOUT, CommandFacts, Wait};
 
-/// How long a closing session waits for the release of its claims before the connection is closed.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long the response to the first PING of an inactive producer waits for the producer to be listed again.
-const REACTIVATION_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// How long a command may wait behind the changes of other sessions. The rest of nsqd's second is for the time that the
-/// command and its response spend in the queues of a busy member.
-pub(super) const BACKLOG_TIMEOUT: Duration = Duration::from_millis(800);
-
-/// What the wait of a command depends on, apart from the settings and its session.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct CommandFacts {
-    pub(super) can_commit: bool,
-    /// Whether the local registry shows the change already.
-    pub(super) changes_nothing: bool,
-    /// Whether a starting nsqd that has waited long enough registers a name that is listed.
-    pub(super) is_deferrable: bool,
-    /// Whether the command can become a [receipt](super::receipts).
-    pub(super) can_queue_receipt: bool,
-}
-
-impl CommandFacts {
-    /// The facts of a command that only its commit can complete.
-    pub(super) fn needing_commit(can_commit: bool) -> Self {
-        CommandFacts {
-            can_commit,
-            ..CommandFacts::default()
-        }
-    }
-}
-
-/// What a command waits for, and for how long at most.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wait {
-    Refused,
-    Receipt { is_throttled: bool },
-    Deferred,
-    Barrier(Duration),
-    Commit(Duration),
+#[derive(Debug)]
+pub(super) struct WaitingCommand {
+    session: SessionId,
+    producer: Arc<ProducerId>,
+    condition: WaitCondition,
+    /// The last REGISTER before this command.
+    last_register: u64,
+    started_at: MonotonicTime,
+    /// Set if the command waits only for a barrier.
+    barrier: Option<SampleStart>,
 }
 
 impl Owner {
-    /// Applies the table at the top of this file.
-    pub(super) fn decide_wait(
-        &self,
+    /// Makes a command wait as [`decide_wait`](Self::decide_wait) has decided.
+    pub(super) fn begin_wait(
+        &mut self,
         session: SessionId,
-        condition: &WaitCondition,
-        facts: CommandFacts,
-    ) -> Wait {
-        if !facts.can_commit {
-            return Wait::Refused;
-        }
-        // A session that has ended holds up no nsqd, so it needs no budget.
-        if *condition == WaitCondition::SessionEnded {
-            return Wait::Commit(CLOSE_TIMEOUT);
-        }
-        let Some(session) = self.sessions.get(&session) else {
-            return Wait::Refused;
-        };
-        // Until nsqd has greeted all its lookupds, it creates topics without asking for their channels.
-        let is_greeting = *condition == WaitCondition::Attached;
-        if facts.can_queue_receipt {
-            let is_throttled = !is_greeting && self.has_receipt_backlog(&session.producer);
-            return Wait::Receipt { is_throttled };
-        }
-        if is_greeting && self.settings.nsqd_ack == NsqdAck::Receipt {
-            return Wait::Refused;
-        }
-        // nsqd registers every name twice when it starts, so even the barrier for a recorded name is skipped.
-        if self.settings.fast_nsqd_start && facts.is_deferrable {
-            return Wait::Deferred;
-        }
-        // The claim needs the stuck commit and another one. A new nsqd would wait twice at each member in turn, and be
-        // missing at the last one for three seconds.
-        if matches!(condition, WaitCondition::Claim(_))
-            && self.is_attachment_stuck(&session.producer)
-        {
-            return Wait::Refused;
-        }
-        let latency = if facts.changes_nothing {
-            &self.barrier_latency
-        } else {
-            &self.commit_latency
-        };
-        match session
-            .budget
-            .timeout(self.now.monotonic, self.settings.commit_timeout, latency)
-        {
-            Duration::ZERO => Wait::Refused,
-            timeout if facts.changes_nothing => Wait::Barrier(timeout),
-            timeout if *condition == WaitCondition::Active => {
-                Wait::Commit(timeout.min(REACTIVATION_TIMEOUT))
+        id: &Arc<ProducerId>,
+        condition: WaitCondition,
+        wait: Wait,
+        db: Option<&RegistrationDb>,
+    ) -> CommandReply {
+        match wait {
+            Wait::Refused => {
+                self.mark_overdue(session, id, &condition);
+                CommandReply::Now(condition.verdict_if_uncommitted())
             }
-            timeout => Wait::Commit(timeout),
+            Wait::Receipt { is_throttled } => {
+                let receipt = self.queue_receipt(session, id, condition, db);
+                match receipt.filter(|_| is_throttled) {
+                    Some(receipt) => CommandReply::Throttle(receipt, BACKLOG_TIMEOUT),
+                    None => CommandReply::Now(Verdict::Done),
+                }
+            }
+            Wait::Deferred => {
+                self.mark_overdue(session, id, &condition);
+                CommandReply::Now(Verdict::Deferred)
+            }
+            Wait::Barrier(timeout) => {
+                let started = db.map(|db| self.start_sample(db));
+                let ticket = self.issue_ticket(session, id, condition, started);
+                CommandReply::WaitForBarrier(ticket, timeout)
+            }
+            Wait::Commit(timeout) => {
+                let ticket = self.issue_ticket(session, id, condition.clone(), None);
+                if let Some(producer) = self.producers.get_mut(id) {
+                    producer.waiters.entry(condition).or_default().push(ticket);
+                }
+                CommandReply::Wait(ticket, timeout)
+            }
         }
     }
 
-    /// Whether commits are slow, and the producer's attachment still waits for one.
-    fn is_attachment_stuck(&self, id: &ProducerId) -> bool {
-        let is_attaching = |producer: &ProducerState| producer.undecided.attach;
-        !self.commit_latency.is_fast()
-            && self.producers.get(id).is_some_and(is_attaching)
-            && self
-                .in_flight
-                .front()
-                .is_some_and(|batch| batch.committed_at.is_none())
+    /// Makes a command wait for a change that the reconciler will propose.
+    pub(super) fn wait_for_commit(
+        &mut self,
+        session: SessionId,
+        id: &Arc<ProducerId>,
+        condition: WaitCondition,
+        can_commit: bool,
+    ) -> CommandReply {
+        let wait = self.decide_wait(
+            session,
+            &condition,
+            CommandFacts::needing_commit(can_commit),
+        );
+        self.begin_wait(session, id, condition, wait, None)
     }
 
-    /// Returns how much longer a command should wait after its timeout, because it is only behind the changes of other
-    /// sessions. Rejecting it would not relieve the cluster.
-    pub fn extension(&self, now: Now, ticket: Ticket) -> Option<Duration> {
-        let started_at = self.waiting_commands.get(&ticket)?.started_at;
-        let waited = now.monotonic.saturating_sub(started_at);
-        let max_wait = self.max_wait(started_at);
-        (self.settings.commit_timeout..max_wait)
-            .contains(&waited)
-            .then(|| max_wait.saturating_sub(waited))
+    fn issue_ticket(
+        &mut self,
+        session: SessionId,
+        id: &Arc<ProducerId>,
+        condition: WaitCondition,
+        barrier: Option<SampleStart>,
+    ) -> Ticket {
+        self.last_ticket += 1;
+        let ticket = Ticket(self.last_ticket);
+        let waiting = WaitingCommand {
+            session,
+            producer: id.clone(),
+            condition,
+            last_register: self.last_register,
+            started_at: self.now.monotonic,
+            barrier,
+        };
+        self.waiting_commands.insert(ticket, waiting);
+        ticket
     }
 
-    /// How long a change that was received at this time may stay undecided before it becomes pending.
-    pub(super) fn max_wait(&self, received_at: MonotonicTime) -> Duration {
-        if self.is_behind_backlog(received_at) {
-            BACKLOG_TIMEOUT
-        } else {
-            self.settings.commit_timeout
+    pub(super) fn start_sample(&self, db: &RegistrationDb) -> SampleStart {
+        SampleStart {
+            at: self.now.monotonic,
+            applied_events: db.applied_events(),
         }
     }
 
-    /// Whether this member's batches were committed since this time, as fast as their size allows.
-    pub(super) fn is_behind_backlog(&self, since: MonotonicTime) -> bool {
-        self.is_busy() && self.last_commit_at > since && self.commit_latency.is_fast()
+    /// Charges the wait of a command to its session.
+    fn charge_wait(&mut self, waiting: &WaitingCommand) {
+        let latency = match waiting.barrier {
+            Some(_) => &self.barrier_latency,
+            None => &self.commit_latency,
+        };
+        let Some(session) = self.sessions.get_mut(&waiting.session) else {
+            return;
+        };
+        let (since, now) = (waiting.started_at, self.now.monotonic);
+        session.budget.charge(since, now, latency);
+        if let WaitCondition::Claim(name) = &waiting.condition
+            && !session.has_pinged
+        {
+            session.start.record_wait(name, now.saturating_sub(since));
+        }
+        // A command that times out shows an outage, which has warnings of its own.
+        if now.saturating_sub(since) < self.settings.commit_timeout {
+            session.wait_share.record(since, now);
+        }
+    }
+
+    /// Expires a command that was not decided in time. Returns its verdict.
+    pub fn expire(&mut self, now: Now, ticket: Ticket) -> Verdict {
+        self.now = now;
+        let Some(waiting) = self.waiting_commands.remove(&ticket) else {
+            return Verdict::Unavailable;
+        };
+        let waited = now.monotonic.saturating_sub(waiting.started_at);
+        if waited >= self.settings.commit_timeout && !self.is_behind_backlog(waiting.started_at) {
+            let latency = match waiting.barrier {
+                Some(_) => &mut self.barrier_latency,
+                None => &mut self.commit_latency,
+            };
+            latency.record_timeout(self.settings.commit_timeout);
+        }
+        self.charge_wait(&waiting);
+        self.mark_overdue(waiting.session, &waiting.producer, &waiting.condition);
+        let Some(producer) = self.producers.get_mut(&waiting.producer) else {
+            return waiting.condition.verdict_if_uncommitted();
+        };
+        if let Some(others) = producer.waiters.get_mut(&waiting.condition) {
+            others.retain(|other| *other != ticket);
+            if others.is_empty() {
+                producer.waiters.remove(&waiting.condition);
+            }
+        }
+        if let WaitCondition::Claim(name) = &waiting.condition
+            && self.sessions.contains_key(&waiting.session)
+        {
+            producer.registered.insert(name.clone());
+            self.enqueue(&waiting.producer);
+        }
+        waiting.condition.verdict_if_uncommitted()
+    }
+
+    pub(super) fn reply(&mut self, ticket: Ticket, verdict: Verdict) {
+        let Some(waiting) = self.waiting_commands.remove(&ticket) else {
+            return;
+        };
+        self.charge_wait(&waiting);
+        self.effects.push(Effect::Reply(ticket, verdict));
+    }
+
+    /// Replies to the commands that wait for a committed change, except REGISTERs after this number.
+    pub(super) fn reply_to_committed(&mut self, change: &ProposedChange, last_register: u64) {
+        let Some(producer) = self.producers.get_mut(change.producer()) else {
+            return;
+        };
+        let mut tickets = Vec::new();
+        let mut take =
+            |condition: &WaitCondition| tickets.extend(producer.waiters.remove(condition));
+        match change {
+            ProposedChange::Attached(_) => take(&WaitCondition::Attached),
+            ProposedChange::Detached(_) | ProposedChange::Vacated(_) => {
+                take(&WaitCondition::SessionEnded);
+            }
+            ProposedChange::Active(..) => take(&WaitCondition::Active),
+            ProposedChange::Claimed(_, name) => take(&WaitCondition::Claim(name.clone())),
+            ProposedChange::Released(_, name) => take(&WaitCondition::Release(name.clone())),
+        }
+        let mut later = Vec::new();
+        for ticket in tickets.into_iter().flatten() {
+            let waiting = self.waiting_commands.get(&ticket);
+            let is_claim = matches!(change, ProposedChange::Claimed(..));
+            if waiting.is_some_and(|waiting| is_claim && waiting.last_register > last_register) {
+                later.push(ticket);
+            } else {
+                self.reply(ticket, Verdict::Done);
+            }
+        }
+        if let ProposedChange::Claimed(id, name) = change
+            && !later.is_empty()
+            && let Some(producer) = self.producers.get_mut(id)
+        {
+            let waiters = producer.waiters.entry(WaitCondition::Claim(name.clone()));
+            waiters.or_default().extend(later);
+        }
+    }
+
+    /// Replies to closing sessions once their claims are removed.
+    pub(super) fn reply_to_closing_sessions(&mut self, id: &Arc<ProducerId>) {
+        let Some(producer) = self.producers.get_mut(id) else {
+            return;
+        };
+        if !producer.has_withdrawn_all() {
+            return;
+        }
+        if producer.sessions.is_empty() && producer.kept_claims.is_none() {
+            // The commit of the `Detach` completes the wait.
+            return;
+        }
+        let waiting = producer.waiters.remove(&WaitCondition::SessionEnded);
+        for ticket in waiting.into_iter().flatten() {
+            self.reply(ticket, Verdict::Done);
+        }
+    }
+
+    /// Continues a command after the barrier of its [`CommandReply::WaitForBarrier`].
+    pub fn confirm(&mut self, now: Now, ticket: Ticket, db: &RegistrationDb) -> CommandReply {
+        self.now = now;
+        let Some(waiting) = self.waiting_commands.remove(&ticket) else {
+            return CommandReply::Now(Verdict::Unavailable);
+        };
+        if let Some(started) = waiting.barrier {
+            self.barrier_latency
+                .record(started, now.monotonic, db.applied_events());
+        }
+        self.charge_wait(&waiting);
+        let WaitingCommand {
+            session,
+            producer: id,
+            condition,
+            last_register,
+            ..
+        } = waiting;
+        match condition {
+            WaitCondition::Claim(name) => {
+                if self.is_claim_current(&id, &name, db) {
+                    self.confirm_registers(&id, name, last_register);
+                    return CommandReply::Now(Verdict::Done);
+                }
+                self.enqueue_registered(&id, name.clone());
+                self.wait_for_commit(session, &id, WaitCondition::Claim(name), true)
+            }
+            WaitCondition::Release(name) if self.needs_release(&id, &name, db) => {
+                let withdrawn = Withdrawal::explicit(&name);
+                self.queue_release(session, &id, name, withdrawn, true)
+            }
+            WaitCondition::Release(_)
+            | WaitCondition::Attached
+            | WaitCondition::Active
+            | WaitCondition::SessionEnded => CommandReply::Now(Verdict::Done),
+        }
+    }
+
+    /// Counts a REGISTER towards the start of its session. Returns whether the start has waited long enough.
+    pub(super) fn may_defer(
+        &mut self,
+        session: SessionId,
+        name: &SharedRegistrationKey,
+        is_pipelined: bool,
+    ) -> bool {
+        self.sessions.get_mut(&session).is_some_and(|session| {
+            !session.has_pinged && session.start.register(name, is_pipelined)
+        })
+    }
+
+    pub(super) fn report_if_held_up(&mut self, session: SessionId, db: Option<&RegistrationDb>) {
+        if self.settings.nsqd_ack == NsqdAck::Commit
+            && let Some((session, db)) = self.sessions.get_mut(&session).zip(db)
+            && session
+                .wait_share
+                .should_report(|| db.members_of(&session.producer).len())
+        {
+            self.effects
+                .push(Effect::NsqdHeldUp((*session.producer).clone()));
+        }
     }
 }

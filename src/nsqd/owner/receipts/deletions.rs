@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 
-use super::Owner;
 use crate::config::NsqdAck;
+use crate::nsqd::owner::Owner;
 
 /// A member whose changes have not advanced for this long holds up no deletion. The cluster replaces a leader whose disk
 /// hangs in less time, so the fault is this member's own.

@@ -1,10 +1,10 @@
 //! Says why, and until when, a producer's recorded claims are kept although no session wants them.
 
-use super::MonotonicTime;
+use crate::nsqd::owner::MonotonicTime;
 
 /// nsqd registers all its names before its first PING. Until then, a name that no session wants may still be repeated.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) enum KeptClaims {
+pub(in crate::nsqd::owner) enum KeptClaims {
     /// Unwanted claims are released.
     #[default]
     None,
@@ -15,19 +15,23 @@ pub(super) enum KeptClaims {
 }
 
 impl KeptClaims {
-    pub(super) fn is_none(self) -> bool {
+    pub(in crate::nsqd::owner) fn is_none(self) -> bool {
         matches!(self, KeptClaims::None)
     }
 
-    pub(super) fn is_some(self) -> bool {
+    pub(in crate::nsqd::owner) fn is_some(self) -> bool {
         !self.is_none()
     }
 
-    pub(super) fn is_reconnecting(self) -> bool {
+    pub(in crate::nsqd::owner) fn is_reconnecting(self) -> bool {
         matches!(self, KeptClaims::Reconnecting { .. })
     }
 
-    pub(super) fn have_timed_out(self, now: MonotonicTime, has_sessions: bool) -> bool {
+    pub(in crate::nsqd::owner) fn have_timed_out(
+        self,
+        now: MonotonicTime,
+        has_sessions: bool,
+    ) -> bool {
         match self {
             KeptClaims::None => false,
             KeptClaims::Inherited { until } => until <= now && !has_sessions,
@@ -36,7 +40,7 @@ impl KeptClaims {
     }
 
     /// Moves the timeout, if any claims are kept.
-    pub(super) fn postpone(&mut self, deadline: MonotonicTime) {
+    pub(in crate::nsqd::owner) fn postpone(&mut self, deadline: MonotonicTime) {
         if let KeptClaims::Inherited { until } | KeptClaims::Reconnecting { until } = self {
             *until = deadline;
         }

@@ -17,20 +17,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
-use raftlookupd_raft::storage::registry::values::is_ephemeral;
+use raftlookupd_raft::storage::registry::values::{ProducerId, is_ephemeral};
 
-use super::session::name_bytes;
-use super::{MonotonicTime, Owner};
+use crate::nsqd::owner::queries::is_listed;
+use crate::nsqd::owner::session::{Session, name_bytes};
+use crate::nsqd::owner::{MonotonicTime, Owner};
 
 /// The pending names that have no session.
 #[derive(Debug, Default)]
-pub(super) struct Orphans {
+pub(in crate::nsqd::owner) struct Orphans {
     names: BTreeSet<SharedRegistrationKey>,
     /// The names that are not in a batch, each with the time at which it was queued. Deleted names stay in the queue
     /// until their turn.
     queue: VecDeque<(MonotonicTime, SharedRegistrationKey)>,
     /// The size of the queue.
-    pub(super) bytes: usize,
+    pub(in crate::nsqd::owner) bytes: usize,
     /// This member has applied every deletion before this time. `None` without a quorum.
     caught_up_at: Option<MonotonicTime>,
 }
@@ -41,7 +42,7 @@ impl Orphans {
     }
 
     /// The orphans that follow `after`, in order: those of one topic, or all.
-    pub(super) fn after<'a>(
+    pub(in crate::nsqd::owner) fn after<'a>(
         &'a self,
         after: Option<SharedRegistrationKey>,
         topic: Option<&'a Arc<str>>,
@@ -58,21 +59,21 @@ impl Orphans {
     }
 
     /// Whether the next name may be created. Any earlier, it could undo a deletion that this member has not applied.
-    pub(super) fn is_due(&self) -> bool {
+    pub(in crate::nsqd::owner) fn is_due(&self) -> bool {
         let next = self.queue.front();
         next.is_some_and(|(queued_at, _)| Some(*queued_at) < self.caught_up_at)
     }
 
     /// Takes the next name that is due off the queue, unless it was deleted. It stays an orphan until
     /// [`forget_or_requeue`](Self::forget_or_requeue).
-    pub(super) fn pop_due(&mut self) -> Option<SharedRegistrationKey> {
+    pub(in crate::nsqd::owner) fn pop_due(&mut self) -> Option<SharedRegistrationKey> {
         let name = self.is_due().then(|| self.pop()).flatten()?;
         self.names.contains(&name).then_some(name)
     }
 
     /// Forgets a name that the registry lists. Otherwise queues the name again, because a creation is withdrawn if it is
     /// retried or arrives late.
-    pub(super) fn forget_or_requeue(
+    pub(in crate::nsqd::owner) fn forget_or_requeue(
         &mut self,
         now: MonotonicTime,
         name: SharedRegistrationKey,
@@ -110,13 +111,9 @@ impl Orphans {
     }
 }
 
-pub(super) fn is_listed((topic, channel): &SharedRegistrationKey, db: &RegistrationDb) -> bool {
-    db.shared_key(topic, channel.as_deref()).is_some()
-}
-
 impl Owner {
     /// Keeps those of a session's overdue names that outlive it.
-    pub(super) fn keep_orphans(
+    pub(in crate::nsqd::owner) fn keep_orphans(
         &mut self,
         names: Vec<SharedRegistrationKey>,
         db: Option<&RegistrationDb>,
@@ -134,13 +131,33 @@ impl Owner {
     }
 
     /// Drops orphans until the undecided changes are within their limit, or none is left.
-    pub(super) fn drop_excess_orphans(&mut self) {
+    pub(in crate::nsqd::owner) fn drop_excess_orphans(&mut self) {
         while self.undecided_bytes + self.outage.orphans.bytes
             > self.settings.max_undecided_bytes_total
             && let Some(name) = self.outage.orphans.pop()
         {
             self.outage.orphans.names.remove(&name);
             self.outage.overdue.mark_changed();
+        }
+    }
+
+    /// Keeps serving the overdue topics and channels of sessions that have fallen silent. A machine that dies does not
+    /// close its connections.
+    pub(in crate::nsqd::owner) fn keep_orphans_of_silent_sessions(
+        &mut self,
+        id: &ProducerId,
+        db: Option<&RegistrationDb>,
+    ) {
+        let has_fallen_silent =
+            |session: &Session| self.is_silent(session) && !session.has_left_orphans;
+        let mut silent = self.session_ids(id);
+        silent.retain(|session| self.sessions.get(session).is_some_and(has_fallen_silent));
+        for session in silent {
+            if let Some(session) = self.sessions.get_mut(&session) {
+                session.has_left_orphans = true;
+                let overdue = session.overdue_names();
+                self.keep_orphans(overdue, db);
+            }
         }
     }
 }

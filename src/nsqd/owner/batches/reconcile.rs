@@ -14,12 +14,12 @@ use raftlookupd_raft::storage::registry::db::{
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
 use super::audit::Audit;
-use super::producer::{
+use crate::nsqd::owner::producer::{
     FullScan, ProducerState, ProposedChange, WaitCondition, Withdrawal, attach_event, claim_event,
     release_event,
 };
-use super::session::Session;
-use super::{MonotonicTime, SessionId, Ticket};
+use crate::nsqd::owner::session::Session;
+use crate::nsqd::owner::{MonotonicTime, SessionId, Ticket};
 
 /// Number of names that a full scan fetches at once.
 const SCAN_PAGE_LEN: usize = 128;
@@ -340,7 +340,7 @@ impl Reconciler<'_> {
     }
 
     /// Whether an open session has registered the name.
-    pub(super) fn is_wanted(&self, (topic, channel): &SharedRegistrationKey) -> bool {
+    fn is_wanted(&self, (topic, channel): &SharedRegistrationKey) -> bool {
         self.open_sessions()
             .any(|session| session.claims.contains(topic, channel.as_deref()))
     }
@@ -358,7 +358,7 @@ impl Reconciler<'_> {
             .filter_map(|session| self.sessions.get(session))
     }
 
-    pub(super) fn is_recorded(&self, (topic, channel): &SharedRegistrationKey) -> bool {
+    fn is_recorded(&self, (topic, channel): &SharedRegistrationKey) -> bool {
         self.db
             .is_claim_recorded(self.member, self.id, topic, channel.as_deref())
     }
@@ -374,7 +374,7 @@ impl Reconciler<'_> {
     }
 
     /// Compares one name of the scan's page, or fetches the next page.
-    pub(super) fn advance_scan(&mut self, mut scan: FullScan) {
+    fn advance_scan(&mut self, mut scan: FullScan) {
         if let Some(name) = scan.page.pop_front() {
             match scan.session {
                 None => self.scan_recorded_name(name, scan.is_audit),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use raftlookupd_raft::storage::registry::values::ProducerId;
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
-use super::producer::{FullScan, ProducerState};
+use crate::nsqd::owner::producer::{FullScan, ProducerState};
 
 /// Limit of names audited per tick, about half a millisecond of work. A million registrations of one nsqd
 /// take a quarter of an hour.
@@ -16,7 +16,7 @@ const MAX_AUDITS_PER_TICK: usize = 256;
 
 /// The progress and the result of the audit.
 #[derive(Debug, Default)]
-pub(super) struct Audit {
+pub(in crate::nsqd::owner) struct Audit {
     /// The producer whose audit began last.
     cursor: Option<Arc<ProducerId>>,
     /// How many more names may be audited before the next tick.
@@ -26,7 +26,7 @@ pub(super) struct Audit {
 
 impl Audit {
     /// Continues the audit of the current producer, or starts that of the next. Returns the producer to reconcile.
-    pub(super) fn tick(
+    pub(in crate::nsqd::owner) fn tick(
         &mut self,
         producers: &mut SortedHashMap<Arc<ProducerId>, ProducerState>,
     ) -> Option<Arc<ProducerId>> {
@@ -65,7 +65,7 @@ impl Audit {
     }
 
     /// The number of differences that were found.
-    pub(super) fn corrections(&self) -> u64 {
+    pub(in crate::nsqd::owner) fn corrections(&self) -> u64 {
         self.corrections
     }
 }

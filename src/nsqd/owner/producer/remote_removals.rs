@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 
-use super::session::Session;
+use crate::nsqd::owner::session::Session;
 
 /// Members adopt the leader's time, so their clocks differ by the network delay. In milliseconds.
 const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
@@ -18,7 +18,7 @@ const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
 const PING_TIMEOUT_MS: UnixMillis = 45_000;
 
 #[derive(Debug, Default)]
-pub(super) struct RemoteRemovals {
+pub(in crate::nsqd::owner) struct RemoteRemovals {
     names: BTreeSet<SharedRegistrationKey>,
     /// Whether the attachment was removed with all claims.
     is_attachment_removed: bool,
@@ -30,7 +30,7 @@ pub(super) struct RemoteRemovals {
 
 impl RemoteRemovals {
     /// Records the removal of a name or, without one, of the attachment.
-    pub(super) fn record(
+    pub(in crate::nsqd::owner) fn record(
         &mut self,
         name: Option<SharedRegistrationKey>,
         caused_at: UnixMillis,
@@ -47,49 +47,49 @@ impl RemoteRemovals {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::nsqd::owner) fn is_empty(&self) -> bool {
         !self.is_attachment_removed && self.names.is_empty()
     }
 
-    pub(super) fn is_attachment_removed(&self) -> bool {
+    pub(in crate::nsqd::owner) fn is_attachment_removed(&self) -> bool {
         self.is_attachment_removed
     }
 
-    pub(super) fn names(&self) -> impl Iterator<Item = &SharedRegistrationKey> {
+    pub(in crate::nsqd::owner) fn names(&self) -> impl Iterator<Item = &SharedRegistrationKey> {
         self.names.iter()
     }
 
     /// Whether the name, or its topic, was removed.
-    pub(super) fn covers(&self, name: &SharedRegistrationKey) -> bool {
+    pub(in crate::nsqd::owner) fn covers(&self, name: &SharedRegistrationKey) -> bool {
         let (topic, _) = name;
         !self.names.is_empty()
             && (self.names.contains(name) || self.names.contains(&(topic.clone(), None)))
     }
 
     /// Whether the session has shown that the nsqd is alive, after whatever caused the removals.
-    pub(super) fn are_refuted_by(&self, session: &Session) -> bool {
+    pub(in crate::nsqd::owner) fn are_refuted_by(&self, session: &Session) -> bool {
         session.last_heard.saturating_sub(CLOCK_SKEW_TOLERANCE_MS) > self.caused_at
     }
 
     /// Whether the attachment was removed, and the session has missed its chance to show that the nsqd is alive.
-    pub(super) fn is_half_open(&self, session: &Session, now: UnixMillis) -> bool {
+    pub(in crate::nsqd::owner) fn is_half_open(&self, session: &Session, now: UnixMillis) -> bool {
         self.is_attachment_removed
             && !self.are_refuted_by(session)
             && now >= self.caused_at.saturating_add(PING_TIMEOUT_MS)
     }
 
     /// Allows the attachment to be recorded again, and returns whether it was removed.
-    pub(super) fn take_attachment(&mut self) -> bool {
+    pub(in crate::nsqd::owner) fn take_attachment(&mut self) -> bool {
         std::mem::take(&mut self.is_attachment_removed)
     }
 
     /// Allows a name to be recorded again, and returns whether it was removed.
-    pub(super) fn take_name(&mut self, name: &SharedRegistrationKey) -> bool {
+    pub(in crate::nsqd::owner) fn take_name(&mut self, name: &SharedRegistrationKey) -> bool {
         self.names.remove(name)
     }
 
     /// Forgets the removals of the matching names, and returns these names.
-    pub(super) fn take_names(
+    pub(in crate::nsqd::owner) fn take_names(
         &mut self,
         matches: impl Fn(&SharedRegistrationKey) -> bool,
     ) -> BTreeSet<SharedRegistrationKey> {
@@ -98,17 +98,17 @@ impl RemoteRemovals {
         taken
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(in crate::nsqd::owner) fn clear(&mut self) {
         self.names.clear();
         self.is_attachment_removed = false;
     }
 
-    pub(super) fn needs_restore(&self) -> bool {
+    pub(in crate::nsqd::owner) fn needs_restore(&self) -> bool {
         self.needs_restore
     }
 
     /// Notes that the reconciler has recorded everything that it was allowed to.
-    pub(super) fn on_reconciled(&mut self) {
+    pub(in crate::nsqd::owner) fn on_reconciled(&mut self) {
         self.needs_restore &= !self.is_empty();
     }
 }

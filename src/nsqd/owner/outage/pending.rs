@@ -18,11 +18,11 @@ use raftlookupd_raft::storage::registry::db::{
 use raftlookupd_raft::storage::registry::rows::AttachmentNumber;
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::Owner;
-use super::orphans::is_listed;
 use super::overdue::ProducerSet;
-use super::session::Session;
 use super::wanted::WantedView;
+use crate::nsqd::owner::Owner;
+use crate::nsqd::owner::queries::is_listed;
+use crate::nsqd::owner::session::Session;
 
 /// Limit of producers and names that are examined under one lock: less than half a millisecond of work.
 const MAX_SCAN_STEP: usize = 512;

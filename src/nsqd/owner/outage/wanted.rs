@@ -22,12 +22,12 @@ use std::sync::Arc;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, is_ephemeral};
 
-use super::Owner;
-use super::producer::ProducerState;
-use super::session::Session;
+use crate::nsqd::owner::Owner;
+use crate::nsqd::owner::producer::ProducerState;
+use crate::nsqd::owner::session::Session;
 
 /// What the live sessions of one producer want.
-pub(super) struct WantedView<'a> {
+pub(in crate::nsqd::owner) struct WantedView<'a> {
     pub(super) id: &'a ProducerId,
     pub(super) newest: &'a Session,
     pub(super) member: MemberId,
@@ -41,7 +41,7 @@ pub(super) struct WantedView<'a> {
 
 impl WantedView<'_> {
     /// Whether responses must contain the name: the first table at the top of this file.
-    pub(super) fn is_served(&self, name: &SharedRegistrationKey) -> bool {
+    pub(in crate::nsqd::owner) fn is_served(&self, name: &SharedRegistrationKey) -> bool {
         let (topic, channel) = name;
         let channel = channel.as_deref();
         let is_recorded = || {
@@ -123,7 +123,7 @@ impl WantedView<'_> {
 impl Owner {
     /// Returns `None` if the producer has no live session, or if another member has removed its attachment and the nsqd
     /// has missed its PINGs since.
-    pub(super) fn wanted<'a>(
+    pub(in crate::nsqd::owner) fn wanted<'a>(
         &'a self,
         id: &'a ProducerId,
         db: &'a RegistrationDb,

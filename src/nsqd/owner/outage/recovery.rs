@@ -3,14 +3,14 @@
 //! The nsqd could not tell the members that were down. Their claims list it until the leader has recorded those members
 //! as away or restarted, which takes seconds. A consumer that polled in the meantime would create the topic again.
 //!
-//! The [`AbsentScan`](super::producer::AbsentScan) removes such claims for good, but it cannot cover those seconds: it
+//! The [`AbsentScan`](crate::nsqd::owner::producer::AbsentScan) removes such claims for good, but it cannot cover those seconds: it
 //! needs a PING, a commit, and a member that is already recorded as away or restarted. It also runs only where the nsqd
 //! has a session, whereas this rule hides the topic at every member.
 
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use super::Owner;
+use crate::nsqd::owner::Owner;
 use crate::text::durations::to_millis;
 
 /// How long before this member has noticed an outage that outage may have begun. A member that was down cannot know. An

@@ -1,0 +1,372 @@
+//! Handles applied entries: the outcome of this member's batches, and changes by other members. PURE.
+
+use std::iter::Peekable;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::storage::event::Refusal;
+use raftlookupd_raft::storage::registry::db::{
+    Notification, RegistrationDb, SharedRegistrationKey,
+};
+use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
+
+use crate::nsqd::owner::budget::LatencyTracker;
+use crate::nsqd::owner::producer::{ProposedChange, Withdrawal};
+use crate::nsqd::owner::session::Channels;
+use crate::nsqd::owner::{Now, Owner};
+
+/// Delay before a rejected change is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl Owner {
+    /// Replies to the commands that wait for a batch that is now committed.
+    pub fn committed(&mut self, now: Now, sequence: u64, rejected: &[(u32, Refusal)]) {
+        self.now = now;
+        let Some(index) = self.in_flight_index(sequence) else {
+            return;
+        };
+        let batch = &mut self.in_flight[index];
+        if batch.committed_at.is_some() {
+            // Both the leader's result and the applied entry report the commit, in either order.
+            return;
+        }
+        batch.committed_at = Some(now.monotonic);
+        self.last_commit_at = now.monotonic;
+        let (first, last_register) = (batch.first_position, batch.last_register);
+        let changes = std::mem::take(&mut batch.changes);
+        let mut rejected = positions_from(first, rejected);
+        for (position, change) in (first..).zip(&changes) {
+            if rejected.next_if_eq(&position).is_none() {
+                self.reply_to_committed(change, last_register);
+            }
+        }
+        self.in_flight[index].changes = changes;
+    }
+
+    fn in_flight_index(&self, sequence: u64) -> Option<usize> {
+        self.in_flight.iter().position(|it| it.sequence == sequence)
+    }
+
+    /// Handles applied log entries, given their effects on this member and the registry after them.
+    pub fn applied(&mut self, now: Now, notifications: Vec<Notification>, db: &RegistrationDb) {
+        self.now = now;
+        for notification in notifications {
+            match notification {
+                Notification::BatchApplied {
+                    incarnation,
+                    sequence,
+                    refused,
+                } => {
+                    // Each incarnation numbers its batches from one, so an older batch could be mistaken for ours.
+                    if self.is_incarnation(incarnation) {
+                        self.on_batch_applied(sequence, &refused, db);
+                    }
+                }
+                Notification::Deleted {
+                    topic,
+                    channel,
+                    holders,
+                } => self.on_deleted(&topic, channel.as_ref(), holders),
+                Notification::ChannelNotFound { topic, channel } => {
+                    self.remove_overdue_name(&topic, Some(&channel));
+                }
+                Notification::Revoked { producer, name, at } => {
+                    self.on_removed_remotely(producer, name, at, db);
+                }
+            }
+        }
+    }
+
+    fn on_batch_applied(
+        &mut self,
+        sequence: u64,
+        rejected: &[(u32, Refusal)],
+        db: &RegistrationDb,
+    ) {
+        // The leader's result may arrive later than the entry, or never.
+        self.committed(self.now, sequence, rejected);
+        let Some(index) = self.in_flight_index(sequence) else {
+            return;
+        };
+        self.on_receipts_applied(index, rejected, db);
+        let Some(batch) = self.in_flight.remove(index) else {
+            return;
+        };
+        self.progress_at = self.now.monotonic;
+        let committed_at = batch.committed_at.unwrap_or(self.now.monotonic);
+        self.commit_latency
+            .record(batch.started, committed_at, db.applied_events());
+        if self.commit_latency.is_fast() {
+            // A commit includes the round trip that a barrier needs.
+            self.barrier_latency = LatencyTracker::default();
+        }
+        let mut rejected = positions_from(batch.first_position, rejected);
+        let mut last: Option<Arc<ProducerId>> = None;
+        for (position, change) in (batch.first_position..).zip(batch.changes) {
+            let is_rejected = rejected.next_if_eq(&position).is_some();
+            let id = change.producer().clone();
+            self.on_change_applied(change, is_rejected, batch.last_register, db);
+            if last.as_ref().is_some_and(|last| *last != id) {
+                self.on_producer_changes_applied(last.take());
+            }
+            last = Some(id);
+        }
+        self.on_producer_changes_applied(last);
+        for (id, name) in batch.unconfirmed {
+            self.confirm_if_still_recorded(&id, name, batch.last_register, db);
+        }
+        for name in batch.orphans {
+            self.outage
+                .orphans
+                .forget_or_requeue(self.now.monotonic, name, db);
+        }
+    }
+
+    /// Confirms the REGISTERs of a name up to this number, if the name is still recorded. It was already recorded when
+    /// the applied batch was built.
+    fn confirm_if_still_recorded(
+        &mut self,
+        id: &Arc<ProducerId>,
+        name: SharedRegistrationKey,
+        last_register: u64,
+        db: &RegistrationDb,
+    ) {
+        let Some(producer) = self.producers.get(id) else {
+            return;
+        };
+        if self.is_recorded(id, &name, db) && !producer.undecided.contains(&name) {
+            self.confirm_registers(id, name, last_register);
+        } else {
+            self.requeue_if_unconfirmed(id, name);
+        }
+    }
+
+    /// Continues with a producer once all its changes in the batch are applied.
+    pub(in crate::nsqd::owner) fn on_producer_changes_applied(
+        &mut self,
+        id: Option<Arc<ProducerId>>,
+    ) {
+        let Some(id) = id else {
+            return;
+        };
+        let Some(producer) = self.producers.get_mut(&id) else {
+            return;
+        };
+        producer.unblock();
+        if producer.retry_at.is_none() {
+            self.enqueue(&id);
+        }
+        self.reply_to_closing_sessions(&id);
+    }
+
+    pub(in crate::nsqd::owner) fn on_change_applied(
+        &mut self,
+        change: ProposedChange,
+        is_rejected: bool,
+        last_register: u64,
+        db: &RegistrationDb,
+    ) {
+        let id = change.producer().clone();
+        let (Some(producer), Some(local)) = (self.producers.get_mut(&id), self.local) else {
+            return;
+        };
+        let recorded = || db.recorded_attachment(local.member, &id);
+        let mut disagrees = false;
+        producer.undecided.remove(&change);
+        match change {
+            // The registry may already show the `Attach` of a receipt that follows.
+            ProposedChange::Detached(_) | ProposedChange::Vacated(_)
+                if producer.undecided.attach => {}
+            ProposedChange::Attached(_) => {
+                // Without a session, there is no `Attach` to retry.
+                disagrees = !producer.sessions.is_empty()
+                    && recorded().is_none_or(|known| known.incarnation != local.incarnation);
+            }
+            ProposedChange::Detached(_) => {
+                disagrees = recorded().is_some();
+            }
+            ProposedChange::Vacated(_) => {
+                disagrees = recorded().is_some_and(|known| !known.vacant);
+            }
+            ProposedChange::Active(_, active) => {
+                producer.is_active = active;
+                disagrees = recorded().is_some_and(|known| known.active != active);
+            }
+            ProposedChange::Claimed(_, name) => {
+                if is_rejected {
+                    // The attachment or the topic's claim may have been removed, and other names with it.
+                    producer.registered.insert(name.clone());
+                    producer.start_full_scan();
+                    // An obsolete claim was withdrawn, which is no reason to hold up the producer.
+                    let (topic, channel) = &name;
+                    disagrees = self.is_wanted(&id, topic, channel.as_deref());
+                } else {
+                    self.on_claim_applied(&id, name, last_register, db);
+                }
+            }
+            ProposedChange::Released(..) => {}
+        }
+        if disagrees && let Some(producer) = self.producers.get_mut(&id) {
+            // Retry, but not at once: whatever undid the change may do so every time.
+            producer.retry_at = Some(self.now.monotonic + RETRY_DELAY);
+        }
+    }
+
+    fn on_claim_applied(
+        &mut self,
+        id: &Arc<ProducerId>,
+        name: SharedRegistrationKey,
+        last_register: u64,
+        db: &RegistrationDb,
+    ) {
+        let (topic, channel) = &name;
+        let name = db.shared_key(topic, channel.as_deref()).unwrap_or(name);
+        let (topic, channel) = &name;
+        let is_wanted = self.is_wanted(id, topic, channel.as_deref());
+        let leaves_topic = !is_wanted && channel.is_some() && !self.is_wanted(id, topic, None);
+        for session in self.session_ids(id) {
+            let wants = self
+                .sessions
+                .get(&session)
+                .is_some_and(|session| session.claims.contains(topic, channel.as_deref()));
+            // If the channel was unregistered since, its topic is what is left of the REGISTER.
+            let confirmed = (topic.clone(), channel.clone().filter(|_| wants));
+            self.update_session(session, |session| {
+                session.confirm(&confirmed, last_register)
+            });
+        }
+        self.requeue_if_unconfirmed(id, name.clone());
+        let (Some(producer), Some(local)) = (self.producers.get_mut(id), self.local) else {
+            return;
+        };
+        if leaves_topic && !producer.undecided.releases_topic(topic) {
+            // The claim has recorded the topic too, perhaps after the deletion that took it from the other sessions.
+            producer.withdrawn.push_back(Withdrawal::session_ended(
+                topic.clone(),
+                Channels::default(),
+            ));
+        }
+        if producer.undecided.contains(&name) {
+            // A later receipt decides about the name.
+            return;
+        }
+        if !is_wanted {
+            // The session that registered the name has ended.
+            producer.withdrawn.push_back(Withdrawal {
+                is_explicit: false,
+                ..Withdrawal::explicit(&name)
+            });
+        } else if !db.is_claim_recorded(local.member, id, topic, channel.as_deref()) {
+            // Deleted right after the claim.
+            producer.registered.insert(name);
+        }
+    }
+}
+
+/// The positions of the rejected events from `first` on, in ascending order.
+fn positions_from(
+    first: usize,
+    rejected: &[(u32, Refusal)],
+) -> Peekable<impl Iterator<Item = usize>> {
+    rejected
+        .iter()
+        .filter_map(|(position, _)| usize::try_from(*position).ok())
+        .skip_while(move |at| *at < first)
+        .peekable()
+}
+
+impl Owner {
+    fn on_deleted(
+        &mut self,
+        topic: &Arc<str>,
+        channel: Option<&Arc<str>>,
+        holders: Vec<ProducerId>,
+    ) {
+        self.remove_overdue_name(topic, channel.map(|channel| &**channel));
+        let known = holders
+            .iter()
+            .filter_map(|holder| self.producers.get_key_value(holder));
+        let mut ids: Vec<Arc<ProducerId>> = known.map(|(id, _)| id.clone()).collect();
+        // Other producers have no recorded claim on the name, but may have an undecided one.
+        let changing = self.producers.iter().filter(|(_, producer)| {
+            !producer.remote_removals.is_empty()
+                || producer.full_scan.is_some()
+                || !producer.has_no_changes()
+        });
+        ids.extend(changing.map(|(id, _)| id.clone()));
+        for id in ids {
+            let Some(producer) = self.producers.get_mut(&id) else {
+                continue;
+            };
+            let is_deleted = |(other, sub): &SharedRegistrationKey| {
+                other == topic && channel.is_none_or(|channel| sub.as_ref() == Some(channel))
+            };
+            producer.remote_removals.take_names(is_deleted);
+            for session in producer.sessions.clone() {
+                let Some(session) = self.sessions.get_mut(&session) else {
+                    continue;
+                };
+                match channel {
+                    None => self.discarded.extend(session.on_topic_deleted(topic)),
+                    Some(channel) => session.on_channel_deleted(topic, channel),
+                }
+                // Unconfirmed REGISTERs are ordered after the delete, so they must still be recorded.
+                let waiting = session.unconfirmed_names_of_topic(topic);
+                producer.registered.extend(waiting);
+            }
+            self.enqueue(&id);
+        }
+    }
+
+    fn on_removed_remotely(
+        &mut self,
+        producer: ProducerId,
+        name: Option<SharedRegistrationKey>,
+        at: UnixMillis,
+        db: &RegistrationDb,
+    ) {
+        let id = self.intern_id(producer);
+        let Some(producer) = self.producers.get_mut(&id) else {
+            return;
+        };
+        producer
+            .remote_removals
+            .record(name.clone(), at, !producer.sessions.is_empty());
+        let mut has_reconnected = false;
+        for session in &producer.sessions {
+            if let Some(session) = self.sessions.get_mut(session) {
+                session.recorded_until = None;
+                has_reconnected |= session.identified_at > at;
+            }
+        }
+        // A member that catches up applies removals from before its sessions began.
+        if name.is_none() && has_reconnected && producer.restore_attachment() {
+            self.enqueue(&id);
+        }
+        // An nsqd that was heard since is alive, and must not be unlisted until the next check.
+        let wanted = self.wanted(&id, db);
+        if wanted.is_some_and(|wanted| name.is_none_or(|name| wanted.is_served(&name))) {
+            self.set_overdue(&id);
+        }
+    }
+
+    /// Confirms the REGISTERs of a name up to this number.
+    pub(in crate::nsqd::owner) fn confirm_registers(
+        &mut self,
+        id: &Arc<ProducerId>,
+        name: SharedRegistrationKey,
+        last_register: u64,
+    ) {
+        for session in self.session_ids(id) {
+            self.update_session(session, |session| session.confirm(&name, last_register));
+        }
+        self.requeue_if_unconfirmed(id, name);
+    }
+
+    /// Queues a name for comparison while a REGISTER of it is unconfirmed.
+    fn requeue_if_unconfirmed(&mut self, id: &Arc<ProducerId>, name: SharedRegistrationKey) {
+        if self.sessions_of(id).any(|open| open.is_unconfirmed(&name)) {
+            self.enqueue_registered(id, name);
+        }
+    }
+}

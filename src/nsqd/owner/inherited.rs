@@ -1,0 +1,145 @@
+//! Removes the attachments of earlier incarnations whose nsqds have disconnected, or do not return. PURE.
+
+use std::sync::Arc;
+
+use raftlookupd_raft::owner::DisconnectTimes;
+use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
+
+use super::producer::ProducerState;
+use super::producer::kept_claims::KeptClaims;
+use super::{Effect, LocalMember, Owner};
+use crate::text::durations::to_millis;
+
+/// Limit of attachments that one tick removes because of the inactive producer timeout.
+const MAX_ABANDONED_PER_TICK: usize = 64;
+
+/// Number of inherited attachments checked per tick: less than half a millisecond of work.
+const MAX_INHERITED_CHECKS_PER_TICK: usize = 512;
+
+/// Limit of disconnects of earlier incarnations that are checked per tick.
+const MAX_DISCONNECT_CHECKS_PER_TICK: usize = 512;
+
+impl Owner {
+    pub(super) fn detach_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {
+        // Before the first batch of this incarnation is applied, the clock may not be the cluster's.
+        if !local.is_first_batch_applied(db) {
+            return;
+        }
+        let timeout = to_millis(self.settings.inactive_producer_timeout);
+        let until = self.now.cluster.saturating_sub(timeout);
+        let mut found = db.abandoned_producers(
+            local.member,
+            local.incarnation,
+            until,
+            MAX_ABANDONED_PER_TICK,
+        );
+        found.extend(self.find_not_reconnected(local, db));
+        let mut abandoned = 0;
+        for id in found {
+            let id = self.intern_id(id);
+            abandoned += usize::from(self.queue_detach(&id, self.now.cluster));
+        }
+        if abandoned > 0 {
+            self.effects.push(Effect::Abandoned(abandoned));
+        }
+        for (id, ended) in self.unrecorded_disconnects(local, db) {
+            self.queue_detach(&id, ended);
+        }
+    }
+
+    /// Queues the removal of what is recorded for an nsqd without a session. Returns whether the nsqd was not queued
+    /// before.
+    fn queue_detach(&mut self, id: &Arc<ProducerId>, disconnected_at: UnixMillis) -> bool {
+        let producer = self
+            .producers
+            .get_or_insert_with(id.clone(), || ProducerState {
+                is_active: true,
+                ..ProducerState::default()
+            });
+        if !producer.sessions.is_empty() || producer.undecided.has_attachment() {
+            return false;
+        }
+        producer.kept_claims = KeptClaims::None;
+        producer.disconnected_at = disconnected_at;
+        let is_new = !producer.is_queued;
+        self.enqueue(id);
+        is_new
+    }
+
+    /// Finds inherited attachments whose nsqds have not reconnected to any member within their grace period.
+    fn find_not_reconnected(&mut self, local: LocalMember, db: &RegistrationDb) -> Vec<ProducerId> {
+        let age = to_millis(self.now.monotonic.saturating_sub(local.started_at));
+        if self.now.cluster.saturating_sub(age) > self.grace_cutoff {
+            // The nsqds have not had a whole grace period to reconnect since the registry was loaded.
+            return Vec::new();
+        }
+        let (until, cursor) = (self.grace_cutoff, self.inherited_cursor);
+        let (mut found, next) = db.producers_without_session(
+            local.member,
+            local.incarnation,
+            until,
+            cursor,
+            MAX_INHERITED_CHECKS_PER_TICK,
+        );
+        self.inherited_cursor = next;
+        // The nsqd may have reconnected here without that being recorded.
+        found.retain(|id| {
+            let known = self.producers.get(id);
+            known.is_none_or(|known| known.disconnected_at <= self.grace_cutoff)
+        });
+        found
+    }
+
+    /// The nsqds whose last session has ended, but whose disconnect is not recorded. Some of them may never have been
+    /// recorded at all.
+    pub fn uncommitted_disconnects(&self) -> DisconnectTimes {
+        let mut disconnects = self.uncommitted_disconnects.clone();
+        // Whatever is unrecorded waits for a batch.
+        if self.is_busy() {
+            let ended = self
+                .producers
+                .iter()
+                .filter(|(_, known)| has_disconnected(known));
+            disconnects.extend(ended.map(|(id, known)| (id.clone(), known.disconnected_at)));
+        }
+        disconnects
+    }
+
+    /// Restores the uncommitted disconnects of an earlier process, except those of nsqds that have already reconnected.
+    pub fn restore_disconnects(&mut self, disconnects: DisconnectTimes) {
+        let earlier = disconnects
+            .into_iter()
+            .filter(|(id, _)| !self.producers.contains_key(id));
+        self.uncommitted_disconnects.extend(earlier);
+    }
+
+    /// Returns the disconnects of earlier incarnations that must still be recorded, and forgets the other ones.
+    fn unrecorded_disconnects(
+        &mut self,
+        local: LocalMember,
+        db: &RegistrationDb,
+    ) -> Vec<(Arc<ProducerId>, UnixMillis)> {
+        let mut disconnects: Vec<_> = self
+            .uncommitted_disconnects
+            .iter()
+            .take(MAX_DISCONNECT_CHECKS_PER_TICK)
+            .map(|(id, ended)| (id.clone(), *ended))
+            .collect();
+        disconnects.retain(|(id, ended)| {
+            let recorded = db.recorded_attachment(local.member, id);
+            // Otherwise, the nsqd has reconnected since, or its disconnect is recorded.
+            let is_missing = recorded.is_some_and(|recorded| recorded.at <= *ended);
+            if !is_missing {
+                self.uncommitted_disconnects.remove(id);
+            }
+            is_missing && !self.producers.contains_key(id)
+        });
+        disconnects
+    }
+}
+
+/// Whether the last session has ended, and its names are not kept for a reconnect.
+fn has_disconnected(producer: &ProducerState) -> bool {
+    producer.sessions.is_empty() && producer.kept_claims.is_none() && producer.disconnected_at > 0
+}
