@@ -15,32 +15,6 @@
 //!
 //! `--nsqd-ack` chooses who waits for step 2 or 3: the nsqd with `commit`, and HTTP requests with `receipt`.
 //!
-//! # The reconciler's cases
-//!
-//! For a producer, by its newest open session and its attachment in the registry:
-//!
-//! | session | attachment | next change |
-//! |---|---|---|
-//! | any | has an undecided change | none |
-//! | open | recorded by this incarnation | `SetActive`, if the nsqd has stopped or resumed its PINGs; then the names |
-//! | open | removed by an event of another member | none before the next command or PING |
-//! | open | none, vacant, or recorded by an earlier incarnation | `Attach` |
-//! | none | any, while receipts are queued | none |
-//! | none | recorded, and its claims are not kept | `Detach` |
-//! | none | recorded, its claims are kept, but the end of the session is not recorded | `Vacate` |
-//! | none | recorded with the end of the session, and its claims are kept | only names that were unregistered |
-//! | none | none | none; the producer is forgotten |
-//!
-//! For a name that was registered or withdrawn since it was last compared:
-//!
-//! | wanted | recorded | next change |
-//! |---|---|---|
-//! | any | has an undecided change | none until that change is applied |
-//! | yes | no | `Claim` |
-//! | yes | yes | none; the response to REGISTER waits for a barrier, which proves that the record is current |
-//! | no | yes | `Release`, unless the claim is kept and was not unregistered |
-//! | no | no | none; for an UNREGISTER, `Release` if it has an effect elsewhere |
-//!
 //! # Rules
 //! - A read-only member proposes only changes that unlist something. `Attach`, `Claim` and a reactivation wait until it
 //!   has space again, and do not hold up the other changes.
@@ -95,31 +69,30 @@ mod producer;
 mod queries;
 mod receipts;
 mod session;
+mod sessions;
 mod start;
 mod tick;
 mod wait_share;
 mod waiting;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use raftlookupd_raft::owner::{DisconnectTimes, GracePeriod};
-use raftlookupd_raft::storage::registry::db::{InheritedCursor, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use crate::config::NsqdAck;
-use batches::InFlightBatch;
-use batches::audit::Audit;
-use budget::LatencyTracker;
+use batches::Batches;
+use inherited::InheritedAttachments;
 use outage::OutageState;
 pub use outage::pending::{Doubt, PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::ProducerState;
 use receipts::ReceiptQueue;
 pub use receipts::{ReceiptId, ReceiptScope};
-use session::{Channels, Session};
-use waiting::WaitingCommand;
+use session::Channels;
+use sessions::Sessions;
+use waiting::WaitingCommands;
 
 /// A member that has been unable to commit for this long answers every command at once. An election takes less time.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -127,45 +100,22 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Stands in for the registry of a member that has none to serve.
 pub static EMPTY_REGISTRY: LazyLock<RegistrationDb> = LazyLock::new(RegistrationDb::new);
 
-/// Owns the sessions of one member.
+/// Owns the sessions of one member. Each part keeps its fields to its own module.
 #[derive(Debug)]
 pub struct Owner {
     settings: OwnerSettings,
     /// This member, once the registry has loaded.
     local: Option<LocalMember>,
     now: Now,
-    sessions: BTreeMap<SessionId, Session>,
+    sessions: Sessions,
     producers: SortedHashMap<Arc<ProducerId>, ProducerState>,
-    /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
-    /// grace period.
-    uncommitted_disconnects: DisconnectTimes,
-    /// Queue of producers with names to compare.
-    producer_queue: VecDeque<Arc<ProducerId>>,
-    in_flight: VecDeque<InFlightBatch>,
-    /// When work last began or advanced.
-    progress_at: MonotonicTime,
-    /// When a batch last became known to be committed.
-    last_commit_at: MonotonicTime,
-    /// Whether the last batch was limited to removals.
-    was_removals_only: bool,
-    waiting_commands: BTreeMap<Ticket, WaitingCommand>,
+    inherited: InheritedAttachments,
+    batches: Batches,
+    waiting: WaitingCommands,
     receipts: ReceiptQueue,
     outage: OutageState,
-    last_session: u64,
-    last_ticket: u64,
-    /// The number of the last REGISTER. REGISTERs are numbered in order of arrival.
-    last_register: u64,
-    commit_latency: LatencyTracker,
-    barrier_latency: LatencyTracker,
-    undecided_bytes: usize,
-    grace: GracePeriod,
-    /// The grace period has expired for nsqds whose last session ended at or before this time.
-    grace_cutoff: UnixMillis,
-    /// The last inherited attachment that was checked for a session at any member.
-    inherited_cursor: Option<InheritedCursor>,
     /// The last producer that was checked for silence.
     check_cursor: Option<Arc<ProducerId>>,
-    audit: Audit,
     effects: Vec<Effect>,
     discarded: Vec<Channels>,
 }
@@ -195,28 +145,14 @@ impl Owner {
                 monotonic: Duration::ZERO,
                 cluster: 0,
             },
-            sessions: BTreeMap::new(),
+            sessions: Sessions::default(),
             producers: SortedHashMap::default(),
-            uncommitted_disconnects: DisconnectTimes::new(),
-            producer_queue: VecDeque::new(),
-            in_flight: VecDeque::new(),
-            progress_at: Duration::ZERO,
-            last_commit_at: Duration::ZERO,
-            was_removals_only: false,
-            waiting_commands: BTreeMap::new(),
+            inherited: InheritedAttachments::default(),
+            batches: Batches::default(),
+            waiting: WaitingCommands::default(),
             receipts: ReceiptQueue::default(),
             outage: OutageState::default(),
-            last_session: 0,
-            last_ticket: 0,
-            last_register: 0,
-            commit_latency: LatencyTracker::default(),
-            barrier_latency: LatencyTracker::default(),
-            undecided_bytes: 0,
-            grace: GracePeriod::default(),
-            grace_cutoff: 0,
-            inherited_cursor: None,
             check_cursor: None,
-            audit: Audit::default(),
             effects: Vec::new(),
             discarded: Vec::new(),
         }
@@ -261,22 +197,22 @@ impl Owner {
             incarnation,
             started_at: now.monotonic,
         });
+        // Receipts become pending while their batches and sessions still exist, so that their names stay served.
         self.abandon_receipts();
-        self.in_flight.clear();
-        self.progress_at = now.monotonic;
+        self.batches.abandon_in_flight(now.monotonic);
         if replaced {
-            self.uncommitted_disconnects = self.uncommitted_disconnects();
-            let sessions = std::mem::take(&mut self.sessions);
+            // The disconnects are read from the producers, which are forgotten next.
+            self.inherit_disconnects();
+            self.producers = SortedHashMap::default();
+            self.dequeue_forgotten();
+            self.waiting.clear();
+            let sessions = self.sessions.take_all();
             self.effects.extend(
                 sessions
                     .keys()
                     .map(|session| Effect::Close(*session, CloseReason::Replaced)),
             );
-            self.producers = SortedHashMap::default();
-            self.producer_queue.clear();
-            self.waiting_commands.clear();
             self.keep_closed_sessions(sessions.into_values());
-            self.undecided_bytes = 0;
             return;
         }
         let until = now.monotonic + self.settings.inactive_producer_timeout;
@@ -459,10 +395,10 @@ impl Owner {
         OwnerCounts {
             sessions: self.sessions.len(),
             surplus_sessions: self.sessions.len() - with_sessions.count(),
-            undecided_bytes: self.undecided_bytes
-                + self.outage.orphans.bytes
+            undecided_bytes: self.sessions.undecided_bytes()
+                + self.outage.orphans().bytes()
                 + self.receipts.bytes(),
-            corrections: self.audit.corrections(),
+            corrections: self.batches.corrections(),
             inherited: inherited.map_or(0, |(local, db)| {
                 db.inherited_count(local.member, local.incarnation)
             }),

@@ -5,11 +5,13 @@
 //! - `audit` looks for differences that the owner has missed.
 
 mod applied;
-pub(super) mod audit;
+mod audit;
 mod propose;
 mod reconcile;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::ProducerId;
@@ -18,67 +20,166 @@ use super::budget::SampleStart;
 use super::producer::ProposedChange;
 use super::receipts::Receipt;
 use super::{MonotonicTime, Owner, STALL_TIMEOUT};
+use audit::Audit;
 
 /// Limit of batches that are proposed but not applied here yet. A member at the limit is lagging.
-pub(super) const MAX_IN_FLIGHT_BATCHES: usize = 64;
+const MAX_IN_FLIGHT_BATCHES: usize = 64;
+
+/// The way of this member's changes into the log.
+#[derive(Debug, Default)]
+pub(super) struct Batches {
+    /// The producers with names to compare.
+    producer_queue: VecDeque<Arc<ProducerId>>,
+    /// How often a producer was queued because it had changed.
+    revision: u64,
+    in_flight: VecDeque<InFlightBatch>,
+    /// When work last began or advanced.
+    progress_at: MonotonicTime,
+    /// When a batch last became known to be committed.
+    last_commit_at: MonotonicTime,
+    was_removals_only: bool,
+    audit: Audit,
+}
 
 /// A proposed batch that is not applied here yet.
 #[derive(Debug)]
-pub(super) struct InFlightBatch {
-    pub(super) sequence: u64,
+struct InFlightBatch {
+    sequence: u64,
     /// The receipts, whose events come right before those of the changes.
-    pub(super) receipts: Vec<Receipt>,
+    receipts: Vec<Receipt>,
     /// The position of the first change in the batch.
-    pub(super) first_position: usize,
-    pub(super) changes: Vec<ProposedChange>,
+    first_position: usize,
+    changes: Vec<ProposedChange>,
     /// The last REGISTER before the batch was made. A delete acknowledged before that REGISTER is
     /// applied before this batch.
-    pub(super) last_register: u64,
+    last_register: u64,
     /// Already recorded names whose REGISTERs this batch confirms.
-    pub(super) unconfirmed: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
+    unconfirmed: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
     /// The orphans that this batch creates, after its changes.
-    pub(super) orphans: Vec<SharedRegistrationKey>,
-    pub(super) started: SampleStart,
+    orphans: Vec<SharedRegistrationKey>,
+    started: SampleStart,
     /// When the batch became known to be committed, and the waiting commands got their replies.
-    pub(super) committed_at: Option<MonotonicTime>,
+    committed_at: Option<MonotonicTime>,
     /// Whether its names are served as pending, because it is committed but still not applied here.
-    pub(super) is_overdue: bool,
+    is_overdue: bool,
+}
+
+impl Batches {
+    /// Whether another batch may be proposed.
+    pub(super) fn has_room(&self) -> bool {
+        self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
+    }
+
+    /// Whether the last batch was limited to removals, because the member is read-only.
+    pub(super) fn was_removals_only(&self) -> bool {
+        self.was_removals_only
+    }
+
+    pub(super) fn has_committed_since(&self, since: MonotonicTime) -> bool {
+        self.last_commit_at > since
+    }
+
+    pub(super) fn is_oldest_uncommitted(&self) -> bool {
+        self.in_flight
+            .front()
+            .is_some_and(|batch| batch.committed_at.is_none())
+    }
+
+    pub(super) fn is_oldest_overdue(&self) -> bool {
+        self.in_flight.front().is_some_and(|batch| batch.is_overdue)
+    }
+
+    /// The receipts of the batches in flight, the oldest first.
+    pub(super) fn receipts(&self) -> impl Iterator<Item = &Receipt> {
+        self.in_flight.iter().flat_map(|batch| &batch.receipts)
+    }
+
+    pub(super) fn uncommitted_receipts(&self) -> impl Iterator<Item = &Receipt> {
+        self.in_flight
+            .iter()
+            .filter(|batch| batch.committed_at.is_none())
+            .flat_map(|batch| &batch.receipts)
+    }
+
+    /// The last receipt of the last batch.
+    pub(super) fn last_receipt(&self) -> Option<&Receipt> {
+        self.in_flight.back()?.receipts.last()
+    }
+
+    pub(super) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    pub(super) fn corrections(&self) -> u64 {
+        self.audit.corrections()
+    }
+
+    /// Marks the batches that were committed by this time as overdue. Returns the changes of those that were not before.
+    pub(super) fn mark_overdue(&mut self, committed_by: MonotonicTime) -> Vec<ProposedChange> {
+        let mut changes = Vec::new();
+        for batch in &mut self.in_flight {
+            if batch.committed_at.is_some_and(|at| at <= committed_by)
+                && !std::mem::replace(&mut batch.is_overdue, true)
+            {
+                changes.extend(batch.changes.iter().cloned());
+            }
+        }
+        changes
+    }
+
+    /// Forgets the batches of an incarnation that has ended.
+    pub(super) fn abandon_in_flight(&mut self, now: MonotonicTime) {
+        self.in_flight.clear();
+        self.progress_at = now;
+    }
 }
 
 impl Owner {
     /// Whether there may be something to propose.
     pub fn has_work(&self) -> bool {
-        let can_create = self.outage.orphans.is_due() && !self.was_removals_only;
-        (!self.producer_queue.is_empty() || !self.receipts.is_empty() || can_create)
-            && self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
+        let can_create = self.outage.orphans().is_due() && !self.batches.was_removals_only;
+        (!self.batches.producer_queue.is_empty() || !self.receipts.is_empty() || can_create)
+            && self.batches.has_room()
     }
 
     /// Whether any change waits to be proposed or applied.
     pub(super) fn is_busy(&self) -> bool {
-        !self.producer_queue.is_empty() || !self.receipts.is_empty() || !self.in_flight.is_empty()
+        !self.batches.producer_queue.is_empty()
+            || !self.receipts.is_empty()
+            || !self.batches.in_flight.is_empty()
     }
 
     /// Whether this member's changes have not advanced for [`STALL_TIMEOUT`]. This also covers causes that the caller
     /// cannot see, such as a disk that hangs.
     pub(super) fn is_stalled(&self) -> bool {
-        self.is_busy() && self.now.monotonic >= self.progress_at + STALL_TIMEOUT
+        self.is_stalled_for(STALL_TIMEOUT)
+    }
+
+    pub(super) fn is_stalled_for(&self, timeout: Duration) -> bool {
+        self.is_busy() && self.now.monotonic >= self.batches.progress_at + timeout
     }
 
     /// Starts the clock of [`is_stalled`](Self::is_stalled), unless there is work already.
     pub(super) fn begin_work(&mut self) {
         if !self.is_busy() {
-            self.progress_at = self.now.monotonic;
+            self.batches.progress_at = self.now.monotonic;
         }
     }
 
-    /// Queues a producer for the next batch.
+    /// Queues a producer that has changed for the next batch.
     pub(super) fn enqueue(&mut self, id: &Arc<ProducerId>) {
+        self.batches.revision += 1;
+        self.enqueue_unchanged(id);
+    }
+
+    /// Queues a producer only to continue or repeat its comparison, which changes no response.
+    pub(super) fn enqueue_unchanged(&mut self, id: &Arc<ProducerId>) {
         self.begin_work();
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
         if !std::mem::replace(&mut producer.is_queued, true) {
-            self.producer_queue.push_back(id.clone());
+            self.batches.producer_queue.push_back(id.clone());
         }
     }
 
@@ -94,6 +195,18 @@ impl Owner {
         let ids: Vec<Arc<ProducerId>> = self.producers.keys().cloned().collect();
         for id in ids {
             self.enqueue(&id);
+        }
+    }
+
+    pub(super) fn dequeue_forgotten(&mut self) {
+        self.batches
+            .producer_queue
+            .retain(|id| self.producers.contains_key(id));
+    }
+
+    pub(super) fn continue_audit(&mut self) {
+        if let Some(id) = self.batches.audit.tick(&mut self.producers) {
+            self.enqueue_unchanged(&id);
         }
     }
 }

@@ -37,11 +37,9 @@ impl Owner {
         can_commit: bool,
     ) -> (SessionId, CommandReply) {
         let can_commit = self.begin_command(now, can_commit);
-        self.last_session += 1;
-        let session = SessionId(self.last_session);
         let id = self.intern_id(producer);
         // The nsqd is back, so a disconnect from before this member's restart must not remove its names.
-        self.uncommitted_disconnects.remove(&id);
+        self.inherited.forget_disconnect(&id);
         let started_at = self
             .local
             .map_or(now.monotonic, |local| local.started_at.max(now.monotonic));
@@ -61,10 +59,10 @@ impl Owner {
             };
         }
         state.restore_attachment();
-        state.sessions.push(session);
         let opened = Session::new(id.clone(), remote_address, info, now.cluster, now.monotonic);
-        self.sessions.insert(session, opened);
-        self.outage.overdue.mark_changed();
+        let session = self.sessions.open(opened);
+        state.sessions.push(session);
+        self.waiting.add_session(session, now.monotonic);
         self.report_duplicate(&id);
         self.enforce_session_limit(&id);
         self.enqueue(&id);
@@ -92,17 +90,15 @@ impl Owner {
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
-        self.last_register += 1;
-        let number = self.last_register;
+        let number = self.sessions.next_register();
         // A fleet that reconnects to a member without a quorum repeats all its names, and must not exceed the limits.
         let is_recorded = !can_commit && db.is_some_and(|db| self.is_recorded(&id, &name, db));
-        self.update_session(session, |session| {
+        self.sessions.update(session, |session| {
             session.last_heard = now.cluster;
             session.register(&name, number, is_recorded);
         });
         let (topic, _) = &name;
-        self.outage.overdue.add_topic(&id, topic);
-        self.outage.overdue.mark_changed();
+        self.outage.on_topic_registered(&id, topic);
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
@@ -149,7 +145,7 @@ impl Owner {
             return CommandReply::Now(Verdict::Unavailable);
         };
         let (mut channels, mut overdue) = (None, Vec::new());
-        self.update_session(session, |session| {
+        self.sessions.update(session, |session| {
             session.last_heard = now.cluster;
             overdue = session.overdue.names_within(&name);
             match &name {
@@ -175,17 +171,12 @@ impl Owner {
     /// Handles PING: the nsqd is alive, and has registered all its topics and channels.
     pub fn ping(&mut self, now: Now, session: SessionId, can_commit: bool) -> CommandReply {
         let can_commit = self.begin_command(now, can_commit);
-        let was_silent = self
-            .sessions
-            .get(&session)
-            .is_some_and(|state| self.is_silent(state));
-        let Some(state) = self.sessions.get_mut(&session) else {
+        let Some((state, is_first)) =
+            self.sessions
+                .record_ping(session, now, self.settings.inactive_producer_timeout)
+        else {
             return CommandReply::Now(Verdict::Done);
         };
-        state.last_ping = now.monotonic;
-        state.last_heard = now.cluster;
-        state.has_left_orphans = false;
-        let is_first = !std::mem::replace(&mut state.has_pinged, true);
         let id = state.producer.clone();
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Done);
@@ -221,9 +212,6 @@ impl Owner {
         if is_first {
             // The nsqd has registered everything again.
             self.forget_closed_sessions(&id);
-        }
-        if is_first || was_silent || changed || reactivates {
-            self.outage.overdue.mark_changed();
         }
         if changed || reactivates {
             self.enqueue(&id);
@@ -384,7 +372,14 @@ impl Owner {
         let mut queued = producer.unregistered.len();
         for session in producer.sessions.clone().into_iter().rev() {
             let queued = std::mem::take(&mut queued);
-            self.update_session(session, |session| session.queued_unregisters = queued);
+            if self
+                .sessions
+                .get(&session)
+                .is_some_and(|session| session.queued_unregisters != queued)
+            {
+                self.sessions
+                    .update(session, |session| session.queued_unregisters = queued);
+            }
         }
     }
 
@@ -398,7 +393,7 @@ impl Owner {
     /// Forgets a session, and withdraws the names that only it wanted.
     fn remove_session(&mut self, session: SessionId) -> Option<Arc<ProducerId>> {
         let closed = self.sessions.remove(&session)?;
-        self.undecided_bytes -= closed.undecided_bytes();
+        self.waiting.remove_session(session);
         let id = closed.producer.clone();
         if let Some(producer) = self.producers.get_mut(&id) {
             producer.sessions.retain(|open| *open != session);
@@ -429,11 +424,10 @@ impl Owner {
             if producer.sessions.is_empty() {
                 producer.registered.clear();
                 producer.blocked.registered.clear();
-                self.outage.closed_sessions.remove(&id);
+                self.outage.on_last_session_ended(&id);
             }
         }
         self.reindex_overdue(&id);
-        self.outage.overdue.mark_changed();
         self.enqueue(&id);
         Some(id)
     }
@@ -446,7 +440,7 @@ impl Owner {
             return true;
         }
         self.drop_excess_orphans();
-        if self.undecided_bytes <= self.settings.max_undecided_bytes_total {
+        if self.sessions.undecided_bytes() <= self.settings.max_undecided_bytes_total {
             return false;
         }
         // The session that uses the most memory pays for the limit, whichever session happened to reach it.
@@ -473,16 +467,6 @@ impl Owner {
         if let Some(session) = sessions.into_iter().min_by_key(last_ping) {
             self.force_close(session, CloseReason::TooManySessions);
         }
-    }
-
-    /// Changes a session, and updates the total of undecided bytes.
-    pub(super) fn update_session(&mut self, session: SessionId, change: impl FnOnce(&mut Session)) {
-        let Some(session) = self.sessions.get_mut(&session) else {
-            return;
-        };
-        let before = session.undecided_bytes();
-        change(session);
-        self.undecided_bytes = self.undecided_bytes - before + session.undecided_bytes();
     }
 
     fn report_duplicate(&mut self, id: &Arc<ProducerId>) {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use raftlookupd_raft::owner::DisconnectTimes;
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::owner::{DisconnectTimes, GracePeriod};
+use raftlookupd_raft::storage::registry::db::{InheritedCursor, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::producer::ProducerState;
 use super::producer::kept_claims::KeptClaims;
-use super::{Effect, LocalMember, Owner};
+use super::{Effect, LocalMember, Now, Owner};
 use crate::text::durations::to_millis;
 
 /// Limit of attachments that one tick removes because of the inactive producer timeout.
@@ -19,6 +19,37 @@ const MAX_INHERITED_CHECKS_PER_TICK: usize = 512;
 
 /// Limit of disconnects of earlier incarnations that are checked per tick.
 const MAX_DISCONNECT_CHECKS_PER_TICK: usize = 512;
+
+/// What decides when an inherited attachment is removed.
+#[derive(Debug, Default)]
+pub(super) struct InheritedAttachments {
+    /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
+    /// grace period.
+    uncommitted_disconnects: DisconnectTimes,
+    grace: GracePeriod,
+    /// The grace period has expired for nsqds whose last session ended at or before this time.
+    grace_cutoff: UnixMillis,
+    /// The last attachment that was checked for a session at any member.
+    cursor: Option<InheritedCursor>,
+}
+
+impl InheritedAttachments {
+    pub(super) fn tick(&mut self, now: Now, has_quorum: bool) {
+        let grace = self.grace.check(now.monotonic, has_quorum);
+        self.grace_cutoff = grace
+            .and_then(|grace| now.cluster.checked_sub(to_millis(grace)))
+            .unwrap_or(0);
+    }
+
+    /// A time of zero means that the nsqd has not disconnected.
+    pub(super) fn is_past_grace_period(&self, disconnected_at: UnixMillis) -> bool {
+        (1..=self.grace_cutoff).contains(&disconnected_at)
+    }
+
+    pub(super) fn forget_disconnect(&mut self, id: &Arc<ProducerId>) {
+        self.uncommitted_disconnects.remove(id);
+    }
+}
 
 impl Owner {
     pub(super) fn detach_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {
@@ -70,11 +101,11 @@ impl Owner {
     /// Finds inherited attachments whose nsqds have not reconnected to any member within their grace period.
     fn find_not_reconnected(&mut self, local: LocalMember, db: &RegistrationDb) -> Vec<ProducerId> {
         let age = to_millis(self.now.monotonic.saturating_sub(local.started_at));
-        if self.now.cluster.saturating_sub(age) > self.grace_cutoff {
+        if self.now.cluster.saturating_sub(age) > self.inherited.grace_cutoff {
             // The nsqds have not had a whole grace period to reconnect since the registry was loaded.
             return Vec::new();
         }
-        let (until, cursor) = (self.grace_cutoff, self.inherited_cursor);
+        let (until, cursor) = (self.inherited.grace_cutoff, self.inherited.cursor);
         let (mut found, next) = db.producers_without_session(
             local.member,
             local.incarnation,
@@ -82,11 +113,11 @@ impl Owner {
             cursor,
             MAX_INHERITED_CHECKS_PER_TICK,
         );
-        self.inherited_cursor = next;
+        self.inherited.cursor = next;
         // The nsqd may have reconnected here without that being recorded.
         found.retain(|id| {
             let known = self.producers.get(id);
-            known.is_none_or(|known| known.disconnected_at <= self.grace_cutoff)
+            known.is_none_or(|known| known.disconnected_at <= self.inherited.grace_cutoff)
         });
         found
     }
@@ -94,7 +125,7 @@ impl Owner {
     /// The nsqds whose last session has ended, but whose disconnect is not recorded. Some of them may never have been
     /// recorded at all.
     pub fn uncommitted_disconnects(&self) -> DisconnectTimes {
-        let mut disconnects = self.uncommitted_disconnects.clone();
+        let mut disconnects = self.inherited.uncommitted_disconnects.clone();
         // Whatever is unrecorded waits for a batch.
         if self.is_busy() {
             let ended = self
@@ -106,12 +137,17 @@ impl Owner {
         disconnects
     }
 
+    /// Passes the uncommitted disconnects on to the next incarnation.
+    pub(super) fn inherit_disconnects(&mut self) {
+        self.inherited.uncommitted_disconnects = self.uncommitted_disconnects();
+    }
+
     /// Restores the uncommitted disconnects of an earlier process, except those of nsqds that have already reconnected.
     pub fn restore_disconnects(&mut self, disconnects: DisconnectTimes) {
         let earlier = disconnects
             .into_iter()
             .filter(|(id, _)| !self.producers.contains_key(id));
-        self.uncommitted_disconnects.extend(earlier);
+        self.inherited.uncommitted_disconnects.extend(earlier);
     }
 
     /// Returns the disconnects of earlier incarnations that must still be recorded, and forgets the other ones.
@@ -121,6 +157,7 @@ impl Owner {
         db: &RegistrationDb,
     ) -> Vec<(Arc<ProducerId>, UnixMillis)> {
         let mut disconnects: Vec<_> = self
+            .inherited
             .uncommitted_disconnects
             .iter()
             .take(MAX_DISCONNECT_CHECKS_PER_TICK)
@@ -131,7 +168,7 @@ impl Owner {
             // Otherwise, the nsqd has reconnected since, or its disconnect is recorded.
             let is_missing = recorded.is_some_and(|recorded| recorded.at <= *ended);
             if !is_missing {
-                self.uncommitted_disconnects.remove(id);
+                self.inherited.uncommitted_disconnects.remove(id);
             }
             is_missing && !self.producers.contains_key(id)
         });

@@ -1,14 +1,18 @@
 //! Holds everything that can make a response differ from the registry. In a healthy cluster, it is empty. PURE.
+//!
+//! This file decides when a producer becomes overdue, and `overdue` indexes these producers. `orphans` and
+//! `closed_sessions` keep names that outlive their sessions, and `recovery` covers the time after an outage. `wanted` has
+//! the rules for what responses say, and `pending` applies them to one response.
 
 mod closed_sessions;
 mod orphans;
 mod overdue;
 pub(super) mod pending;
 mod recovery;
+mod tracked;
 mod wanted;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,9 +21,11 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::producer::{ProposedChange, WaitCondition};
 use super::session::Session;
+use super::sessions::Sessions;
 use super::{MonotonicTime, Owner, SessionId};
 use orphans::Orphans;
 use overdue::OverdueProducers;
+use tracked::Tracked;
 
 /// How long outdated claims can outlast an outage. If an nsqd reconnects before they have expired, they stay until its
 /// first PING, 15 seconds later.
@@ -31,53 +37,73 @@ const MAX_NAMES_PER_CHECK: usize = 512;
 /// What the owner remembers because this member cannot commit, or recently could not.
 #[derive(Debug, Default)]
 pub(super) struct OutageState {
-    pub(super) overdue: OverdueProducers,
-    pub(super) orphans: Orphans,
+    overdue: Tracked<OverdueProducers>,
+    orphans: Orphans,
     /// Sessions that a snapshot has closed. Their names are served until their nsqds are back, but are never recorded.
-    pub(super) closed_sessions: BTreeMap<Arc<ProducerId>, Vec<Session>>,
-    /// The first and the last tick without a quorum, if the last one was recent.
-    pub(super) period: Option<Range<MonotonicTime>>,
+    closed_sessions: Tracked<BTreeMap<Arc<ProducerId>, Vec<Session>>>,
+    /// The first tick without a quorum, if the last one was recent.
+    began_at: Tracked<Option<MonotonicTime>>,
+    /// The last tick without a quorum.
+    lasted_until: MonotonicTime,
 }
 
 impl OutageState {
     /// Begins, prolongs or ends the outage. `staleness` is how far the registry may be behind; `None` without a quorum.
     pub(super) fn tick(&mut self, now: MonotonicTime, staleness: Option<Duration>) {
         self.orphans.set_staleness(now, staleness);
-        let was_recovering = self.period.is_some();
-        if staleness.is_some() {
-            self.period
-                .take_if(|period| now >= period.end + RECOVERY_PERIOD);
-        } else {
-            self.period.get_or_insert(now..now).end = now;
-        }
-        if self.period.is_some() != was_recovering {
-            self.overdue.mark_changed();
+        if staleness.is_none() {
+            self.lasted_until = now;
+            if self.began_at.is_none() {
+                *self.began_at.edit() = Some(now);
+            }
+        } else if self.began_at.is_some() && now >= self.lasted_until + RECOVERY_PERIOD {
+            *self.began_at.edit() = None;
         }
     }
 
-    /// Takes over the sessions that a snapshot has closed.
-    fn on_snapshot(&mut self, now: MonotonicTime, sessions: impl Iterator<Item = Session>) {
-        for mut session in sessions {
-            session.closed_at = Some(now);
-            let closed = self.closed_sessions.entry(session.producer.clone());
-            closed.or_default().push(session);
+    pub(super) fn orphans(&self) -> &Orphans {
+        &self.orphans
+    }
+
+    pub(super) fn orphans_mut(&mut self) -> &mut Orphans {
+        &mut self.orphans
+    }
+
+    pub(super) fn on_topic_registered(&mut self, id: &Arc<ProducerId>, topic: &Arc<str>) {
+        self.overdue.edit().add_topic(id, topic);
+    }
+
+    /// The nsqd was back after the snapshot and has left, so its closed sessions no longer stand for it.
+    pub(super) fn on_last_session_ended(&mut self, id: &ProducerId) {
+        self.closed_sessions.edit().remove(id);
+    }
+
+    pub(super) fn on_producer_forgotten(&mut self, id: &ProducerId) {
+        if !self.closed_sessions.contains_key(id) {
+            self.overdue.edit().remove(id);
         }
-        self.overdue.clear();
-        // The snapshot does not show whether an orphan was deleted.
-        self.orphans = Orphans::default();
+    }
+
+    fn revision(&self) -> u64 {
+        self.overdue.revision()
+            + self.orphans.revision()
+            + self.closed_sessions.revision()
+            + self.began_at.revision()
     }
 }
 
 impl Owner {
     /// Whether any producer is overdue, or has left orphans.
     pub fn has_overdue(&self) -> bool {
-        !self.outage.overdue.all.is_empty() || self.outage.orphans.len() > 0
+        !self.outage.overdue.all().is_empty() || self.outage.orphans.len() > 0
     }
 
     /// A number that increases whenever a command or a check may have changed the pending registrations. They also
     /// change with the registry, and when a session falls silent.
     pub fn pending_revision(&self) -> u64 {
-        self.outage.overdue.revision
+        // A session counts even if its producer is not overdue: during and after an outage, it can decide whether and in
+        // which order lookups list its nsqd.
+        self.sessions.revision() + self.batches.revision() + self.outage.revision()
     }
 
     /// The number of attachments, topics and channels that could not be committed in time.
@@ -85,39 +111,39 @@ impl Owner {
         let wanted = self
             .outage
             .overdue
-            .all
+            .all()
             .iter()
             .filter_map(|id| self.wanted(id, db));
         self.outage.orphans.len() + wanted.map(|wanted| wanted.count_pending()).sum::<usize>()
     }
 
     pub(super) fn set_overdue(&mut self, id: &Arc<ProducerId>) {
-        if self.outage.overdue.all.insert(id.clone()) {
-            self.reindex_overdue(id);
+        if !self.outage.overdue.contains(id) {
+            self.index_overdue(id);
         }
     }
 
     fn set_removals_overdue(&mut self, id: &Arc<ProducerId>) {
         self.set_overdue(id);
-        self.outage.overdue.revision +=
-            u64::from(self.outage.overdue.with_removals.insert(id.clone()));
+        if !self.outage.overdue.has_removals(id) {
+            self.outage.overdue.edit().set_removals(id, true);
+        }
     }
 
-    /// Indexes a producer under the topics of its current sessions, if the producer is overdue.
+    /// Updates the topics of a producer that has lost a session, if the producer is overdue.
     pub(super) fn reindex_overdue(&mut self, id: &Arc<ProducerId>) {
-        if !self.outage.overdue.all.contains(id) {
-            return;
+        if self.outage.overdue.contains(id) {
+            self.index_overdue(id);
         }
+    }
+
+    fn index_overdue(&mut self, id: &Arc<ProducerId>) {
         let topics: Vec<Arc<str>> = self
             .served_sessions_of(id)
             .flat_map(|session| session.claims.topics_after(None))
             .cloned()
             .collect();
-        self.outage.overdue.remove_from_index(id);
-        for topic in &topics {
-            self.outage.overdue.add_topic(id, topic);
-        }
-        self.outage.overdue.revision += 1;
+        self.outage.overdue.edit().insert(id, &topics);
     }
 
     /// Records that a command gets its response although the registry may not show its change.
@@ -127,12 +153,14 @@ impl Owner {
         id: &Arc<ProducerId>,
         condition: &WaitCondition,
     ) {
-        match (condition, self.sessions.get_mut(&session)) {
-            (WaitCondition::Claim(name), Some(session)) if !session.is_confirmed(name) => {
-                session.overdue.insert(name);
-                session.recorded_until = None;
-                // A session can register names although it has stopped its PINGs.
-                session.has_left_orphans = false;
+        match (condition, self.sessions.get(&session)) {
+            (WaitCondition::Claim(name), Some(open)) if !open.is_confirmed(name) => {
+                self.sessions.update(session, |session| {
+                    session.overdue.insert(name);
+                    session.recorded_until = None;
+                    // A session can register names although it has stopped its PINGs.
+                    session.has_left_orphans = false;
+                });
                 self.set_overdue(id);
             }
             (WaitCondition::Attached | WaitCondition::Active, Some(_)) => self.set_overdue(id),
@@ -141,9 +169,8 @@ impl Owner {
             {
                 self.set_removals_overdue(id);
             }
-            _ => return,
+            _ => {}
         }
-        self.outage.overdue.revision += 1;
     }
 
     /// Records that an open session has unregistered a name.
@@ -151,29 +178,36 @@ impl Owner {
         for session in self
             .outage
             .closed_sessions
+            .edit()
             .get_mut(id)
             .into_iter()
             .flatten()
         {
             session.forget(topic, channel);
         }
+        // Only now, because the closed sessions count too.
         let wants_topic = |session: &Session| session.claims.contains(topic, None);
         if !self.served_sessions_of(id).any(wants_topic) {
-            self.outage.overdue.remove_topic(id, topic);
+            self.outage.overdue.edit().remove_topic(id, topic);
         }
-        self.outage.overdue.mark_changed();
     }
 
     /// Stops serving a name that was deleted over HTTP. Otherwise, nsqds would create a deleted channel again.
     pub(super) fn remove_overdue_name(&mut self, topic: &str, channel: Option<&str>) {
-        let mut is_removed = self.outage.orphans.delete(topic, channel);
-        for session in self.sessions.values_mut() {
-            is_removed |= session.overdue.remove(topic, channel);
+        self.outage.orphans.delete(topic, channel);
+        let serving: Vec<SessionId> = self
+            .sessions
+            .iter()
+            .filter(|(_, session)| session.overdue.contains(topic, channel))
+            .map(|(id, _)| *id)
+            .collect();
+        for session in serving {
+            self.sessions
+                .update(session, |session| session.overdue.remove(topic, channel));
         }
-        for session in self.outage.closed_sessions.values_mut().flatten() {
-            is_removed |= session.forget(topic, channel);
+        for session in self.outage.closed_sessions.edit().values_mut().flatten() {
+            session.forget(topic, channel);
         }
-        self.outage.overdue.revision += u64::from(is_removed);
     }
 
     /// Marks as overdue the changes that got `OK` a while ago, but that this member has not applied: the leader may
@@ -183,15 +217,7 @@ impl Owner {
             .now
             .monotonic
             .saturating_sub(self.settings.commit_timeout);
-        let mut changes = Vec::new();
-        for batch in &mut self.in_flight {
-            if batch.committed_at.is_some_and(|at| at <= deadline)
-                && !std::mem::replace(&mut batch.is_overdue, true)
-            {
-                changes.extend(batch.changes.iter().cloned());
-            }
-        }
-        for change in changes {
+        for change in self.batches.mark_overdue(deadline) {
             let (id, condition) = match change {
                 ProposedChange::Claimed(id, name) => (id, WaitCondition::Claim(name)),
                 ProposedChange::Released(id, name) => (id, WaitCondition::Release(name)),
@@ -225,15 +251,17 @@ impl Owner {
         // After a first PING, the comparison of all names finds the topics that the nsqd no longer has.
         let has_removals = is_stalled && producer.is_reconciling()
             || producer.has_unapplied_removals()
-                && (is_stalled || self.outage.overdue.with_removals.contains(id));
+                && (is_stalled || self.outage.overdue.has_removals(id));
         if has_removals || self.outage.closed_sessions.contains_key(id) {
             return self.set_removals_overdue(id);
         }
-        self.outage.overdue.revision += u64::from(self.outage.overdue.with_removals.remove(id));
+        if self.outage.overdue.has_removals(id) {
+            self.outage.overdue.edit().set_removals(id, false);
+        }
         if has_names || is_late {
             self.set_overdue(id);
-        } else if !is_unlisted {
-            self.outage.overdue.remove(id);
+        } else if !is_unlisted && self.outage.overdue.contains(id) {
+            self.outage.overdue.edit().remove(id);
         }
     }
 
@@ -251,16 +279,15 @@ impl Owner {
         };
         let mut is_any_left = false;
         for session in &producer.sessions {
-            let Some(session) = self.sessions.get_mut(session) else {
-                continue;
-            };
+            let next_name = |sessions: &Sessions| sessions.get(session)?.next_overdue_name();
             for _ in 0..MAX_NAMES_PER_CHECK {
-                let Some(name) = session.next_overdue_name().filter(stays_recorded) else {
+                let Some(name) = next_name(&self.sessions).filter(stays_recorded) else {
                     break;
                 };
-                session.recorded_until = Some(name);
+                self.sessions
+                    .update(*session, |session| session.recorded_until = Some(name));
             }
-            is_any_left |= session.next_overdue_name().is_some();
+            is_any_left |= next_name(&self.sessions).is_some();
         }
         is_any_left
     }

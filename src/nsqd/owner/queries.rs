@@ -96,8 +96,7 @@ impl Owner {
     }
 
     pub(super) fn is_silent(&self, session: &Session) -> bool {
-        let silence = self.now.monotonic.saturating_sub(session.last_ping);
-        silence > self.settings.inactive_producer_timeout
+        session.is_silent(self.now.monotonic, self.settings.inactive_producer_timeout)
     }
 
     pub(super) fn has_live_session(&self, id: &Arc<ProducerId>) -> bool {

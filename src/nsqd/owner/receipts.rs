@@ -31,7 +31,6 @@ use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::batches::MAX_IN_FLIGHT_BATCHES;
 use super::producer::{
     ProducerState, ProposedChange, WaitCondition, attach_event, claim_event, event_size,
     name_event_size, release_event,
@@ -295,9 +294,10 @@ impl Owner {
             session,
             producer: id.clone(),
             kind: self.receipt_kind(session, id, condition, db)?,
-            last_register: self.last_register,
+            last_register: self.sessions.last_register(),
             received_at: self.now.monotonic,
         };
+        // Before the receipt is queued, or it would count as earlier work.
         self.begin_work();
         let producer = self.producers.get_mut(id)?;
         if let (ReceiptKind::Attach(_), Some((local, db))) = (&receipt.kind, self.local.zip(db)) {
@@ -378,7 +378,7 @@ impl Owner {
         let share = |limit: usize| limit - limit / RECONCILER_SHARE_DIVISOR;
         let mut taken = Vec::new();
         let (mut events, mut bytes) = (0, 0);
-        while self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
+        while self.batches.has_room()
             && events < share(budget.max_events)
             && bytes < share(budget.max_bytes)
             && let Some(mut receipt) = self.receipts.queue.pop_front()
@@ -425,30 +425,26 @@ impl Owner {
 
     /// Whether the last batch has a receipt that has not expired, even if the process was suspended since the last tick.
     pub(super) fn has_recent_receipts_in_flight(&self, now: MonotonicTime) -> bool {
-        let last = self
-            .in_flight
-            .back()
-            .and_then(|batch| batch.receipts.last());
+        let last = self.batches.last_receipt();
         last.is_some_and(|receipt| {
             receipt.id > self.receipts.settled && !self.is_late(receipt, now)
         })
     }
 
-    /// Settles the receipts of the batch in flight at this index, which has been applied.
+    /// Settles the receipts of an applied batch. Their events come right before `end_position`.
     pub(super) fn on_receipts_applied(
         &mut self,
-        index: usize,
+        receipts: &[Receipt],
+        end_position: usize,
         rejected: &[(u32, Refusal)],
         db: &RegistrationDb,
     ) {
-        let batch = &mut self.in_flight[index];
-        let receipts = std::mem::take(&mut batch.receipts);
         let events = receipts
             .iter()
             .filter(|receipt| receipt.has_event())
             .count();
-        let mut positions = batch.first_position - events..;
-        for receipt in &receipts {
+        let mut positions = end_position - events..;
+        for receipt in receipts {
             let is_rejected = if let ReceiptKind::Repetition(name) = &receipt.kind {
                 !self.is_recorded(&receipt.producer, name, db)
             } else {
@@ -464,7 +460,7 @@ impl Owner {
                 && !is_rejected
             {
                 // If the channel was unregistered since, its topic is what is left of the REGISTER.
-                self.update_session(receipt.session, |session| {
+                self.sessions.update(receipt.session, |session| {
                     session.confirm(&(topic.clone(), None), receipt.last_register);
                 });
             }
@@ -520,18 +516,15 @@ impl Owner {
 
     /// The names and numbers of the REGISTERs among the receipts that are not known to be committed.
     fn uncommitted_registers(&self) -> impl Iterator<Item = (&SharedRegistrationKey, u64)> {
-        self.in_flight
-            .iter()
-            .filter(|batch| batch.committed_at.is_none())
-            .flat_map(|batch| &batch.receipts)
+        self.batches
+            .uncommitted_receipts()
             .chain(&self.receipts.queue)
             .filter_map(|receipt| Some((receipt.registered_name()?, receipt.last_register)))
     }
 
     /// The receipts in batches and in the queue, the oldest first.
     fn unapplied_receipts(&self) -> impl Iterator<Item = &Receipt> {
-        let proposed = self.in_flight.iter().flat_map(|batch| &batch.receipts);
-        proposed.chain(&self.receipts.queue)
+        self.batches.receipts().chain(&self.receipts.queue)
     }
 
     fn unsettled_receipts(&self) -> impl Iterator<Item = &Receipt> {

@@ -4,15 +4,13 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftlookupd_raft::storage::compact_map::CompactMap;
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
 use super::MonotonicTime;
-use super::budget::WaitBudget;
-use super::start::StartProgress;
-use super::wait_share::WaitShare;
 
 /// Memory used by an unconfirmed name in addition to its text: set entries and allocations.
 const NAME_OVERHEAD_BYTES: usize = 200;
@@ -59,11 +57,12 @@ impl Claims {
         channels.into_iter().flatten().map(|(channel, ())| channel)
     }
 
-    /// Removes a channel, or a topic with its channels. Returns whether it was there.
-    pub(super) fn remove(&mut self, topic: &str, channel: Option<&str>) -> bool {
-        match channel {
-            Some(channel) => self.remove_channel(topic, channel),
-            None => self.remove_topic(topic).is_some(),
+    /// Removes a channel, or a topic with its channels.
+    pub(super) fn remove(&mut self, topic: &str, channel: Option<&str>) {
+        if let Some(channel) = channel {
+            self.remove_channel(topic, channel);
+        } else {
+            self.remove_topic(topic);
         }
     }
 
@@ -181,9 +180,6 @@ pub(super) struct Session {
     pub(super) recorded_until: Option<SharedRegistrationKey>,
     /// Whether the session has fallen silent, and its overdue names have become orphans.
     pub(super) has_left_orphans: bool,
-    pub(super) budget: WaitBudget,
-    pub(super) start: StartProgress,
-    pub(super) wait_share: WaitShare,
 }
 
 impl Session {
@@ -210,10 +206,12 @@ impl Session {
             overdue: Claims::default(),
             recorded_until: None,
             has_left_orphans: false,
-            budget: WaitBudget::new(last_ping),
-            start: StartProgress::default(),
-            wait_share: WaitShare::default(),
         }
+    }
+
+    /// Whether it has sent no PING within the timeout.
+    pub(super) fn is_silent(&self, now: MonotonicTime, timeout: Duration) -> bool {
+        now.saturating_sub(self.last_ping) > timeout
     }
 
     /// Handles the REGISTER with this number: the name is wanted but unconfirmed. A name that is already
@@ -303,10 +301,10 @@ impl Session {
         }
     }
 
-    /// Stops serving a name of a closed session. Returns whether the session had the name.
-    pub(super) fn forget(&mut self, topic: &str, channel: Option<&str>) -> bool {
+    /// Stops serving a name of a closed session.
+    pub(super) fn forget(&mut self, topic: &str, channel: Option<&str>) {
         self.overdue.remove(topic, channel);
-        self.claims.remove(topic, channel)
+        self.claims.remove(topic, channel);
     }
 
     /// The first overdue name that the registry is not known to have.

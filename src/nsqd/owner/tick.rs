@@ -12,7 +12,6 @@ use super::producer::kept_claims::KeptClaims;
 use super::producer::{AbsentScan, ProducerState, Withdrawal};
 use super::session::Session;
 use super::{CloseReason, EMPTY_REGISTRY, Effect, LocalMember, Now, Owner};
-use crate::text::durations::to_millis;
 
 /// Minimum number of producers checked per tick.
 const MIN_CHECKS_PER_TICK: usize = 64;
@@ -28,10 +27,7 @@ impl Owner {
         let has_quorum = staleness.is_some();
         self.outage.tick(now.monotonic, staleness);
         self.expire_late_receipts(db);
-        let grace = self.grace.check(now.monotonic, has_quorum);
-        self.grace_cutoff = grace
-            .and_then(|grace| now.cluster.checked_sub(to_millis(grace)))
-            .unwrap_or(0);
+        self.inherited.tick(now, has_quorum);
         let limit = MIN_CHECKS_PER_TICK.max(self.producers.len() / 8 + 1);
         let from = self.check_cursor.clone().map_or(Unbounded, Excluded);
         let ids: Vec<Arc<ProducerId>> = self
@@ -48,20 +44,19 @@ impl Owner {
                 self.withdraw_absent_topics(&id, db);
             }
             self.drop_if_unrecorded(&id, db);
+            // The check of the producer can close a silent session, which would take its pending names with it.
             self.keep_orphans_of_silent_sessions(&id, db);
             self.check_producer(&id);
             self.count_unregistered(&id);
+            // Last, because it judges what the other checks have left.
             self.check_overdue(&id, db.unwrap_or(&EMPTY_REGISTRY));
         }
         self.mark_unapplied();
         self.expire_closed_sessions();
-        self.producer_queue
-            .retain(|id| self.producers.contains_key(id));
+        self.dequeue_forgotten();
         if let Some((local, db)) = self.local.zip(db) {
             self.detach_abandoned(local, db);
-            if let Some(id) = self.audit.tick(&mut self.producers) {
-                self.enqueue(&id);
-            }
+            self.continue_audit();
         }
     }
 
@@ -74,7 +69,10 @@ impl Owner {
         };
         let mut should_enqueue = producer.retry_at.take_if(|at| *at <= now).is_some();
         let has_sessions = !producer.sessions.is_empty();
-        let is_gone = !has_sessions && (1..=self.grace_cutoff).contains(&producer.disconnected_at);
+        let is_gone = !has_sessions
+            && self
+                .inherited
+                .is_past_grace_period(producer.disconnected_at);
         if is_gone || producer.kept_claims.have_timed_out(now, has_sessions) {
             let kept = std::mem::take(&mut producer.kept_claims);
             should_enqueue |= kept.is_some();
@@ -91,7 +89,7 @@ impl Owner {
             should_enqueue = true;
         }
         if should_enqueue {
-            self.enqueue(id);
+            self.enqueue_unchanged(id);
         } else {
             self.drop_if_idle(id);
         }
@@ -119,7 +117,6 @@ impl Owner {
             !self.is_wanted(id, topic, None) && db.release_has_effect(local.member, id, topic, None)
         });
         if !topics.is_empty() {
-            self.outage.overdue.mark_changed();
             self.enqueue(id);
         }
         let Some(producer) = self.producers.get_mut(id) else {
@@ -172,9 +169,7 @@ impl Owner {
         self.reply_to_closing_sessions(id);
         if self.producers.get(id).is_some_and(ProducerState::is_idle) {
             self.producers.remove(id);
-            if !self.outage.closed_sessions.contains_key(id) {
-                self.outage.overdue.remove(id);
-            }
+            self.outage.on_producer_forgotten(id);
         }
     }
 }

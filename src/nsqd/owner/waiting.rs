@@ -1,21 +1,45 @@
 //! Replies to waiting commands: when their change is decided, when a barrier has proven that the change is recorded
-//! already, or when they time out.
+//! already, or when they time out. PURE.
+//!
+//! `policy` decides how long a command waits, with the help of `budget` and `start`. `wait_share` reports the nsqds that
+//! wait too much.
 
 pub(super) mod policy;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::budget::SampleStart;
+use super::budget::{LatencyTracker, SampleStart, WaitBudget};
 use super::producer::{ProposedChange, WaitCondition, Withdrawal};
+use super::start::StartProgress;
+use super::wait_share::WaitShare;
 use super::{CommandReply, Effect, MonotonicTime, Now, Owner, SessionId, Ticket, Verdict};
 use crate::config::NsqdAck;
 use policy::{BACKLOG_TIMEOUT, CommandFacts, Wait};
 
+/// The commands that wait for their responses, and how long earlier ones have waited.
+#[derive(Debug, Default)]
+pub(super) struct WaitingCommands {
+    commands: BTreeMap<Ticket, WaitingCommand>,
+    last_ticket: u64,
+    /// Has an entry for each open session.
+    sessions: BTreeMap<SessionId, SessionWaits>,
+    commit_latency: LatencyTracker,
+    barrier_latency: LatencyTracker,
+}
+
 #[derive(Debug)]
-pub(super) struct WaitingCommand {
+struct SessionWaits {
+    budget: WaitBudget,
+    start: StartProgress,
+    share: WaitShare,
+}
+
+#[derive(Debug)]
+struct WaitingCommand {
     session: SessionId,
     producer: Arc<ProducerId>,
     condition: WaitCondition,
@@ -24,6 +48,42 @@ pub(super) struct WaitingCommand {
     started_at: MonotonicTime,
     /// Set if the command waits only for a barrier.
     barrier: Option<SampleStart>,
+}
+
+impl WaitingCommands {
+    pub(super) fn add_session(&mut self, session: SessionId, now: MonotonicTime) {
+        let waits = SessionWaits {
+            budget: WaitBudget::new(now),
+            start: StartProgress::default(),
+            share: WaitShare::default(),
+        };
+        self.sessions.insert(session, waits);
+    }
+
+    /// The session's commands keep waiting, because the caller still holds their tickets.
+    pub(super) fn remove_session(&mut self, session: SessionId) {
+        self.sessions.remove(&session);
+    }
+
+    /// Forgets all sessions and their commands.
+    pub(super) fn clear(&mut self) {
+        self.commands.clear();
+        self.sessions.clear();
+    }
+
+    pub(super) fn record_commit(
+        &mut self,
+        started: SampleStart,
+        committed_at: MonotonicTime,
+        db: &RegistrationDb,
+    ) {
+        self.commit_latency
+            .record(started, committed_at, db.applied_events());
+        if self.commit_latency.is_fast() {
+            // A commit includes the round trip that a barrier needs.
+            self.barrier_latency = LatencyTracker::default();
+        }
+    }
 }
 
 impl Owner {
@@ -90,17 +150,17 @@ impl Owner {
         condition: WaitCondition,
         barrier: Option<SampleStart>,
     ) -> Ticket {
-        self.last_ticket += 1;
-        let ticket = Ticket(self.last_ticket);
+        self.waiting.last_ticket += 1;
+        let ticket = Ticket(self.waiting.last_ticket);
         let waiting = WaitingCommand {
             session,
             producer: id.clone(),
             condition,
-            last_register: self.last_register,
+            last_register: self.sessions.last_register(),
             started_at: self.now.monotonic,
             barrier,
         };
-        self.waiting_commands.insert(ticket, waiting);
+        self.waiting.commands.insert(ticket, waiting);
         ticket
     }
 
@@ -113,40 +173,42 @@ impl Owner {
 
     /// Charges the wait of a command to its session.
     fn charge_wait(&mut self, waiting: &WaitingCommand) {
+        let is_starting = self.is_starting(waiting.session);
         let latency = match waiting.barrier {
-            Some(_) => &self.barrier_latency,
-            None => &self.commit_latency,
+            Some(_) => &self.waiting.barrier_latency,
+            None => &self.waiting.commit_latency,
         };
-        let Some(session) = self.sessions.get_mut(&waiting.session) else {
+        let Some(waits) = self.waiting.sessions.get_mut(&waiting.session) else {
             return;
         };
         let (since, now) = (waiting.started_at, self.now.monotonic);
-        session.budget.charge(since, now, latency);
+        waits.budget.charge(since, now, latency);
         if let WaitCondition::Claim(name) = &waiting.condition
-            && !session.has_pinged
+            && is_starting
         {
-            session.start.record_wait(name, now.saturating_sub(since));
+            waits.start.record_wait(name, now.saturating_sub(since));
         }
         // A command that times out shows an outage, which has warnings of its own.
         if now.saturating_sub(since) < self.settings.commit_timeout {
-            session.wait_share.record(since, now);
+            waits.share.record(since, now);
         }
     }
 
     /// Expires a command that was not decided in time. Returns its verdict.
     pub fn expire(&mut self, now: Now, ticket: Ticket) -> Verdict {
         self.now = now;
-        let Some(waiting) = self.waiting_commands.remove(&ticket) else {
+        let Some(waiting) = self.waiting.commands.remove(&ticket) else {
             return Verdict::Unavailable;
         };
         let waited = now.monotonic.saturating_sub(waiting.started_at);
         if waited >= self.settings.commit_timeout && !self.is_behind_backlog(waiting.started_at) {
             let latency = match waiting.barrier {
-                Some(_) => &mut self.barrier_latency,
-                None => &mut self.commit_latency,
+                Some(_) => &mut self.waiting.barrier_latency,
+                None => &mut self.waiting.commit_latency,
             };
             latency.record_timeout(self.settings.commit_timeout);
         }
+        // After the timeout is recorded, because only a wait in a slow cluster is charged.
         self.charge_wait(&waiting);
         self.mark_overdue(waiting.session, &waiting.producer, &waiting.condition);
         let Some(producer) = self.producers.get_mut(&waiting.producer) else {
@@ -159,7 +221,7 @@ impl Owner {
             }
         }
         if let WaitCondition::Claim(name) = &waiting.condition
-            && self.sessions.contains_key(&waiting.session)
+            && self.sessions.get(&waiting.session).is_some()
         {
             producer.registered.insert(name.clone());
             self.enqueue(&waiting.producer);
@@ -168,11 +230,19 @@ impl Owner {
     }
 
     pub(super) fn reply(&mut self, ticket: Ticket, verdict: Verdict) {
-        let Some(waiting) = self.waiting_commands.remove(&ticket) else {
+        let Some(waiting) = self.waiting.commands.remove(&ticket) else {
             return;
         };
         self.charge_wait(&waiting);
         self.effects.push(Effect::Reply(ticket, verdict));
+    }
+
+    /// Makes a command that still waits continue with a barrier.
+    pub(super) fn request_barrier(&mut self, ticket: Ticket) {
+        if self.waiting.commands.contains_key(&ticket) {
+            self.effects
+                .push(Effect::Reply(ticket, Verdict::NeedsBarrier));
+        }
     }
 
     /// Replies to the commands that wait for a committed change, except REGISTERs after this number.
@@ -194,7 +264,7 @@ impl Owner {
         }
         let mut later = Vec::new();
         for ticket in tickets.into_iter().flatten() {
-            let waiting = self.waiting_commands.get(&ticket);
+            let waiting = self.waiting.commands.get(&ticket);
             let is_claim = matches!(change, ProposedChange::Claimed(..));
             if waiting.is_some_and(|waiting| is_claim && waiting.last_register > last_register) {
                 later.push(ticket);
@@ -232,11 +302,12 @@ impl Owner {
     /// Continues a command after the barrier of its [`CommandReply::WaitForBarrier`].
     pub fn confirm(&mut self, now: Now, ticket: Ticket, db: &RegistrationDb) -> CommandReply {
         self.now = now;
-        let Some(waiting) = self.waiting_commands.remove(&ticket) else {
+        let Some(waiting) = self.waiting.commands.remove(&ticket) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
         if let Some(started) = waiting.barrier {
-            self.barrier_latency
+            self.waiting
+                .barrier_latency
                 .record(started, now.monotonic, db.applied_events());
         }
         self.charge_wait(&waiting);
@@ -274,16 +345,26 @@ impl Owner {
         name: &SharedRegistrationKey,
         is_pipelined: bool,
     ) -> bool {
-        self.sessions.get_mut(&session).is_some_and(|session| {
-            !session.has_pinged && session.start.register(name, is_pipelined)
-        })
+        self.is_starting(session)
+            && self
+                .waiting
+                .sessions
+                .get_mut(&session)
+                .is_some_and(|waits| waits.start.register(name, is_pipelined))
+    }
+
+    fn is_starting(&self, session: SessionId) -> bool {
+        self.sessions
+            .get(&session)
+            .is_some_and(|session| !session.has_pinged)
     }
 
     pub(super) fn report_if_held_up(&mut self, session: SessionId, db: Option<&RegistrationDb>) {
         if self.settings.nsqd_ack == NsqdAck::Commit
-            && let Some((session, db)) = self.sessions.get_mut(&session).zip(db)
-            && session
-                .wait_share
+            && let Some(waits) = self.waiting.sessions.get_mut(&session)
+            && let Some((session, db)) = self.sessions.get(&session).zip(db)
+            && waits
+                .share
                 .should_report(|| db.members_of(&session.producer).len())
         {
             self.effects

@@ -10,7 +10,6 @@ use raftlookupd_raft::storage::registry::db::{
 };
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use crate::nsqd::owner::budget::LatencyTracker;
 use crate::nsqd::owner::producer::{ProposedChange, Withdrawal};
 use crate::nsqd::owner::session::Channels;
 use crate::nsqd::owner::{Now, Owner};
@@ -25,13 +24,13 @@ impl Owner {
         let Some(index) = self.in_flight_index(sequence) else {
             return;
         };
-        let batch = &mut self.in_flight[index];
+        let batch = &mut self.batches.in_flight[index];
         if batch.committed_at.is_some() {
             // Both the leader's result and the applied entry report the commit, in either order.
             return;
         }
         batch.committed_at = Some(now.monotonic);
-        self.last_commit_at = now.monotonic;
+        self.batches.last_commit_at = now.monotonic;
         let (first, last_register) = (batch.first_position, batch.last_register);
         let changes = std::mem::take(&mut batch.changes);
         let mut rejected = positions_from(first, rejected);
@@ -40,11 +39,14 @@ impl Owner {
                 self.reply_to_committed(change, last_register);
             }
         }
-        self.in_flight[index].changes = changes;
+        self.batches.in_flight[index].changes = changes;
     }
 
     fn in_flight_index(&self, sequence: u64) -> Option<usize> {
-        self.in_flight.iter().position(|it| it.sequence == sequence)
+        self.batches
+            .in_flight
+            .iter()
+            .position(|it| it.sequence == sequence)
     }
 
     /// Handles applied log entries, given their effects on this member and the registry after them.
@@ -88,18 +90,17 @@ impl Owner {
         let Some(index) = self.in_flight_index(sequence) else {
             return;
         };
-        self.on_receipts_applied(index, rejected, db);
-        let Some(batch) = self.in_flight.remove(index) else {
+        // The receipts come first, as their events do.
+        let batch = &mut self.batches.in_flight[index];
+        let receipts = std::mem::take(&mut batch.receipts);
+        let end_position = batch.first_position;
+        self.on_receipts_applied(&receipts, end_position, rejected, db);
+        let Some(batch) = self.batches.in_flight.remove(index) else {
             return;
         };
-        self.progress_at = self.now.monotonic;
+        self.batches.progress_at = self.now.monotonic;
         let committed_at = batch.committed_at.unwrap_or(self.now.monotonic);
-        self.commit_latency
-            .record(batch.started, committed_at, db.applied_events());
-        if self.commit_latency.is_fast() {
-            // A commit includes the round trip that a barrier needs.
-            self.barrier_latency = LatencyTracker::default();
-        }
+        self.waiting.record_commit(batch.started, committed_at, db);
         let mut rejected = positions_from(batch.first_position, rejected);
         let mut last: Option<Arc<ProducerId>> = None;
         for (position, change) in (batch.first_position..).zip(batch.changes) {
@@ -117,7 +118,7 @@ impl Owner {
         }
         for name in batch.orphans {
             self.outage
-                .orphans
+                .orphans_mut()
                 .forget_or_requeue(self.now.monotonic, name, db);
         }
     }
@@ -172,6 +173,7 @@ impl Owner {
         };
         let recorded = || db.recorded_attachment(local.member, &id);
         let mut disagrees = false;
+        // First, so that what remains undecided below is a later change.
         producer.undecided.remove(&change);
         match change {
             // The registry may already show the `Attach` of a receipt that follows.
@@ -231,8 +233,8 @@ impl Owner {
                 .is_some_and(|session| session.claims.contains(topic, channel.as_deref()));
             // If the channel was unregistered since, its topic is what is left of the REGISTER.
             let confirmed = (topic.clone(), channel.clone().filter(|_| wants));
-            self.update_session(session, |session| {
-                session.confirm(&confirmed, last_register)
+            self.sessions.update(session, |session| {
+                session.confirm(&confirmed, last_register);
             });
         }
         self.requeue_if_unconfirmed(id, name.clone());
@@ -303,16 +305,15 @@ impl Owner {
             };
             producer.remote_removals.take_names(is_deleted);
             for session in producer.sessions.clone() {
-                let Some(session) = self.sessions.get_mut(&session) else {
-                    continue;
-                };
-                match channel {
-                    None => self.discarded.extend(session.on_topic_deleted(topic)),
-                    Some(channel) => session.on_channel_deleted(topic, channel),
-                }
-                // Unconfirmed REGISTERs are ordered after the delete, so they must still be recorded.
-                let waiting = session.unconfirmed_names_of_topic(topic);
-                producer.registered.extend(waiting);
+                self.sessions.update(session, |session| {
+                    match channel {
+                        None => self.discarded.extend(session.on_topic_deleted(topic)),
+                        Some(channel) => session.on_channel_deleted(topic, channel),
+                    }
+                    // Unconfirmed REGISTERs are ordered after the delete, so they must still be recorded.
+                    let waiting = session.unconfirmed_names_of_topic(topic);
+                    producer.registered.extend(waiting);
+                });
             }
             self.enqueue(&id);
         }
@@ -334,10 +335,10 @@ impl Owner {
             .record(name.clone(), at, !producer.sessions.is_empty());
         let mut has_reconnected = false;
         for session in &producer.sessions {
-            if let Some(session) = self.sessions.get_mut(session) {
+            self.sessions.update(*session, |session| {
                 session.recorded_until = None;
                 has_reconnected |= session.identified_at > at;
-            }
+            });
         }
         // A member that catches up applies removals from before its sessions began.
         if name.is_none() && has_reconnected && producer.restore_attachment() {
@@ -358,7 +359,8 @@ impl Owner {
         last_register: u64,
     ) {
         for session in self.session_ids(id) {
-            self.update_session(session, |session| session.confirm(&name, last_register));
+            self.sessions
+                .update(session, |session| session.confirm(&name, last_register));
         }
         self.requeue_if_unconfirmed(id, name);
     }

@@ -16,7 +16,7 @@ const MAX_AUDITS_PER_TICK: usize = 256;
 
 /// The progress and the result of the audit.
 #[derive(Debug, Default)]
-pub(in crate::nsqd::owner) struct Audit {
+pub(super) struct Audit {
     /// The producer whose audit began last.
     cursor: Option<Arc<ProducerId>>,
     /// How many more names may be audited before the next tick.
@@ -26,7 +26,7 @@ pub(in crate::nsqd::owner) struct Audit {
 
 impl Audit {
     /// Continues the audit of the current producer, or starts that of the next. Returns the producer to reconcile.
-    pub(in crate::nsqd::owner) fn tick(
+    pub(super) fn tick(
         &mut self,
         producers: &mut SortedHashMap<Arc<ProducerId>, ProducerState>,
     ) -> Option<Arc<ProducerId>> {
@@ -65,7 +65,7 @@ impl Audit {
     }
 
     /// The number of differences that were found.
-    pub(in crate::nsqd::owner) fn corrections(&self) -> u64 {
+    pub(super) fn corrections(&self) -> u64 {
         self.corrections
     }
 }

@@ -7,12 +7,12 @@ use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
+use super::InFlightBatch;
 use super::reconcile::{ReconcileStep, Reconciler};
-use super::{InFlightBatch, MAX_IN_FLIGHT_BATCHES};
 use crate::nsqd::owner::producer::{EVENT_OVERHEAD_BYTES, ProposedChange, claim_event, event_size};
 use crate::nsqd::owner::queries::is_listed;
 use crate::nsqd::owner::receipts::Receipt;
-use crate::nsqd::owner::{Effect, LocalMember, Now, Owner, Ticket, Verdict};
+use crate::nsqd::owner::{LocalMember, Now, Owner, Ticket, Verdict};
 
 /// Limit of changes that one producer adds to a batch before other producers have their turn.
 const MAX_CHANGES_PER_TURN: usize = 64;
@@ -55,10 +55,10 @@ impl Owner {
         let Some(local) = self.local else {
             return Vec::new();
         };
-        if self.in_flight.is_empty() {
-            self.progress_at = now.monotonic;
+        if self.batches.in_flight.is_empty() {
+            self.batches.progress_at = now.monotonic;
         }
-        if std::mem::replace(&mut self.was_removals_only, budget.removals_only)
+        if std::mem::replace(&mut self.batches.was_removals_only, budget.removals_only)
             && !budget.removals_only
         {
             // Any producer may have changes that were held back.
@@ -79,10 +79,10 @@ impl Owner {
             names_to_confirm: Vec::new(),
         };
         let first_position = budget.first_position + builder.events.len();
-        while self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
+        while self.batches.has_room()
             && builder.has_room()
             && builder.comparisons_left > 0
-            && let Some(id) = self.producer_queue.pop_front()
+            && let Some(id) = self.batches.producer_queue.pop_front()
         {
             self.reconcile_producer(&id, &mut builder);
         }
@@ -90,22 +90,20 @@ impl Owner {
             self.reply(ticket, Verdict::Done);
         }
         for ticket in std::mem::take(&mut builder.need_barrier) {
-            if self.waiting_commands.contains_key(&ticket) {
-                self.effects
-                    .push(Effect::Reply(ticket, Verdict::NeedsBarrier));
-            }
+            self.request_barrier(ticket);
         }
         if builder.events.is_empty() {
             self.repeat_one_claim(&mut builder);
         }
+        // Last, because a refusal is matched to its change by position, and orphans have no changes.
         let orphans = self.create_orphans(&mut builder);
         if !builder.events.is_empty() {
-            self.in_flight.push_back(InFlightBatch {
+            self.batches.in_flight.push_back(InFlightBatch {
                 sequence,
                 first_position,
                 receipts,
                 changes: builder.changes,
-                last_register: self.last_register,
+                last_register: self.sessions.last_register(),
                 unconfirmed: builder.names_to_confirm,
                 orphans,
                 started: self.start_sample(db),
@@ -141,7 +139,7 @@ impl Owner {
             already_recorded: &mut builder.already_recorded,
             need_barrier: &mut builder.need_barrier,
             unconfirmed: &mut builder.names_to_confirm,
-            audit: &mut self.audit,
+            audit: &mut self.batches.audit,
         };
         let mut has_more = true;
         for _ in 0..MAX_CHANGES_PER_TURN {
@@ -165,7 +163,7 @@ impl Owner {
         }
         if has_more {
             // The producer goes to the back of the queue, so that a large nsqd cannot starve the others.
-            self.enqueue(id);
+            self.enqueue_unchanged(id);
         } else {
             self.drop_if_idle(id);
         }
@@ -174,17 +172,17 @@ impl Owner {
     /// Adds the creations of the orphans that are due, as far as the batch has room. Returns their names.
     fn create_orphans(&mut self, builder: &mut BatchBuilder<'_>) -> Vec<SharedRegistrationKey> {
         let mut created = Vec::new();
-        if builder.budget.removals_only || self.in_flight.len() >= MAX_IN_FLIGHT_BATCHES {
+        if builder.budget.removals_only || !self.batches.has_room() {
             return created;
         }
-        while builder.has_room() && builder.comparisons_left > 0 && self.outage.orphans.is_due() {
+        while builder.has_room() && builder.comparisons_left > 0 && self.outage.orphans().is_due() {
             builder.comparisons_left -= 1;
-            let Some(name) = self.outage.orphans.pop_due() else {
+            let Some(name) = self.outage.orphans_mut().pop_due() else {
                 continue;
             };
             if is_listed(&name, builder.db) {
                 self.outage
-                    .orphans
+                    .orphans_mut()
                     .forget_or_requeue(self.now.monotonic, name, builder.db);
                 continue;
             }

@@ -3,8 +3,31 @@
 //!
 //! An attachment, activity flag or claim that has an undecided change is not compared until that change is applied
 //! here. Claims wait for their attachment.
+//!
+//! For a producer, by its newest open session and its attachment in the registry:
+//!
+//! | session | attachment | next change |
+//! |---|---|---|
+//! | any | has an undecided change | none |
+//! | open | recorded by this incarnation | `SetActive`, if the nsqd has stopped or resumed its PINGs; then the names |
+//! | open | removed by an event of another member | none before the next command or PING |
+//! | open | none, vacant, or recorded by an earlier incarnation | `Attach` |
+//! | none | any, while receipts are queued | none |
+//! | none | recorded, and its claims are not kept | `Detach` |
+//! | none | recorded, its claims are kept, but the end of the session is not recorded | `Vacate` |
+//! | none | recorded with the end of the session, and its claims are kept | only names that were unregistered |
+//! | none | none | none; the producer is forgotten |
+//!
+//! For a name that was registered or withdrawn since it was last compared:
+//!
+//! | wanted | recorded | next change |
+//! |---|---|---|
+//! | any | has an undecided change | none until that change is applied |
+//! | yes | no | `Claim` |
+//! | yes | yes | none; the response to REGISTER waits for a barrier, which proves that the record is current |
+//! | no | yes | `Release`, unless the claim is kept and was not unregistered |
+//! | no | no | none; for an UNREGISTER, `Release` if it has an effect elsewhere |
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftlookupd_raft::storage::event::Event;
@@ -19,7 +42,8 @@ use crate::nsqd::owner::producer::{
     release_event,
 };
 use crate::nsqd::owner::session::Session;
-use crate::nsqd::owner::{MonotonicTime, SessionId, Ticket};
+use crate::nsqd::owner::sessions::Sessions;
+use crate::nsqd::owner::{MonotonicTime, Ticket};
 
 /// Number of names that a full scan fetches at once.
 const SCAN_PAGE_LEN: usize = 128;
@@ -38,7 +62,7 @@ pub(super) enum ReconcileStep {
 pub(super) struct Reconciler<'a> {
     pub(super) id: &'a Arc<ProducerId>,
     pub(super) producer: &'a mut ProducerState,
-    pub(super) sessions: &'a BTreeMap<SessionId, Session>,
+    pub(super) sessions: &'a Sessions,
     pub(super) db: &'a RegistrationDb,
     pub(super) member: MemberId,
     pub(super) incarnation: u64,
@@ -80,7 +104,7 @@ impl Reconciler<'_> {
             .last()
             .and_then(|newest| self.sessions.get(newest));
         let is_kept = self.keeps_unwanted_claims();
-        // The table of cases in `owner.rs`, in its order.
+        // The table of cases at the top of this file, in its order.
         match (newest, recorded) {
             (Some(_), Some(known)) if known.incarnation >= self.incarnation && !known.vacant => {
                 self.reconcile_activity(known.active)
@@ -133,6 +157,7 @@ impl Reconciler<'_> {
                 return ReconcileStep::BudgetExhausted;
             }
             *self.comparisons_left -= 1;
+            // The full scan comes last, because commands wait for the queued names.
             let found = if let Some(withdrawn) = self.producer.withdrawn.pop_front() {
                 self.reconcile_withdrawn(withdrawn)
             } else if !self.removals_only
@@ -370,7 +395,7 @@ impl Reconciler<'_> {
 
     fn has_live_session(&self) -> bool {
         self.open_sessions()
-            .any(|session| self.now.saturating_sub(session.last_ping) <= self.inactive_timeout)
+            .any(|session| !session.is_silent(self.now, self.inactive_timeout))
     }
 
     /// Compares one name of the scan's page, or fetches the next page.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
+use super::overdue::OverdueProducers;
 use crate::nsqd::owner::Owner;
 use crate::nsqd::owner::session::Session;
 
@@ -18,7 +19,18 @@ impl Owner {
         &mut self,
         sessions: impl Iterator<Item = Session>,
     ) {
-        self.outage.on_snapshot(self.now.monotonic, sessions);
+        let closed = self.outage.closed_sessions.edit();
+        for mut session in sessions {
+            session.closed_at = Some(self.now.monotonic);
+            closed
+                .entry(session.producer.clone())
+                .or_default()
+                .push(session);
+        }
+        // The snapshot does not show whether an orphan was deleted.
+        self.outage.orphans.clear();
+        // The index is built anew, because only the closed sessions are left.
+        *self.outage.overdue.edit() = OverdueProducers::default();
         for id in Vec::from_iter(self.outage.closed_sessions.keys().cloned()) {
             self.set_removals_overdue(&id);
         }
@@ -37,7 +49,7 @@ impl Owner {
             .map(|(id, _)| id.clone())
             .collect();
         for id in expired {
-            let Some(sessions) = self.outage.closed_sessions.get_mut(&id) else {
+            let Some(sessions) = self.outage.closed_sessions.edit().get_mut(&id) else {
                 continue;
             };
             // A later snapshot may have closed another session of the nsqd, whose time is not up yet.
@@ -52,13 +64,13 @@ impl Owner {
 
     /// Stops serving the closed sessions of a producer.
     pub(in crate::nsqd::owner) fn forget_closed_sessions(&mut self, id: &Arc<ProducerId>) {
-        if self.outage.closed_sessions.remove(id).is_none() {
+        if self.outage.closed_sessions.edit().remove(id).is_none() {
             return;
         }
         if self.producers.contains_key(id) {
             self.reindex_overdue(id);
         } else {
-            self.outage.overdue.remove(id);
+            self.outage.overdue.edit().remove(id);
         }
     }
 

@@ -19,6 +19,7 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{ProducerId, is_ephemeral};
 
+use super::tracked::Tracked;
 use crate::nsqd::owner::queries::is_listed;
 use crate::nsqd::owner::session::{Session, name_bytes};
 use crate::nsqd::owner::{MonotonicTime, Owner};
@@ -26,12 +27,12 @@ use crate::nsqd::owner::{MonotonicTime, Owner};
 /// The pending names that have no session.
 #[derive(Debug, Default)]
 pub(in crate::nsqd::owner) struct Orphans {
-    names: BTreeSet<SharedRegistrationKey>,
+    names: Tracked<BTreeSet<SharedRegistrationKey>>,
     /// The names that are not in a batch, each with the time at which it was queued. Deleted names stay in the queue
     /// until their turn.
     queue: VecDeque<(MonotonicTime, SharedRegistrationKey)>,
     /// The size of the queue.
-    pub(in crate::nsqd::owner) bytes: usize,
+    bytes: usize,
     /// This member has applied every deletion before this time. `None` without a quorum.
     caught_up_at: Option<MonotonicTime>,
 }
@@ -39,6 +40,14 @@ pub(in crate::nsqd::owner) struct Orphans {
 impl Orphans {
     pub(super) fn len(&self) -> usize {
         self.names.len()
+    }
+
+    pub(in crate::nsqd::owner) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn revision(&self) -> u64 {
+        self.names.revision()
     }
 
     /// The orphans that follow `after`, in order: those of one topic, or all.
@@ -79,26 +88,32 @@ impl Orphans {
         name: SharedRegistrationKey,
         db: &RegistrationDb,
     ) {
-        if self.names.remove(&name) && !is_listed(&name, db) {
+        if self.names.edit().remove(&name) && !is_listed(&name, db) {
             self.insert(now, name);
         }
     }
 
-    /// Drops a channel, or a topic with its channels. Returns whether there was such an orphan.
-    pub(super) fn delete(&mut self, topic: &str, channel: Option<&str>) -> bool {
+    /// Drops a channel, or a topic with its channels.
+    pub(super) fn delete(&mut self, topic: &str, channel: Option<&str>) {
         let topic = Arc::from(topic);
-        if let Some(channel) = channel {
-            return self.names.remove(&(topic, Some(channel.into())));
-        }
-        let deleted: Vec<SharedRegistrationKey> = self.after(None, Some(&topic)).cloned().collect();
+        let deleted: Vec<SharedRegistrationKey> = match channel {
+            Some(channel) => vec![(topic, Some(channel.into()))],
+            None => self.after(None, Some(&topic)).cloned().collect(),
+        };
         for name in &deleted {
-            self.names.remove(name);
+            self.names.edit().remove(name);
         }
-        !deleted.is_empty()
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.names.edit().clear();
+        self.queue.clear();
+        self.bytes = 0;
+        self.caught_up_at = None;
     }
 
     fn insert(&mut self, now: MonotonicTime, name: SharedRegistrationKey) {
-        if self.names.insert(name.clone()) {
+        if self.names.edit().insert(name.clone()) {
             self.bytes += name_bytes(&name);
             self.queue.push_back((now, name));
         }
@@ -124,7 +139,6 @@ impl Owner {
                 !is_ephemeral(topic) && !channel.as_deref().is_some_and(is_ephemeral);
             if is_persistent && !db.is_some_and(|db| is_listed(&name, db)) {
                 self.outage.orphans.insert(self.now.monotonic, name);
-                self.outage.overdue.mark_changed();
             }
         }
         self.drop_excess_orphans();
@@ -132,12 +146,11 @@ impl Owner {
 
     /// Drops orphans until the undecided changes are within their limit, or none is left.
     pub(in crate::nsqd::owner) fn drop_excess_orphans(&mut self) {
-        while self.undecided_bytes + self.outage.orphans.bytes
+        while self.sessions.undecided_bytes() + self.outage.orphans.bytes
             > self.settings.max_undecided_bytes_total
             && let Some(name) = self.outage.orphans.pop()
         {
-            self.outage.orphans.names.remove(&name);
-            self.outage.overdue.mark_changed();
+            self.outage.orphans.names.edit().remove(&name);
         }
     }
 
@@ -153,11 +166,11 @@ impl Owner {
         let mut silent = self.session_ids(id);
         silent.retain(|session| self.sessions.get(session).is_some_and(has_fallen_silent));
         for session in silent {
-            if let Some(session) = self.sessions.get_mut(&session) {
+            let overdue = self.sessions.update(session, |session| {
                 session.has_left_orphans = true;
-                let overdue = session.overdue_names();
-                self.keep_orphans(overdue, db);
-            }
+                session.overdue_names()
+            });
+            self.keep_orphans(overdue.unwrap_or_default(), db);
         }
     }
 }

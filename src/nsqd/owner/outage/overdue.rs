@@ -14,42 +14,62 @@ pub(super) type ProducerSet = BTreeSet<Arc<ProducerId>>;
 
 /// The producers for which responses may differ from the registry.
 #[derive(Debug, Default)]
-pub(in crate::nsqd::owner) struct OverdueProducers {
-    pub(super) all: ProducerSet,
+pub(super) struct OverdueProducers {
+    all: ProducerSet,
     /// The producers that the registry may list for too many topics.
-    pub(super) with_removals: ProducerSet,
+    with_removals: ProducerSet,
     /// The producers that want each topic, so that a lookup costs time in proportion to its response.
-    pub(super) by_topic: BTreeMap<Arc<str>, ProducerSet>,
+    by_topic: BTreeMap<Arc<str>, ProducerSet>,
     /// The inverse of `by_topic`.
     topics: BTreeMap<Arc<ProducerId>, BTreeSet<Arc<str>>>,
-    /// See [`Owner::pending_revision`].
-    pub(super) revision: u64,
 }
 
 impl OverdueProducers {
-    pub(super) fn clear(&mut self) {
-        *self = OverdueProducers {
-            revision: self.revision + 1,
-            ..OverdueProducers::default()
-        };
+    pub(super) fn all(&self) -> &ProducerSet {
+        &self.all
     }
 
-    pub(in crate::nsqd::owner) fn remove(&mut self, id: &ProducerId) {
-        if self.all.remove(id) {
-            self.with_removals.remove(id);
-            self.remove_from_index(id);
-            self.revision += 1;
+    pub(super) fn with_removals(&self) -> &ProducerSet {
+        &self.with_removals
+    }
+
+    pub(super) fn with_topic(&self, topic: &str) -> Option<&ProducerSet> {
+        self.by_topic.get(topic)
+    }
+
+    pub(super) fn contains(&self, id: &ProducerId) -> bool {
+        self.all.contains(id)
+    }
+
+    pub(super) fn has_removals(&self, id: &ProducerId) -> bool {
+        self.with_removals.contains(id)
+    }
+
+    /// Adds a producer that wants these topics, or replaces its topics.
+    pub(super) fn insert(&mut self, id: &Arc<ProducerId>, topics: &[Arc<str>]) {
+        self.all.insert(id.clone());
+        self.remove_from_index(id);
+        for topic in topics {
+            self.add_topic(id, topic);
         }
     }
 
-    /// Records a change of a session or an orphan. The session's producer need not be overdue: during and after an outage,
-    /// any session can decide whether and in which order lookups list its nsqd.
-    pub(in crate::nsqd::owner) fn mark_changed(&mut self) {
-        self.revision += 1;
+    pub(super) fn set_removals(&mut self, id: &Arc<ProducerId>, has_removals: bool) {
+        if has_removals {
+            self.with_removals.insert(id.clone());
+        } else {
+            self.with_removals.remove(id);
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: &ProducerId) {
+        self.all.remove(id);
+        self.with_removals.remove(id);
+        self.remove_from_index(id);
     }
 
     /// Records that a producer wants a topic.
-    pub(in crate::nsqd::owner) fn add_topic(&mut self, id: &Arc<ProducerId>, topic: &Arc<str>) {
+    pub(super) fn add_topic(&mut self, id: &Arc<ProducerId>, topic: &Arc<str>) {
         if self.all.contains(id) {
             let topics = self.topics.entry(id.clone()).or_default();
             if topics.insert(topic.clone()) {
@@ -72,7 +92,7 @@ impl OverdueProducers {
         }
     }
 
-    pub(super) fn remove_from_index(&mut self, id: &ProducerId) {
+    fn remove_from_index(&mut self, id: &ProducerId) {
         for topic in self.topics.remove(id).into_iter().flatten() {
             self.remove_topic(id, &topic);
         }

@@ -188,8 +188,8 @@ impl PendingScan {
     /// Continues to look for what the registry lacks. Returns whether all of it is found.
     fn find_additions(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
         let producers = match self.scope.topic() {
-            Some(topic) => owner.outage.overdue.by_topic.get(topic),
-            None => Some(&owner.outage.overdue.all),
+            Some(topic) => owner.outage.overdue.with_topic(topic),
+            None => Some(owner.outage.overdue.all()),
         };
         let no_producers = ProducerSet::new();
         let producers = producers.unwrap_or(&no_producers);
@@ -234,10 +234,10 @@ impl PendingScan {
 
     /// Continues to look for what the registry has too much. Returns whether all of it is found.
     fn find_removals(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
-        let producers = &owner.outage.overdue.with_removals;
+        let producers = owner.outage.overdue.with_removals();
         let has_releases = |topic: &Arc<str>| db.has_releases_in(topic);
         // The registry cannot tell that an overdue nsqd is connected, and belongs before the absent ones.
-        let has_overdue = |topic: &Arc<str>| owner.outage.overdue.by_topic.contains_key(topic);
+        let has_overdue = |topic: &Arc<str>| owner.outage.overdue.with_topic(topic).is_some();
         let may_differ = !producers.is_empty()
             || db.has_absent_attachments() && self.scope.topic().is_some_and(has_overdue)
             || !self.has_quorum
@@ -330,8 +330,8 @@ impl PendingScan {
     ) -> Option<Doubt> {
         let producer = owner.producers.get(id);
         let doubt = if self.has_quorum {
-            let is_overdue = owner.outage.overdue.with_removals.contains(id)
-                && owner.is_attachment_current(id, db);
+            let is_overdue =
+                owner.outage.overdue.has_removals(id) && owner.is_attachment_current(id, db);
             is_overdue
                 .then_some(Doubt::Disconnected)
                 .or(is_absent.then_some(Doubt::Unknown))

@@ -24,7 +24,7 @@ const MAX_RELEASE_DELAY_MS: UnixMillis = 6_000;
 impl Owner {
     /// Whether this member has been without a quorum recently. Each start counts as such an outage.
     pub fn is_recovering(&self) -> bool {
-        self.outage.period.is_some()
+        self.outage.began_at.is_some()
     }
 
     /// Whether the registry still lists an nsqd for a topic that it unregistered, at any member, in the recent outage.
@@ -34,11 +34,11 @@ impl Owner {
         topic: &str,
         db: &RegistrationDb,
     ) -> bool {
-        let Some(outage) = &self.outage.period else {
+        let Some(began_at) = *self.outage.began_at else {
             return false;
         };
         // Converted only now, because a member that is starting does not know the cluster's time.
-        let [start, end] = [outage.start, outage.end].map(|time| {
+        let [start, end] = [began_at, self.outage.lasted_until].map(|time| {
             let age = self.now.monotonic.saturating_sub(time);
             self.now.cluster.saturating_sub(to_millis(age))
         });

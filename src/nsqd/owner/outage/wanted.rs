@@ -147,7 +147,7 @@ impl Owner {
             producer,
             newest: sessions.last()?,
             sessions,
-            is_held_back: self.was_removals_only && !db.members_of(id).contains(&member),
+            is_held_back: self.batches.was_removals_only() && !db.members_of(id).contains(&member),
             member,
             db,
         })
@@ -163,7 +163,7 @@ impl Owner {
         has_quorum: bool,
     ) -> bool {
         let was_unregistered = self.was_unregistered_in_outage(id, topic, db);
-        if has_quorum && !was_unregistered && !self.outage.overdue.with_removals.contains(id) {
+        if has_quorum && !was_unregistered && !self.outage.overdue.has_removals(id) {
             return false;
         }
         let is_unregistered = was_unregistered

@@ -23,8 +23,7 @@ impl Owner {
         channel: Option<&str>,
         through: u64,
     ) -> Option<u64> {
-        let is_stuck =
-            self.is_busy() && self.now.monotonic >= self.progress_at + NO_PROGRESS_TIMEOUT;
+        let is_stuck = self.is_stalled_for(NO_PROGRESS_TIMEOUT);
         if self.settings.nsqd_ack != NsqdAck::Receipt || is_stuck {
             return None;
         }
@@ -35,7 +34,7 @@ impl Owner {
         self.uncommitted_registers()
             .chain(self.pending_registers(&topic))
             .any(|(name, number)| number <= through && would_return(name))
-            .then_some(through.min(self.last_register))
+            .then_some(through.min(self.sessions.last_register()))
     }
 
     /// The names of a topic that are pending and still have to be committed, each with the number of its REGISTER.
@@ -44,7 +43,7 @@ impl Owner {
         topic: &'a Arc<str>,
     ) -> impl Iterator<Item = (&'a SharedRegistrationKey, u64)> {
         // If only this member's disk hangs, names stay pending although they are committed, and ahead of the deletion.
-        let is_applying = self.in_flight.front().is_none_or(|batch| !batch.is_overdue);
+        let is_applying = !self.batches.is_oldest_overdue();
         // The producer need not be overdue: a name that is recorded already would also be claimed again after the deletion.
         let wanted = self
             .sessions
@@ -59,7 +58,7 @@ impl Owner {
         // An orphan has lost its number, and counts as early.
         let orphans = self
             .outage
-            .orphans
+            .orphans()
             .after(None, Some(topic))
             .map(|name| (name, 0));
         wanted.chain(orphans).take_while(move |_| is_applying)

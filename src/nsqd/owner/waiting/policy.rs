@@ -78,7 +78,11 @@ impl Owner {
         if *condition == WaitCondition::SessionEnded {
             return Wait::Commit(CLOSE_TIMEOUT);
         }
-        let Some(session) = self.sessions.get(&session) else {
+        let Some((session, waits)) = self
+            .sessions
+            .get(&session)
+            .zip(self.waiting.sessions.get(&session))
+        else {
             return Wait::Refused;
         };
         // Until nsqd has greeted all its lookupds, it creates topics without asking for their channels.
@@ -102,11 +106,11 @@ impl Owner {
             return Wait::Refused;
         }
         let latency = if facts.changes_nothing {
-            &self.barrier_latency
+            &self.waiting.barrier_latency
         } else {
-            &self.commit_latency
+            &self.waiting.commit_latency
         };
-        match session
+        match waits
             .budget
             .timeout(self.now.monotonic, self.settings.commit_timeout, latency)
         {
@@ -122,18 +126,15 @@ impl Owner {
     /// Whether commits are slow, and the producer's attachment still waits for one.
     fn is_attachment_stuck(&self, id: &ProducerId) -> bool {
         let is_attaching = |producer: &ProducerState| producer.undecided.attach;
-        !self.commit_latency.is_fast()
+        !self.waiting.commit_latency.is_fast()
             && self.producers.get(id).is_some_and(is_attaching)
-            && self
-                .in_flight
-                .front()
-                .is_some_and(|batch| batch.committed_at.is_none())
+            && self.batches.is_oldest_uncommitted()
     }
 
     /// Returns how much longer a command should wait after its timeout, because it is only behind the changes of other
     /// sessions. Rejecting it would not relieve the cluster.
     pub fn extension(&self, now: Now, ticket: Ticket) -> Option<Duration> {
-        let started_at = self.waiting_commands.get(&ticket)?.started_at;
+        let started_at = self.waiting.commands.get(&ticket)?.started_at;
         let waited = now.monotonic.saturating_sub(started_at);
         let max_wait = self.max_wait(started_at);
         (self.settings.commit_timeout..max_wait)
@@ -152,6 +153,8 @@ impl Owner {
 
     /// Whether this member's batches were committed since this time, as fast as their size allows.
     pub(super) fn is_behind_backlog(&self, since: MonotonicTime) -> bool {
-        self.is_busy() && self.last_commit_at > since && self.commit_latency.is_fast()
+        self.is_busy()
+            && self.batches.has_committed_since(since)
+            && self.waiting.commit_latency.is_fast()
     }
 }

@@ -1,0 +1,106 @@
+//! Holds the open sessions, and keeps their total size and their revision up to date. PURE.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::session::Session;
+use super::{Now, SessionId};
+
+/// The open sessions. They can be changed only through these methods.
+#[derive(Debug, Default)]
+pub(super) struct Sessions {
+    open: BTreeMap<SessionId, Session>,
+    last_id: u64,
+    last_register: u64,
+    undecided_bytes: usize,
+    revision: u64,
+}
+
+impl Sessions {
+    pub(super) fn open(&mut self, session: Session) -> SessionId {
+        self.revision += 1;
+        self.last_id += 1;
+        let id = SessionId(self.last_id);
+        self.open.insert(id, session);
+        id
+    }
+
+    /// Changes a session, if it is open.
+    pub(super) fn update<T>(
+        &mut self,
+        id: SessionId,
+        change: impl FnOnce(&mut Session) -> T,
+    ) -> Option<T> {
+        let session = self.open.get_mut(&id)?;
+        self.revision += 1;
+        self.undecided_bytes -= session.undecided_bytes();
+        let result = change(session);
+        self.undecided_bytes += session.undecided_bytes();
+        Some(result)
+    }
+
+    /// Returns the session, and whether this was its first PING.
+    pub(super) fn record_ping(
+        &mut self,
+        id: SessionId,
+        now: Now,
+        inactive_timeout: Duration,
+    ) -> Option<(&Session, bool)> {
+        let session = self.open.get_mut(&id)?;
+        let is_first = !std::mem::replace(&mut session.has_pinged, true);
+        // The ordinary PINGs of a fleet change no response, and would keep requests from sharing their scans.
+        self.revision += u64::from(is_first || session.is_silent(now.monotonic, inactive_timeout));
+        session.last_ping = now.monotonic;
+        session.last_heard = now.cluster;
+        session.has_left_orphans = false;
+        Some((session, is_first))
+    }
+
+    pub(super) fn remove(&mut self, id: &SessionId) -> Option<Session> {
+        let session = self.open.remove(id)?;
+        self.revision += 1;
+        self.undecided_bytes -= session.undecided_bytes();
+        Some(session)
+    }
+
+    pub(super) fn take_all(&mut self) -> BTreeMap<SessionId, Session> {
+        self.revision += 1;
+        self.undecided_bytes = 0;
+        std::mem::take(&mut self.open)
+    }
+
+    /// Numbers a REGISTER. The numbers are in the order of arrival, over all sessions.
+    pub(super) fn next_register(&mut self) -> u64 {
+        self.last_register += 1;
+        self.last_register
+    }
+
+    pub(super) fn last_register(&self) -> u64 {
+        self.last_register
+    }
+
+    pub(super) fn get(&self, id: &SessionId) -> Option<&Session> {
+        self.open.get(id)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
+        self.open.iter()
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = &Session> {
+        self.open.values()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.open.len()
+    }
+
+    pub(super) fn undecided_bytes(&self) -> usize {
+        self.undecided_bytes
+    }
+
+    /// Increases with every change of a session, except with an ordinary PING.
+    pub(super) fn revision(&self) -> u64 {
+        self.revision
+    }
+}
