@@ -61,7 +61,6 @@
 //!   `orphans` keeps the pending names that outlive their sessions, and `recovery` covers the time after an outage.
 
 mod batches;
-mod budget;
 mod commands;
 mod inherited;
 mod outage;
@@ -70,9 +69,7 @@ mod queries;
 mod receipts;
 mod session;
 mod sessions;
-mod start;
 mod tick;
-mod wait_share;
 mod waiting;
 
 use std::sync::{Arc, LazyLock};

@@ -16,9 +16,9 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::budget::SampleStart;
 use super::producer::ProposedChange;
 use super::receipts::Receipt;
+use super::waiting::budget::SampleStart;
 use super::{MonotonicTime, Owner, STALL_TIMEOUT};
 use audit::Audit;
 

@@ -4,7 +4,10 @@
 //! `policy` decides how long a command waits, with the help of `budget` and `start`. `wait_share` reports the nsqds that
 //! wait too much.
 
+pub(super) mod budget;
 pub(super) mod policy;
+mod start;
+mod wait_share;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +15,13 @@ use std::sync::Arc;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::budget::{LatencyTracker, SampleStart, WaitBudget};
 use super::producer::{ProposedChange, WaitCondition, Withdrawal};
-use super::start::StartProgress;
-use super::wait_share::WaitShare;
 use super::{CommandReply, Effect, MonotonicTime, Now, Owner, SessionId, Ticket, Verdict};
 use crate::config::NsqdAck;
+use budget::{LatencyTracker, SampleStart, WaitBudget};
 use policy::{BACKLOG_TIMEOUT, CommandFacts, Wait};
+use start::StartProgress;
+use wait_share::WaitShare;
 
 /// The commands that wait for their responses, and how long earlier ones have waited.
 #[derive(Debug, Default)]

@@ -7,9 +7,9 @@
 //! | the member knows that it cannot commit | is refused at once, and becomes pending |
 //! | `--nsqd-ack=receipt`, and the change can be queued as a [receipt](crate::nsqd::owner::receipts) | gets `OK` at once, unless it is far ahead of the cluster |
 //! | `--nsqd-ack=receipt`, and an IDENTIFY cannot be queued | gets its response at once, and becomes pending |
-//! | `--fast-nsqd-start=on`, and a [starting](crate::nsqd::owner::start) nsqd registers a listed name | is deferred at once, and becomes pending |
+//! | `--fast-nsqd-start=on`, and a [starting](super::start) nsqd registers a listed name | is deferred at once, and becomes pending |
 //! | a REGISTER follows an IDENTIFY that has timed out, and is still not committed | is refused at once, and becomes pending |
-//! | the cluster is slow, and the session has spent its [budget](crate::nsqd::owner::budget) | is refused at once, and becomes pending |
+//! | the cluster is slow, and the session has spent its [budget](super::budget) | is refused at once, and becomes pending |
 //! | the local registry shows the change already | waits for a barrier |
 //! | otherwise | waits for its commit |
 

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::MonotonicTime;
+use crate::nsqd::owner::MonotonicTime;
 
 /// A commit or barrier that takes longer than this is slow.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(20);
@@ -28,7 +28,7 @@ const REFILL_DIVISOR: u32 = 10;
 
 /// The start of a commit or barrier.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct SampleStart {
+pub(in crate::nsqd::owner) struct SampleStart {
     pub(super) at: MonotonicTime,
     /// The number of events that the registry had applied.
     pub(super) applied_events: u64,

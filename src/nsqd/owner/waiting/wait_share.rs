@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::MonotonicTime;
+use crate::nsqd::owner::MonotonicTime;
 
 /// A measurement ends after this much waiting, so that a short burst of commands is not reported.
 const MIN_MEASURED_WAIT: Duration = Duration::from_secs(1);
