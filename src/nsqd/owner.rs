@@ -6,6 +6,38 @@
 //! withdrawn from a batch that has to be sent again. Only commands that were answered on receipt have a queue of
 //! events.
 //!
+//! # The states of a name
+//!
+//! A name is usually in several states at once. *Deletion* means one over HTTP that this member applies, *disconnect* the
+//! end of the name's session, and *snapshot* one that replaces the registry.
+//!
+//! | state | meaning | held in | PING | deletion | disconnect | snapshot |
+//! |---|---|---|---|---|---|---|
+//! | wanted | an open session has registered it | `session` | stays | ends, unless it is unconfirmed | ends; its claim is released or kept | ends, but it is served until the nsqd is back |
+//! | unconfirmed | no batch or barrier since its REGISTER has shown it recorded | `session` | stays | stays, and is claimed again | ends | ends |
+//! | queued, blocked | it waits to be compared with the registry; if blocked, for an undecided change | `producer` | stays | stays | is compared as unwanted | ends |
+//! | undecided | its change is proposed or is a receipt, but is not applied here | `producer` | stays | stays | stays; a claim is left out of a retry | ends |
+//! | receipt | its command got `OK` before the commit | `receipts` | stays | has waited for it | stays | becomes pending |
+//! | overdue, or pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral | is served until the nsqd is back |
+//! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
+//! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/kept_claims` | is released | ends | stays if it is inherited, or if a session is still reconnecting | every recorded name is kept |
+//! | removed remotely | another member's event has removed its claim | `producer/remote_removals` | is claimed again if wanted | ends | ends with the last session | ends |
+//! | withheld | its REGISTER waits for a repair, and the owner has not got it | `../repair/scheduler` | stays | stays | ends | ends |
+//!
+//! # Where things are decided
+//!
+//! Each command starts at the method of its name in `commands`.
+//!
+//! | question | function |
+//! |---|---|
+//! | Does a command wait, for example without a quorum? | `decide_wait` in `waiting/policy` |
+//! | What is served of a REGISTER that was not committed? | `mark_overdue` in `outage`, then `is_served` in `outage/wanted` |
+//! | What does a session's first PING remove? | `ping` in `commands`, and `withdraw_absent_topics` in `tick` |
+//! | Which event comes next for a producer? | `find_change` in `batches/reconcile` |
+//! | Does a deletion wait for a receipt? | `undecided_registers` in `receipts/deletions` |
+//! | What does an applied deletion do? | `on_deleted` in `batches/applied` |
+//! | When does an nsqd of an earlier incarnation go? | `detach_abandoned` in `inherited` |
+//!
 //! # The life of a REGISTER
 //!
 //! 1. Its name becomes wanted, and the change is *undecided* until this member has applied it.
@@ -48,17 +80,6 @@
 //!   (64). At a limit, the session with the most changes, or the one that has been silent longest, is closed.
 //! - The caller passes the time and the current registry. [`Owner::applied`] has been called for
 //!   every change of that registry.
-//!
-//! # Reading order
-//! - `session` and `producer`: the state, which [`Owner`] holds. `kept_claims` and `remote_removals` are parts of it.
-//! - `commands` handles the commands of clients, and `replies` completes them. `waiting` decides how long they wait, with
-//!   the help of `budget` and `start`. `receipts` queues the commands that do not wait, `deletions` keeps them ahead
-//!   of deletions, and `wait_share` reports the nsqds that wait too much.
-//! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
-//! - `tick`: timeouts and periodic checks. `audit` looks for differences that the owner has missed.
-//! - `outage` holds what the owner remembers while the member cannot commit. `overdue` tracks the affected producers,
-//!   `wanted` has the rules for what responses say about them, and `pending` applies these rules to one response.
-//!   `orphans` keeps the pending names that outlive their sessions, and `recovery` covers the time after an outage.
 
 mod batches;
 mod commands;
