@@ -10,7 +10,7 @@ use Bound::{AtLeast, AtMost};
 use Statistic::{Max, Median, RatioTo, RatioToFiveMembers};
 
 /// The goals of a raftlookupd cluster with three members.
-const GOALS: [(&str, Statistic, Bound); 27] = [
+const GOALS: [(&str, Statistic, Bound); 28] = [
     ("register-64 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-512 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-1-leader p50 ms", RatioTo(Etcd), AtMost(0.5)),
@@ -42,6 +42,11 @@ const GOALS: [(&str, Statistic, Bound); 27] = [
         AtLeast(1.0),
     ),
     ("fleet-connect 10000 s", RatioTo(Nsqlookupd), AtMost(1.0)),
+    (
+        "fleet-all-connect 10000 s",
+        RatioTo(Nsqlookupd),
+        AtMost(1.0),
+    ),
     ("fleet-stop 1 s", Median, AtMost(1.0)),
     ("fleet-stop 1000 s", Median, AtMost(3.0)),
     ("channels-apply 1000 s", Median, AtMost(10.0)),

@@ -39,6 +39,8 @@ pub(crate) enum Scenario<'a> {
     Registry(RegistrySize),
     /// This many nsqds with the same topics: connected at once, then queried.
     Fleet(usize),
+    /// A fleet of this many nsqds, each of which connects to every lookupd.
+    ConnectingFleet(usize),
     /// A fleet of this many nsqds that connects to a member without a quorum.
     PendingFleet(usize),
     /// A fleet of this many nsqds that stops while one lookupd is down.
@@ -63,6 +65,7 @@ impl fmt::Display for Scenario<'_> {
             Scenario::Registrations => formatter.write_str("registrations"),
             Scenario::Registry(size) => write!(formatter, "a {size} registry"),
             Scenario::Fleet(nsqds) => write!(formatter, "a fleet of {nsqds} nsqds"),
+            Scenario::ConnectingFleet(nsqds) => write!(formatter, "{nsqds} connecting nsqds"),
             Scenario::PendingFleet(nsqds) => write!(formatter, "{nsqds} pending nsqds"),
             Scenario::StoppingFleet(nsqds) => write!(formatter, "{nsqds} stopping nsqds"),
             Scenario::Channels(nsqds) => write!(formatter, "declared channels on {nsqds} nsqds"),
@@ -87,6 +90,7 @@ impl<'a> Scenario<'a> {
         let mut all = vec![Scenario::Registrations];
         all.extend(sizes.iter().copied().map(Scenario::Registry));
         all.extend(fleets.iter().copied().map(Scenario::Fleet));
+        all.extend(fleets.iter().copied().map(Scenario::ConnectingFleet));
         all.extend(fleets.iter().copied().map(Scenario::PendingFleet));
         all.extend(fleets.iter().copied().map(Scenario::StoppingFleet));
         all.extend(fleets.iter().copied().map(Scenario::Channels));
@@ -123,6 +127,9 @@ impl<'a> Scenario<'a> {
                 .to_vec(),
             (Scenario::Registry(size), _) => registry::workloads(kind, size),
             (Scenario::Fleet(_), _) => fleet::workloads(kind),
+            (Scenario::ConnectingFleet(_), _) if kind.is_lookupd() => {
+                vec![fleet::ALL_CONNECT_WORKLOAD]
+            }
             (Scenario::PendingFleet(_), _) if kind.is_lookupd() => {
                 vec![fleet::ALL_PENDING_WORKLOAD]
             }
@@ -136,6 +143,7 @@ impl<'a> Scenario<'a> {
             (Scenario::Repairs(_), TargetKind::Raftlookupd) => vec![repairs::WORKLOAD],
             (
                 Scenario::PendingFleet(_)
+                | Scenario::ConnectingFleet(_)
                 | Scenario::StoppingFleet(_)
                 | Scenario::Channels(_)
                 | Scenario::Repairs(_)
@@ -156,6 +164,7 @@ impl<'a> Scenario<'a> {
             Scenario::Registrations => register_new_names(context).await,
             Scenario::Registry(size) => registry::run(context, size).await,
             Scenario::Fleet(nsqds) => fleet::run(context, nsqds).await,
+            Scenario::ConnectingFleet(nsqds) => fleet::run_all_connect(context, nsqds).await,
             Scenario::PendingFleet(nsqds) => fleet::run_all_pending(context, nsqds).await,
             Scenario::StoppingFleet(nsqds) => fleet::run_stop(context, nsqds).await,
             Scenario::Channels(nsqds) => channels::run(context, nsqds).await,

@@ -17,6 +17,7 @@ const LOOKUP_WORKLOAD: &str = "fleet-lookup";
 const CHURN_WORKLOAD: &str = "fleet-churn";
 const CHURN_ALL_TOPICS_WORKLOAD: &str = "fleet-churn-every";
 const PENDING_WORKLOAD: &str = "fleet-pending";
+pub(super) const ALL_CONNECT_WORKLOAD: &str = "fleet-all-connect";
 pub(super) const ALL_PENDING_WORKLOAD: &str = "fleet-all-pending";
 pub(super) const STOP_WORKLOAD: &str = "fleet-stop";
 
@@ -229,6 +230,15 @@ async fn connect_to_all(target: &Target, nsqds: usize) -> Result<(Vec<Session>, 
         wait_until_listed(member.http, &last_topic_path(), nsqds).await?;
     }
     Ok(sessions.into_iter().flatten().unzip())
+}
+
+/// Measures the start of a fleet as it is usually deployed.
+pub(super) async fn run_all_connect(context: &mut ScenarioContext<'_>, nsqds: usize) -> Result<()> {
+    let started = Instant::now();
+    let (_sessions, failures) = connect_to_all(&context.target, nsqds).await?;
+    context.record_elapsed(ALL_CONNECT_WORKLOAD, "s", started);
+    record_failures(context, ALL_CONNECT_WORKLOAD, &failures);
+    Ok(())
 }
 
 /// Measures how long the remaining lookupds list nsqds that stop while one lookupd is down.
