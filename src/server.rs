@@ -256,6 +256,7 @@ impl Member {
         let config = |data_path| node_config(&self.config, peers, data_path);
         let (node, dir, lock) = start_node(data_path, config, &self.owner, &peers.startup).await?;
         self.service_lock = lock;
+        log_summary(&self.config, &node);
         self.security_settings.publish(&node);
         self.started = Some(node.clone());
         if let Some(repair) = &self.repair {
@@ -315,6 +316,25 @@ impl Member {
             tracing::info!("stopped");
         }
     }
+}
+
+/// Says what this member is, because several single members look like a cluster until they disagree.
+fn log_summary(config: &Config, node: &NodeHandle) {
+    let status = node.status();
+    // A member that has yet to join knows the others only from its configuration.
+    let members = match status.members.len() {
+        0 => status.initial_cluster.len(),
+        known => known,
+    };
+    let kind = if members > 1 {
+        format!("one of {members} members, replicated")
+    } else {
+        "a single member, not replicated".into()
+    };
+    let settings = config
+        .missing_settings_advice()
+        .unwrap_or("it has the recommended settings");
+    tracing::info!("MEMBER: {} is {kind}; {settings}", config.name());
 }
 
 fn connection_limiter(

@@ -112,7 +112,8 @@ Run a member:
 
 For a cluster of three, run this on host1, and likewise for b on host2 and for c on host3:
   raftlookupd --name=a --data-path=/var/lib/raftlookupd --broadcast-address=host1 \\
-    --initial-cluster=a=host1:4162,b=host2:4162,c=host3:4162
+    --initial-cluster=a=host1:4162,b=host2:4162,c=host3:4162 \\
+    --nsqd-ack=receipt --repair-channels=on
 
 Inspect the registry:
   raftlookupd topics                list all topics

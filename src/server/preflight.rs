@@ -27,6 +27,9 @@ pub(super) fn prepare(config: &Config) -> Result<(InterfaceSecurity, Arc<Metrics
     data_path::check_spelling(config)?;
     tracing::info!("{}", version::nsqlookupd_line());
     tracing::info!("{}", version::raftlookupd_line());
+    if config.repair_allow.is_some() && !config.repair_channels {
+        tracing::warn!("--repair-allow has no effect without --repair-channels=on");
+    }
     let metrics = Arc::new(Metrics::new());
     let security = InterfaceSecurity::load(config, &metrics)?;
     Ok((security, metrics))

@@ -81,6 +81,11 @@ fn summary(config: &Config) -> String {
     let members: Vec<_> = members
         .map(|(name, address)| format!("{name}={address}"))
         .collect();
+    let replication = if members.len() > 1 {
+        format!("replicated among {} members", members.len())
+    } else {
+        "a single member, not replicated, unless its data path belongs to a cluster".into()
+    };
     let members = join_or(&members, ",", "none");
     let no_file = "no file was read; name one with --config";
     let switch = |is_on| if is_on { "on" } else { "off" };
@@ -88,6 +93,11 @@ fn summary(config: &Config) -> String {
         ["file", config.file().unwrap_or(no_file)],
         ["name", config.name()],
         ["initial cluster", &members],
+        ["replication", &replication],
+        [
+            "settings",
+            config.missing_settings_advice().unwrap_or("as recommended"),
+        ],
         [
             "cluster secret",
             switch(config.cluster_secret_file.is_some()),
