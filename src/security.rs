@@ -9,7 +9,6 @@
 //! - `issuers`: tells `init` which CA has issued a certificate.
 //! - `handshake`: accepts TLS handshakes. `describe` explains their errors.
 //! - `socket`: the connections of clients and members.
-//! - `settings_exchange`: reports this member's security settings to the other members.
 
 mod chain;
 pub(crate) mod describe;
@@ -18,7 +17,6 @@ mod handshake;
 pub(crate) mod issuers;
 mod pem;
 mod reload;
-pub(crate) mod settings_exchange;
 pub(crate) mod socket;
 pub(crate) mod system_cas;
 pub(crate) mod tls;

@@ -5,6 +5,7 @@ mod panics;
 mod peer_address;
 pub(crate) mod preflight;
 mod scheduled_backups;
+mod settings_exchange;
 pub mod signals;
 pub mod system_limits;
 pub(crate) mod systemd;
@@ -46,7 +47,6 @@ use crate::nsqd::repair::live::LiveEnvironment;
 use crate::nsqd::repair::{ChannelRepair, pause_file};
 use crate::nsqd::{IdentifyResponse, TcpState, connection};
 use crate::security::InterfaceSecurity;
-use crate::security::settings_exchange::LocalSecuritySettings;
 use crate::server::system_limits::{ConnectionLimits, raise_open_file_limit};
 use crate::server::systemd::SystemdNotifier;
 use crate::text::durations::{format_duration, unix_millis};
@@ -55,6 +55,7 @@ use data_path::{
 };
 use panics::PanicMonitor;
 use scheduled_backups::ScheduledBackups;
+use settings_exchange::SettingsExchange;
 
 /// How long the Raft node may take to shut down. All acknowledged data is on disk already.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -134,7 +135,7 @@ struct Member {
     metrics: Arc<Metrics>,
     owner: OwnerHandle,
     repair: Option<Arc<ChannelRepair>>,
-    security_settings: LocalSecuritySettings,
+    settings_exchange: SettingsExchange,
     /// The Raft node, as soon as it runs.
     started: Option<NodeHandle>,
     /// The Raft node, as soon as its registry may be served.
@@ -177,14 +178,14 @@ impl Member {
             tasks.spawn(repair.clone().run());
             repair
         });
-        let security_settings =
-            LocalSecuritySettings::new(&config, security.auth.clone(), metrics.clone());
+        let settings_exchange =
+            SettingsExchange::new(&config, security.auth.clone(), metrics.clone());
         Member {
             config,
             metrics,
             owner,
             repair,
-            security_settings,
+            settings_exchange,
             started: None,
             loaded,
             service_lock: None,
@@ -257,7 +258,7 @@ impl Member {
         let (node, dir, lock) = start_node(data_path, config, &self.owner, &peers.startup).await?;
         self.service_lock = lock;
         log_summary(&self.config, &node);
-        self.security_settings.publish(&node);
+        self.settings_exchange.publish(&node);
         self.started = Some(node.clone());
         if let Some(repair) = &self.repair {
             repair.open_data_path(&dir).await;
@@ -278,7 +279,7 @@ impl Member {
     }
 
     fn spawn_node_tasks(&self, node: &NodeHandle, tasks: &mut Tasks) {
-        tasks.spawn(self.security_settings.clone().run(node.clone()));
+        tasks.spawn(self.settings_exchange.clone().run(node.clone()));
         if let Some(schedule) = self.config.backup_schedule() {
             let backups = ScheduledBackups {
                 schedule,

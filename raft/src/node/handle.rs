@@ -437,7 +437,7 @@ impl NodeHandle {
     }
 
     /// Sets the security settings that this member reports to its peers.
-    pub fn report_security_settings(&self, settings: Vec<CommonSetting>) {
+    pub fn report_settings(&self, settings: Vec<CommonSetting>) {
         self.node.reports.settings.set_security(settings);
     }
 

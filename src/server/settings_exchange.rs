@@ -18,20 +18,20 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The security settings of this member.
 #[derive(Clone)]
-pub(crate) struct LocalSecuritySettings {
+pub(super) struct SettingsExchange {
     flags: Vec<CommonSetting>,
     auth: Option<Arc<AuthFile>>,
     /// Has the expiries of the certificates in use.
     metrics: Arc<Metrics>,
 }
 
-impl LocalSecuritySettings {
-    pub(crate) fn new(
+impl SettingsExchange {
+    pub(super) fn new(
         config: &Config,
         auth: Option<Arc<AuthFile>>,
         metrics: Arc<Metrics>,
-    ) -> LocalSecuritySettings {
-        LocalSecuritySettings {
+    ) -> SettingsExchange {
+        SettingsExchange {
             flags: from_config(config),
             auth,
             metrics,
@@ -39,7 +39,7 @@ impl LocalSecuritySettings {
     }
 
     /// Passes the current settings to the Raft node, from which the other members collect them.
-    pub(crate) fn publish(&self, node: &NodeHandle) {
+    pub(super) fn publish(&self, node: &NodeHandle) {
         let rules = self
             .auth
             .iter()
@@ -47,11 +47,11 @@ impl LocalSecuritySettings {
         let expiries = self.metrics.certificate_expiries().into_iter();
         let expiries = expiries.map(|(flag, seconds)| expiry_setting(flag, seconds));
         let settings = self.flags.iter().cloned().chain(rules).chain(expiries);
-        node.report_security_settings(settings.collect());
+        node.report_settings(settings.collect());
     }
 
     /// Runs for as long as the member does.
-    pub(crate) async fn run(self, node: NodeHandle) {
+    pub(super) async fn run(self, node: NodeHandle) {
         let mut logged = Vec::new();
         loop {
             tokio::time::sleep(COMPARE_INTERVAL).await;
