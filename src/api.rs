@@ -718,6 +718,9 @@ pub struct ClusterStatus {
     /// The member's repairs of channels. `null` without `--repair-channels=on`.
     #[serde(default)]
     pub repairs: Option<RepairStatus>,
+    /// Sentences that name the members whose repairs are off or fail. They do not affect the cluster's health.
+    #[serde(default)]
+    pub repair_warnings: Vec<String>,
 }
 
 /// The state of a member's repairs of channels.

@@ -178,8 +178,12 @@ impl Member {
             tasks.spawn(repair.clone().run());
             repair
         });
-        let settings_exchange =
-            SettingsExchange::new(&config, security.auth.clone(), metrics.clone());
+        let settings_exchange = SettingsExchange::new(
+            &config,
+            security.auth.clone(),
+            metrics.clone(),
+            repair.clone(),
+        );
         Member {
             config,
             metrics,

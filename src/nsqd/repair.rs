@@ -9,6 +9,7 @@
 //! - `scheduler` decides what is withheld, and when to visit which nsqd. PURE.
 //! - `visit` repairs the topics of one nsqd, and `slow_pauses` limits how many visits wait for a busy one.
 //! - `registry` finds out which channels a topic needs.
+//! - `warnings` tells operators at which members repairs are off or fail. PURE.
 //! - `environment` is all that the repair needs of the rest of the member. `live` implements it with the help of
 //!   `address` and `pause_file`, and the tests simulate it.
 //!
@@ -28,6 +29,7 @@ mod registry;
 mod scheduler;
 mod slow_pauses;
 mod visit;
+pub(crate) mod warnings;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -192,6 +194,10 @@ impl<E: Environment> ChannelRepair<E> {
 
     pub(crate) fn counts(&self) -> RepairCounts {
         self.scheduler.lock().counts()
+    }
+
+    pub(crate) fn count_unreachable(&self) -> usize {
+        self.scheduler.lock().failures().count()
     }
 
     pub(crate) fn status(&self) -> RepairStatus {

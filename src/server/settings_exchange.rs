@@ -1,5 +1,5 @@
-//! Reports this member's security settings and the expiries of its certificates to the other members, and logs when
-//! their settings differ.
+//! Reports this member's settings, the expiries of its certificates and the state of its repairs to the other members,
+//! and logs when their security settings differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +11,21 @@ use crate::auth::AuthFile;
 use crate::config::Config;
 use crate::config::security::{compare, from_access_rules, from_config};
 use crate::metrics::Metrics;
+use crate::nsqd::repair::ChannelRepair;
+use crate::nsqd::repair::warnings::repair_setting;
 use crate::security::expiry::expiry_setting;
 
 /// Interval between comparisons. The auth file may change while the member runs.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The security settings of this member.
+/// What this member reports.
 #[derive(Clone)]
 pub(super) struct SettingsExchange {
     flags: Vec<CommonSetting>,
     auth: Option<Arc<AuthFile>>,
     /// Has the expiries of the certificates in use.
     metrics: Arc<Metrics>,
+    repair: Option<Arc<ChannelRepair>>,
 }
 
 impl SettingsExchange {
@@ -30,11 +33,13 @@ impl SettingsExchange {
         config: &Config,
         auth: Option<Arc<AuthFile>>,
         metrics: Arc<Metrics>,
+        repair: Option<Arc<ChannelRepair>>,
     ) -> SettingsExchange {
         SettingsExchange {
             flags: from_config(config),
             auth,
             metrics,
+            repair,
         }
     }
 
@@ -47,7 +52,12 @@ impl SettingsExchange {
         let expiries = self.metrics.certificate_expiries().into_iter();
         let expiries = expiries.map(|(flag, seconds)| expiry_setting(flag, seconds));
         let settings = self.flags.iter().cloned().chain(rules).chain(expiries);
-        node.report_settings(settings.collect());
+        let repairs = repair_setting(
+            self.repair
+                .as_ref()
+                .map(|repair| repair.count_unreachable()),
+        );
+        node.report_settings(settings.chain([repairs]).collect());
     }
 
     /// Runs for as long as the member does.

@@ -72,6 +72,7 @@ fn an_nsqd_is_listed_for_a_topic_only_once_it_is_safe_to_consume() {
 #[test]
 fn without_the_setting_a_member_visits_no_nsqd() {
     let member = start(&["--repair-channels=off"]);
+    member.wait_for_log("a single member, not replicated; add --repair-channels=on");
     let nsqd = ImitatedNsqd::start(&member, &["orders"]);
     member.post_with_retry("/declare?set=shop&topic=orders&channel=a");
     assert!(member.lists("orders", &["127.0.0.1"]));
@@ -426,4 +427,29 @@ fn a_member_with_an_old_registry_withholds_any_new_topic_and_the_ping_after_it()
         nsqd.command("PING").unwrap();
         !is_listed()
     });
+}
+
+#[test]
+fn the_status_of_one_member_shows_where_repairs_are_off_or_fail() {
+    let mut cluster = Cluster::prepare(3, &["--repair-channels=on", "--nsqd-ack=receipt"]);
+    cluster.members[2].add_flag("--repair-channels=off");
+    cluster.start_and_wait();
+    let [asked, failing, off] = &cluster.members[..] else {
+        unreachable!()
+    };
+    asked.wait_for_log("members, replicated; it has the recommended settings");
+    off.wait_for_log("members, replicated; add --repair-channels=on");
+    let wait_for_warning = |text: String| {
+        wait_until(&text, || {
+            let stdout = asked.cli("status").stdout;
+            stdout.contains(&text) && stdout.ends_with("\nhealthy\n")
+        });
+    };
+    wait_for_warning(format!("repairs are off at {} but on at", off.name));
+    assert!(!asked.cli("status").stdout.contains("repairs fail"));
+    failing.post_with_retry("/channel/create?topic=orders&channel=a");
+    failing.wait_until_lists("orders", &[]);
+    let mut nsqd = FakeNsqd::announce(failing.tcp_port, free_port(), free_port());
+    nsqd.register_with_retry("orders", "");
+    wait_for_warning(format!("repairs fail at {}, so", failing.name));
 }

@@ -19,7 +19,7 @@ Example:
   raftlookupd status --endpoints=host1:4161,host2:4161
 STATE: up, unreachable, cut-off (it responds to this command, but not to its peers), behind (it has not caught up),
 alarm (it reports a problem of its own) or not-joined. Only a member in --endpoints can be shown as cut-off.
-JSON fields: those of /cluster/members, and healthy, complaints, warnings, failure_tolerance,
+JSON fields: those of /cluster/members, and healthy, complaints, warnings, repair_warnings, failure_tolerance,
 pending_registrations (a count for each member that has some), registry {topics, channels, producers} and
 gaps (those of /gaps, which do not change the exit status; null if they are unknown).
 Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.";
@@ -148,6 +148,7 @@ impl Report {
                 json!(self.pending_by_member()),
             );
             fields.insert("warnings".into(), json!(self.warnings()));
+            fields.insert("repair_warnings".into(), json!(self.status.repair_warnings));
             fields.insert(
                 "failure_tolerance".into(),
                 json!(self.health.failure_tolerance),
@@ -171,7 +172,7 @@ impl Report {
         let tolerance = tolerance.as_deref().unwrap_or("-");
         let mut text = format!("{table}\nregistry: {size}\nfailure tolerance: {tolerance}\n");
         text.extend(self.members.body.feature_level_line());
-        for warning in self.warnings() {
+        for warning in self.warnings().into_iter().chain(&status.repair_warnings) {
             text += &format!("warning: {}\n", escape(warning));
         }
         if let Some(gaps @ [_, ..]) = self.gaps.as_deref() {
