@@ -721,6 +721,10 @@ pub struct ClusterStatus {
     /// Sentences that name the members whose repairs are off or fail. They do not affect the cluster's health.
     #[serde(default)]
     pub repair_warnings: Vec<String>,
+    /// The number of connections that the member has refused since it started: because of an allow-list, a limit, or an
+    /// invalid V1 command.
+    #[serde(default)]
+    pub refused_connections: u64,
 }
 
 /// The state of a member's repairs of channels.

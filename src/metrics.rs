@@ -96,6 +96,10 @@ impl Metrics {
         self.sessions.record(event);
     }
 
+    pub(crate) fn count_session_events(&self, event: SessionEvent) -> u64 {
+        self.sessions.count(event)
+    }
+
     pub(crate) fn record_repair(&self, result: RepairResult) {
         self.repairs.record(result);
     }

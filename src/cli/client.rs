@@ -70,8 +70,7 @@ const OPTIONAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What to do if the endpoints belong to different clusters.
-pub(super) const MIXED_CLUSTERS_ADVICE: &str =
-    "Correct --endpoints, or compare --initial-cluster of all members.";
+pub(super) const MIXED_CLUSTERS_ADVICE: &str = "Correct --endpoints, or compare --initial-cluster of all members: without it, each is a cluster of its own.";
 
 /// Timeout for reading the state before or after a change. It allows for one endpoint that hangs.
 const CURRENT_STATE_TIMEOUT: Duration = Duration::from_secs(4);

@@ -65,6 +65,12 @@ pub(super) struct SessionMetrics {
 }
 
 impl SessionMetrics {
+    pub(super) fn count(&self, event: SessionEvent) -> u64 {
+        self.events
+            .get(event as usize)
+            .map_or(0, |count| count.load(Ordering::Relaxed))
+    }
+
     pub(super) fn record(&self, event: SessionEvent) {
         if let Some(count) = self.events.get(event as usize) {
             count.fetch_add(1, Ordering::Relaxed);

@@ -238,6 +238,11 @@ impl ConnectionLimiter {
         self.0.fair_share.lock().open_count()
     }
 
+    /// The number of connections that were refused at a limit, or by the allowlist.
+    pub(crate) fn count_refused(&self) -> u64 {
+        self.0.refused.load(Ordering::Relaxed) + self.0.not_allowed.load(Ordering::Relaxed)
+    }
+
     /// The numbers of evicted, refused and disallowed connections, with their metric labels.
     pub(crate) fn denied_counts(&self) -> [(&'static str, u64); 3] {
         [

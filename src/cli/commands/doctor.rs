@@ -53,7 +53,7 @@ Each finding comes with advice, and ends with one of these kinds:
   lists-differ       The members were started with different values of --initial-cluster.
   cluster            A member reports a problem of its cluster.
   member-address     nsqds may be unable to fetch channels from the address that a member announces.
-  security-differs   A member has other tokens, allow-lists or TLS settings.
+  security-differs   A member has other tokens, or lacks an allow-list or TLS. The lists are not compared.
   channels-refused   The members require a token for /channels, which nsqd cannot send.
 
 These kinds are warnings:
@@ -64,7 +64,8 @@ These kinds are warnings:
   negative-depth     An nsqd has miscounted the messages of a queue after a crash.
   dead-lookupd       An nsqd still dials a lookupd that is no member, and does not respond or resolve.
   repair-waiting     Topics of an nsqd are not listed yet, because members are creating their channels.
-  repairs-off        A lookupd lacks --repair-channels=on, although members have it.
+  repairs-off        A member lacks --repair-channels=on, although others have it.
+  other-lookupd      An nsqd also uses an nsqlookupd, or a member of a separate cluster.
 
 Any client can register any address, so the doctor only connects to an nsqd's TCP port and lookupds, and reads
 from its HTTP port. It sends no token, follows no redirects, reads at most 8 MiB, and skips link-local and
@@ -109,6 +110,7 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     }
     findings.extend(repairs::check_unreachable(&survey));
     warnings.extend(repairs::check_settings(&survey));
+    warnings.extend(repairs::check_other_lookupds(&survey));
     let mut found_queues = on_nsqds.queues();
     warnings.extend(repairs::take_waiting_topics(&survey, &mut found_queues));
     for queue in found_queues {
@@ -164,13 +166,27 @@ fn report(
         .collect();
     let checked = describe_checked(survey);
     let json_result = json!({ "checked": checked, "findings": findings, "warnings": sentences });
-    text += &if findings.is_empty() {
+    text += &if findings.is_empty() && survey.nsqds.is_empty() {
+        format!(
+            "no nsqd is registered: checked {checked}\n  If an nsqd is running, check its --lookupd-tcp-address and --broadcast-address, and its log.\n"
+        )
+    } else if findings.is_empty() {
         let other = if warnings.is_empty() { "" } else { " else" };
         format!("nothing{other} is wrong: {checked}\n")
     } else {
         findings.iter().map(Finding::to_text).collect()
     };
     print_result(output, &json_result, &text)?;
+    for member in survey
+        .reports()
+        .filter(|member| member.refused_connections > 0)
+    {
+        let connections = pluralize(member.refused_connections as usize, "connection");
+        print_note(&format!(
+            "note: {} has refused {connections} since its start; its log names the clients and the reasons",
+            escape(&member.name)
+        ));
+    }
     if let Some(note) = repairs::note(survey) {
         print_note(&note);
     }

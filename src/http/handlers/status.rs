@@ -8,6 +8,7 @@ use crate::api::{ClusterStatus, Info, StatusMember};
 use crate::http::SharedState;
 use crate::http::error::HttpError;
 use crate::http::response::ApiResponse;
+use crate::metrics::SessionEvent;
 use crate::nsqd::repair::warnings::repair_warnings;
 use crate::version;
 
@@ -65,6 +66,11 @@ pub(in crate::http) async fn cluster_status(
         pending_registrations: state.owner.counts().pending,
         repairs: state.repair.as_ref().map(|repair| repair.status()),
         repair_warnings: repair_warnings(&node.settings_by_member()),
+        refused_connections: state.tcp_limiter.count_refused()
+            + state.http_limiter.count_refused()
+            + state
+                .metrics
+                .count_session_events(SessionEvent::ProtocolError),
         committed_events: status.committed_events,
         staleness_ms: node.staleness().as_millis() as u64,
         topics: totals.topics,

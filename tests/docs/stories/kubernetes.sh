@@ -11,7 +11,7 @@ for text in 'helm install lookup' 'aliases.service' 'ips=$(' '--replicas=1' 'ena
   skip "$text" 'needs Kubernetes'
 done
 cluster
-shows 'alias rl=' -x 'nothing is wrong: 3 members and 0 nsqds'
+shows 'alias rl=' -x 'no nsqd is registered: checked 3 members and 0 nsqds'
 run 'rl cluster add'
 run 'rl cluster remove'
 run 'rl nsqds update'

@@ -142,3 +142,14 @@ fn a_declared_channel_is_reported_while_it_is_deleted() {
     apply();
     run_cli(&ports, &["doctor"]).expect_code(0);
 }
+
+#[test]
+fn a_cluster_that_refuses_its_only_nsqd_gets_no_all_clear() {
+    let member = Member::start_single(&[]);
+    assert!(!member.cli("doctor").stderr.contains("refused"));
+    let mut nsqd = FakeNsqd::connect(member.tcp_port).unwrap();
+    assert_contains(&nsqd.identify("").unwrap(), "E_BAD_BODY");
+    let output = member.cli("doctor").expect_code(0);
+    assert!(output.stdout.starts_with("no nsqd is registered"));
+    assert_contains(&output.stderr, "has refused 1 connection ");
+}

@@ -125,6 +125,7 @@ async fn fetch_member_report(
         http_address,
         tcp_listen_address: status.tcp_listen_address.clone(),
         repairs: status.repairs.clone(),
+        refused_connections: status.refused_connections,
         channels_error: channels.err(),
     })
 }

@@ -116,6 +116,7 @@ pub(super) struct MemberReport {
     pub(super) channels_error: Option<ChannelsError>,
     /// `None` without `--repair-channels=on`.
     pub(super) repairs: Option<RepairStatus>,
+    pub(super) refused_connections: u64,
 }
 
 impl MemberReport {

@@ -48,20 +48,32 @@ pub(crate) fn check_unreachable(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// Returns a warning for each lookupd that lists nsqds without repairing them, if any member does repair them.
+/// Returns a warning for each member that lists nsqds without repairing them, if any member does repair them.
 pub(crate) fn check_settings(survey: &Survey) -> Vec<Finding> {
     if !has_repairs(survey) {
         return Vec::new();
     }
-    let problem = || {
-        "lists nsqds before their new topics have their channels, so messages can be missed"
-            .to_string()
-    };
+    let problem =
+        "lists nsqds before their new topics have their channels, so messages can be missed";
+    let advice = format!("Restart this member with {SETTING}.");
     let members: BTreeSet<&String> = survey
         .reports()
         .filter(|report| report.repairs.is_none())
         .map(|report| &report.name)
         .collect();
+    members
+        .into_iter()
+        .map(|name| Finding::new("repairs-off", name, problem.into(), &advice))
+        .collect()
+}
+
+/// Returns a warning for each lookupd of the nsqds that is no member. Its V1 port does not show which program it is.
+pub(crate) fn check_other_lookupds(survey: &Survey) -> Vec<Finding> {
+    let clusters: BTreeSet<&String> = survey.reports().map(|report| &report.cluster_id).collect();
+    // Separate clusters among the endpoints are a finding. Beside a cluster without repairs, an nsqlookupd does no harm.
+    if clusters.len() > 1 || survey.member_count() > 1 && !has_repairs(survey) {
+        return Vec::new();
+    }
     let others: BTreeSet<&String> = survey
         .nsqds
         .iter()
@@ -70,19 +82,13 @@ pub(crate) fn check_settings(survey: &Survey) -> Vec<Finding> {
         .filter(|entry| entry.member.is_none() && !entry.is_unreachable && !entry.is_uncertain)
         .map(|entry| &entry.address)
         .collect();
-    let member_advice = format!("Restart this member with {SETTING}.");
-    let other_advice = format!(
-        "This lookupd is no member. Unless it runs with {SETTING}, finish the migration to this cluster. It may know \
-         nsqds that the members shut out, so before you stop it, run raftlookupd nsqds check with its HTTP address and \
-         the members' as --endpoints."
-    );
-    let members = members
+    let problem = "is no member: an nsqlookupd lists nsqds without repairs, and a separate cluster brings back deleted channels";
+    let advice = "Finish the migration to one cluster. This lookupd may know nsqds that the members shut out, so before you \
+                  stop it, run raftlookupd nsqds check with its HTTP address and the members' as --endpoints.";
+    others
         .into_iter()
-        .map(|name| Finding::new("repairs-off", name, problem(), &member_advice));
-    let others = others
-        .into_iter()
-        .map(|address| Finding::new("repairs-off", address, problem(), &other_advice));
-    members.chain(others).collect()
+        .map(|address| Finding::new("other-lookupd", address, problem.into(), advice))
+        .collect()
 }
 
 /// Removes the problems that a repair in progress explains, and returns one warning in their place.
@@ -199,12 +205,12 @@ mod tests {
     }
 
     #[test]
-    fn lookupds_without_repairs_are_named_only_if_others_have_them() {
+    fn members_without_repairs_are_named_only_if_others_have_them() {
         let on = || Some(RepairStatus::default());
         let mixed = survey([on(), None, on()]);
         let warnings = first_lines(&check_settings(&mixed));
         assert!(
-            matches!(&warnings[..], [b, old] if b.starts_with("b: ") && old.starts_with("old:4160: ")),
+            matches!(&warnings[..], [b] if b.starts_with("b: ")),
             "{warnings:?}"
         );
         assert_eq!(note(&mixed), None);
@@ -249,9 +255,20 @@ mod tests {
     fn an_address_that_may_lead_to_a_member_is_not_named() {
         let mut survey = survey([(); 3].map(|()| Some(RepairStatus::default())));
         survey.nsqds[0].members = Some(["a".into()].into());
-        assert_eq!(check_settings(&survey).len(), 1);
+        assert_eq!(check_other_lookupds(&survey).len(), 1);
         survey.nsqds[0].members = Some(["a".into(), "b".into()].into());
+        assert_eq!(check_other_lookupds(&survey), []);
+    }
+
+    #[test]
+    fn a_separate_cluster_is_not_said_to_lack_repairs() {
+        let mut survey = survey([(); 3].map(|()| Some(RepairStatus::default())));
         assert_eq!(check_settings(&survey), []);
+        assert!(
+            first_lines(&check_other_lookupds(&survey))[0].starts_with("old:4160: is no member")
+        );
+        survey.members[1].report.as_mut().unwrap().cluster_id = "other".into();
+        assert_eq!(check_other_lookupds(&survey), []);
     }
 
     #[test]
