@@ -54,6 +54,7 @@ use crate::logging::Log;
 use crate::logging::upstream;
 use crate::metrics::Metrics;
 use crate::net::accept::{ConnectionLimiter, accept_loop};
+use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::repair::ChannelRepair;
 use crate::security::socket::ClientTlsAcceptor;
@@ -252,6 +253,8 @@ pub(crate) struct AppState {
     pub(crate) backup_permits: Arc<Semaphore>,
     /// The sessions of nsqds.
     pub(crate) owner: OwnerHandle,
+    /// Finds out whether nsqds reach the address that this member announces.
+    pub(crate) broadcast_check: Arc<BroadcastCheck>,
     /// `None` if repairs are off.
     pub(crate) repair: Option<Arc<ChannelRepair>>,
     /// The Raft node, once its registry has loaded.

@@ -8,6 +8,7 @@
 //! - [`owner`] tracks what the sessions of this member have registered, compares that with what the registry records,
 //!   and proposes the difference. PURE.
 //! - `repair` stands between the connections and the owner, and gives new topics their channels before they are listed.
+//! - `broadcast_check` warns if nsqds never ask this member for channels.
 //! - `client` sends requests to the HTTP port of an nsqd, for commands and for members.
 
 use std::sync::Arc;
@@ -15,11 +16,13 @@ use std::sync::Arc;
 use crate::config::{AnnounceAllowList, NsqdAck};
 use crate::metrics::Metrics;
 use crate::net::accept::ConnectionLimiter;
+use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::repair::ChannelRepair;
 use crate::security::socket::ClientTlsAcceptor;
 use crate::version;
 
+pub(crate) mod broadcast_check;
 pub(crate) mod client;
 pub(crate) mod connection;
 pub(crate) mod handle;
@@ -41,6 +44,8 @@ pub(crate) struct TcpState {
     pub(crate) owner: OwnerHandle,
     /// The value of `--nsqd-ack`.
     pub(crate) nsqd_ack: NsqdAck,
+    /// Finds out whether nsqds reach the address that this member announces.
+    pub(crate) broadcast_check: Arc<BroadcastCheck>,
     /// `None` if repairs are off.
     pub(crate) repair: Option<Arc<ChannelRepair>>,
     /// Sent in response to IDENTIFY.

@@ -41,6 +41,7 @@ use crate::metrics::Metrics;
 use crate::net::accept::{ConnectionLimiter, LimiterConfig};
 use crate::net::address::join_host_port;
 use crate::net::listen;
+use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
 use crate::nsqd::repair::live::LiveEnvironment;
@@ -83,7 +84,14 @@ async fn run_with(
     let (mut security, metrics) = preflight::prepare(&config)?;
     let listeners = Listeners::bind(&config)?;
     let limits = raise_open_file_limit(config.repair_channels);
-    let mut member = Member::new(config, metrics, &security, limits, &mut tasks);
+    let mut member = Member::new(
+        config,
+        metrics,
+        &security,
+        limits,
+        listeners.http.port()?,
+        &mut tasks,
+    );
     let (tcp_state, app_state) = member.server_states(&listeners, limits, &security, log)?;
     let peer_address = listeners.peers.as_ref().map(local_address).transpose()?;
     if let Some(address) = peer_address {
@@ -135,6 +143,7 @@ struct Member {
     metrics: Arc<Metrics>,
     owner: OwnerHandle,
     repair: Option<Arc<ChannelRepair>>,
+    broadcast_check: Arc<BroadcastCheck>,
     settings_exchange: SettingsExchange,
     /// The Raft node, as soon as it runs.
     started: Option<NodeHandle>,
@@ -149,6 +158,7 @@ impl Member {
         metrics: Arc<Metrics>,
         security: &InterfaceSecurity,
         limits: ConnectionLimits,
+        http_port: u16,
         tasks: &mut Tasks,
     ) -> Member {
         let (loaded, node) = watch::channel(None);
@@ -178,17 +188,23 @@ impl Member {
             tasks.spawn(repair.clone().run());
             repair
         });
+        let broadcast_check = Arc::new(BroadcastCheck::new(join_host_port(
+            config.broadcast_address(),
+            http_port,
+        )));
         let settings_exchange = SettingsExchange::new(
             &config,
             security.auth.clone(),
             metrics.clone(),
             repair.clone(),
+            broadcast_check.clone(),
         );
         Member {
             config,
             metrics,
             owner,
             repair,
+            broadcast_check,
             settings_exchange,
             started: None,
             loaded,
@@ -217,6 +233,7 @@ impl Member {
             owner: owner.clone(),
             nsqd_ack: config.nsqd_ack,
             repair: self.repair.clone(),
+            broadcast_check: self.broadcast_check.clone(),
             identify_response: IdentifyResponse {
                 broadcast_address: config.broadcast_address().into(),
                 hostname: config.hostname.clone(),
@@ -243,6 +260,7 @@ impl Member {
             backup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
             owner: owner.clone(),
             repair: self.repair.clone(),
+            broadcast_check: self.broadcast_check.clone(),
             watch_limiter: watch_limiter(limits.http),
             tcp_limiter,
             http_limiter,

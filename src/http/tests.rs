@@ -57,6 +57,7 @@ impl TestMember {
             request_limiter: None,
             auth: None,
             repair: None,
+            broadcast_check: Arc::default(),
             log,
             metrics: metrics.clone(),
             response_pools: ResponsePools::default(),

@@ -18,8 +18,9 @@ use crate::logging::upstream;
 use crate::metrics::{CommandKind, CommandResult, Metrics, SessionEvent};
 use crate::net::accept::{ConnectionPermit, accept_loop};
 use crate::nsqd::TcpState;
+use crate::nsqd::broadcast_check::CreationDetector;
 use crate::nsqd::handle::{CommandOutcome, OpenSession};
-use crate::nsqd::owner::{CloseReason, Register, SessionId, Verdict};
+use crate::nsqd::owner::{CloseReason, Listing, Register, SessionId, Verdict};
 use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
 use crate::nsqd::repair::Target;
 use crate::security::socket::Socket;
@@ -83,6 +84,7 @@ async fn serve(
         deferred_action: None,
         must_drain_responses: false,
         command_deadline: None,
+        creations: CreationDetector::default(),
     };
     let stopped = connection.run(stop).await;
     if !stopped {
@@ -157,6 +159,7 @@ struct Connection {
     must_drain_responses: bool,
     /// Deadline for an unidentified client's next command.
     command_deadline: Option<Instant>,
+    creations: CreationDetector,
 }
 
 impl Connection {
@@ -211,6 +214,7 @@ impl Connection {
                         return false;
                     }
                     output.clear();
+                    self.creations.on_response(Instant::now());
                 }
             }
         }
@@ -240,6 +244,7 @@ impl Connection {
                 return false;
             }
             let action = self.check_announce_allow(action);
+            self.check_broadcast_address(&action);
             if let Some(response) = self.execute(action, is_open).await {
                 if let QueuedResponse::Verdict(_, CommandOutcome::Waiting { is_throttled, .. }) =
                     response
@@ -271,6 +276,36 @@ impl Connection {
             "refused an nsqd: --announce-allow does not permit its broadcast address from this client"
         );
         Action::Fail(ProtocolError::AddressNotAllowed)
+    }
+
+    /// Must precede the command, after which its topic is no longer new.
+    fn check_broadcast_address(&mut self, action: &Action) {
+        let state = &self.state;
+        let Some(open) = self
+            .open_session
+            .as_ref()
+            .filter(|_| !state.broadcast_check.is_finished())
+        else {
+            return;
+        };
+        match action {
+            Action::Claim(topic, None) => {
+                // In this order, because a withheld topic can reach the owner at any moment.
+                let is_new = !state
+                    .repair
+                    .as_ref()
+                    .is_some_and(|repair| repair.is_withheld(open.session, topic))
+                    && state
+                        .owner
+                        .read(|owner, db| owner.listing(open.session, topic, db))
+                        != Listing::Registered;
+                self.creations.on_topic(Instant::now(), is_new);
+            }
+            Action::Ping if self.creations.on_ping(Instant::now()) => {
+                state.broadcast_check.warn_unless_finished()
+            }
+            _ => {}
+        }
     }
 
     /// Executes one command, and returns its response, if any.
@@ -541,6 +576,7 @@ mod tests {
             announce_allow: None,
             nsqd_ack: NsqdAck::Commit,
             repair: None,
+            broadcast_check: Arc::default(),
             owner: OwnerHandle::new(settings, node, metrics.clone()),
             metrics,
             identify_response: IdentifyResponse {

@@ -187,6 +187,10 @@ impl<E: Environment> ChannelRepair<E> {
         }
     }
 
+    pub(crate) fn is_withheld(&self, session: SessionId, topic: &str) -> bool {
+        self.scheduler.lock().is_withheld(session, topic)
+    }
+
     /// The nsqds whose REGISTER of this topic waits for a repair.
     pub(crate) fn withheld_nsqds(&self, topic: &str) -> BTreeSet<ProducerId> {
         self.scheduler.lock().withheld_nsqds(topic)

@@ -11,6 +11,7 @@ use crate::auth::AuthFile;
 use crate::config::Config;
 use crate::config::security::{compare, from_access_rules, from_config};
 use crate::metrics::Metrics;
+use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::repair::ChannelRepair;
 use crate::nsqd::repair::warnings::repair_setting;
 use crate::security::expiry::expiry_setting;
@@ -26,6 +27,7 @@ pub(super) struct SettingsExchange {
     /// Has the expiries of the certificates in use.
     metrics: Arc<Metrics>,
     repair: Option<Arc<ChannelRepair>>,
+    broadcast_check: Arc<BroadcastCheck>,
 }
 
 impl SettingsExchange {
@@ -34,12 +36,14 @@ impl SettingsExchange {
         auth: Option<Arc<AuthFile>>,
         metrics: Arc<Metrics>,
         repair: Option<Arc<ChannelRepair>>,
+        broadcast_check: Arc<BroadcastCheck>,
     ) -> SettingsExchange {
         SettingsExchange {
             flags: from_config(config),
             auth,
             metrics,
             repair,
+            broadcast_check,
         }
     }
 
@@ -57,7 +61,11 @@ impl SettingsExchange {
                 .as_ref()
                 .map(|repair| repair.count_unreachable()),
         );
-        node.report_settings(settings.chain([repairs]).collect());
+        node.report_settings(
+            settings
+                .chain([repairs, self.broadcast_check.setting()])
+                .collect(),
+        );
     }
 
     /// Runs for as long as the member does.
@@ -66,7 +74,9 @@ impl SettingsExchange {
         loop {
             tokio::time::sleep(COMPARE_INTERVAL).await;
             self.publish(&node);
-            let warnings = compare(&node.settings_by_member()).warnings;
+            let members = node.settings_by_member();
+            self.broadcast_check.finish_if_shared(&members);
+            let warnings = compare(&members).warnings;
             for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
                 tracing::warn!("{warning}");
             }

@@ -9,25 +9,25 @@ use crate::health::{CommonSetting, SettingMismatch};
 #[derive(Debug)]
 pub(crate) struct SettingsComparison {
     own: Vec<CommonSetting>,
-    /// This member's security settings. A difference in these is no alarm, so the caller of the crate compares them.
-    security: Mutex<Vec<CommonSetting>>,
+    /// The settings whose differences are no alarm, such as those of security. The caller of the crate compares them.
+    informative: Mutex<Vec<CommonSetting>>,
 }
 
 impl SettingsComparison {
     pub(crate) fn new(own: Vec<CommonSetting>) -> SettingsComparison {
         SettingsComparison {
             own,
-            security: Mutex::default(),
+            informative: Mutex::default(),
         }
     }
 
-    /// All settings of this member. Members of 0.2.0 ignore the security settings, which they do not know.
+    /// All settings of this member. Members of 0.2.0 ignore the informative settings, which they do not know.
     pub(crate) fn for_peers(&self) -> Vec<CommonSetting> {
-        [&self.own[..], &self.security.lock()].concat()
+        [&self.own[..], &self.informative.lock()].concat()
     }
 
-    pub(crate) fn set_security(&self, settings: Vec<CommonSetting>) {
-        *self.security.lock() = settings;
+    pub(crate) fn set_informative(&self, settings: Vec<CommonSetting>) {
+        *self.informative.lock() = settings;
     }
 
     /// Either member may have settings that the other does not know.

@@ -436,9 +436,9 @@ impl NodeHandle {
         self.node.reports.own_alarms()
     }
 
-    /// Sets the security settings that this member reports to its peers.
+    /// Sets further settings that this member reports to its peers, and whose differences raise no alarm.
     pub fn report_settings(&self, settings: Vec<CommonSetting>) {
-        self.node.reports.settings.set_security(settings);
+        self.node.reports.settings.set_informative(settings);
     }
 
     /// The name and the last reported settings of each member, including this one.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
+use axum::http::header::USER_AGENT;
 use raftlookupd_raft::storage::registry::db::{OwnedProducer, QueryContext};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
@@ -77,12 +78,18 @@ pub(in crate::http) async fn topics(
 /// GET /channels.
 pub(in crate::http) async fn channels(
     State(state): State<SharedState>,
+    headers: HeaderMap,
     client: ClientSocket,
     query: QueryParams,
     poll: LongPoll,
 ) -> Result<ApiResponse, HttpError> {
     let topic = query.require("topic")?;
     let consistency = Consistency::from_params(&query)?;
+    if let Some(user_agent) = headers.get(USER_AGENT) {
+        state
+            .broadcast_check
+            .on_channels_request(user_agent.as_bytes());
+    }
     serve(&state, &client, Listing::Channels(topic), consistency, poll).await
 }
 

@@ -277,7 +277,7 @@ impl Scheduler {
         need: impl Fn(SessionId, &str, bool) -> Need,
     ) {
         self.change(key, |nsqd, passed| {
-            nsqd.resolve_unknown(topic, need, passed)
+            nsqd.resolve_unknown(topic, need, passed);
         });
     }
 
@@ -479,6 +479,12 @@ impl Scheduler {
             .values()
             .filter(|nsqd| nsqd.is_connected())
             .filter_map(|nsqd| Some((&*nsqd.target, nsqd.failure()?)))
+    }
+
+    pub(super) fn is_withheld(&self, session: SessionId, topic: &str) -> bool {
+        self.nsqds
+            .get(&NsqdKey::Session(session))
+            .is_some_and(|nsqd| nsqd.withholds(topic))
     }
 
     pub(super) fn withheld_nsqds(&self, topic: &str) -> BTreeSet<ProducerId> {

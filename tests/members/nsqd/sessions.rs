@@ -1,6 +1,8 @@
 //! Tests that registrations at one member are visible at every member, how long the commands of a session take, and that
 //! oversized names do not reach the log. The scripts in `tests/owner/scripts/` test what a response means.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
@@ -160,4 +162,30 @@ fn a_session_with_many_topics_does_not_delay_others() {
         let stale = member.get("/lookup?topic=t7&consistency=stale").unwrap();
         assert!(stale.body.contains("h1"));
     });
+}
+
+#[test]
+fn only_a_member_that_no_nsqd_asks_for_channels_warns_of_its_broadcast_address() {
+    const WARNING: &str = "set --broadcast-address";
+    let [asked, unasked] = [(); 2].map(|()| Member::start_single(&[]));
+    let mut request = TcpStream::connect(("127.0.0.1", asked.http_port)).unwrap();
+    request
+        .write_all(b"GET /channels?topic=orders HTTP/1.0\r\nUser-Agent: Go-http-client/1.1\r\n\r\n")
+        .unwrap();
+    request.read_to_end(&mut Vec::new()).unwrap();
+    unasked.cli("doctor").expect_code(0);
+    let mut nsqds = [&unasked, &asked].map(|member| member.connect_nsqd("h1"));
+    for nsqd in nsqds.iter_mut().rev() {
+        nsqd.command_with_retry("PING");
+        nsqd.register("orders", "").unwrap();
+    }
+    wait_until("the warning", || {
+        let has_warned = unasked.log().contains(WARNING);
+        for nsqd in &mut nsqds {
+            nsqd.command_with_retry("PING");
+        }
+        has_warned
+    });
+    unasked.expect_log_count(WARNING, 1);
+    asked.expect_log_count(WARNING, 0);
 }
