@@ -44,6 +44,8 @@ struct History {
     /// The nsqds at which channels may miss messages.
     faulty: BTreeSet<usize>,
     paused_by_operator: BTreeSet<(usize, &'static str)>,
+    /// Those of these topics whose repair was cut short. No pause note resumes it, so they get only declared channels.
+    interrupted: BTreeSet<(usize, &'static str)>,
     /// The topics that had their channels from the start.
     complete: BTreeSet<(usize, &'static str)>,
 }
@@ -71,6 +73,7 @@ async fn run_history(seed: u64) {
         has_crashes: seed.is_multiple_of(2),
         faulty: BTreeSet::new(),
         paused_by_operator: BTreeSet::new(),
+        interrupted: BTreeSet::new(),
         complete: BTreeSet::new(),
     };
     start_working_nsqds(&history.world).await;
@@ -149,6 +152,7 @@ impl History {
             4 if self.has_crashes => {
                 let load_time = Duration::from_millis(self.random.between(0, 2_500));
                 world.restart_member(member, load_time).await;
+                self.note_interrupted_repairs();
                 world.run_for(self.random.between(0, 3_000)).await;
                 (0..WORKING_NSQDS).for_each(|nsqd| reconnect(&world, nsqd));
             }
@@ -190,6 +194,15 @@ impl History {
         }
     }
 
+    fn note_interrupted_repairs(&mut self) {
+        let state = self.world.state();
+        self.interrupted
+            .extend(self.paused_by_operator.iter().filter(|(nsqd, topic)| {
+                let channels = state.nsqds[*nsqd].channels(topic);
+                !channels.is_empty() && !LASTING_CHANNELS.iter().all(|name| channels.contains(name))
+            }));
+    }
+
     fn reconnect_all(&self) {
         let count = self.world.state().nsqds.len();
         for nsqd in 0..count {
@@ -202,6 +215,7 @@ impl History {
         let world = self.world.clone();
         (0..MEMBERS).for_each(|member| world.disconnect(nsqd, member));
         world.run_for(0).await;
+        self.note_interrupted_repairs();
         let mut state = world.state();
         state.nsqds[nsqd].restarts += 1;
         if self.random.percent_chance(50) {
@@ -302,7 +316,7 @@ impl History {
                         "{context}"
                     );
                 }
-                if !self.faulty.contains(&index) {
+                if !self.faulty.contains(&index) && !self.interrupted.contains(&key) {
                     assert!(
                         LASTING_CHANNELS
                             .iter()
