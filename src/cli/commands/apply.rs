@@ -29,8 +29,9 @@ const MAX_FILE_MIB: u64 = 16;
 /// Declares the topics and channels of a file, so that they exist before their first message
 ///
 /// An nsqd asks for the channels of a topic when it gets the first message of it. What is declared here
-/// gets that message, even if no consumer has connected yet. The names are also kept while no nsqd has
-/// them, for as long as the file declares them.
+/// then gets that message, even if no consumer has connected yet. A starting nsqd may not ask, which only
+/// members with --repair-channels=on make up for. The names are also kept while no nsqd has them, for as
+/// long as the file declares them.
 ///
 /// An nsqd that already has the topic does not ask again. It gets the channels from members that run
 /// with --repair-channels=on, or from this command with --on-nsqds.

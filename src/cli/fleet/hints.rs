@@ -45,7 +45,11 @@ pub(crate) async fn warn_of_gaps(cluster: &ClusterClient, declared: &Names, is_d
         print_gaps(gaps);
     } else if !is_dry_run {
         print_note("waiting for the members to create the channels on the nsqds");
-        print_gaps(wait_for_repairs(gaps, read).await);
+        let left = wait_for_repairs(gaps, read).await;
+        if left.as_ref().is_ok_and(Vec::is_empty) {
+            print_note("the members have created the channels");
+        }
+        print_gaps(left);
     }
 }
 

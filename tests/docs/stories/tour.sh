@@ -30,7 +30,7 @@ background '--channel=shipping -n 1'
 until [ "$(grep -scx 'order 1' "$output")" = 2 ]; do pause; done
 
 # Add and retire a channel
-shows 'raftlookupd apply -' 'waiting for the members'
+shows 'raftlookupd apply -' 'the members have created the channels'
 shows 'raftlookupd queues' '1/1    yes       no consumer on 1 nsqd'
 run 'raftlookupd channel delete'
 
