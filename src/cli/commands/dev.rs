@@ -22,6 +22,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use clap::Args;
+use hyper::StatusCode;
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::mpsc;
@@ -43,12 +44,12 @@ pub(crate) async fn run(dev: DevCommand) -> Result<(), CliError> {
         credentials.create_if_missing()?;
     }
     let stop = shutdown_signal(false)?;
-    let console = Console::new();
+    let console = Console::new(&plan);
     let spawned = plan.members.iter().map(|spec| spawn_member(&plan, spec));
     let started = spawned.collect::<Result<Vec<_>, _>>()?;
     let pids: Vec<u32> = started.iter().map(|process| process.pid).collect();
     console.print_block(&plan.member_table(&pids));
-    console.print_block(&plan.example_commands(&pids));
+    console.print_block(&plan.example_commands());
     let mut processes = JoinSet::new();
     for (index, process) in started.into_iter().enumerate() {
         processes.spawn(process.supervise(index, console, stop.clone()));
@@ -111,7 +112,7 @@ pub(crate) struct DevCommand {
     /// port of n1 is its TCP port plus 3
     #[arg(long)]
     pub(crate) secure: bool,
-    /// Flags to pass to every member, such as --log-level=debug
+    /// Flags to pass to every member, such as --log-level=info, which also shows HTTP requests
     #[arg(last = true, value_name = "MEMBER FLAGS")]
     pub(crate) member_flags: Vec<String>,
 }
@@ -208,25 +209,39 @@ async fn forward_output(reader: impl AsyncRead + Unpin, index: usize, console: C
     let mut line = Vec::new();
     while let Ok(1..) = reader.read_until(b'\n', &mut line).await {
         let text = String::from_utf8_lossy(&line);
-        // Hide log lines about our own status requests.
-        if !text.contains(STATUS_PATH) {
+        // This command's own requests are never shown.
+        if !text.contains(STATUS_PATH) && (console.shows_requests || !is_request_line(&text)) {
             console.print_member_line(index, text.trim_end());
         }
         line.clear();
     }
 }
 
+/// Whether a log line reports an HTTP request, as in `INFO: 200 GET /topics`.
+fn is_request_line(line: &str) -> bool {
+    let status = line
+        .split_once("INFO: ")
+        .and_then(|(_, message)| message.split_once(' '));
+    status.is_some_and(|(status, rest)| status.parse::<StatusCode>().is_ok() && rest.contains(" /"))
+}
+
 /// Prints to standard output.
 #[derive(Clone, Copy)]
 struct Console {
     use_colours: bool,
+    /// Requests would bury the messages about the cluster, so the user has to ask for them with a log level.
+    shows_requests: bool,
 }
 
 impl Console {
-    fn new() -> Console {
+    fn new(plan: &ClusterPlan) -> Console {
         let colours_allowed = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         Console {
             use_colours: colours_allowed && std::io::stdout().is_terminal(),
+            shows_requests: plan
+                .member_flags
+                .iter()
+                .any(|flag| flag.contains("-log-level")),
         }
     }
 

@@ -109,6 +109,7 @@ fn a_killed_member_is_restarted_by_the_printed_command() {
     assert_eq!(dev.stop_with_signal("TERM"), Some(0));
     let stdout = std::fs::read_to_string(stdout_path).unwrap();
     assert_contains(&stdout, "n2 was started by hand and is still running");
+    assert!(stdout.contains("MEMBER: n1") && !stdout.contains("POST /topic/create"));
     signal("TERM", by_hand.id());
     assert_eq!(by_hand.wait().unwrap().code(), Some(0));
     assert!(are_ports_closed(base_port));

@@ -125,12 +125,16 @@ impl Monitor {
             return None;
         }
         self.leader = Some((index, term));
-        let name = self.members.get(index).map_or("?", |member| &member.name);
+        let DevMember { name, state, .. } = self.members.get(index)?;
         Some(if self.has_had_leader {
             format!("{name} is the leader now (term {term})")
         } else {
             self.has_had_leader = true;
-            format!("ready: {name} is the leader (term {term})")
+            let advice = match state {
+                ProcessState::Child { pid } => format!("; to kill it: kill -9 {pid}"),
+                ProcessState::Down | ProcessState::StartedManually { .. } => String::new(),
+            };
+            format!("ready: {name} is the leader (term {term}){advice}")
         })
     }
 }
@@ -315,7 +319,10 @@ mod tests {
         assert!(!monitor.has_had_leader());
         let led_by_1 = observations([Some((1, 1)); 3]);
         let lines = monitor.observe(&led_by_1);
-        assert_eq!(lines, ["ready: n1 is the leader (term 1)"]);
+        assert_eq!(
+            lines,
+            ["ready: n1 is the leader (term 1); to kill it: kill -9 101"]
+        );
         assert_eq!(monitor.observe(&led_by_1), [""; 0]);
         assert!(monitor.has_had_leader());
 

@@ -163,42 +163,45 @@ impl ClusterPlan {
     }
 
     /// Commands to try.
-    pub(super) fn example_commands(&self, pids: &[u32]) -> String {
-        let address_flags = |flag: &str, port: fn(&MemberSpec) -> u16| {
-            let format = |member| format!(" {flag}={HOST}:{}", port(member));
-            self.members.iter().map(format).collect::<String>()
-        };
+    pub(super) fn example_commands(&self) -> String {
         let urls: Vec<_> = self
             .members
             .iter()
             .map(|member| self.client_url(member))
             .collect();
         let first_url = urls.first().map_or("", String::as_str);
-        let pid = pids.first().copied().unwrap_or(0);
-        // nsqadmin cannot send a token.
-        let (nsqadmin, lookup) = match &self.credentials {
-            Some(credentials) => (
-                String::new(),
-                credentials.example_commands(&self.program, &urls),
-            ),
-            None => {
-                let addresses = address_flags("--lookupd-http-address", |member| member.http_port);
-                let last = urls.last().map_or("", String::as_str);
-                let lookup = format!("curl '{last}/lookup?topic=orders'\n");
-                (format!("nsqadmin{addresses}\n    "), lookup)
-            }
+        let steps = match &self.credentials {
+            Some(credentials) => credentials.example_commands(&self.program, &urls),
+            None => curl_steps(&urls),
         };
         format!(
-            "  Try, in another terminal:\n\n    \
-             nsqd --data-path=$(mktemp -d) --broadcast-address={HOST}{}\n    \
-             {nsqadmin}\
-             curl -d hello 'http://{HOST}:4151/pub?topic=orders'\n    \
-             {lookup}    \
-             kill -9 {pid}\n\n  \
+            "  Try, in another terminal:\n\n    {steps}\n  \
+             With NSQ, from https://nsq.io/deployment/installing.html, point an nsqd at any member:\n\n    \
+             nsqd --data-path=$(mktemp -d) --broadcast-address={HOST} --lookupd-tcp-address={HOST}:{}\n\n  \
              The web UI is at {first_url}/ui. Press Ctrl-C to stop all members.\n",
-            address_flags("--lookupd-tcp-address", |member| member.tcp_port),
+            self.base_port
         )
     }
+}
+
+/// Writes at one member and reads at another, after the leader's death if the cluster can survive that.
+fn curl_steps(urls: &[String]) -> String {
+    let write = |url| format!("curl -X POST '{url}/channel/create?topic=orders&channel=billing'");
+    let read = |url| format!("curl -s '{url}/lookup?topic=orders'");
+    let steps = match urls {
+        [first, second, third, ..] => vec![
+            write(first),
+            "kill -9 PID    # the leader, which the line \"ready\" names".into(),
+            format!("{} || {}", read(second), read(third)),
+        ],
+        _ => urls
+            .first()
+            .map(write)
+            .into_iter()
+            .chain(urls.last().map(read))
+            .collect(),
+    };
+    steps.join("\n    ") + "\n"
 }
 
 /// The name of the member with this number, and of its directory in the data path.
