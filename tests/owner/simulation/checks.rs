@@ -868,6 +868,8 @@ impl World {
                 };
                 let is_still_wanted = is_still_wanted || (0..MEMBER_COUNT).any(holds);
                 if !is_still_wanted
+                    // After an earlier death, the member may have been present at the release.
+                    && self.checker.session_opened_at[node_index][producer] <= died
                     && died <= proposed_at
                     && released_or_ended + NAME_REMOVAL_TIMEOUT < self.now
                     && self.is_recorded(node_index, producer, name)
