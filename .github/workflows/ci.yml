@@ -56,7 +56,7 @@ jobs:
         run: |
           clients=$RUNNER_TEMP/clients
           python3 -m venv "$clients"
-          "$clients/bin/pip" install gnsq==1.0.2 pynsq==0.9.1
+          "$clients/bin/pip" install ansq==0.3.0 gnsq==1.0.2 pynsq==0.9.1
           npm install --prefix "$clients" nsqjs@0.13.0
           cargo build --manifest-path tests/fixtures/clients/tokio_nsq_consumer/Cargo.toml --target-dir "$clients/target"
           echo "$clients/bin" >>"$GITHUB_PATH"

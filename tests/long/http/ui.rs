@@ -22,7 +22,11 @@ fn the_ui_follows_the_cluster() {
 
     let page = format!("http://127.0.0.1:{}/ui", cluster.members[here].http_port);
     browser.open(&page);
-    browser.wait_for_texts(&["Healthy: all members are up to date", "3 of 3"]);
+    browser.wait_for_texts(&[
+        "Healthy: all members are up to date",
+        "3 of 3",
+        "repairs are off",
+    ]);
     browser.evaluate("document.querySelector('nav a[href=\"#/topics\"]').click()");
     browser.wait_for_texts(&["orders", "h1:4150", "1 topic"]);
     browser

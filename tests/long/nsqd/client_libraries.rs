@@ -55,6 +55,13 @@ fn assert_script_finds_producers(interpreter: &str, script: &str) {
 }
 
 #[test]
+fn ansq_finds_producers() {
+    if can_load_library("python3", "-c", "import ansq") {
+        assert_script_finds_producers("python3", "ansq_consumer.py");
+    }
+}
+
+#[test]
 fn gnsq_finds_producers() {
     if can_load_library("python3", "-c", "import gnsq") {
         assert_script_finds_producers("python3", "gnsq_consumer.py");
