@@ -15,4 +15,4 @@ on host4 eventually repairs_channels
 
 skip 'docker run' 'needs Docker'
 skip 'docker compose up' 'needs Docker; see tests/scripts/compose'
-skip 'docker compose kill' 'needs Docker; see tests/scripts/compose'
+skip 'docker compose down' 'needs Docker; see tests/scripts/compose'
