@@ -2,8 +2,8 @@
 //!
 //! Any client can send an IDENTIFY, so it must not be able to aim a member at other hosts. A member therefore uses the
 //! nsqd's broadcast address only inside the networks of `--repair-allow`, and otherwise the address that the session comes
-//! from. It never falls back from the first to the second, which may be a load balancer: one request there can reach the
-//! right nsqd, and the next one another.
+//! from. If the first resolves but does not respond, it does not try the second, which may be a load balancer: one request
+//! there can reach the right nsqd, and the next one another.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -336,6 +336,25 @@ fn a_source_address_and_port_that_two_nsqds_share_get_no_request() {
 }
 
 #[test]
+fn a_predecessor_from_before_a_restart_is_not_taken_for_a_second_nsqd() {
+    let mut member = start(&[]);
+    let http = TcpListener::bind("127.0.0.1:0").unwrap();
+    http.set_nonblocking(true).unwrap();
+    let http_port = http.local_addr().unwrap().port();
+    let mut old = FakeNsqd::announce_host(member.tcp_port, "old", 4150, http_port);
+    old.register_with_retry("orders", "a");
+    member.wait_until_lists("orders", &["old"]);
+    member.kill();
+    member.start_and_wait();
+    let mut new = FakeNsqd::announce_host(member.tcp_port, "new", 4150, http_port);
+    new.register_with_retry("orders", "");
+    wait_until("the visit", || {
+        http.accept().is_ok() || member.log().contains(FAILURE)
+    });
+    member.expect_log_count("also connects from there", 0);
+}
+
+#[test]
 fn a_pause_may_take_longer_than_other_requests() {
     let member = start(&[]);
     let nsqd = ImitatedNsqd::start(&member, &[]);

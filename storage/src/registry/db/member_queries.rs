@@ -140,22 +140,23 @@ impl RegistrationDb {
         }
     }
 
-    /// The producers with a connection that may still be open, and that `matches` accepts by its remote address and by
+    /// The producers with a connection to a present member that `matches` accepts by its remote address and by
     /// what the nsqd has announced.
     pub fn producers_connected_by(
         &self,
         matches: impl Fn(&str, &PeerInfo) -> bool,
     ) -> impl Iterator<Item = &ProducerId> {
         self.attachments
-            .values()
-            .map(|attachment| &attachment.row)
-            .filter(move |row| {
-                row.active && !row.is_leaving && matches(&row.remote_address, &row.info)
+            .iter()
+            .filter(move |(number, attachment)| {
+                let row = &attachment.row;
+                // The nsqd of an absent attachment may have stopped, and left its address to a successor.
+                row.active
+                    && !row.is_leaving
+                    && matches(&row.remote_address, &row.info)
+                    && self.is_present(**number)
             })
-            .filter(|row| {
-                self.member(row.member)
-                    .is_some_and(|member| member.away.is_none())
-            })
+            .map(|(_, attachment)| &attachment.row)
             .filter_map(|row| Some(&self.producers.get(&row.producer)?.row.id))
     }
 
