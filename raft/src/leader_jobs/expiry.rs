@@ -2,11 +2,12 @@
 //! ended, and names that were released there.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::{RegistrationDb, ReleasedCursor};
 use raftlookupd_storage::registry::values::UnixMillis;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::SCAN_PAGE_ROWS;
 use crate::cluster_state::leader_contact::LeaderContact;
@@ -19,6 +20,9 @@ use crate::timing::{EXPIRY_INTERVAL, PEER_SILENCE_TIMEOUT};
 use crate::write::proposer::Proposer;
 
 const MAX_EVENTS_PER_ENTRY: usize = 256;
+
+/// Without a pause, a fleet that stops would keep the leader scanning the registry.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Expires producers and names while this member leads.
 pub(crate) struct ExpiryTask {
@@ -45,6 +49,7 @@ impl ExpiryTask {
             if self.view.is_leader() && self.state.read(RegistrationDb::has_absent_attachments) {
                 self.expire_producers(cutoff).await;
                 self.expire_names().await;
+                sleep(MIN_SCAN_INTERVAL).await;
             }
         }
     }
