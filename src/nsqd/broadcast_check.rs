@@ -2,14 +2,14 @@
 //!
 //! They then cannot reach its `--broadcast-address`. The member cannot test that itself, because a container can always
 //! resolve its own name. An nsqd asks only when it creates a topic after its *greeting*: IDENTIFY, directly followed by the
-//! REGISTERs of all that it has. Any doubt about that leads to no warning.
+//! REGISTERs of all that it has.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use raftlookupd_raft::health::CommonSetting;
 
-/// An nsqd that sends nothing for this long after a response has finished its greeting.
+/// An nsqd that sends nothing for this long after a response has reported the topics of its start.
 const GREETING_PAUSE: Duration = Duration::from_millis(500);
 
 /// nsqd's timeout for its request for channels, which can arrive later than the REGISTER.
@@ -18,55 +18,72 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// nsqd sends Go's default. A request by `doctor` or curl proves nothing about nsqds.
 const NSQD_USER_AGENT: &[u8] = b"Go-http-client/";
 
+const ASKED_SETTING: &str = "the address at which nsqds have asked for channels";
+
 /// The check of one member.
 #[derive(Debug, Default)]
 pub(crate) struct BroadcastCheck {
     /// The `host:port` at which nsqds are told to ask.
     address: String,
-    is_finished: AtomicBool,
+    was_asked: AtomicBool,
+    has_warned: AtomicBool,
+    /// Members before 0.9.0 do not report whether they were asked.
+    has_older_peer: AtomicBool,
 }
 
 impl BroadcastCheck {
     pub(crate) fn new(address: String) -> Self {
         BroadcastCheck {
             address,
-            is_finished: AtomicBool::new(false),
+            ..BroadcastCheck::default()
         }
     }
 
-    pub(crate) fn is_finished(&self) -> bool {
-        self.is_finished.load(Ordering::Relaxed)
+    pub(super) fn may_warn(&self) -> bool {
+        ![&self.was_asked, &self.has_warned, &self.has_older_peer]
+            .iter()
+            .any(|flag| flag.load(Ordering::Relaxed))
     }
 
     pub(crate) fn on_channels_request(&self, user_agent: &[u8]) {
         if user_agent.starts_with(NSQD_USER_AGENT) {
-            self.is_finished.store(true, Ordering::Relaxed);
+            self.was_asked.store(true, Ordering::Relaxed);
         }
     }
 
     /// What this member reports to the others.
     pub(crate) fn setting(&self) -> CommonSetting {
+        let address = self
+            .was_asked
+            .load(Ordering::Relaxed)
+            .then(|| self.address.clone());
         CommonSetting {
-            flag: "the announced HTTP address".into(),
-            value: self.address.clone(),
+            flag: ASKED_SETTING.into(),
+            value: address.unwrap_or_default(),
         }
     }
 
-    /// Members that announce one address are behind a load balancer, which may send every request to another of them.
-    pub(crate) fn finish_if_shared(&self, members: &[(String, Vec<CommonSetting>)]) {
-        let own = self.setting();
-        if members
-            .iter()
-            .filter(|(_, settings)| settings.contains(&own))
-            .count()
-            > 1
-        {
-            self.is_finished.store(true, Ordering::Relaxed);
-        }
+    /// Members that announce one address are behind a load balancer, so a request to any of them counts for all.
+    pub(crate) fn on_reports(&self, members: &[(String, Vec<CommonSetting>)]) {
+        let reports = || {
+            members.iter().map(|(_, settings)| {
+                settings
+                    .iter()
+                    .find(|setting| setting.flag == ASKED_SETTING)
+            })
+        };
+        self.was_asked.fetch_or(
+            reports()
+                .flatten()
+                .any(|report| report.value == self.address),
+            Ordering::Relaxed,
+        );
+        self.has_older_peer
+            .store(reports().any(|report| report.is_none()), Ordering::Relaxed);
     }
 
-    pub(super) fn warn_unless_finished(&self) {
-        if !self.is_finished.swap(true, Ordering::Relaxed) {
+    pub(super) fn warn_once(&self) {
+        if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 address = self.address,
                 "nsqds create topics, but none has asked this member for their channels, which can therefore miss messages; \
@@ -80,7 +97,6 @@ impl BroadcastCheck {
 #[derive(Debug, Default)]
 pub(super) struct CreationDetector {
     responded_at: Option<Instant>,
-    has_greeted: bool,
     has_pinged: bool,
     created_at: Option<Instant>,
 }
@@ -92,11 +108,10 @@ impl CreationDetector {
 
     /// Handles the REGISTER of a topic without a channel.
     pub(super) fn on_topic(&mut self, now: Instant, is_new: bool) {
-        self.has_greeted |= self.has_pinged || self.follows_pause(now);
         if !is_new {
             // An nsqd that starts with topics registers them twice, and can be too busy to greet without a pause.
             self.created_at = None;
-        } else if self.has_greeted {
+        } else if self.follows_pause(now) {
             self.created_at.get_or_insert(now);
         }
     }
@@ -128,6 +143,7 @@ mod tests {
             (&[(1_000, true)][..], true),
             (&[(1, true), (2, false), (3_000, true)], true),
             (&[], false),
+            (&[(1_000, false), (1_001, true)], false),
             (&[(1_000, true), (14_999, true)], false),
             (&[(400, true), (800, true)], false),
             (&[(1_000, true), (1_001, false)], false),
@@ -150,15 +166,24 @@ mod tests {
     }
 
     #[test]
-    fn only_an_nsqd_or_a_shared_address_ends_the_check() {
-        let [a, b] = ["a:4161", "b:4161"].map(|address| BroadcastCheck::new(address.into()));
-        let members = [&a, &b, &b].map(|check| (String::new(), vec![check.setting()]));
-        for check in [&a, &b] {
-            check.on_channels_request(b"curl/8.0");
-            check.finish_if_shared(&members);
-        }
-        assert!(!a.is_finished() && b.is_finished());
-        a.on_channels_request(b"Go-http-client/1.1");
-        assert!(a.is_finished());
+    fn only_a_request_of_an_nsqd_to_the_same_address_ends_the_check() {
+        let checks = ["a:4161", "shared:4161", "shared:4161"]
+            .map(|address| BroadcastCheck::new(address.into()));
+        let may_warn = |has_older_peer: bool| {
+            let settings = checks
+                .iter()
+                .map(|check| vec![check.setting()])
+                .chain(has_older_peer.then(Vec::new));
+            let members = Vec::from_iter(settings.map(|settings| (String::new(), settings)));
+            checks.each_ref().map(|check| {
+                check.on_reports(&members);
+                check.may_warn()
+            })
+        };
+        assert_eq!(may_warn(true), [false; 3]);
+        checks[2].on_channels_request(b"curl/8.0");
+        assert_eq!(may_warn(false), [true; 3]);
+        checks[2].on_channels_request(b"Go-http-client/1.1");
+        assert_eq!(may_warn(false), [true, false, false]);
     }
 }

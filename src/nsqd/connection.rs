@@ -284,7 +284,7 @@ impl Connection {
         let Some(open) = self
             .open_session
             .as_ref()
-            .filter(|_| !state.broadcast_check.is_finished())
+            .filter(|_| state.broadcast_check.may_warn())
         else {
             return;
         };
@@ -302,7 +302,7 @@ impl Connection {
                 self.creations.on_topic(Instant::now(), is_new);
             }
             Action::Ping if self.creations.on_ping(Instant::now()) => {
-                state.broadcast_check.warn_unless_finished()
+                state.broadcast_check.warn_once();
             }
             _ => {}
         }

@@ -75,7 +75,7 @@ impl SettingsExchange {
             tokio::time::sleep(COMPARE_INTERVAL).await;
             self.publish(&node);
             let members = node.settings_by_member();
-            self.broadcast_check.finish_if_shared(&members);
+            self.broadcast_check.on_reports(&members);
             let warnings = compare(&members).warnings;
             for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
                 tracing::warn!("{warning}");

@@ -177,6 +177,8 @@ fn only_a_member_that_no_nsqd_asks_for_channels_warns_of_its_broadcast_address()
     let mut nsqds = [&unasked, &asked].map(|member| member.connect_nsqd("h1"));
     for nsqd in nsqds.iter_mut().rev() {
         nsqd.command_with_retry("PING");
+        // A topic counts as created only after a pause.
+        std::thread::sleep(Duration::from_secs(2));
         nsqd.register("orders", "").unwrap();
     }
     wait_until("the warning", || {
