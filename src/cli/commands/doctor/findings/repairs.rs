@@ -118,8 +118,9 @@ pub(crate) fn take_waiting_topics(survey: &Survey, queues: &mut [Queue<'_>]) -> 
         .iter_mut()
         .filter(|queue| repairable.contains(queue.topic))
     {
-        queue.problems.retain(|_, affected| {
-            affected.retain(|nsqd| !nsqds.contains(nsqd));
+        queue.problems.retain(|problem, affected| {
+            affected
+                .retain(|nsqd| *problem == QueueProblem::NegativeDepth || !nsqds.contains(nsqd));
             !affected.is_empty()
         });
     }
