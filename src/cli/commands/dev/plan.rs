@@ -170,16 +170,20 @@ impl ClusterPlan {
             .map(|member| self.client_url(member))
             .collect();
         let first_url = urls.first().map_or("", String::as_str);
+        let lookupds: String = self
+            .members
+            .iter()
+            .map(|member| format!(" --lookupd-tcp-address={HOST}:{}", member.tcp_port))
+            .collect();
         let steps = match &self.credentials {
             Some(credentials) => credentials.example_commands(&self.program, &urls),
             None => curl_steps(&urls),
         };
         format!(
             "  Try, in another terminal:\n\n    {steps}\n  \
-             With NSQ, from https://nsq.io/deployment/installing.html, point an nsqd at any member:\n\n    \
-             nsqd --data-path=$(mktemp -d) --broadcast-address={HOST} --lookupd-tcp-address={HOST}:{}\n\n  \
-             The web UI is at {first_url}/ui. Press Ctrl-C to stop all members.\n",
-            self.base_port
+             With NSQ, from https://nsq.io/deployment/installing.html, point an nsqd at the members:\n\n    \
+             nsqd --data-path=$(mktemp -d) --broadcast-address={HOST}{lookupds}\n\n  \
+             The web UI is at {first_url}/ui. Press Ctrl-C to stop all members.\n"
         )
     }
 }
