@@ -17,16 +17,16 @@
 //! | unconfirmed | no batch or barrier since its REGISTER has shown it recorded | `session` | stays | stays, and is claimed again | ends | ends |
 //! | queued, blocked | it waits to be compared with the registry; if blocked, for an undecided change | `producer` | stays | stays | is compared as unwanted | ends |
 //! | undecided | its change is proposed or is a receipt, but is not applied here | `producer` | stays | stays | stays; a claim is left out of a retry | ends |
-//! | receipt | its command got `OK` before the commit | `receipts` | stays | has waited for it | stays | becomes pending |
-//! | overdue, or pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral | is served until the nsqd is back |
+//! | receipt | its command got `OK` before the commit | `receipts` | stays | has waited for it, unless this member is stuck | stays | becomes pending |
+//! | overdue, or pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral or listed, or this member closes the session | is served until the nsqd is back |
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
-//! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/kept_claims` | is released | ends | stays if it is inherited, or if a session is still reconnecting | every recorded name is kept |
+//! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/kept_claims` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
 //! | removed remotely | another member's event has removed its claim | `producer/remote_removals` | is claimed again if wanted | ends | ends with the last session | ends |
-//! | withheld | its REGISTER waits for a repair, and the owner has not got it | `../repair/scheduler` | stays | stays | ends | ends |
+//! | withheld | its REGISTER waits for a repair, and the owner has not got it | `../repair/scheduler` | stays, unless it turns out to be listed; while that is unknown, a first PING is withheld too | stays | ends; only a topic that may be unknown is passed on | ends |
 //!
 //! # Where things are decided
 //!
-//! Each command starts at the method of its name in `commands`.
+//! Each command starts at the method of its name in `commands`, whose caller says whether the member can commit.
 //!
 //! | question | function |
 //! |---|---|
@@ -118,7 +118,8 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Stands in for the registry of a member that has none to serve.
 pub static EMPTY_REGISTRY: LazyLock<RegistrationDb> = LazyLock::new(RegistrationDb::new);
 
-/// Owns the sessions of one member. Each part keeps its fields to its own module.
+/// Owns the sessions of one member. Each part keeps its fields to its own module. All of them work on the records in
+/// `session` and `producer`, whose changes count through `Sessions::update` and `enqueue`.
 #[derive(Debug)]
 pub struct Owner {
     settings: OwnerSettings,

@@ -18,7 +18,7 @@
 //! # Invariants
 //! - A member never deletes or empties anything on an nsqd, and creates no topic there.
 //! - A member notes a pause before it requests it, and unpauses only topics that it has noted.
-//! - A reconnect changes neither the listing of a working nsqd nor its channels.
+//! - A reconnect changes neither the listing nor the channels of a working nsqd that is still listed.
 //! - Every withheld topic is listed in the end, whatever its nsqd does.
 
 mod address;

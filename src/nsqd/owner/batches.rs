@@ -169,11 +169,11 @@ impl Owner {
     /// Queues a producer that has changed for the next batch.
     pub(super) fn enqueue(&mut self, id: &Arc<ProducerId>) {
         self.batches.revision += 1;
-        self.enqueue_unchanged(id);
+        self.enqueue_without_revision(id);
     }
 
     /// Queues a producer only to continue or repeat its comparison, which changes no response.
-    pub(super) fn enqueue_unchanged(&mut self, id: &Arc<ProducerId>) {
+    pub(super) fn enqueue_without_revision(&mut self, id: &Arc<ProducerId>) {
         self.begin_work();
         let Some(producer) = self.producers.get_mut(id) else {
             return;
@@ -206,7 +206,7 @@ impl Owner {
 
     pub(super) fn continue_audit(&mut self) {
         if let Some(id) = self.batches.audit.tick(&mut self.producers) {
-            self.enqueue_unchanged(&id);
+            self.enqueue_without_revision(&id);
         }
     }
 }

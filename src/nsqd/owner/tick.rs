@@ -89,7 +89,7 @@ impl Owner {
             should_enqueue = true;
         }
         if should_enqueue {
-            self.enqueue_unchanged(id);
+            self.enqueue_without_revision(id);
         } else {
             self.drop_if_idle(id);
         }

@@ -163,7 +163,7 @@ impl Owner {
         }
         if has_more {
             // The producer goes to the back of the queue, so that a large nsqd cannot starve the others.
-            self.enqueue_unchanged(id);
+            self.enqueue_without_revision(id);
         } else {
             self.drop_if_idle(id);
         }
