@@ -69,7 +69,7 @@ impl ClusterSecret {
         if let Some(index) = lines.clone().position(is_comment) {
             return Err(format!(
                 "line {} looks like a comment, and the file must have only the secret: remove that line. If \
-                 running members have this file, see \"A comment in the secret's file\" in docs/upgrading.md",
+                 running members have this file, see \"A comment in the secret's file\" in docs/earlier-releases.md",
                 index + 1
             ));
         }
