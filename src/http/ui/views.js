@@ -257,7 +257,7 @@ export function cluster(state) {
     && pending === 0;
   return [
     h("h1", {}, "Cluster"),
-    h("div", {}, isAllClear && banner("good", "Healthy: all members are up to date.")),
+    h("div", {}, isAllClear && banner("good", `Healthy: all members are up to date.${members.length === 1 ? " A single member is not replicated." : ""}`)),
     missingBanner(state),
     gapBanner(state),
     h("div", {}, status.repair_warnings?.map((warning) => banner("warning", h("strong", {}, "Warning: "), withCode(warning)))),
@@ -319,7 +319,7 @@ function memberCard(member, { health, status, healthError }) {
       field("Last contact", !isContactShown ? "–" : healthError || contactMs === null ? "unknown" : ago(contactMs)),
       field("Replication lag", member.lag === null ? "unknown" : count(member.lag, "entry", "entries")),
       field("Version", member.version ?? "unknown"),
-      field("Peer address", status.members.find(({ id }) => id === member.id)?.peer_address ?? "unknown")));
+      field("Peer address", status.members.find(({ id }) => id === member.id)?.peer_address.replace(/.*:0$/, "none") ?? "unknown")));
 }
 
 /** The names of the members that an nsqd is connected to. */

@@ -169,7 +169,7 @@ impl ClusterPlan {
             .iter()
             .map(|member| self.client_url(member))
             .collect();
-        let first_url = urls.first().map_or("", String::as_str);
+        let last_url = urls.last().map_or("", String::as_str);
         let lookupds: String = self
             .members
             .iter()
@@ -183,7 +183,7 @@ impl ClusterPlan {
             "  Try, in another terminal:\n\n    {steps}\n  \
              With NSQ, from https://nsq.io/deployment/installing.html, point an nsqd at the members:\n\n    \
              nsqd --data-path=$(mktemp -d) --broadcast-address={HOST}{lookupds}\n\n  \
-             The web UI is at {first_url}/ui. Press Ctrl-C to stop all members.\n"
+             Each member has a web UI, such as {last_url}/ui. Press Ctrl-C to stop all members.\n"
         )
     }
 }
