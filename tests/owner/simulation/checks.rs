@@ -489,6 +489,15 @@ impl World {
     /// while the member was not away.
     fn had_later_session(&self, node_index: usize, producer: usize, ended: Time) -> bool {
         let node = &self.nodes[node_index];
+        // A member that is in contact again stays away until it can commit a batch.
+        let away = self
+            .log
+            .registry
+            .member(node.member.id)
+            .and_then(|row| row.away);
+        if away.is_some_and(|away| away.since <= START_CLOCK_MS + ended + 2_000) {
+            return false;
+        }
         let predates_last_contact =
             |id: ConnectionId| self.connections[id].opened_at + 2_000 < node.last_contact;
         let last_open = if node.is_up {
