@@ -489,26 +489,17 @@ impl World {
     /// while the member was not away.
     fn had_later_session(&self, node_index: usize, producer: usize, ended: Time) -> bool {
         let node = &self.nodes[node_index];
-        // A member that is in contact again stays away until it can commit a batch.
-        let away = self
-            .log
-            .registry
-            .member(node.member.id)
-            .and_then(|row| row.away);
-        if away.is_some_and(|away| away.since <= START_CLOCK_MS + ended + 2_000) {
-            return false;
-        }
         let predates_last_contact =
-            |id: ConnectionId| self.connections[id].opened_at + 2_000 < node.last_contact;
+            |id: ConnectionId| self.connections[id].opened_at + 2_000 < node.present_until;
         let last_open = if node.is_up {
             let mut sessions = self.sessions_at(node_index, producer).into_iter();
             if sessions.any(predates_last_contact) {
-                node.last_contact
+                node.present_until
             } else {
                 0
             }
         } else if self.checker.member_died_at[node_index][producer] == node.died_at {
-            node.died_at.min(node.last_contact)
+            node.died_at.min(node.present_until)
         } else {
             0
         };

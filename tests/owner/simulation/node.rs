@@ -56,6 +56,8 @@ pub struct Node {
     /// Since when the member has reached a leader and applied entries without delay; `None` if it does not.
     pub healthy_since: Option<Time>,
     pub last_contact: Time,
+    /// The last contact before which it was not recorded as away. Only a commit ends an absence, and contact alone does not.
+    pub present_until: Time,
     /// The last tick at which it had a quorum, and had applied the whole log.
     caught_up_at: Time,
     /// The end of its last pause.
@@ -104,6 +106,7 @@ impl Node {
             barriers: Vec::new(),
             healthy_since: None,
             last_contact: 0,
+            present_until: 0,
             caught_up_at: 0,
             resumed_at: 0,
             started_at: 0,

@@ -64,6 +64,14 @@ impl World {
                 (false, Some(_)) => {
                     node.healthy_since = None;
                     node.last_contact = self.now;
+                    if self
+                        .log
+                        .registry
+                        .member(node.member.id)
+                        .is_none_or(|row| row.away.is_none())
+                    {
+                        node.present_until = self.now;
+                    }
                 }
                 _ => {}
             }
