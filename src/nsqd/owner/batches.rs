@@ -9,7 +9,7 @@ mod audit;
 mod propose;
 mod reconcile;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,6 +87,33 @@ impl Batches {
 
     pub(super) fn is_oldest_overdue(&self) -> bool {
         self.in_flight.front().is_some_and(|batch| batch.is_overdue)
+    }
+
+    /// While this member is late in applying, the committed claims of a topic, each with the last REGISTER before its batch.
+    pub(super) fn overdue_claims(
+        &self,
+        topic: &Arc<str>,
+    ) -> BTreeMap<(Arc<ProducerId>, SharedRegistrationKey), u64> {
+        let mut claims = BTreeMap::new();
+        for batch in self
+            .in_flight
+            .iter()
+            .filter(|batch| self.is_oldest_overdue() && batch.committed_at.is_some())
+        {
+            for change in batch
+                .receipts
+                .iter()
+                .map(Receipt::change)
+                .chain(batch.changes.iter().cloned())
+            {
+                if let ProposedChange::Claimed(id, (other, channel)) = change
+                    && other == *topic
+                {
+                    claims.insert((id, (other, channel)), batch.last_register);
+                }
+            }
+        }
+        claims
     }
 
     /// The receipts of the batches in flight, the oldest first.

@@ -116,7 +116,7 @@ impl Receipt {
         }
     }
 
-    fn change(&self) -> ProposedChange {
+    pub(super) fn change(&self) -> ProposedChange {
         let producer = self.producer.clone();
         match &self.kind {
             ReceiptKind::Attach(_) => ProposedChange::Attached(producer),

@@ -43,7 +43,7 @@ impl Owner {
         topic: &'a Arc<str>,
     ) -> impl Iterator<Item = (&'a SharedRegistrationKey, u64)> {
         // If only this member's disk hangs, names stay pending although they are committed, and ahead of the deletion.
-        let is_applying = !self.batches.is_oldest_overdue();
+        let committed = self.batches.overdue_claims(topic);
         // The producer need not be overdue: a name that is recorded already would also be claimed again after the deletion.
         let wanted = self
             .sessions
@@ -54,13 +54,22 @@ impl Owner {
                 let producer = self.producers.get(&session.producer);
                 producer.is_some_and(|known| !known.remote_removals.is_attachment_removed())
             })
-            .flat_map(|session| session.unconfirmed_registers(topic));
-        // An orphan has lost its number, and counts as early.
+            .flat_map(|session| {
+                session
+                    .unconfirmed_registers(topic)
+                    .map(|register| (&session.producer, register))
+            })
+            .filter(move |(id, (name, number))| {
+                committed.get(&((*id).clone(), (*name).clone())) < Some(number)
+            })
+            .map(|(_, register)| register);
+        // An orphan has lost its number, and counts as early. A member that is not applying entries creates none.
         let orphans = self
             .outage
             .orphans()
             .after(None, Some(topic))
+            .take_while(|_| !self.batches.is_oldest_overdue())
             .map(|name| (name, 0));
-        wanted.chain(orphans).take_while(move |_| is_applying)
+        wanted.chain(orphans)
     }
 }
