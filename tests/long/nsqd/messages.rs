@@ -345,12 +345,8 @@ impl Site<'_> {
                 &channel,
                 &format!("--nsqd-tcp-address=127.0.0.1:{}", process.tcp_port),
             ]);
-            let consumer = Consumer::start(
-                &mut tail,
-                directory
-                    .path()
-                    .join(format!("{channel}-{}", process.tcp_port)),
-            );
+            let output = tempfile::tempdir().unwrap();
+            let consumer = Consumer::start(&mut tail, output.path().join(&channel));
             wait_until(&format!("{channel} delivers its messages"), || {
                 messages
                     .iter()
