@@ -107,9 +107,8 @@ fn a_topic_unregistered_while_a_member_is_down_is_unlisted_within_seconds() {
     });
 }
 
-/// nsqd 1.3.0 reconnects within 30 seconds, and has 45.
 #[test]
-fn an_nsqd_that_stops_while_a_member_is_down_is_unlisted_within_a_minute() {
+fn an_nsqd_that_stops_while_a_member_is_down_is_unlisted_at_once() {
     play_idle(|world, leader, [down, up]| {
         let all = ["at-once", "later", "lives", "returns"];
         world.register_nsqds(down, &all);
@@ -118,12 +117,18 @@ fn an_nsqd_that_stops_while_a_member_is_down_is_unlisted_within_a_minute() {
         world.crash(down);
         world.disconnect_nsqd(up, "at-once");
         world.run_for(4 * SECOND);
-        world.disconnect_nsqd(up, "later");
-        world.disconnect_nsqd(up, "returns");
-        world.run_for(30 * SECOND);
-        assert_eq!(world.listed_nsqds(leader), all);
+        assert_eq!(world.listed_nsqds(leader), ["later", "lives", "returns"]);
+        // Twice in a row, which the leader's timer alone could not do.
+        for (name, left) in [
+            ("later", &["lives", "returns"][..]),
+            ("returns", &["lives"]),
+        ] {
+            world.disconnect_nsqd(up, name);
+            world.run_for(SECOND / 5);
+            assert_eq!(world.listed_nsqds(leader), left);
+        }
         world.register_nsqds(up, &["returns"]);
-        world.run_for(18 * SECOND);
+        world.run_for(50 * SECOND);
         assert_eq!(world.listed_nsqds(leader), ["lives", "returns"]);
         world.require_recovery(HEALTH_DELAY);
         assert_eq!(world.listed_nsqds(down), ["lives", "returns"]);
