@@ -101,7 +101,7 @@ async fn a_topic_that_is_given_up_is_passed_on_only_if_its_name_may_be_new() {
         let delete = || {
             world.state().cluster.change(Event::DeleteTopic {
                 topic: "orders".into(),
-            })
+            });
         };
         if is_created {
             delete();
