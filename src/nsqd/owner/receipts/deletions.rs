@@ -27,6 +27,9 @@ impl Owner {
         if self.settings.nsqd_ack != NsqdAck::Receipt || is_stuck {
             return None;
         }
+        if self.is_restoring(topic, channel) {
+            return Some(through.min(self.sessions.last_register()));
+        }
         let topic = Arc::from(topic);
         let would_return = |(other_topic, other_channel): &SharedRegistrationKey| {
             *other_topic == topic && (channel.is_none() || other_channel.as_deref() == channel)
@@ -35,6 +38,16 @@ impl Owner {
             .chain(self.pending_registers(&topic))
             .any(|(name, number)| number <= through && would_return(name))
             .then_some(through.min(self.sessions.last_register()))
+    }
+
+    /// Whether the name may be about to be claimed again, after another member's event has removed it.
+    fn is_restoring(&self, topic: &str, channel: Option<&str>) -> bool {
+        self.producers.iter().any(|(id, producer)| {
+            producer.remote_removals.needs_restore()
+                && !producer.remote_removals.is_attachment_removed()
+                && producer.is_reconciling()
+                && self.is_wanted(id, topic, channel)
+        })
     }
 
     /// The names of a topic that are pending and still have to be committed, each with the number of its REGISTER.
