@@ -5,6 +5,7 @@ use raftlookupd_storage::event::Event;
 
 use super::actions::MEMBER_COUNT;
 use super::names::Name;
+use super::oracle::Wanted;
 use super::world::{ProcessEvent, SimEvent, Time, World};
 use crate::member::BatcherStage;
 
@@ -50,6 +51,7 @@ impl World {
                 .map(|since| since.max(node.impaired_until()));
             deletion.is_promised &=
                 responds && healthy_since.is_some_and(|since| since + CHECK_DELAY < self.now);
+            deletion.is_promised &= !self.awaits_ping_to_restore(*index, name);
             let next = node.member.owner.undecided_registers(
                 name.topic_text(),
                 name.channel_text(),
@@ -73,6 +75,24 @@ impl World {
                 ProcessEvent::PollForDeletion(deletion),
             );
         }
+    }
+
+    /// Whether a session wants the name, but the leader has expired its nsqd. Its next PING has the effect of a reconnect,
+    /// and no deletion can wait for that.
+    fn awaits_ping_to_restore(&self, node_index: usize, name: Name) -> bool {
+        let node = &self.nodes[node_index];
+        node.sessions
+            .values()
+            .map(|id| &self.connections[*id])
+            .any(|session| {
+                session.last_ping <= node.excuses.expiry_at
+                    && session.oracle.state_of(name).wanted != Wanted::No
+                    && self
+                        .log
+                        .registry
+                        .recorded_attachment(node.member.id, &self.producers[session.producer])
+                        .is_none()
+            })
     }
 
     /// Records that a client has asked for a name, which may then outlast a deletion that has already begun.
