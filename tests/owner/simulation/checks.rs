@@ -660,7 +660,10 @@ impl World {
         }
         let is_excused = |last_ping: Option<Time>| {
             let remote_removal_at = self.checker.remote_removal_at[node_index][producer];
-            let known = remote_removal_at.max(node.healthy_since.unwrap_or(self.now));
+            // A PING restores only what the member has already seen removed.
+            let known = remote_removal_at
+                .max(node.healthy_since.unwrap_or(self.now))
+                .max(node.lags_until);
             remote_removal_at > 0
                 && last_ping.is_none_or(|last_ping| {
                     last_ping <= known + 1_000 || last_ping + settled > self.now

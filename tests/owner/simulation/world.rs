@@ -393,7 +393,7 @@ impl World {
         self.is_healed = true;
         for node_index in 0..MEMBER_COUNT {
             let node = &mut self.nodes[node_index];
-            node.lags_until = 0;
+            node.lags_until = node.lags_until.min(self.now);
             node.drops_batches_until = node.drops_batches_until.min(self.now);
             node.read_only_until = node.read_only_until.min(self.now);
             node.restarts_at = None;
