@@ -865,9 +865,13 @@ impl World {
                     .iter()
                     .flatten()
                     .any(|id| self.connections[*id].oracle.state_of(name).wanted != Wanted::No);
+                // The release of a topic reaches its channels only once no present member holds that topic.
+                let went_with_topic = self.checker.released_at.get(&(producer, name.topic()))
+                    == Some(&(proposed_at, released_at));
+                let released = if went_with_topic { name.topic() } else { name };
                 let holds = |node_index: usize| {
                     self.is_present(node_index, producer)
-                        && self.is_recorded(node_index, producer, name)
+                        && self.is_recorded(node_index, producer, released)
                 };
                 let is_still_wanted = is_still_wanted || (0..MEMBER_COUNT).any(holds);
                 if !is_still_wanted
