@@ -230,6 +230,7 @@ impl ScenarioContext<'_> {
         let name = match self.scenario {
             Scenario::Registry(size) => format!("{workload} {size} {unit}"),
             Scenario::Fleet(nsqds)
+            | Scenario::ConnectingFleet(nsqds)
             | Scenario::PendingFleet(nsqds)
             | Scenario::StoppingFleet(nsqds)
             | Scenario::Channels(nsqds)
