@@ -29,24 +29,27 @@ impl RegistrationDb {
             // Reviving the claim would bring back the channels that no sweep has reached yet. The owner retries.
             return Ok(Err(Refusal::Releasing));
         }
-        let attachment = expect_entry(&self.attachments, &number, "attachment")?;
-        let producer = attachment.row.producer;
-        let claimed_before = topic.claims.contains_key(&number)
-            || expect_entry(&self.producers, &producer, "producer")?.has_claim(topic, None);
+        let is_new = claim.is_none();
         if !topic.released.is_empty() {
+            let attachment = expect_entry(&self.attachments, &number, "attachment")?;
             // This REGISTER is newer than the remembered UNREGISTER, which must not expire the name later.
-            topic.clear_releases(&name, producer, channel, change_set);
+            topic.clear_releases(&name, attachment.row.producer, channel, change_set);
             if topic.released.is_empty() {
                 self.topics_with_releases.remove(&name);
             }
         }
-        if topic.claim(&name, number, change_set) {
+        if is_new {
             let attachment = expect_entry_mut(&mut self.attachments, &number, "attachment")?;
             attachment.topics.insert(name.clone());
-            if !claimed_before {
-                // Claims that are still being removed do not keep the tombstone.
+            let producer = attachment.row.producer;
+            // Claims that are still being removed do not keep the tombstone. Tombstones are rare, and searching a
+            // fleet's claims is slow.
+            if topic.tombstones.contains_key(&producer)
+                && !expect_entry(&self.producers, &producer, "producer")?.has_claim(topic, None)
+            {
                 topic.set_tombstone(&name, producer, None, change_set);
             }
+            topic.add_claim(&name, number, change_set);
         }
         if let Some(channel) = channel {
             topic.claim_channel(&name, number, channel, change_set)?;
@@ -211,21 +214,12 @@ impl Topic {
         change_set.mark_topic_dirty(name, false);
     }
 
-    /// Claims the topic. Returns whether the claim is new.
-    pub(super) fn claim(
-        &mut self,
-        name: &Arc<str>,
-        number: AttachmentNumber,
-        change_set: &mut ChangeSet,
-    ) -> bool {
-        if self.claims.contains_key(&number) {
-            return false;
-        }
+    /// Claims the topic for an attachment that has no claim of it.
+    fn add_claim(&mut self, name: &Arc<str>, number: AttachmentNumber, change_set: &mut ChangeSet) {
         self.add_row(name, TopicRow::Claim(number, false), change_set);
         self.claims.insert(number, TopicClaim::default());
         change_set.claim_delta += 1;
         change_set.mark_topic_dirty(name, false);
-        true
     }
 
     /// Claims a channel of a topic that the attachment already claims.
