@@ -225,6 +225,10 @@ impl Owner {
             };
             for session in self.session_ids(&id) {
                 self.mark_overdue(session, &id, &condition);
+                // If the channel was unregistered since, its topic is what is left of the REGISTER.
+                if let WaitCondition::Claim((topic, Some(_))) = &condition {
+                    self.mark_overdue(session, &id, &WaitCondition::Claim((topic.clone(), None)));
+                }
             }
         }
     }
