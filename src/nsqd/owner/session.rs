@@ -178,7 +178,7 @@ pub(super) struct Session {
     pub(super) overdue: Claims,
     /// The registry is known to have the overdue names up to this one.
     pub(super) recorded_until: Option<SharedRegistrationKey>,
-    /// Whether the session has fallen silent, and its overdue names have become orphans.
+    /// Whether the session seems dead, and its overdue names have become orphans.
     pub(super) has_left_orphans: bool,
 }
 

@@ -45,7 +45,7 @@ impl Owner {
             }
             self.drop_if_unrecorded(&id, db);
             // The check of the producer can close a silent session, which would take its pending names with it.
-            self.keep_orphans_of_silent_sessions(&id, db);
+            self.keep_orphans_of_dead_sessions(&id, db);
             self.check_producer(&id);
             self.count_unregistered(&id);
             // Last, because it judges what the other checks have left.

@@ -344,6 +344,7 @@ impl Owner {
         if name.is_none() && has_reconnected && producer.restore_attachment() {
             self.enqueue(&id);
         }
+        self.keep_orphans_of_dead_sessions(&id, Some(db));
         // An nsqd that was heard since is alive, and must not be unlisted until the next check.
         let wanted = self.wanted(&id, db);
         if wanted.is_some_and(|wanted| name.is_none_or(|name| wanted.is_served(&name))) {

@@ -5,7 +5,7 @@
 //!
 //! | what happens | the orphan |
 //! |---|---|
-//! | its session unregisters it, ends or falls silent | is served without an nsqd |
+//! | its session unregisters it, ends or falls silent, or the leader expires its nsqd | is served without an nsqd |
 //! | this member has caught up since | is created, unless the registry lists it already |
 //! | it is deleted over HTTP | is dropped |
 //! | a snapshot replaces the registry | is dropped, because the snapshot does not show whether it was deleted |
@@ -154,18 +154,23 @@ impl Owner {
         }
     }
 
-    /// Keeps serving the overdue topics and channels of sessions that have fallen silent. A machine that dies does not
-    /// close its connections.
-    pub(in crate::nsqd::owner) fn keep_orphans_of_silent_sessions(
+    /// Keeps serving the overdue topics and channels of sessions that have fallen silent, or whose nsqd the leader has
+    /// expired. A machine that dies does not close its connections.
+    pub(in crate::nsqd::owner) fn keep_orphans_of_dead_sessions(
         &mut self,
         id: &ProducerId,
         db: Option<&RegistrationDb>,
     ) {
-        let has_fallen_silent =
-            |session: &Session| self.is_silent(session) && !session.has_left_orphans;
-        let mut silent = self.session_ids(id);
-        silent.retain(|session| self.sessions.get(session).is_some_and(has_fallen_silent));
-        for session in silent {
+        let is_expired = self
+            .producers
+            .get(id)
+            .is_some_and(|producer| producer.remote_removals.is_attachment_removed());
+        let has_died = |session: &Session| {
+            (is_expired || self.is_silent(session)) && !session.has_left_orphans
+        };
+        let mut dead = self.session_ids(id);
+        dead.retain(|session| self.sessions.get(session).is_some_and(has_died));
+        for session in dead {
             let overdue = self.sessions.update(session, |session| {
                 session.has_left_orphans = true;
                 session.overdue_names()
