@@ -6,8 +6,13 @@
 //! that point. If a snapshot covers everything below that index, nothing is lost, and everything written before the
 //! damage can be ignored.
 
+use std::ops::Range;
+
 use crate::wal::record::{DecodeError, Position, Record};
 use crate::wal::state::{EntryLocation, LogState, SegmentLocation};
+
+/// Segments are preallocated with megabytes of zeros, which are skipped in blocks.
+const ZERO_BLOCK: [u8; 1024] = [0; 1024];
 
 /// The result of replaying a segment.
 #[derive(Debug, PartialEq, Eq)]
@@ -79,11 +84,9 @@ pub(super) fn replay_from(
             Err(damage) => break Some(damage),
         }
     };
-    let zeros = data[end..].iter().rev().take_while(|byte| **byte == 0);
-    let trailing_bytes = data.len() - end - zeros.count();
+    let trailing_bytes = len_without_trailing_zeros(&data[end..]);
     let mut after = end;
-    while let Some((offset, record)) = next_record(number, &data[..end + trailing_bytes], after + 1)
-    {
+    while let Some((offset, record)) = next_record(number, data, after + 1..end + trailing_bytes) {
         synced_offset = synced_offset.max(synced_offset_of(&record, offset));
         after = offset;
     }
@@ -96,10 +99,23 @@ pub(super) fn replay_from(
     })
 }
 
-/// The first intact record at or after this offset, which may be in the middle of damage. Checksums cover
+fn len_without_trailing_zeros(mut data: &[u8]) -> usize {
+    while let Some(rest) = data.strip_suffix(&ZERO_BLOCK) {
+        data = rest;
+    }
+    data.iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |last| last + 1)
+}
+
+/// The first intact record that starts at one of these offsets, which may be in the middle of damage. Checksums cover
 /// the position, so data inside an entry is not mistaken for a record.
-pub(super) fn next_record(segment: u64, data: &[u8], from: usize) -> Option<(usize, Record<'_>)> {
-    (from..data.len()).find_map(|offset| {
+fn next_record(
+    segment: u64,
+    data: &[u8],
+    mut offsets: Range<usize>,
+) -> Option<(usize, Record<'_>)> {
+    offsets.find_map(|offset| {
         let data = &data[offset..];
         let position = Position::new(segment, offset);
         match Record::looks_like_record(data).then(|| Record::decode(position, data)) {
@@ -213,7 +229,12 @@ impl Repair {
                 return Ok(replayed);
             }
             self.discard_entries();
-            match next_record(number, data, replayed.end as usize + 1) {
+            let end = replayed.end as usize;
+            match next_record(
+                number,
+                data,
+                end + 1..end + replayed.trailing_bytes as usize,
+            ) {
                 Some((next, _)) => offset = next,
                 None => return Ok(replayed),
             }
@@ -321,6 +342,20 @@ mod tests {
         let replayed = replay(&mut LogState::default(), 1, &data).unwrap();
         assert_eq!((replayed.end, replayed.trailing_bytes), (end, 6));
         assert!(replayed.tail_error.is_some());
+    }
+
+    #[test]
+    fn a_last_record_that_ends_in_zeros_still_proves_a_loss() {
+        let mut records = vec![HEADER];
+        records.extend((0..10).map(entry));
+        records.push(Record::Synced { up_to: 0x100 });
+        let mut data = segment(&records);
+        data[HEADER.encoded_len()] ^= 1;
+        for zeros in [0, 1, 2 * ZERO_BLOCK.len()] {
+            data.resize(data.len() + zeros, 0);
+            let replayed = replay(&mut LogState::default(), 1, &data).unwrap();
+            assert!(replayed.has_lost_durable_data(), "{replayed:?}");
+        }
     }
 
     #[test]
