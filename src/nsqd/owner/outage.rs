@@ -227,7 +227,11 @@ impl Owner {
                 self.mark_overdue(session, &id, &condition);
                 // If the channel was unregistered since, its topic is what is left of the REGISTER.
                 if let WaitCondition::Claim((topic, Some(_))) = &condition {
-                    self.mark_overdue(session, &id, &WaitCondition::Claim((topic.clone(), None)));
+                    let topic = (topic.clone(), None);
+                    let open = self.sessions.get(&session);
+                    if open.is_some_and(|open| open.is_unconfirmed(&topic)) {
+                        self.mark_overdue(session, &id, &WaitCondition::Claim(topic));
+                    }
                 }
             }
         }
