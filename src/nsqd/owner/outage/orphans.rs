@@ -1,4 +1,4 @@
-//! Keeps pending topics and channels that no live session wants any more, and creates them. PURE.
+//! Keeps pending topics and channels that no session can be expected to claim, and creates them. PURE.
 //!
 //! nsqlookupd keeps a name that is not ephemeral until it is deleted, so that the next nsqd that opens the topic gets
 //! the channel. A pending name therefore outlives its session, as an *orphan*.
@@ -24,7 +24,7 @@ use crate::nsqd::owner::queries::is_listed;
 use crate::nsqd::owner::session::{Session, name_bytes};
 use crate::nsqd::owner::{MonotonicTime, Owner};
 
-/// The pending names that have no session.
+/// The pending names that are created without an nsqd.
 #[derive(Debug, Default)]
 pub(in crate::nsqd::owner) struct Orphans {
     names: Tracked<BTreeSet<SharedRegistrationKey>>,
