@@ -137,8 +137,14 @@ impl<E: Environment> ChannelRepair<E> {
     /// Handles PING. Unless it is withheld, the caller passes it to the owner, for which it means that the nsqd has no
     /// topics but those that the owner has got.
     pub(crate) fn withholds_ping(&self, session: SessionId) -> bool {
-        self.resolve_unknown(NsqdKey::Session(session), None);
-        self.scheduler.lock().ping(self.now(), session)
+        // The PING of one session ends the kept names of all sessions with its address.
+        let sessions = self
+            .environment
+            .read_owner(|owner, _| owner.sessions_of_same_nsqd(session));
+        for session in &sessions {
+            self.resolve_unknown(NsqdKey::Session(*session), None);
+        }
+        self.scheduler.lock().ping(self.now(), session, &sessions)
     }
 
     /// Passes on what turns out to be no new topic, now that the registry may have loaded.

@@ -19,6 +19,12 @@ impl Owner {
             .max()
     }
 
+    /// The open sessions of a session's nsqd, including that session.
+    pub(crate) fn sessions_of_same_nsqd(&self, session: SessionId) -> Vec<SessionId> {
+        let session = self.sessions.get(&session);
+        session.map_or_else(Vec::new, |session| self.session_ids(&session.producer))
+    }
+
     /// Whether a session's nsqd is already listed for a topic.
     pub fn listing(&self, session: SessionId, topic: &str, db: Option<&RegistrationDb>) -> Listing {
         let Some(session) = self.sessions.get(&session) else {

@@ -281,11 +281,15 @@ impl Scheduler {
         });
     }
 
-    /// Handles PING. Returns whether it is kept from the owner.
-    pub(super) fn ping(&mut self, now: Time, session: SessionId) -> bool {
+    /// Handles PING, given all sessions of its nsqd. Returns whether it is kept from the owner.
+    pub(super) fn ping(&mut self, now: Time, session: SessionId, sessions: &[SessionId]) -> bool {
         self.nsqds
             .get_mut(&NsqdKey::Session(session))
             .is_some_and(|nsqd| nsqd.ping(now))
+            && sessions
+                .iter()
+                .filter_map(|session| self.nsqds.get(&NsqdKey::Session(*session)))
+                .any(Nsqd::has_unknown_topics)
     }
 
     pub(super) fn close(&mut self, session: SessionId) {

@@ -243,10 +243,13 @@ impl Nsqd {
         }
     }
 
-    /// Returns whether the PING is kept from the owner.
+    /// Returns whether the PING is early enough to be kept from the owner.
     pub(super) fn ping(&mut self, now: Time) -> bool {
         now < *self.first_ping_at.get_or_insert(now) + WITHHELD_PINGS_PERIOD
-            && self.new_topics.values().any(NewTopic::is_unknown)
+    }
+
+    pub(super) fn has_unknown_topics(&self) -> bool {
+        self.new_topics.values().any(NewTopic::is_unknown)
     }
 
     /// The REGISTER of a durable channel implies its topic, so only ephemeral channels are left to pass on.

@@ -561,3 +561,22 @@ async fn a_topic_whose_nsqd_restarts_during_its_pause_gets_no_early_unpause() {
     assert_eq!(take_requests(&world, nsqd).matches("unpause").count(), 1);
     assert_no_message_is_missed(&world, nsqd);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_ping_unlists_no_topic_that_is_withheld_from_another_session_of_its_address() {
+    let world = World::start(0, "");
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(1_000).await;
+    world.restart_member(0, Duration::from_millis(150)).await;
+    world.reconnect_to(nsqd, 0);
+    // The first session stays open, and the second has no topics.
+    world.state().nsqds[nsqd].sessions[0] = None;
+    let topics = std::mem::take(&mut world.state().nsqds[nsqd].topics);
+    world.reconnect_to(nsqd, 0);
+    world.state().nsqds[nsqd].topics = topics;
+    for millis in 0..1_000 {
+        world.state().cluster.replicate();
+        assert!(world.state().is_listed(1, nsqd, "orders"), "{millis} ms");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
