@@ -46,6 +46,14 @@ impl FakeNsqd {
         self.stream.set_read_timeout(Some(timeout))
     }
 
+    /// Whether the member has left the connection open. Sends nothing.
+    pub fn is_open(&self) -> bool {
+        self.stream.set_nonblocking(true).unwrap();
+        let peeked = self.stream.peek(&mut [0]);
+        self.stream.set_nonblocking(false).unwrap();
+        peeked.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+    }
+
     /// Creates a session on an existing connection.
     pub fn from_stream(stream: TcpStream) -> FakeNsqd {
         FakeNsqd { stream }

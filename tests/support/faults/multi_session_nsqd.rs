@@ -205,9 +205,18 @@ impl<'a> MultiSessionNsqd<'a> {
         let topic = &self.topics[topic];
         let slot = &mut self.slots[slot];
         let sent_at = self.run.now();
-        let response = slot.session.as_mut()?.command(&format!("{verb} {topic}"));
+        let session = slot.session.as_mut()?;
+        let response = session.command(&format!("{verb} {topic}"));
         Some(response.map(|response| {
-            response == "OK" && is_committed(self.run, slot.ports, topic, sent_at, slot.exit_count)
+            response == "OK"
+                && is_committed(
+                    self.run,
+                    session,
+                    slot.ports,
+                    topic,
+                    sent_at,
+                    slot.exit_count,
+                )
         }))
     }
 
