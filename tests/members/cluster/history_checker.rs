@@ -200,3 +200,14 @@ fn restarts_and_outages_extend_the_unlist_deadline_up_to_a_limit() {
     assert_eq!(unlisted_by(&[165], 120..130), 225);
     assert_eq!(unlisted_by(&[150, 200, 250, 300, 350, 400, 450], 0..0), 460);
 }
+
+#[test]
+fn only_a_member_that_dies_right_after_the_stop_keeps_an_nsqd_until_it_is_back() {
+    for (exit, expected) in [(99, 160), (102, 240), (106, 160)] {
+        let mut delays = UnlistDelays::default();
+        delays.record_exit(Duration::from_secs(exit));
+        delays.record_start(Duration::from_secs(180));
+        let deadline = delays.unlist_deadline(Duration::from_secs(100));
+        assert_eq!(deadline.as_secs(), expected, "{exit}");
+    }
+}

@@ -225,6 +225,7 @@ impl FaultRun {
     /// Records that the member's process is about to exit. The registrations of its nsqds stay.
     pub fn record_exit(&self, member: usize) {
         self.exit_counts[member].fetch_add(1, Ordering::SeqCst);
+        self.unlist_delays.lock().record_exit(self.now());
     }
 
     /// Makes the nsqds of a member disconnect and wait. When this returns, no nsqd has a session at the member.
