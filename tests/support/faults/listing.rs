@@ -93,6 +93,15 @@ impl Listing {
         }
     }
 
+    /// Records that a session's claim may be removed, and recorded again.
+    pub fn make_uncertain(&mut self, session: usize, now: RunTime) -> Vec<Write> {
+        if self.0[session] == ClaimState::Absent {
+            return Vec::new();
+        }
+        self.0[session] = ClaimState::Unknown;
+        self.uncertain_writes(now)
+    }
+
     /// Makes the listing uncertain from now on, unless some session certainly has a claim.
     fn uncertain_writes(&self, started_at: RunTime) -> Vec<Write> {
         if self.is_certainly_listed() {

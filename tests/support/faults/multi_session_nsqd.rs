@@ -25,6 +25,8 @@ struct SessionSlot<'a> {
     /// The value of [`Run::exit_count`] at the start of the session.
     exit_count: u64,
     wanted: Vec<bool>,
+    /// The topics whose REGISTER was acknowledged in this session. Any other claim is only inherited.
+    acknowledged: Vec<bool>,
 }
 
 /// An nsqd with several connections. Its `broadcast_address` and port are the same on all of them.
@@ -49,6 +51,7 @@ impl<'a> MultiSessionNsqd<'a> {
             session_guard: None,
             exit_count: 0,
             wanted: vec![false; topics.len()],
+            acknowledged: vec![false; topics.len()],
         };
         MultiSessionNsqd {
             run,
@@ -131,6 +134,7 @@ impl<'a> MultiSessionNsqd<'a> {
             _ => return self.record_session_end(slot),
         }
         self.slots[slot].exit_count = exit_count;
+        self.slots[slot].acknowledged.fill(false);
         // A member that installs a snapshot closes all sessions, as in a restart, but its process does not exit. The
         // other paths must notice that before a PING or UNREGISTER on this one releases their registrations.
         for other in 0..self.slots.len() {
@@ -162,12 +166,21 @@ impl<'a> MultiSessionNsqd<'a> {
     /// Registers or unregisters the topic to match its state. Returns whether it was acknowledged.
     pub fn sync_topic(&mut self, slot: usize, topic: usize) -> bool {
         let listed = self.slots[slot].wanted[topic];
+        // With repairs, the other path's REGISTER may be withheld, and then does not protect its inherited claim.
+        if !listed && self.run.acks_on_receipt {
+            for other in (0..self.slots.len()).filter(|other| *other != slot) {
+                if !self.slots[other].acknowledged[topic] {
+                    self.record_uncertain_claim(other, topic);
+                }
+            }
+        }
         let started_at = self.run.now();
         let Some(response) = self.send_registration(slot, topic, listed) else {
             return false;
         };
         let is_acknowledged = matches!(response, Ok(true));
         let acknowledged_at = is_acknowledged.then(|| self.run.now());
+        self.slots[slot].acknowledged[topic] |= listed && is_acknowledged;
         let listing = &mut self.listings[topic];
         let writes = if listed {
             listing.register(slot, started_at, acknowledged_at)
@@ -224,6 +237,7 @@ impl<'a> MultiSessionNsqd<'a> {
     pub fn disconnect(&mut self, slot: usize) {
         if let Some(nsqd) = self.slots[slot].session.take() {
             self.record_session_end(slot);
+            self.record_possible_expiry();
             nsqd.disconnect_with_long_timeout();
         }
     }
@@ -233,9 +247,7 @@ impl<'a> MultiSessionNsqd<'a> {
     pub fn quit(&mut self, slot: usize) {
         if let Some(_session_guard) = self.slots[slot].session_guard.take() {
             self.record_session_end(slot);
-            if let Some(nsqd) = self.slots[slot].session.take() {
-                nsqd.disconnect_with_long_timeout();
-            }
+            self.disconnect(slot);
         }
     }
 
@@ -277,6 +289,23 @@ impl<'a> MultiSessionNsqd<'a> {
         }
     }
 
+    /// Records that a session is about to end. If no present member has recorded another, the inherited claims end too.
+    fn record_possible_expiry(&mut self) {
+        let slots = 0..self.slots.len();
+        let is_present =
+            |slot| self.is_alive(slot) && self.slots[slot].acknowledged.contains(&true);
+        if !slots.clone().any(is_present) {
+            for slot in slots {
+                (0..self.topics.len()).for_each(|topic| self.record_uncertain_claim(slot, topic));
+            }
+        }
+    }
+
+    fn record_uncertain_claim(&mut self, slot: usize, topic: usize) {
+        let writes = self.listings[topic].make_uncertain(slot, self.run.now());
+        self.record_writes(topic, writes);
+    }
+
     fn record_session_end(&mut self, slot: usize) {
         for topic in 0..self.topics.len() {
             let writes = self.listings[topic].end_session(slot, self.run.now());
@@ -310,6 +339,7 @@ pub fn run_two_session_nsqd(run: &FaultRun, ports: MemberPorts, seed: u64) -> Fi
             5..7 => abandoned = TcpStream::connect(("127.0.0.1", ports.tcp)).ok(),
             7..10 => {
                 if let Some(stream) = abandoned.take() {
+                    nsqd.record_possible_expiry();
                     send_late_identify(stream, &nsqd, slot);
                 }
             }
