@@ -32,7 +32,7 @@ impl Fixture {
     }
 
     fn expire_all(&mut self) {
-        let (found, _) = self.db.expirable_producers(Some(self.now), None, 1_000);
+        let (found, _) = self.db.expirable_producers(None, 1_000);
         for (producer, ended) in found {
             self.apply_leader_event(Event::Expire { producer, ended });
         }
@@ -847,7 +847,7 @@ fn searches_in_steps_find_everything_once() {
     assert_eq!(found.len(), hosts.len() * names.len());
     let db = &fixture.db;
     assert_eq!(
-        search_in_steps(|cursor| db.expirable_producers(Some(u64::MAX), cursor, 1)),
+        search_in_steps(|cursor| db.expirable_producers(cursor, 1)),
         hosts.map(|host| (producer(host), fixture.now))
     );
     assert_eq!(

@@ -308,7 +308,7 @@ proptest! {
         let mut db = registry();
         for step in steps {
             apply(&mut model, &mut db, step);
-            let (found, _) = db.expirable_producers(Some(u64::MAX), None, usize::MAX);
+            let (found, _) = db.expirable_producers(None, usize::MAX);
             let hosts = found.iter().map(|(producer, _)| &*producer.broadcast_address);
             prop_assert_eq!(BTreeSet::from_iter(hosts), model.expirable());
             let (found, _) = db.expirable_names(None, usize::MAX);

@@ -83,7 +83,7 @@ impl FailureDetector {
 }
 
 /// Returns the events that expire producers and names.
-pub fn expiry_events(db: &RegistrationDb, cutoff: Option<UnixMillis>) -> Vec<Event> {
+pub fn expiry_events(db: &RegistrationDb) -> Vec<Event> {
     if !db.has_absent_attachments() {
         return Vec::new();
     }
@@ -94,7 +94,7 @@ pub fn expiry_events(db: &RegistrationDb, cutoff: Option<UnixMillis>) -> Vec<Eve
         channel: found.name.1.as_deref().map(String::from),
         released: found.released,
     });
-    let (producers, _) = db.expirable_producers(cutoff, None, PAGE_SIZE);
+    let (producers, _) = db.expirable_producers(None, PAGE_SIZE);
     let producers = producers
         .into_iter()
         .map(|(producer, ended)| Event::Expire { producer, ended });

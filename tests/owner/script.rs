@@ -51,7 +51,7 @@ use raftlookupd::nsqd::owner::{
     CloseReason, CommandReply, Doubt, Effect, Now, OwnerSettings, PendingScope, ReceiptId,
     ReceiptScope, SessionId, Ticket, Verdict,
 };
-use raftlookupd_raft::owner::{BatchBudget, GracePeriod};
+use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_storage::event::{Event, MemberBatch};
 use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo};
@@ -93,7 +93,6 @@ struct Scenario {
     clients: BTreeMap<String, Client>,
     log: Log,
     failure_detector: FailureDetector,
-    grace_period: GracePeriod,
     /// Whether an applied entry has woken the leader's task for expiry.
     is_expiry_due: bool,
     has_quorum: bool,
@@ -158,7 +157,6 @@ impl Scenario {
             clients: BTreeMap::new(),
             log: Log::new(),
             failure_detector: FailureDetector::new(0, None),
-            grace_period: GracePeriod::default(),
             is_expiry_due: false,
             has_quorum: true,
             operator_sequence: 0,
@@ -445,7 +443,7 @@ impl Scenario {
                 }
             }
             if self.has_quorum && std::mem::take(&mut self.is_expiry_due) {
-                let events = expiry_events(&self.log.registry, None);
+                let events = expiry_events(&self.log.registry);
                 if !events.is_empty() {
                     self.log.commit(leader_entry(events));
                 }
@@ -542,10 +540,7 @@ impl Scenario {
                 let leader_id = ids[0];
                 let mut own =
                     detector.absence_events(self.millis, now.cluster, &all, leader_id, db);
-                let grace_period = self.grace_period.check(now.monotonic, true);
-                let until =
-                    grace_period.map(|grace_period| now.cluster - grace_period.as_millis() as u64);
-                own.extend(expiry_events(db, until));
+                own.extend(expiry_events(db));
                 if db.needs_sweep() {
                     own.push(Event::Sweep);
                 }

@@ -6,17 +6,12 @@ use std::time::Duration;
 
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::{RegistrationDb, ReleasedCursor};
-use raftlookupd_storage::registry::values::UnixMillis;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::SCAN_PAGE_ROWS;
-use crate::cluster_state::leader_contact::LeaderContact;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::monitor::reports::Reports;
-use crate::owner::GracePeriod;
-use crate::read::clock::{ClusterClock, millis};
-use crate::timing::{EXPIRY_INTERVAL, PEER_SILENCE_TIMEOUT};
+use crate::timing::EXPIRY_INTERVAL;
 use crate::write::proposer::Proposer;
 
 const MAX_EVENTS_PER_ENTRY: usize = 256;
@@ -28,47 +23,30 @@ const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct ExpiryTask {
     pub(crate) view: ClusterView,
     pub(crate) state: Arc<RegistryState>,
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) leader_contact: Arc<LeaderContact>,
-    pub(crate) reports: Arc<Reports>,
     pub(crate) proposer: Arc<Proposer>,
 }
 
 impl ExpiryTask {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        let started_at = Instant::now();
-        let mut grace = GracePeriod::default();
         loop {
             // An nsqd can be back at its address within a second, and would then inherit its old listing. The timer is
-            // for names, for the grace period, and for what an earlier leader has left.
+            // for names, and for what an earlier leader has left.
             let _ = timeout(EXPIRY_INTERVAL, self.state.wait_for_expirable_producers()).await;
-            let length = grace.check(started_at.elapsed(), self.has_quorum());
-            let cutoff = length.map(|length| self.clock.now().saturating_sub(millis(length)));
-            self.reports.set_grace_cutoff(cutoff);
             if self.view.is_leader() && self.state.read(RegistrationDb::has_absent_attachments) {
-                self.expire_producers(cutoff).await;
+                self.expire_producers().await;
                 self.expire_names().await;
                 sleep(MIN_SCAN_INTERVAL).await;
             }
         }
     }
 
-    fn has_quorum(&self) -> bool {
-        if self.view.is_leader() {
-            return self.view.leads_with_quorum(PEER_SILENCE_TIMEOUT);
-        }
-        self.leader_contact
-            .up_to_date_at()
-            .is_some_and(|at| at.elapsed() < PEER_SILENCE_TIMEOUT)
-    }
-
-    async fn expire_producers(&self, grace_cutoff: Option<UnixMillis>) {
+    async fn expire_producers(&self) {
         let mut cursor = None;
         loop {
             let (found, next_cursor) = self
                 .state
-                .read(|db| db.expirable_producers(grace_cutoff, cursor, SCAN_PAGE_ROWS));
+                .read(|db| db.expirable_producers(cursor, SCAN_PAGE_ROWS));
             let events = found
                 .into_iter()
                 .map(|(producer, ended)| Event::Expire { producer, ended });

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlookupd_storage::event::{Event, Proposal};
 use raftlookupd_storage::registry::db::ProposalApplier;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::SCAN_PAGE_ROWS;
 use super::clock::slew_to_wall_clock;
@@ -31,48 +31,11 @@ fn expiry_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (ExpiryTask, Arc<Fak
     let clock = Arc::new(ClusterClock::starting_at(START_TIME));
     let log = FakeLog::new(state.clone());
     let task = ExpiryTask {
-        proposer: Proposer::start(log.clone(), current_levels(), clock.clone(), tasks),
+        proposer: Proposer::start(log.clone(), current_levels(), clock, tasks),
         view: metrics.view(),
         state,
-        clock,
-        leader_contact: Arc::default(),
-        reports: empty_reports(),
     };
     (task, log)
-}
-
-#[test]
-fn nsqds_have_45_seconds_with_a_quorum_to_reconnect() {
-    run(async {
-        for leader in [1, 2] {
-            let (metrics, mut tasks) = (
-                FakeMetrics::new(&[&[1, 2, 3]], Some(leader)),
-                Tasks::default(),
-            );
-            let (task, _) = expiry_task(&metrics, &mut tasks);
-            let (view, contact) = (task.view.clone(), task.leader_contact.clone());
-            let reports = task.reports.clone();
-            tasks.spawn(task.run());
-            // The loss of the quorum is noticed after three seconds.
-            for second in 0..107 {
-                match second {
-                    20..80 => {}
-                    _ if leader == 1 => view.contacts().record_ack(3, Instant::now()),
-                    _ => contact.record_up_to_date(Instant::now()),
-                }
-                sleep(Duration::from_secs(1)).await;
-                assert!(
-                    second > 100 || reports.grace_cutoff().is_none(),
-                    "{second} s"
-                );
-            }
-            let cutoff = reports.grace_cutoff().unwrap();
-            assert!(
-                (START_TIME..START_TIME + 6_000).contains(&cutoff),
-                "{cutoff}"
-            );
-        }
-    });
 }
 
 #[test]
@@ -80,14 +43,15 @@ fn no_interval_that_touches_a_read_only_period_counts_towards_the_retention() {
     run(async {
         let (metrics, mut tasks) = (FakeMetrics::new(&[&[1, 2, 3]], Some(1)), Tasks::default());
         let (parts, log) = expiry_task(&metrics, &mut tasks);
-        let alarms = parts.reports.alarms.clone();
+        let reports = empty_reports();
+        let alarms = reports.alarms.clone();
         let task = RetentionTask {
             view: parts.view,
             feature_levels: current_levels(),
             state: parts.state,
-            clock: parts.clock,
+            clock: Arc::new(ClusterClock::starting_at(START_TIME)),
             proposer: parts.proposer,
-            reports: parts.reports,
+            reports,
             retention: Duration::from_secs(100),
         };
         tasks.spawn(task.run());

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
+use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -50,8 +50,6 @@ pub(crate) struct Reports {
     pub(crate) alarms: Arc<OwnAlarms>,
     pub(crate) comparisons: Arc<ComparisonTracker>,
     pub(crate) settings: SettingsComparison,
-    /// This member's own, which it reports for leaders of 0.8.0.
-    grace_cutoff: Mutex<Option<UnixMillis>>,
     members: Mutex<BTreeMap<MemberId, MemberRecord>>,
     /// What the leader has last reported, and when.
     leader_progress: Mutex<Option<(Instant, Vec<ReplicationProgress>)>>,
@@ -63,7 +61,6 @@ impl Reports {
             alarms: Arc::new(alarms),
             comparisons: Arc::default(),
             settings,
-            grace_cutoff: Mutex::default(),
             members: Mutex::default(),
             leader_progress: Mutex::default(),
         }
@@ -152,14 +149,6 @@ impl Reports {
                 .unwrap_or_default()
         };
         !alarms.iter().any(RaisedAlarm::is_from_self_check)
-    }
-
-    pub(crate) fn set_grace_cutoff(&self, cutoff: Option<UnixMillis>) {
-        *self.grace_cutoff.lock() = cutoff;
-    }
-
-    pub(crate) fn grace_cutoff(&self) -> Option<UnixMillis> {
-        *self.grace_cutoff.lock()
     }
 
     /// Records where nsqds reach a member.

@@ -439,7 +439,7 @@ impl Node {
         MemberReport {
             alarms: self.reports.alarms_for_peers(),
             settings: self.reports.settings.for_peers(),
-            grace_cutoff: self.reports.grace_cutoff(),
+            grace_cutoff: None,
             tcp_address: self.config.tcp_address.clone(),
             state_hash: Some(self.state_hash_response()),
             progress: self.membership.progress().ok(),

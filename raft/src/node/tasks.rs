@@ -47,7 +47,7 @@
 //! | `MembershipCoordinator::monitor_interrupted_changes` | leader | `CHECK_INTERVAL`, 0.5 s | - | completes membership changes |
 //! | [`report_address_periodically`] | moved member | `ADDRESS_REPORT_INTERVAL`, 1 s | `Promote` | lets peers verify this process |
 //! | [`sweep_periodically`] | leader | `SWEEP_INTERVAL`, 0.1 s | - | removes the claims of ended attachments |
-//! | [`ExpiryTask`] | any | `EXPIRY_INTERVAL`, 1 s, and when a session ends | - | tracks the grace cutoff; the leader expires producers and names |
+//! | [`ExpiryTask`] | leader | `EXPIRY_INTERVAL`, 1 s, and when a session ends | - | expires producers and names |
 //! | [`RetentionTask`] | leader | up to `MAX_TICK_INTERVAL`, 60 s | - | records the time, and marks idle names |
 //! | [`slew_to_wall_clock`] | leader | `CLOCK_SLEW_INTERVAL`, 1 s | - | corrects the cluster's time |
 //! | [`stop_when_fenced`] | any | once | - | stops a cloned or restored process |
@@ -259,7 +259,7 @@ impl Node {
     }
 
     fn expiry(&self) -> ExpiryTask {
-        from_node! { self, ExpiryTask { view, state, clock, leader_contact, reports, proposer } }
+        from_node! { self, ExpiryTask { view, state, proposer } }
     }
 
     fn retention(&self) -> RetentionTask {

@@ -435,8 +435,7 @@ pub(crate) struct MemberReport {
     pub(crate) alarms: Vec<RaisedAlarm>,
     /// The settings that must be the same at all members.
     pub(crate) settings: Vec<CommonSetting>,
-    /// The [grace period](crate::owner::GracePeriod) has expired for every nsqd whose last session ended up to this
-    /// time. `None` if the member has not run for long enough to tell. Only leaders of 0.8.0 and earlier read it.
+    /// Always `None`, and never read. The field keeps its place in the message for members of 0.9.0, which send it.
     pub(crate) grace_cutoff: Option<UnixMillis>,
     /// `host:port` at which nsqds reach the member.
     pub(crate) tcp_address: String,

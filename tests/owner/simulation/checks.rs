@@ -799,18 +799,6 @@ impl World {
             .map(|(_, at)| *at)
     }
 
-    /// When the leader must have expired an nsqd after the end of its last session.
-    fn expiry_deadline(&self, ended: Time, committed_at: Time) -> Time {
-        let mut starts = self.checker.incarnation_starts.values().flatten();
-        let deadline = committed_at.max(self.checker.absence_recorded_at) + EXPIRY_TIMEOUT;
-        // A member that has restarted since may have had a later session.
-        if starts.any(|(_, at)| *at > ended) {
-            deadline + GRACE_PERIOD_MS + SETTLE_TIMEOUT
-        } else {
-            deadline
-        }
-    }
-
     /// Checks that names withdrawn at every present member are removed in time.
     fn check_removals(&mut self, producer: usize) {
         let led_throughout = |since: Time| self.leader_since < since;
@@ -848,7 +836,7 @@ impl World {
                 && (away.is_some_and(|away| away.last_heard <= START_CLOCK_MS + ended)
                     || restarted_at.is_some_and(|at| at <= ended))
                 && led_throughout(ended)
-                && self.expiry_deadline(ended, committed_at) < self.now
+                && committed_at.max(self.checker.absence_recorded_at) + EXPIRY_TIMEOUT < self.now
             {
                 violation = Some(format!(
                     "h{producer} at node {node_index} has ended at {ended}"

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlookupd::nsqd::owner::{
     CloseReason, CommandReply, Effect, ReceiptId, SessionId, Ticket, Verdict,
 };
-use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, GracePeriod};
+use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_test_kit::random::Random;
@@ -44,9 +44,6 @@ pub struct Node {
     pub restarts_at: Option<(Time, Time)>,
     /// How far its clock is behind.
     pub clock_lag: Time,
-    /// A session that ended at or before this time is past its grace period.
-    pub grace_cutoff: Option<u64>,
-    grace_period: GracePeriod,
     /// Events to process after a pause.
     pub deferred_events: Vec<SimEvent>,
     pub sessions: BTreeMap<SessionId, ConnectionId>,
@@ -98,8 +95,6 @@ impl Node {
             read_only_until: 0,
             restarts_at: None,
             clock_lag: rng.between(0, 200),
-            grace_cutoff: None,
-            grace_period: GracePeriod::default(),
             deferred_events: Vec::new(),
             sessions: BTreeMap::new(),
             tickets: BTreeMap::new(),
@@ -146,8 +141,6 @@ impl World {
         node.started_at = self.now;
         node.start_count += 1;
         node.excuses.forget_registers();
-        node.grace_period = GracePeriod::default();
-        node.grace_cutoff = None;
         let (id, incarnation) = (node.member.id, node.member.incarnation + 1);
         node.member = Member::new(id, incarnation, self.conditions.settings());
         node.member
@@ -294,8 +287,6 @@ impl World {
         }
         let has_quorum = self.reaches_leader(node_index);
         let node = &mut self.nodes[node_index];
-        let grace_period = node.grace_period.check(now.monotonic, has_quorum);
-        node.grace_cutoff = grace_period.map(|length| now.cluster - length.as_millis() as u64);
         let member = &mut node.member;
         if member.is_recorded_away() {
             member.needs_empty_batch = true;

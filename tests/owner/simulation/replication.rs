@@ -163,7 +163,7 @@ impl World {
                 node.member.id,
                 db,
             ));
-            own.extend(expiry_events(db, node.grace_cutoff));
+            own.extend(expiry_events(db));
             if db.needs_sweep() {
                 own.push(Event::Sweep);
             }
@@ -182,9 +182,7 @@ impl World {
             .as_mut()
             .filter(|it| it.node_index == node_index);
         if let Some((leader, db)) = leader.zip(node.member.db.as_ref()) {
-            leader
-                .own_events
-                .extend(expiry_events(db, node.grace_cutoff));
+            leader.own_events.extend(expiry_events(db));
             if !leader.own_events.is_empty() {
                 self.schedule_commit();
             }

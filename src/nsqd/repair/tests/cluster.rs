@@ -263,7 +263,7 @@ impl Cluster {
                     });
                 }
             }
-            let (stopped, _) = self.registry.expirable_producers(None, None, usize::MAX);
+            let (stopped, _) = self.registry.expirable_producers(None, usize::MAX);
             leader_events.extend(
                 stopped
                     .into_iter()

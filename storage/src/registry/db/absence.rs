@@ -21,7 +21,7 @@ use crate::registry::db::topics::topic_mut;
 use crate::registry::db::{
     EventContext, Notification, RegistrationDb, SharedRegistrationKey, expect_entry, expect_found,
 };
-use crate::registry::rows::{AttachmentNumber, AwayState, IncarnationStart, ProducerNumber, Row};
+use crate::registry::rows::{AttachmentNumber, AwayState, ProducerNumber, Row};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis};
 
 /// Tolerance for clock differences, in milliseconds. Members adopt the leader's time, so their
@@ -30,12 +30,10 @@ const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
 
 impl RegistrationDb {
     /// Finds the producers for which [`Event::Expire`](crate::registry::event::Event::Expire) would remove an
-    /// attachment, each with the end of its last session. A producer that may have had a later session is found only if
-    /// that end is no later than `grace_cutoff`. Examines up to `limit` producers after `cursor`, and returns the next
-    /// cursor if there are more.
+    /// attachment, each with the end of its last session. Examines up to `limit` producers after `cursor`, and returns
+    /// the next cursor if there are more.
     pub fn expirable_producers(
         &self,
-        grace_cutoff: Option<UnixMillis>,
         cursor: Option<ProducerNumber>,
         limit: usize,
     ) -> (Vec<(ProducerId, UnixMillis)>, Option<ProducerNumber>) {
@@ -50,12 +48,7 @@ impl RegistrationDb {
             let Some(ended) = producer.row.ended else {
                 continue;
             };
-            let removed = self.expirable_attachments(*number, ended);
-            let must_wait = grace_cutoff.is_none_or(|cutoff| cutoff < ended)
-                && removed
-                    .iter()
-                    .any(|(_, attachment)| self.may_have_outlived(*attachment, ended));
-            if !removed.is_empty() && !must_wait {
+            if !self.expirable_attachments(*number, ended).is_empty() {
                 found.push((producer.row.id.clone(), ended));
             }
         }
@@ -199,21 +192,6 @@ impl RegistrationDb {
             .flat_map(|attachment| attachment.topics.range::<str, _>(range).take(limit))
             .collect();
         Some(topics.into_iter().take(limit).cloned().collect())
-    }
-
-    /// Whether the session of an absent attachment may have been open after this time, because its member has restarted
-    /// since, and no leader has noticed when it stopped. The nsqd may then be about to reconnect to its last member.
-    fn may_have_outlived(&self, number: AttachmentNumber, at: UnixMillis) -> bool {
-        !self.vacant_since.contains_key(&number)
-            && self
-                .restart_after(number)
-                .is_some_and(|start| start.is_last_heard_estimated() && at < start.at)
-    }
-
-    /// The first start of an attachment's member after it has recorded the attachment.
-    fn restart_after(&self, number: AttachmentNumber) -> Option<IncarnationStart> {
-        let row = &self.attachments.get(&number)?.row;
-        self.members.get(&row.member)?.start_after(row.incarnation)
     }
 
     /// Whether the member of an absent attachment was last known to be alive before this time.

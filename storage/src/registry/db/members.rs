@@ -38,14 +38,6 @@ fn is_next_batch(last: &MemberRow, batch: &MemberBatch) -> bool {
     }
 }
 
-impl IncarnationStart {
-    /// Whether the member was not recorded as away before this start. The row has no flag for that, and an absence of
-    /// exactly the same length only makes an expiry wait.
-    pub(super) fn is_last_heard_estimated(&self) -> bool {
-        self.last_heard == self.at.saturating_sub(UNNOTICED_RESTART_WINDOW_MS)
-    }
-}
-
 impl Member {
     /// The first start after an incarnation.
     pub(super) fn start_after(&self, incarnation: u64) -> Option<IncarnationStart> {
