@@ -4,8 +4,6 @@
 //! sessions want with what the registry records. The batcher requests the difference from the owner, and the state
 //! machine tells the owner what was applied.
 
-mod grace_period;
-
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -13,8 +11,6 @@ use raftlookupd_storage::event::{Event, Refusal};
 use raftlookupd_storage::registry::db::{Notification, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use tokio::sync::Notify;
-
-pub use grace_period::GracePeriod;
 
 /// The nsqds that have no session, each with the time at which its last session ended.
 pub type DisconnectTimes = BTreeMap<Arc<ProducerId>, UnixMillis>;

@@ -41,7 +41,7 @@ pub(crate) const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A longer gap between two periodic checks means that the process was suspended, and has observed nothing meanwhile.
-pub(crate) const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(2_500);
+pub const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(2_500);
 
 assert_shorter!(
     KEEP_ALIVE_INTERVAL + RPC_TIMEOUT < PEER_SILENCE_TIMEOUT,

@@ -53,7 +53,7 @@
 //! - Claims of several sessions of one producer add up; each session withdraws only its own.
 //! - Names recorded by an earlier incarnation are *inherited*: not wanted, but kept until the
 //!   nsqd's first PING here, or until the timeout. If no member has a session of the nsqd, they are
-//!   kept for its [grace period](raftlookupd_raft::owner::GracePeriod), unless a member has seen it disconnect.
+//!   kept for its grace period (`grace_period`), unless a member has seen it disconnect.
 //! - nsqd registers all its topics before its first PING. So a PING counts as an UNREGISTER of each topic that no session
 //!   here wants, and that only members which have been absent since then claim.
 //! - A command gets `OK` once its change is committed, or once a barrier has proven that the change is recorded
@@ -83,6 +83,7 @@
 
 mod batches;
 mod commands;
+mod grace_period;
 mod inherited;
 mod outage;
 mod producer;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use raftlookupd_raft::owner::{DisconnectTimes, GracePeriod};
+use raftlookupd_raft::owner::DisconnectTimes;
 use raftlookupd_raft::storage::registry::db::{InheritedCursor, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
+use super::grace_period::GracePeriod;
 use super::producer::ProducerState;
 use super::producer::kept_claims::KeptClaims;
 use super::{Effect, LocalMember, Now, Owner};

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::timing::SUSPENSION_THRESHOLD;
+use raftlookupd_raft::health::SUSPENSION_THRESHOLD;
 
 /// How long an nsqd has to reconnect after its member has restarted. nsqd 1.3.0 notices a closed connection at its next
 /// PING and reconnects at the following PING. That took 29 s when measured, and takes longer if other lookupds are slow.
@@ -14,7 +14,7 @@ const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(45);
 ///
 /// Only time with a quorum counts, because without a quorum no member can record that an nsqd has reconnected.
 #[derive(Debug, Default)]
-pub struct GracePeriod {
+pub(super) struct GracePeriod {
     /// The intervals without a quorum within the grace period, oldest first.
     outages: VecDeque<Range<Duration>>,
     last_check: Duration,
@@ -24,7 +24,7 @@ impl GracePeriod {
     /// Records whether there is a quorum, and returns how long ago the grace period began: an nsqd that disconnected
     /// earlier has had enough time to reconnect. Returns `None` if this process has not had a quorum for long enough.
     /// `now` is the time since a fixed point in the life of the process.
-    pub fn check(&mut self, now: Duration, has_quorum: bool) -> Option<Duration> {
+    pub(super) fn check(&mut self, now: Duration, has_quorum: bool) -> Option<Duration> {
         let last_check = std::mem::replace(&mut self.last_check, now);
         if !has_quorum || now.saturating_sub(last_check) > SUSPENSION_THRESHOLD {
             match self.outages.back_mut() {
