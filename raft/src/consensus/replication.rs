@@ -2,7 +2,8 @@
 //!
 //! - **Entries** get more time. openraft gives a follower one heartbeat interval to respond, then drops the call and
 //!   retries it, so a follower with a slower disk or link could never respond. Here a call continues after its caller
-//!   has timed out, and the retry waits for the same response.
+//!   has timed out, and the retry waits for the same response. If the call itself fails, the next one carries
+//!   no further entries. Otherwise each call to a very slow disk would need another sync, and none would succeed.
 //! - **Heartbeats** delay nothing. openraft sends a follower one message at a time, and announces each commit with a
 //!   heartbeat, so the next entries would wait for the response to that heartbeat. But entries carry the commit index
 //!   too. So a heartbeat is delayed briefly and dropped if entries follow, which halves the messages per write. It is
@@ -31,6 +32,8 @@ pub(crate) struct ReplicationStream<E> {
     read_signal: Arc<Notify>,
     /// The call with entries. It only makes progress while a caller awaits it.
     in_flight: Option<InFlightAppend<E>>,
+    /// The entries of the last call, if it has failed.
+    failed: Option<EntryRange>,
     /// The last entry that the follower has acknowledged.
     acknowledged: Option<LogId>,
     /// Created with the first entries. Before that, openraft may be using the connection to confirm its leadership,
@@ -74,6 +77,7 @@ impl<E: Send + 'static> ReplicationStream<E> {
             send_append,
             read_signal,
             in_flight: None,
+            failed: None,
             acknowledged: None,
             heartbeats: None,
         }
@@ -81,7 +85,7 @@ impl<E: Send + 'static> ReplicationStream<E> {
 
     /// Returns the response to this request. If a call for the same entries or a prefix of them is still in flight, its
     /// response is used; otherwise a new call is made. Dropping the future leaves the call in flight.
-    pub(crate) async fn append(&mut self, request: AppendRequest) -> Result<AppendResponse, E> {
+    pub(crate) async fn append(&mut self, mut request: AppendRequest) -> Result<AppendResponse, E> {
         if request.entries.is_empty() {
             return match &self.heartbeats {
                 Some(heartbeats) if request.prev_log_id <= self.acknowledged => {
@@ -100,6 +104,16 @@ impl<E: Send + 'static> ReplicationStream<E> {
             if let Some(heartbeats) = &self.heartbeats {
                 heartbeats.cancel_scheduled();
             }
+            if let Some(failed) = self
+                .failed
+                .take()
+                .filter(|failed| failed.is_prefix_of(&range))
+            {
+                request
+                    .entries
+                    .retain(|entry| Some(entry.log_id) <= failed.last);
+            }
+            let range = EntryRange::from_request(&request);
             let response = (self.send_append)(request);
             self.in_flight = Some(InFlightAppend { range, response });
         }
@@ -108,8 +122,8 @@ impl<E: Send + 'static> ReplicationStream<E> {
         tokio::select! {
             biased;
             (sent_range, response) = poll_fn(|context| poll_in_flight(in_flight, context)) => {
-                let mut response = response?;
-                // A reused call may have sent only a prefix of the entries.
+                let mut response = response.inspect_err(|_| self.failed = Some(sent_range))?;
+                // A reused or repeated call may have sent only a prefix of the entries.
                 if matches!(response, AppendResponse::Success) && sent_range.last < range.last {
                     response = AppendResponse::PartialSuccess(sent_range.last);
                 }
@@ -419,6 +433,22 @@ mod tests {
         fixture.respond(0, Ok(AppendResponse::Success)).await;
         let partial = AppendResponse::PartialSuccess(Some(log_id(7)));
         assert_eq!(fixture.attempt(entries_up_to(9)).await, Some(Ok(partial)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_call_is_repeated_without_the_newer_entries() {
+        let mut fixture = fixture_with_call().await;
+        fixture.respond(0, Err("timeout".into())).await;
+        let failure = Some(Err("timeout".into()));
+        assert_eq!(fixture.poll_append(entries_up_to(7)), failure);
+        assert_eq!(fixture.poll_append(entries_up_to(9)), None);
+        fixture.respond(1, Ok(AppendResponse::Success)).await;
+        let partial = AppendResponse::PartialSuccess(Some(log_id(7)));
+        assert_eq!(fixture.poll_append(entries_up_to(9)), Some(Ok(partial)));
+        assert_eq!(fixture.poll_append(entries_up_to(9)), None);
+        let mut with_entries = fixture.calls();
+        with_entries.retain(|entries| *entries > 0);
+        assert_eq!(with_entries, [2, 2, 4]);
     }
 
     #[tokio::test(start_paused = true)]
