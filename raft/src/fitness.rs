@@ -6,6 +6,7 @@
 //! |---|---|
 //! | Does a member run? | [`is_running`] |
 //! | Does it work, as far as the leader remembers? | [`is_working`] |
+//! | Is it present, or away? | [`presence::SignsOfLife::latest`] |
 //! | How many voters may fail? | [`quorum::spare`], [`Cluster::failure_tolerance`] |
 //! | May the voters change? | [`Cluster::check_change`] |
 //! | Can a voter lead, and which is best? | [`Cluster::check_successor`], [`successor::Candidate`] |
@@ -19,13 +20,14 @@
 //! - A leader with broken links cannot tell who runs, so it goes by the other voters' reports of their links.
 //! - Check-quorum asks only for contact. If it asked who works, a cluster of slow members would never keep a leader.
 //! - The order of campaigns prefers fit members, but bars none: the only log that can win may be on an ill member.
-//! - A member is away only if it is silent in both directions. A member with a full disk still has living nsqds.
+//! - A member that is too slow to work is still present, as long as it could report that an nsqd has stopped.
 //! - An almost full member stores entries, so it works. It refuses registrations, so it cannot lead.
 //! - Reads, and the decision that a member's data is expendable, need a new round of messages for safety.
 
 pub(crate) mod contact;
 pub(crate) mod guard;
 pub(crate) mod leader;
+pub(crate) mod presence;
 pub(crate) mod quorum;
 pub(crate) mod successor;
 

@@ -112,6 +112,12 @@ pub use write::latency::registration_timeout;
 pub use write::proposer::ProposalCounts;
 pub use write::requests::SubmittedEvent;
 
+/// The leader's rules for members that are away, for the simulation of sessions.
+pub mod presence {
+    pub use crate::fitness::presence::SignsOfLife;
+    pub use crate::monitor::failure_detector::{FailureDetector, Observation};
+}
+
 /// The log store and the state machine, for openraft's test suite.
 pub mod log {
     pub use crate::consensus::{log_store, state_machine};

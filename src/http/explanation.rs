@@ -356,7 +356,7 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
         format!("has sent no PING to {members} within --inactive-producer-timeout")
     }));
     clauses.extend(members_hidden_by(HiddenReason::MemberAway).map(|members| {
-        format!("was connected to {members}, which the leader has not heard from within --inactive-producer-timeout")
+        format!("was connected to {members}, which the leader has recorded as away for longer than --inactive-producer-timeout")
     }));
     clauses.extend(
         members_hidden_by(HiddenReason::MemberRemoved)
@@ -692,7 +692,7 @@ mod tests {
             ),
             (
                 MemberAway,
-                "was connected to a and b, which the leader has not heard from within --inactive-producer-timeout",
+                "was connected to a and b, which the leader has recorded as away for longer than --inactive-producer-timeout",
             ),
             (
                 MemberRemoved,

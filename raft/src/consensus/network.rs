@@ -221,6 +221,7 @@ impl Network {
         let timeout = self.heartbeat_interval.saturating_mul(intervals);
         let sent = Instant::now();
         let (leader, last) = (request.vote.leader_id, last_log_id(&request));
+        let committed_end = request.leader_commit.next_index();
         let (me, contacts) = (self.peers.local_identity(), self.peers.contacts());
         me.raise_watermark(announced_watermark(&request));
         let response = call(&self.peers, target, node, request, timeout).await;
@@ -231,6 +232,11 @@ impl Network {
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             contacts.record_ack(target, sent);
             let next_index = acknowledged_end(&response, last);
+            if !is_heartbeat && next_index > 0 {
+                contacts.record_stored(target);
+            } else if next_index >= committed_end {
+                contacts.record_up_to_date(target);
+            }
             let watermark = AckWatermark::new(leader, next_index);
             self.verifier.raise_watermark(target, watermark);
             self.read_state.record_ack(leader, target, next_index);
@@ -355,6 +361,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             call(peers, self.target, &self.node, rpc, SNAPSHOT_CHUNK_TIMEOUT).await?;
         if response.vote == vote {
             peers.contacts().record_ack(self.target, sent);
+            peers.contacts().record_stored(self.target);
         } else {
             response.vote = adoptable_vote(response.vote, vote.leader_id, self.target);
         }

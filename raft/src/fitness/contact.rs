@@ -6,6 +6,7 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
+use super::presence::SignsOfLife;
 use crate::timing::PEER_SILENCE_TIMEOUT;
 
 const MIN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,8 +29,7 @@ pub(crate) struct LastContact {
     pub(crate) last_ack: Option<Instant>,
     /// When the peer last responded to any request.
     pub(crate) last_response: Option<Instant>,
-    /// When the peer last sent any request.
-    pub(crate) last_request: Option<Instant>,
+    pub(crate) signs_of_life: SignsOfLife,
 }
 
 /// The last contact with each peer, as of one moment.
@@ -43,7 +43,7 @@ impl ContactSnapshot {
     /// Whether a peer sends requests to this member. If not, its writes would not reach this member as the leader.
     pub(crate) fn has_called(&self, peer: MemberId, leader_lease: Duration) -> bool {
         let timeout = request_timeout(leader_lease);
-        self.is_recent(peer, |last| last.last_request, timeout)
+        self.is_recent(peer, |last| last.signs_of_life.last_request, timeout)
     }
 
     /// Whether there was this kind of contact with a peer within the timeout.

@@ -274,11 +274,12 @@ mod tests {
             let contact = |id| {
                 let [last_ack, last_response, last_request] =
                     ages(id, *now).map(|age| now.checked_sub(age).map(at));
-                let contact = LastContact {
+                let mut contact = LastContact {
                     last_ack,
                     last_response,
-                    last_request,
+                    ..LastContact::default()
                 };
+                contact.signs_of_life.last_request = last_request;
                 (id, contact)
             };
             let mut state = healthy(at(*now));

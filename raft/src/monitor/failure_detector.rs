@@ -6,35 +6,34 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_storage::event::Event;
+use raftlookupd_storage::registry::db::RegistrationDb;
+use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tokio::time::Instant;
 
+use crate::fitness::presence::SignsOfLife;
+use crate::read::clock::millis;
 use crate::timing::{PEER_SILENCE_TIMEOUT, SUSPENSION_THRESHOLD};
 
 /// Minimum time between two records of the same member as away.
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A member, as seen by the leader.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ObservedMember {
-    pub(crate) member: MemberId,
-    /// The time of its last keep-alive, or of the last log message that it accepted.
-    pub(crate) last_contact: Option<Instant>,
-    /// Whether it is already recorded as away, or has never proposed anything.
-    pub(crate) is_exempt: bool,
-}
-
-/// A member to be recorded as away.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct AbsentMember {
-    pub(crate) member: MemberId,
-    /// A lower bound of the time since the last contact.
-    pub(crate) silence: Duration,
+/// What the leader knows at one moment.
+#[derive(Debug, Clone)]
+pub struct Observation {
+    /// The time on the leader's own clock.
+    pub now: Instant,
+    /// The same time on the cluster's clock.
+    pub cluster_time: UnixMillis,
+    /// When the previous leader was last known to lead. It would have recorded any earlier absence.
+    pub previous_leader_contact: Option<Instant>,
+    /// The other members.
+    pub members: BTreeMap<MemberId, SignsOfLife>,
 }
 
 /// The leader's failure detector.
 #[derive(Debug, Default)]
-pub(crate) struct FailureDetector {
+pub struct FailureDetector {
     leadership: Option<LeadershipState>,
     last_reported: BTreeMap<MemberId, Instant>,
 }
@@ -43,76 +42,77 @@ pub(crate) struct FailureDetector {
 struct LeadershipState {
     since: Instant,
     last_check: Instant,
-    /// When this member last heard from the previous leader, which would have recorded any earlier absence.
-    previous_leader_contact: Option<Instant>,
 }
 
 impl FailureDetector {
     /// Records that this member does not lead, or has no quorum.
-    pub(crate) fn reset(&mut self) {
+    pub fn reset(&mut self) {
         self.leadership = None;
     }
 
-    /// Returns the other members that are newly away. `previous_leader_contact` is when this member last heard from the
-    /// previous leader.
-    pub(crate) fn detect(
-        &mut self,
-        now: Instant,
-        previous_leader_contact: Option<Instant>,
-        members: &[ObservedMember],
-    ) -> Vec<AbsentMember> {
+    /// Returns an `Away` event for each member that is newly away.
+    pub fn detect(&mut self, observation: &Observation, db: &RegistrationDb) -> Vec<Event> {
+        let now = observation.now;
         // A leader that was suspended starts over.
         self.leadership
             .take_if(|leadership| now - leadership.last_check > SUSPENSION_THRESHOLD);
         let leadership = self.leadership.get_or_insert(LeadershipState {
             since: now,
             last_check: now,
-            previous_leader_contact,
         });
         leadership.last_check = now;
-        let mut absent = Vec::new();
-        for observed in members {
-            let last_contact = observed
-                .last_contact
-                .max(leadership.previous_leader_contact)
-                .unwrap_or(leadership.since);
-            let is_silent =
-                now.duration_since(last_contact.max(leadership.since)) > PEER_SILENCE_TIMEOUT;
-            let last_reported = self.last_reported.get(&observed.member);
-            let was_just_reported =
-                last_reported.is_some_and(|at| now.duration_since(*at) < MIN_REPEAT_INTERVAL);
-            if observed.is_exempt || !is_silent || was_just_reported {
+        let mut events = Vec::new();
+        for (&member, signs) in &observation.members {
+            // A member that has never proposed has no nsqds in the registry.
+            if db.member(member).is_none_or(|row| row.away.is_some()) {
                 continue;
             }
-            self.last_reported.insert(observed.member, now);
-            absent.push(AbsentMember {
-                member: observed.member,
-                silence: now.duration_since(last_contact),
-            });
+            let last_sign = signs
+                .latest(observation.previous_leader_contact)
+                .unwrap_or(leadership.since);
+            let is_silent =
+                now.duration_since(last_sign.max(leadership.since)) > PEER_SILENCE_TIMEOUT;
+            let last_reported = self.last_reported.get(&member);
+            let was_just_reported =
+                last_reported.is_some_and(|at| now.duration_since(*at) < MIN_REPEAT_INTERVAL);
+            if is_silent && !was_just_reported {
+                self.last_reported.insert(member, now);
+                let at = observation.cluster_time;
+                events.push(Event::Away {
+                    member,
+                    last_heard: at.saturating_sub(millis(now.duration_since(last_sign))),
+                    at,
+                });
+            }
         }
-        absent
+        events
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use raftlookupd_storage::event::Proposal;
 
-    /// A detector that observes one member.
+    use super::*;
+    use crate::tests::fixtures::{first_batch, proposal_of};
+
+    /// A detector that observes member 1.
     struct Fixture {
         detector: FailureDetector,
         start: Instant,
-        last_contact: Option<Instant>,
-        away: bool,
+        signs: SignsOfLife,
+        db: RegistrationDb,
     }
 
     impl Fixture {
         fn new() -> Self {
+            let mut db = RegistrationDb::new();
+            db.apply(&proposal_of(first_batch(1, Vec::new()))).unwrap();
             Fixture {
                 detector: FailureDetector::default(),
                 start: Instant::now(),
-                last_contact: None,
-                away: false,
+                signs: SignsOfLife::default(),
+                db,
             }
         }
 
@@ -121,20 +121,34 @@ mod tests {
         }
 
         fn record_contact(&mut self, millis: u64) {
-            self.last_contact = Some(self.at(millis));
+            self.signs.last_batch = Some(self.at(millis));
         }
 
-        fn check(&mut self, millis: u64, previous_leader_contact: Option<u64>) -> Option<u128> {
-            let observed = ObservedMember {
-                member: 2,
-                last_contact: self.last_contact,
-                is_exempt: self.away,
+        fn record_away(&mut self) {
+            let away = Event::Away {
+                member: 1,
+                last_heard: 0,
+                at: 0,
             };
-            let previous_leader_contact = previous_leader_contact.map(|millis| self.at(millis));
-            let absent =
-                self.detector
-                    .detect(self.at(millis), previous_leader_contact, &[observed]);
-            absent.first().map(|absent| absent.silence.as_millis())
+            let entry = Proposal {
+                batches: Vec::new(),
+                leader_events: vec![away],
+            };
+            self.db.apply(&entry).unwrap();
+        }
+
+        /// Returns for how long the member has been silent, if it is newly away.
+        fn check(&mut self, millis: u64, previous_leader_contact: Option<u64>) -> Option<u64> {
+            let observation = Observation {
+                now: self.at(millis),
+                cluster_time: millis,
+                previous_leader_contact: previous_leader_contact.map(|millis| self.at(millis)),
+                members: [(1, self.signs)].into(),
+            };
+            match self.detector.detect(&observation, &self.db).pop()? {
+                Event::Away { last_heard, at, .. } => Some(at - last_heard),
+                other => panic!("{other:?}"),
+            }
         }
     }
 
@@ -149,8 +163,10 @@ mod tests {
             assert_eq!(fixture.check(1000 * second, None), None);
         }
         assert_eq!(fixture.check(12_001, None), Some(3_001));
-        fixture.away = true;
-        assert_eq!(fixture.check(13_000, None), None);
+        fixture.record_away();
+        for second in 13..20 {
+            assert_eq!(fixture.check(1000 * second, None), None);
+        }
     }
 
     #[test]

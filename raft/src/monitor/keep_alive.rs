@@ -17,7 +17,7 @@ use crate::cluster_state::leader_contact::LeaderContact;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::fitness::MAX_QUORUM_AGE;
-use crate::monitor::failure_detector::{FailureDetector, ObservedMember};
+use crate::monitor::failure_detector::{FailureDetector, Observation};
 use crate::peer::client::PeerClient;
 use crate::peer::contacts::Contacts;
 use crate::peer::message::KeepAliveRequest;
@@ -143,27 +143,14 @@ impl KeepAliveTask {
         let contacts = self.view.contacts();
         contacts.retain(|id| others.contains_key(&id));
         others.remove(&self.view.own_id());
-        let others = others.into_keys().map(|id| (id, contacts.last(id)));
-        let observed: Vec<ObservedMember> = self.state.read(|db| {
-            others
-                .map(|(member, last)| ObservedMember {
-                    member,
-                    last_contact: last.last_request.max(last.last_ack),
-                    is_exempt: db.member(member).is_none_or(|row| row.away.is_some()),
-                })
-                .collect()
-        });
-        let previous_leader_contact = contacts.last_leader_contact();
-        let absent = detector.detect(Instant::now(), previous_leader_contact, &observed);
-        let at = self.clock.now();
-        let mut events: Vec<Event> = absent
-            .iter()
-            .map(|absent| Event::Away {
-                member: absent.member,
-                last_heard: at.saturating_sub(millis(absent.silence)),
-                at,
-            })
-            .collect();
+        let with_signs = |id| (id, contacts.last(id).signs_of_life);
+        let observation = Observation {
+            now: Instant::now(),
+            cluster_time: self.clock.now(),
+            previous_leader_contact: contacts.last_leader_contact(),
+            members: others.into_keys().map(with_signs).collect(),
+        };
+        let mut events = self.state.read(|db| detector.detect(&observation, db));
         for member in self.orphaned_members() {
             tracing::warn!(
                 member,
@@ -337,12 +324,14 @@ mod tests {
             }
         }
 
-        /// Makes member 3 acknowledge this leader's messages from now on.
+        /// Makes member 3 acknowledge this leader's messages, and call it, from now on.
         fn start_acks(&mut self) {
             let view = self.view.clone();
             self.tasks.spawn(async move {
                 loop {
                     view.contacts().record_ack(3, Instant::now());
+                    view.contacts().record_up_to_date(3);
+                    view.contacts().record_request(3);
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             });
@@ -380,7 +369,7 @@ mod tests {
             fixture.start_acks();
             for _ in 0..5 {
                 advance_seconds(1).await;
-                fixture.view.contacts().record_request(2);
+                fixture.view.contacts().record_batch(2);
             }
             advance_seconds(2).await;
             assert_eq!(fixture.proposed(), []);

@@ -475,6 +475,7 @@ impl Node {
         // A member that knows that the leader is low on space sends no events that need space. A batch that it built
         // earlier must not block its later batches.
         self.check_space()?;
+        self.view.contacts().record_batch(from);
         let now = self.clock.now();
         let missed =
             |db: &RegistrationDb| unrecorded_absence(self.view.contacts(), &batch, db, now);

@@ -107,7 +107,7 @@ impl Contacts {
     pub(crate) fn record_request(&self, peer: MemberId) {
         self.update(peer, |contact| {
             let now = Instant::now();
-            if let Some(last) = contact.last.last_request.replace(now)
+            if let Some(last) = contact.last.signs_of_life.last_request.replace(now)
                 && now.duration_since(last) > PEER_SILENCE_TIMEOUT
             {
                 contact.last_silence = Some(last..now);
@@ -120,6 +120,27 @@ impl Contacts {
         self.update(peer, |contact| {
             contact.last.last_ack = contact.last.last_ack.max(Some(sent));
             contact.missed_append = false;
+        });
+    }
+
+    /// Records that a peer has just sent a batch.
+    pub(crate) fn record_batch(&self, peer: MemberId) {
+        self.update(peer, |contact| {
+            contact.last.signs_of_life.last_batch = Some(Instant::now())
+        });
+    }
+
+    /// Records that a peer has just acknowledged new entries, or a chunk of a snapshot.
+    pub(crate) fn record_stored(&self, peer: MemberId) {
+        self.update(peer, |contact| {
+            contact.last.signs_of_life.record_stored(Instant::now())
+        });
+    }
+
+    /// Records that a peer has just acknowledged a heartbeat, and lacks no committed entry.
+    pub(crate) fn record_up_to_date(&self, peer: MemberId) {
+        self.update(peer, |contact| {
+            contact.last.signs_of_life.record_up_to_date(Instant::now())
         });
     }
 

@@ -59,13 +59,13 @@ pub struct MemberRow {
     pub sequence: u64,
     /// The refusals of that batch, which are returned again if the batch is repeated.
     pub refused: Vec<(u32, Refusal)>,
-    /// Set while the leader receives no keep-alives from the member.
+    /// Set while the member shows the leader no sign of life.
     pub away: Option<AwayState>,
     /// Whether the member was removed from the cluster. Its late batches are not applied.
     pub removed: bool,
 }
 
-/// The absence of a member that the leader receives no keep-alives from.
+/// The absence of a member that shows the leader no sign of life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AwayState {
     /// When the leader noticed the absence. The member's attachments are hidden if this is too long ago.

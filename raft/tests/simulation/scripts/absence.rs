@@ -3,11 +3,14 @@
 
 use raftlookupd_raft::NodeHandle;
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::registry::db::QueryContext;
+use raftlookupd_storage::history::Action;
+use raftlookupd_storage::registry::db::{HistoryFilter, QueryContext};
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
-use super::steps::play_idle;
+use super::steps::{create_topic, play_idle};
 use crate::context::{HostId, SECOND};
+use crate::disk::Space;
+use crate::faults::LinkFault;
 use crate::properties::HEALTH_DELAY;
 use crate::world::World;
 
@@ -41,6 +44,25 @@ impl World {
     fn disconnect_nsqd(&mut self, host: HostId, name: &str) {
         let (producer, at) = (nsqd(name), self.inspect(host, NodeHandle::now).unwrap());
         self.commit(host, &Event::Detach { producer, at });
+    }
+
+    /// Commits an entry ten times a second for this many seconds.
+    fn keep_writing(&mut self, host: HostId, seconds: u64) {
+        for _ in 0..10 * seconds {
+            self.commit(host, &create_topic("busy"));
+            self.run_for(SECOND / 10);
+        }
+    }
+
+    /// How often a member was recorded as away.
+    fn absence_count(&self, host: HostId) -> usize {
+        let history =
+            |node: &NodeHandle| node.read(|db| db.history(&HistoryFilter::default(), 1000));
+        let (entries, _) = self.inspect(host, history).unwrap();
+        entries
+            .iter()
+            .filter(|(_, entry)| entry.action == Action::Away)
+            .count()
     }
 
     /// The nsqds that a member lists for the topic `orders`.
@@ -132,5 +154,78 @@ fn an_nsqd_that_stops_while_a_member_is_down_is_unlisted_at_once() {
         assert_eq!(world.listed_nsqds(leader), ["lives", "returns"]);
         world.require_recovery(HEALTH_DELAY);
         assert_eq!(world.listed_nsqds(down), ["lives", "returns"]);
+    });
+}
+
+/// Plays a fault after which a follower still answers heartbeats, but could not report that an nsqd has stopped.
+fn require_unlisting_despite(fault: impl Fn(&mut World, HostId, [HostId; 2])) {
+    play_idle(|world, leader, [ill, healthy]| {
+        for host in [ill, healthy] {
+            world.register_nsqds(host, &["lives", "stops"]);
+        }
+        world.register_nsqds(ill, &["only-there"]);
+        fault(world, ill, [leader, healthy]);
+        // A member measures its free space only twice a second.
+        world.keep_writing(healthy, 1);
+        world.disconnect_nsqd(healthy, "stops");
+        world.keep_writing(healthy, 5);
+        assert_eq!(world.listed_nsqds(healthy), ["lives", "only-there"]);
+        world.keep_writing(healthy, 10);
+        assert_eq!(world.absence_count(healthy), 1);
+        world.repair(ill);
+        world.require_recovery(HEALTH_DELAY);
+    });
+}
+
+#[test]
+fn a_member_that_cannot_dial_out_keeps_no_stopped_nsqd_listed() {
+    require_unlisting_despite(|world, ill, others| {
+        for other in others {
+            world.break_link(ill, other, LinkFault::Block);
+        }
+    });
+}
+
+#[test]
+fn a_member_whose_disk_hangs_keeps_no_stopped_nsqd_listed() {
+    require_unlisting_despite(|world, ill, _| world.slow_disk(ill, 1000 * SECOND));
+}
+
+#[test]
+fn a_member_whose_disk_is_full_keeps_no_stopped_nsqd_listed() {
+    require_unlisting_despite(|world, ill, _| world.fill_disk(ill, Space::Full));
+}
+
+#[test]
+fn a_slow_or_almost_full_or_distant_member_stays_present() {
+    play_idle(|world, leader, [ill, _]| {
+        world.register_nsqds(ill, &["h1"]);
+        let faults: [&dyn Fn(&mut World); 4] = [
+            &|world| world.slow_disk(ill, 700),
+            &|world| world.slow_disk(ill, 1_500),
+            &|world| world.fill_disk(ill, Space::AlmostFull),
+            &|world| world.break_link_both_ways(ill, leader, LinkFault::Delay(100)),
+        ];
+        for (number, fault) in faults.into_iter().enumerate() {
+            fault(world);
+            world.keep_writing(leader, 6);
+            world.run_for(4 * SECOND);
+            assert_eq!(world.absence_count(leader), 0, "fault {number}");
+            world.repair(ill);
+        }
+    });
+}
+
+#[test]
+fn a_disk_that_is_slower_than_the_timeout_makes_its_member_away_only_once() {
+    play_idle(|world, leader, [ill, _]| {
+        world.register_nsqds(ill, &["h1"]);
+        world.slow_disk(ill, 5 * SECOND);
+        world.keep_writing(leader, 1);
+        world.run_for(40 * SECOND);
+        assert_eq!(world.absence_count(leader), 1);
+        let is_back = |node: &NodeHandle| node.read(|db| db.no_member_is_away());
+        assert_eq!(world.inspect(leader, is_back), Some(true));
+        world.repair(ill);
     });
 }
