@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::event::{Event, MemberBatch};
+use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
-use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
+use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::LeaderContact;
@@ -19,41 +19,15 @@ use crate::consensus::registry_state::RegistryState;
 use crate::fitness::MAX_QUORUM_AGE;
 use crate::monitor::failure_detector::{FailureDetector, Observation};
 use crate::peer::client::PeerClient;
-use crate::peer::contacts::Contacts;
 use crate::peer::message::KeepAliveRequest;
 use crate::read::clock::{ClusterClock, millis};
 use crate::timing::{KEEP_ALIVE_INTERVAL, PEER_SILENCE_TIMEOUT, RPC_TIMEOUT};
+use crate::write::outages::previous_leader_contact;
 use crate::write::proposer::Proposer;
 
 /// Interval between checks while no leader is known. The response to the first keep-alive carries the
 /// cluster's time.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// How long after a silent period the first batch of a restarted member may arrive.
-const FIRST_BATCH_WINDOW: Duration = Duration::from_secs(10);
-
-/// Returns the `Away` event for the absence before this batch, if the absence ended with a restart and was not recorded
-/// because the leader had no quorum. Without the event, the registry would assume that the member was alive until
-/// shortly before the restart, and would wait for nsqds that stopped during the absence.
-pub(crate) fn unrecorded_absence(
-    contacts: &Contacts,
-    batch: &MemberBatch,
-    db: &RegistrationDb,
-    at: UnixMillis,
-) -> Option<Event> {
-    let row = db.member(batch.member)?;
-    if batch.sequence != 1 || batch.incarnation <= row.incarnation || row.away.is_some() {
-        return None;
-    }
-    let silence = contacts.get(batch.member)?.last_silence?;
-    let now = Instant::now();
-    let just_ended = now.duration_since(silence.end) < FIRST_BATCH_WINDOW;
-    just_ended.then(|| Event::Away {
-        member: batch.member,
-        last_heard: at.saturating_sub(millis(now.duration_since(silence.start))),
-        at,
-    })
-}
 
 fn is_away(db: &RegistrationDb, member: MemberId) -> bool {
     db.member(member).is_some_and(|row| row.away.is_some())
@@ -144,10 +118,11 @@ impl KeepAliveTask {
         contacts.retain(|id| others.contains_key(&id));
         others.remove(&self.view.own_id());
         let with_signs = |id| (id, contacts.last(id).signs_of_life);
+        let cluster_time = self.clock.now();
         let observation = Observation {
             now: Instant::now(),
-            cluster_time: self.clock.now(),
-            previous_leader_contact: contacts.last_leader_contact(),
+            cluster_time,
+            previous_leader_contact: previous_leader_contact(&self.view, &self.state, cluster_time),
             members: others.into_keys().map(with_signs).collect(),
         };
         let mut events = self.state.read(|db| detector.detect(&observation, db));
@@ -221,7 +196,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use parking_lot::Mutex;
-    use raftlookupd_storage::event::Proposal;
+    use raftlookupd_storage::event::{MemberBatch, Proposal};
     use tokio::sync::watch;
 
     use super::*;
@@ -476,54 +451,6 @@ mod tests {
             apply(&fixture.state, Vec::new(), vec![away]);
             advance_seconds(2).await;
             assert!(fixture.forced_batches.load(Ordering::Relaxed) > 0);
-        });
-    }
-
-    #[test]
-    fn an_absence_that_nobody_recorded_is_known_when_the_member_restarts() {
-        run(async {
-            // Member 2 leads, so this one records nothing.
-            let fixture = Fixture::new(2, &[1, 2]);
-            let (state, contacts) = (&fixture.state, fixture.view.contacts());
-            let missed = |incarnation, sequence| {
-                let batch = empty_batch(2, incarnation, sequence);
-                state.read(|db| unrecorded_absence(contacts, &batch, db, 60_000))
-            };
-            fixture.view.contacts().record_request(2);
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            fixture.view.contacts().record_request(2);
-            assert_eq!(missed(2, 1), None, "it was never away");
-            tokio::time::sleep(Duration::from_secs(9)).await;
-            fixture.view.contacts().record_request(2);
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            fixture.view.contacts().record_request(2);
-            let away = Event::Away {
-                member: 2,
-                last_heard: 50_000,
-                at: 60_000,
-            };
-            assert_eq!(missed(2, 1), Some(away.clone()));
-            assert_eq!(missed(1, 2), None, "it has not restarted");
-            assert_eq!(missed(1, 1), None, "it repeats its first batch");
-            assert_eq!(missed(2, 2), None, "only the first batch counts");
-            apply(&fixture.state, Vec::new(), vec![away]);
-            assert_eq!(missed(2, 1), None, "it is recorded");
-        });
-    }
-
-    #[test]
-    fn a_silence_that_ended_long_before_a_restart_is_no_absence() {
-        run(async {
-            let fixture = Fixture::new(2, &[1, 2]);
-            let (batch, contacts) = (empty_batch(2, 2, 1), fixture.view.contacts());
-            let missed = |db: &RegistrationDb| unrecorded_absence(contacts, &batch, db, 60_000);
-            contacts.record_request(2);
-            advance_seconds(9).await;
-            for second in 0..12 {
-                contacts.record_request(2);
-                assert_eq!(fixture.state.read(missed).is_some(), second < 10);
-                advance_seconds(1).await;
-            }
         });
     }
 

@@ -9,7 +9,6 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use raftlookupd_storage::event::{BatchResult, MemberBatch};
-use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster_state::leader_contact::StepDown;
@@ -20,7 +19,6 @@ use crate::consensus::validation::{
     InvalidMessage, applied_range, check_entries, check_snapshot, check_vote,
 };
 use crate::log_limiter::LogRateLimiter;
-use crate::monitor::keep_alive::unrecorded_absence;
 use crate::node::Node;
 use crate::peer::contacts::Contacts;
 use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
@@ -36,6 +34,7 @@ use crate::peer::message::{
 use crate::peer::server::RpcService;
 use crate::peer::verifier::PeerVerifier;
 use crate::types::{PeerNode, Raft, TypeConfig, Vote};
+use crate::write::outages::record_absence_before;
 use crate::write::requests::is_expired;
 use crate::write::resource_limits::SpaceLevel;
 
@@ -476,13 +475,7 @@ impl Node {
         // earlier must not block its later batches.
         self.check_space()?;
         self.view.contacts().record_batch(from);
-        let now = self.clock.now();
-        let missed =
-            |db: &RegistrationDb| unrecorded_absence(self.view.contacts(), &batch, db, now);
-        if let Some(absence) = self.state.read(missed) {
-            // If this fails, the registry estimates when the member was last alive.
-            let _ = self.proposer.submit_leader_events(vec![absence]).await;
-        }
+        record_absence_before(&batch, &self.view, &self.state, &self.proposer).await;
         self.proposer.submit(batch, waited).await
     }
 

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use raftlookupd_storage::registry::db::{HistoryFilter, RegistrationDb};
+use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::UnixMillis;
 use tokio::time::Instant;
 
@@ -89,12 +89,8 @@ impl ClusterClock {
 /// the cluster's time does not go back when all members restart, unless that is more than [`MAX_RECORDED_TIME_AHEAD`]
 /// ahead.
 pub(crate) fn start_time(wall_clock: UnixMillis, db: &RegistrationDb) -> UnixMillis {
-    // The leader records its time only once a minute.
-    let (last_change, _) = db.history(&HistoryFilter::default(), 1);
-    let changed = last_change.last().map(|(_, entry)| entry.at);
     let plausible = wall_clock..=wall_clock.saturating_add(millis(MAX_RECORDED_TIME_AHEAD));
-    db.last_tick_time()
-        .max(changed)
+    db.last_recorded_time()
         .filter(|recorded| plausible.contains(recorded))
         .unwrap_or(wall_clock)
 }

@@ -31,6 +31,7 @@ use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
 use crate::timing::MAX_SUBMIT_TIMEOUT;
 use crate::write::latency::{WriteLatency, registration_timeout};
+use crate::write::outages::record_absence_before;
 use crate::write::proposer::Proposer;
 use crate::write::requests::{RequestQueue, SubmittedEvent, WITHDRAWN_EVENT, Waiter, withdraw};
 use crate::write::resource_limits::{ResourceLimits, SpaceLevel};
@@ -455,7 +456,10 @@ impl LeaderClient {
         let timeout =
             (SUBMIT_TIMEOUT_ROUND_TRIPS * self.view.rpc_timeout()).min(MAX_SUBMIT_TIMEOUT);
         if self.view.is_leader() {
-            let response = self.proposer.submit(batch.clone(), waited);
+            let response = async {
+                record_absence_before(batch, &self.view, &self.state, &self.proposer).await;
+                self.proposer.submit(batch.clone(), waited).await
+            };
             return tokio::time::timeout(timeout, response).await.ok()?.ok();
         }
         let (id, leader) = self.view.remote_leader()?;

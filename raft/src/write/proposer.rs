@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::histogram::{Histogram, HistogramSnapshot, LATENCY_BUCKETS_MICROS};
-use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
@@ -145,6 +145,11 @@ impl Proposer {
         self.next_entry.lock().leader_events.push((events, waiter));
         self.wakeup.notify_one();
         response.await.or(Err(RemoteError::NotLeader))
+    }
+
+    /// The time by which this leader dates its events.
+    pub(crate) fn cluster_time(&self) -> UnixMillis {
+        self.clock.now()
     }
 
     /// From now on, puts a `ClockTick` event before those of the leader's events that appear in the history. The

@@ -217,15 +217,48 @@ fn a_slow_or_almost_full_or_distant_member_stays_present() {
 }
 
 #[test]
-fn a_disk_that_is_slower_than_the_timeout_makes_its_member_away_only_once() {
+fn a_disk_that_is_slower_than_the_timeout_makes_its_member_away_only_at_first() {
     play_idle(|world, leader, [ill, _]| {
         world.register_nsqds(ill, &["h1"]);
         world.slow_disk(ill, 5 * SECOND);
         world.keep_writing(leader, 1);
-        world.run_for(40 * SECOND);
-        assert_eq!(world.absence_count(leader), 1);
+        world.run_for(30 * SECOND);
+        let absences = world.absence_count(leader);
+        world.keep_writing(leader, 1);
+        world.run_for(20 * SECOND);
+        assert_eq!(world.absence_count(leader), absences);
         let is_back = |node: &NodeHandle| node.read(|db| db.no_member_is_away());
         assert_eq!(world.inspect(leader, is_back), Some(true));
         world.repair(ill);
     });
+}
+
+/// The leader that ends the outage has restarted, so it has no memory of when the others went down.
+#[test]
+fn an_nsqd_that_stopped_during_an_outage_is_unlisted_when_it_ends() {
+    for returning in [1, 2] {
+        play_idle(|world, leader, [first, witness]| {
+            let all = [leader, first, witness];
+            for host in all {
+                world.register_nsqds(host, &["left-one", "stops"]);
+            }
+            world.disconnect_nsqd(witness, "left-one");
+            world.crash(leader);
+            world.crash(first);
+            world.run_for(3 * SECOND);
+            let at = world.inspect(witness, NodeHandle::now).unwrap();
+            world.run_for(10 * SECOND);
+            // Whoever leads now has restarted. The witness reports the end that it had stored.
+            world.crash(witness);
+            for host in [witness, first, leader].into_iter().take(1 + returning) {
+                world.repair(host);
+            }
+            let producer = nsqd("stops");
+            world.commit(witness, &Event::Vacate { producer, at });
+            world.run_for(5 * SECOND);
+            assert_eq!(world.listed_nsqds(witness), ["left-one"]);
+            world.repair(leader);
+            world.require_recovery(HEALTH_DELAY);
+        });
+    }
 }

@@ -19,7 +19,8 @@ use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::topic::{ReleaseKey, Topic};
 use crate::registry::db::topics::topic_mut;
 use crate::registry::db::{
-    EventContext, Notification, RegistrationDb, SharedRegistrationKey, expect_entry, expect_found,
+    EventContext, HistoryFilter, Notification, RegistrationDb, SharedRegistrationKey, expect_entry,
+    expect_found,
 };
 use crate::registry::rows::{AttachmentNumber, AwayState, ProducerNumber, Row};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis};
@@ -53,6 +54,18 @@ impl RegistrationDb {
             }
         }
         (found, None)
+    }
+
+    /// The latest time that the registry has recorded, in a tick, in the history, or as the end of a session.
+    pub fn last_recorded_time(&self) -> Option<UnixMillis> {
+        // The leader records its time only once a minute, and the history omits what happens in a burst.
+        let (last_change, _) = self.history(&HistoryFilter::default(), 1);
+        let changed = last_change.last().map(|(_, entry)| entry.at);
+        let ends = self
+            .producers
+            .values()
+            .filter_map(|producer| producer.row.ended);
+        self.last_tick_time().max(changed).max(ends.max())
     }
 
     /// Whether any attachment is absent, so that [`expirable_producers`](Self::expirable_producers) may find something.
