@@ -17,6 +17,7 @@ use crate::api::{
     FormerProducer, HistoryEvent,
 };
 use crate::net::address::join_host_port;
+use crate::nsqd::owner::PendingRegistrations;
 use crate::text::durations::{format_duration, to_millis};
 use crate::text::escape::escape;
 
@@ -143,21 +144,27 @@ impl FormerProducer {
 }
 
 impl ExplainedProducer {
-    /// `since_last_ping` refers to the producer's sessions at this member. `is_hidden` means that this member omits the
-    /// nsqd, although the registry lists it.
+    /// `since_last_ping` refers to the producer's sessions at this member. `pending` is what this member changes in a
+    /// lookup of the topic.
     pub(super) fn new(
         topic: &str,
         explanation: ProducerExplanation,
         since_last_ping: Option<Duration>,
-        is_hidden: bool,
+        pending: &PendingRegistrations,
         context: &ExplainContext,
     ) -> ExplainedProducer {
+        let is_hidden = pending.omits(&explanation.producer);
         let summary = if is_hidden {
             let address = address_of(&explanation.producer);
             let member = context.member_name(context.local_member);
+            let reason = if pending.disconnected.contains(&explanation.producer) {
+                format!("it has closed its last connection to {member}")
+            } else {
+                format!("{member} knows that it no longer has the topic")
+            };
             format!(
-                "{address} is not listed for {topic}: {member} knows that it no longer has the topic, but the registry \
-                 does not show that yet, so other members may still list it"
+                "{address} is not listed for {topic}: {reason}, but the registry does not show that yet, so other \
+                 members may still list it"
             )
         } else {
             producer_summary(topic, &explanation, context)

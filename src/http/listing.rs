@@ -63,14 +63,14 @@ impl Listing {
         self.topic().map_or(PoolKind::Registry, |_| PoolKind::Topic)
     }
 
-    /// Selects the pending registrations to include; `None` if the listing shows committed state only.
-    pub(super) fn pending_scope(&self) -> Option<PendingScope> {
+    /// Selects the pending registrations to include.
+    pub(super) fn pending_scope(&self) -> PendingScope {
         match self {
-            Listing::Lookup(topic) => Some(PendingScope::Lookup(topic.as_str().into())),
-            Listing::Channels(topic) => Some(PendingScope::Channels(topic.as_str().into())),
-            Listing::Topics => Some(PendingScope::Topics),
-            Listing::Nodes => Some(PendingScope::Nodes),
-            Listing::Debug => None,
+            Listing::Lookup(topic) => PendingScope::Lookup(topic.as_str().into()),
+            Listing::Channels(topic) => PendingScope::Channels(topic.as_str().into()),
+            Listing::Topics => PendingScope::Topics,
+            Listing::Nodes => PendingScope::Nodes,
+            Listing::Debug => PendingScope::Disconnects,
         }
     }
 

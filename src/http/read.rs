@@ -169,7 +169,10 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         client: &ClientSocket,
         listing: &Listing,
     ) -> ApiResponse {
-        let pending = match self.find_pending(state, || listing.pending_scope()).await {
+        let pending = match self
+            .find_pending(state, || Some(listing.pending_scope()))
+            .await
+        {
             Ok(pending) => pending,
             Err(error) => return error.into(),
         };
@@ -228,7 +231,7 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         }
         // The newest result also serves the requests that have queued up behind this one. A request that has found
         // nothing pending gets an unmarked response, which must not contain anything pending.
-        let scope = || listing.pending_scope().filter(|_| query.has_pending());
+        let scope = || query.has_pending().then(|| listing.pending_scope());
         let pending = self.find_pending(state, scope).await?;
         let query = query.with_pending(&pending);
         let (source, query_context) = (self.source.clone(), self.query_context);

@@ -226,7 +226,9 @@ async fn find_pending_generation(
     read: &RegistryRead,
     listing: &Listing,
 ) -> Option<u64> {
-    let pending = read.find_pending(state, || listing.pending_scope()).await;
+    let pending = read
+        .find_pending(state, || Some(listing.pending_scope()))
+        .await;
     pending.ok()?.generation()
 }
 

@@ -32,6 +32,7 @@
 //! |---|---|
 //! | Does a command wait, for example without a quorum? | `decide_wait` in `waiting/policy` |
 //! | What is served of a REGISTER that was not committed? | `mark_overdue` in `outage`, then `is_served` in `outage/wanted` |
+//! | Is an nsqd hidden although the registry lists it? | `has_uncommitted_disconnect` and `is_hidden` in `outage/wanted` |
 //! | What does a session's first PING remove? | `ping` in `commands`, and `withdraw_absent_topics` in `tick` |
 //! | Which event comes next for a producer? | `find_change` in `batches/reconcile` |
 //! | Does a deletion wait for a receipt? | `undecided_registers` in `receipts/deletions` |
@@ -63,8 +64,8 @@
 //!   PING, for at most 20 seconds: the nsqd has reconnected, and may not have registered everything again.
 //! - Deleting a name over HTTP removes it from the sessions whose own REGISTER was confirmed. An unconfirmed REGISTER
 //!   is ordered after the deletion.
-//! - If the end of the last session cannot be committed, it is remembered across a restart, and the names are removed
-//!   as soon as there is a quorum.
+//! - If an nsqd closes its last session and that cannot be committed, this member hides the nsqd. The disconnect is
+//!   remembered across a restart, and is recorded as soon as there is a quorum.
 //! - A snapshot that replaces the registry of a running member has the effect of a restart: it does not show whether a
 //!   name was deleted or never recorded.
 //! - The first batch of an incarnation may be empty: it supersedes earlier incarnations, and carries the time.
@@ -105,7 +106,7 @@ use crate::config::NsqdAck;
 use batches::Batches;
 use inherited::InheritedAttachments;
 use outage::OutageState;
-pub use outage::pending::{Doubt, PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
+pub use outage::pending::{PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::ProducerState;
 use receipts::ReceiptQueue;
 pub use receipts::{ReceiptId, ReceiptScope};

@@ -33,7 +33,7 @@
 //! | `t has c d` | expects these channels; also `nothing` |
 //! | `1 adds to t: h1 /c` | expects member 1 to add these pending nsqds and channels to lookups of a topic; also `nothing` |
 //! | `1 adds nodes: h1 h2/t` | the same for /nodes, with the missing topics of each nsqd |
-//! | `1 adds to t: -h1 h2? h3!` | expects it to omit h1, and to list last h2, which it cannot vouch for, and then h3, which has disconnected |
+//! | `1 adds to t: -h1 h2! h3?` | expects it to omit h1, which lacks the topic, and h2, which has disconnected, and to list h3 last |
 //! | `1 adds nodes: -h1/t` | expects it to omit a topic of an nsqd from /nodes |
 //! | `1 starts without a registry` | |
 //! | `1 has 400 undecided bytes` | expects this value of the metric |
@@ -48,8 +48,8 @@ use std::time::Duration;
 
 use raftlookupd::config::NsqdAck;
 use raftlookupd::nsqd::owner::{
-    CloseReason, CommandReply, Doubt, Effect, Now, OwnerSettings, PendingScope, ReceiptId,
-    ReceiptScope, SessionId, Ticket, Verdict,
+    CloseReason, CommandReply, Effect, Now, OwnerSettings, PendingScope, ReceiptId, ReceiptScope,
+    SessionId, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_storage::event::{Event, MemberBatch};
@@ -641,11 +641,21 @@ impl Scenario {
                 format!("{text}/{topic}")
             })
         });
-        let doubtful = pending.doubtful.iter().map(|(id, doubt)| match doubt {
-            Doubt::Unknown => format!("{}?", id.broadcast_address),
-            Doubt::Disconnected => format!("{}!", id.broadcast_address),
-        });
-        join_or_nothing(nsqds.chain(channels).chain(hidden).chain(doubtful))
+        let disconnected = pending
+            .disconnected
+            .iter()
+            .map(|id| format!("{}!", id.broadcast_address));
+        let doubtful = pending
+            .doubtful
+            .iter()
+            .map(|id| format!("{}?", id.broadcast_address));
+        join_or_nothing(
+            nsqds
+                .chain(channels)
+                .chain(hidden)
+                .chain(disconnected)
+                .chain(doubtful),
+        )
     }
 
     fn look_up(&self, topic: &str) -> String {

@@ -62,7 +62,9 @@ pub(in crate::http) async fn explain(
                 writer.write_json(&explained);
             })
         } else {
-            has_pending |= !pending.nsqds.is_empty() || !pending.hidden.is_empty();
+            has_pending |= !pending.nsqds.is_empty()
+                || !pending.hidden.is_empty()
+                || !pending.disconnected.is_empty();
             let since_last_ping = |producer: &ProducerId| owner.since_last_ping(producer);
             registry.write_explanation(&topic, since_last_ping, &context, writer)?
         };
@@ -97,8 +99,7 @@ fn explain_one(
         let explanation = explanation
             .or_else(|| is_topic_pending.then(|| ProducerExplanation::unknown(requested)))?;
         let since_last_ping = owner.since_last_ping(&explanation.producer);
-        let is_hidden = pending.hidden.contains_key(&explanation.producer);
-        ExplainedProducer::new(topic, explanation, since_last_ping, is_hidden, context)
+        ExplainedProducer::new(topic, explanation, since_last_ping, pending, context)
     };
     let gaps = registry.gaps(GapFilter {
         topic: Some(topic.into()),

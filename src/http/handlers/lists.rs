@@ -185,10 +185,10 @@ pub(in crate::http) async fn scrape_targets(
         BARRIER_TIMEOUT,
     )
     .await?;
-    let pool = PoolKind::Registry;
-    let response = read.respond_large(&state, &client, pool, None, move |registry, writer| {
+    let (pool, scope) = (PoolKind::Registry, Some(PendingScope::Disconnects));
+    let response = read.respond_large(&state, &client, pool, scope, move |registry, writer| {
         registry.write_scrape_targets(port, writer)?;
-        Ok(false)
+        Ok(!registry.pending.is_empty())
     });
     Ok(response.await)
 }

@@ -129,6 +129,9 @@ impl<S: RegistrySource> RegistryView<'_, S> {
             db.nodes_after(cursor, self.query_context, self.producers_per_page)
         };
         self.write_all_pages(read_page, writer, |mut node, writer| {
+            if self.pending.disconnected.contains(&node.producer.id) {
+                return Ok(());
+            }
             self.read_remaining_topics(&mut node, writer)?;
             let mut topics = node.topics_with_tombstones;
             has_tombstones |= topics.iter().any(|(_, tombstoned)| *tombstoned);
@@ -198,7 +201,11 @@ impl<S: RegistrySource> RegistryView<'_, S> {
             let (nsqds, next) = db.producers_after(cursor, None, self.producers_per_page);
             let with_state = |nsqd: OwnedProducer| {
                 let mut present = db.members_of(&nsqd.id);
-                present.retain(|id| !explain_context.unreachable.contains_key(id));
+                let has_left = self.pending.disconnected.contains(&nsqd.id);
+                present.retain(|id| {
+                    let is_closed = has_left && *id == explain_context.local_member;
+                    !is_closed && !explain_context.unreachable.contains_key(id)
+                });
                 let ids = explain_context.names.keys().copied();
                 // Each member that has a record of the nsqd, with whether the nsqd is connected to it.
                 let members: BTreeMap<MemberId, bool> = ids
@@ -207,7 +214,7 @@ impl<S: RegistrySource> RegistryView<'_, S> {
                     .collect();
                 (
                     members,
-                    db.lists_producer(&nsqd.id, self.query_context),
+                    !has_left && db.lists_producer(&nsqd.id, self.query_context),
                     db.remote_addresses_of(&nsqd.id),
                     nsqd,
                 )
@@ -244,7 +251,9 @@ impl<S: RegistrySource> RegistryView<'_, S> {
             db.producers_after(cursor, Some(self.query_context), self.producers_per_page)
         };
         self.write_all_pages(read_page, writer, |nsqd, writer| {
-            if let Some(target) = ScrapeTarget::new(&nsqd, port) {
+            if !self.pending.disconnected.contains(&nsqd.id)
+                && let Some(target) = ScrapeTarget::new(&nsqd, port)
+            {
                 write_separator(&mut is_first, writer);
                 writer.write_json(&target);
             }
@@ -319,12 +328,11 @@ impl<S: RegistrySource> RegistryView<'_, S> {
             {
                 if !pending.nsqds.contains_key(&explanation.producer) {
                     let since_last_ping = since_last_ping(&explanation.producer);
-                    let is_hidden = pending.hidden.contains_key(&explanation.producer);
                     let explained = ExplainedProducer::new(
                         topic,
                         explanation,
                         since_last_ping,
-                        is_hidden,
+                        pending,
                         context,
                     );
                     write(explained, writer);
@@ -381,6 +389,9 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         let read_page =
             |db: &RegistrationDb, cursor| db.producers_after(cursor, None, self.producers_per_page);
         self.write_all_pages(read_page, writer, |copy, writer| {
+            if self.pending.disconnected.contains(&copy.id) {
+                return Ok(());
+            }
             if is_empty {
                 write_separator(is_first, writer);
                 writer.write_raw(b"\"client::\":[");
@@ -410,6 +421,9 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         for items in numbers.chunks(self.producers_per_page) {
             let copies = |db: &RegistrationDb| db.claimants_with_tombstones(topic, channel, items);
             for (copy, tombstoned_at) in self.read(copies) {
+                if self.pending.disconnected.contains(&copy.id) {
+                    continue;
+                }
                 if is_empty {
                     let key = match channel {
                         Some(channel) => format!("channel:{topic}:{channel}"),

@@ -8,14 +8,14 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::json::{write_producer, write_separator};
 use crate::http::response_pool::{BodyWriter, BuildError};
-use crate::nsqd::owner::{Doubt, PendingNsqd, PendingRegistrations};
+use crate::nsqd::owner::{PendingNsqd, PendingRegistrations};
 
 /// Applies pending registrations to the producers of a lookup.
 pub(super) struct PendingMerger<'a> {
     pending: &'a PendingRegistrations,
     /// The pending nsqds that no page has listed so far.
     unlisted: BTreeMap<&'a ProducerId, &'a PendingNsqd>,
-    doubtful: BTreeMap<Doubt, Vec<OwnedProducer>>,
+    doubtful: Vec<OwnedProducer>,
 }
 
 impl<'a> PendingMerger<'a> {
@@ -23,7 +23,7 @@ impl<'a> PendingMerger<'a> {
         PendingMerger {
             pending,
             unlisted: pending.nsqds.iter().collect(),
-            doubtful: BTreeMap::new(),
+            doubtful: Vec::new(),
         }
     }
 
@@ -36,9 +36,9 @@ impl<'a> PendingMerger<'a> {
         let mut count = 0;
         for view in views {
             self.unlisted.remove(view.id);
-            if let Some(doubt) = self.pending.doubtful.get(view.id) {
-                self.doubtful.entry(*doubt).or_default().push(view.into());
-            } else if !self.pending.hidden.contains_key(view.id) {
+            if self.pending.doubtful.contains(view.id) {
+                self.doubtful.push(view.into());
+            } else if !self.pending.omits(view.id) {
                 write_separator(&mut json.is_empty(), json);
                 write_producer(view, json);
                 count += 1;
@@ -50,7 +50,7 @@ impl<'a> PendingMerger<'a> {
     /// The nsqds that follow the last page: the pending ones, and then the doubtful ones.
     pub(super) fn remaining(&self) -> impl Iterator<Item = &OwnedProducer> {
         let added = self.unlisted.values().map(|nsqd| &nsqd.producer);
-        added.chain(self.doubtful.values().flatten())
+        added.chain(&self.doubtful)
     }
 }
 

@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 use super::json::write_producer;
 use super::*;
 use crate::api::{Channels, ListedNsqd, Lookup, Nodes, Producer, Registrations, Topics};
-use crate::nsqd::owner::{Doubt, PendingNsqd};
+use crate::nsqd::owner::PendingNsqd;
 
 const QUERY_CONTEXT: QueryContext = QueryContext {
     now: 1_000,
@@ -327,7 +327,7 @@ fn a_producer_is_written_as_the_serializer_writes_it() {
 }
 
 #[test]
-fn hidden_nsqds_are_omitted_and_doubtful_ones_come_last() {
+fn hidden_and_disconnected_nsqds_are_omitted_and_doubtful_ones_come_last() {
     let mut checked = 0;
     for db in (0..200).map(random_registry) {
         let producers = db.producers("a", QUERY_CONTEXT).into_iter().flatten();
@@ -337,19 +337,17 @@ fn hidden_nsqds_are_omitted_and_doubtful_ones_come_last() {
         };
         let pending = PendingRegistrations {
             hidden: [(hidden.clone(), ["a".into()].into())].into(),
-            doubtful: [
-                (ended.clone(), Doubt::Disconnected),
-                (unknown.clone(), Doubt::Unknown),
-            ]
-            .into(),
+            disconnected: [ended.clone()].into(),
+            doubtful: [unknown.clone()].into(),
             ..PendingRegistrations::new()
         };
         let body = |listing: Listing| listing.to_bytes(&db, &pending, QUERY_CONTEXT).unwrap().0;
         let lookup: Lookup = serde_json::from_slice(&body(Listing::Lookup("a".into()))).unwrap();
-        let expected = rest.iter().chain([unknown, ended]).cloned();
+        let expected = rest.iter().chain([unknown]).cloned();
         assert!(lookup.producers.iter().map(id_of).eq(expected));
         let nodes: Nodes = serde_json::from_slice(&body(Listing::Nodes)).unwrap();
         let mut nodes = nodes.producers.iter();
+        assert!(nodes.clone().all(|node| id_of(&node.producer) != *ended));
         let node = nodes.find(|node| id_of(&node.producer) == *hidden).unwrap();
         assert!(node.topics.iter().all(|topic| topic != "a"));
         checked += 1;

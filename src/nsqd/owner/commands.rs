@@ -223,7 +223,7 @@ impl Owner {
         self.wait_for_commit(session, &id, WaitCondition::Active, can_commit)
     }
 
-    /// Ends a session. The reply resolves when its registrations are removed.
+    /// Ends a session whose connection has closed. The reply resolves when its registrations are removed.
     pub fn close(
         &mut self,
         now: Now,
@@ -233,7 +233,7 @@ impl Owner {
     ) -> CommandReply {
         let can_commit = self.begin_command(now, can_commit);
         let overdue = self.sessions.get(&session).map(Session::overdue_names);
-        let Some(id) = self.remove_session(session) else {
+        let Some(id) = self.remove_session(session, true) else {
             return CommandReply::Now(Verdict::Done);
         };
         self.keep_orphans(overdue.unwrap_or_default(), db);
@@ -385,19 +385,24 @@ impl Owner {
 
     /// Closes a session on this member's initiative.
     pub(super) fn force_close(&mut self, session: SessionId, reason: CloseReason) {
-        if self.remove_session(session).is_some() {
+        if self.remove_session(session, false).is_some() {
             self.effects.push(Effect::Close(session, reason));
         }
     }
 
     /// Forgets a session, and withdraws the names that only it wanted.
-    fn remove_session(&mut self, session: SessionId) -> Option<Arc<ProducerId>> {
+    fn remove_session(
+        &mut self,
+        session: SessionId,
+        is_closed_by_nsqd: bool,
+    ) -> Option<Arc<ProducerId>> {
         let closed = self.sessions.remove(&session)?;
         self.waiting.remove_session(session);
         let id = closed.producer.clone();
         if let Some(producer) = self.producers.get_mut(&id) {
             producer.sessions.retain(|open| *open != session);
             producer.disconnected_at = self.now.cluster;
+            producer.was_closed_by_nsqd = is_closed_by_nsqd;
             // The remaining sessions may not have registered everything.
             producer.absent_scan = None;
             // Sessions are ordered by start.

@@ -24,8 +24,8 @@ const MAX_DISCONNECT_CHECKS_PER_TICK: usize = 512;
 /// What decides when an inherited attachment is removed.
 #[derive(Debug, Default)]
 pub(super) struct InheritedAttachments {
-    /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
-    /// grace period.
+    /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would be listed
+    /// again, and would get a new grace period.
     uncommitted_disconnects: DisconnectTimes,
     grace: GracePeriod,
     /// The grace period has expired for nsqds whose last session ended at or before this time.
@@ -45,6 +45,24 @@ impl InheritedAttachments {
     /// A time of zero means that the nsqd has not disconnected.
     pub(super) fn is_past_grace_period(&self, disconnected_at: UnixMillis) -> bool {
         (1..=self.grace_cutoff).contains(&disconnected_at)
+    }
+
+    /// Whether an earlier incarnation saw the nsqd disconnect, and the registry does not show that.
+    pub(super) fn is_unrecorded(
+        &self,
+        id: &ProducerId,
+        local: LocalMember,
+        db: &RegistrationDb,
+    ) -> bool {
+        self.uncommitted_disconnects.get(id).is_some_and(|ended| {
+            // A later attachment means that the nsqd has reconnected since.
+            db.recorded_attachment(local.member, id)
+                .is_some_and(|recorded| !recorded.vacant && recorded.at <= *ended)
+        })
+    }
+
+    pub(super) fn has_disconnects(&self) -> bool {
+        !self.uncommitted_disconnects.is_empty()
     }
 
     pub(super) fn forget_disconnect(&mut self, id: &Arc<ProducerId>) {
@@ -70,19 +88,30 @@ impl Owner {
         let mut abandoned = 0;
         for id in found {
             let id = self.intern_id(id);
-            abandoned += usize::from(self.queue_detach(&id, self.now.cluster));
+            abandoned += usize::from(self.queue_detach(&id));
         }
         if abandoned > 0 {
             self.effects.push(Effect::Abandoned(abandoned));
         }
         for (id, ended) in self.unrecorded_disconnects(local, db) {
-            self.queue_detach(&id, ended);
+            // As if the session had ended in this incarnation. Unlike the removal of an abandoned attachment, that is
+            // recorded as a disconnect, and so also unlists the nsqd at the members that were down.
+            let until = self.now.monotonic + self.settings.inactive_producer_timeout;
+            self.producers
+                .get_or_insert_with(id.clone(), || ProducerState {
+                    is_active: true,
+                    disconnected_at: ended,
+                    was_closed_by_nsqd: true,
+                    kept_claims: KeptClaims::Inherited { until },
+                    ..ProducerState::default()
+                });
+            self.enqueue(&id);
         }
     }
 
     /// Queues the removal of what is recorded for an nsqd without a session. Returns whether the nsqd was not queued
     /// before.
-    fn queue_detach(&mut self, id: &Arc<ProducerId>, disconnected_at: UnixMillis) -> bool {
+    fn queue_detach(&mut self, id: &Arc<ProducerId>) -> bool {
         let producer = self
             .producers
             .get_or_insert_with(id.clone(), || ProducerState {
@@ -93,7 +122,8 @@ impl Owner {
             return false;
         }
         producer.kept_claims = KeptClaims::None;
-        producer.disconnected_at = disconnected_at;
+        producer.disconnected_at = self.now.cluster;
+        producer.was_closed_by_nsqd = false;
         let is_new = !producer.is_queued;
         self.enqueue(id);
         is_new
@@ -123,7 +153,7 @@ impl Owner {
         found
     }
 
-    /// The nsqds whose last session has ended, but whose disconnect is not recorded. Some of them may never have been
+    /// The nsqds that have closed their last session, but whose disconnect is not recorded. Some of them may never have been
     /// recorded at all.
     pub fn uncommitted_disconnects(&self) -> DisconnectTimes {
         let mut disconnects = self.inherited.uncommitted_disconnects.clone();
@@ -132,7 +162,7 @@ impl Owner {
             let ended = self
                 .producers
                 .iter()
-                .filter(|(_, known)| has_disconnected(known));
+                .filter(|(_, known)| known.has_unapplied_disconnect());
             disconnects.extend(ended.map(|(id, known)| (id.clone(), known.disconnected_at)));
         }
         disconnects
@@ -164,10 +194,8 @@ impl Owner {
             .take(MAX_DISCONNECT_CHECKS_PER_TICK)
             .map(|(id, ended)| (id.clone(), *ended))
             .collect();
-        disconnects.retain(|(id, ended)| {
-            let recorded = db.recorded_attachment(local.member, id);
-            // Otherwise, the nsqd has reconnected since, or its disconnect is recorded.
-            let is_missing = recorded.is_some_and(|recorded| recorded.at <= *ended);
+        disconnects.retain(|(id, _)| {
+            let is_missing = self.inherited.is_unrecorded(id, local, db);
             if !is_missing {
                 self.inherited.uncommitted_disconnects.remove(id);
             }
@@ -175,9 +203,4 @@ impl Owner {
         });
         disconnects
     }
-}
-
-/// Whether the last session has ended, and its names are not kept for a reconnect.
-fn has_disconnected(producer: &ProducerState) -> bool {
-    producer.sessions.is_empty() && producer.kept_claims.is_none() && producer.disconnected_at > 0
 }

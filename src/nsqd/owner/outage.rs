@@ -93,9 +93,11 @@ impl OutageState {
 }
 
 impl Owner {
-    /// Whether any producer is overdue, or has left orphans.
+    /// Whether any producer is overdue, has left orphans, or has disconnected from an earlier incarnation.
     pub fn has_overdue(&self) -> bool {
-        !self.outage.overdue.all().is_empty() || self.outage.orphans.len() > 0
+        !self.outage.overdue.all().is_empty()
+            || self.outage.orphans.len() > 0
+            || self.inherited.has_disconnects()
     }
 
     /// A number that increases whenever a command or a check may have changed the pending registrations. They also

@@ -29,6 +29,8 @@ pub(super) struct ProducerState {
     pub(super) sessions: Vec<SessionId>,
     /// When the last session ended, on the cluster's clock.
     pub(super) disconnected_at: UnixMillis,
+    /// Whether the nsqd ended the session that ended last. Only that is evidence that the nsqd has stopped.
+    pub(super) was_closed_by_nsqd: bool,
     pub(super) kept_claims: KeptClaims,
     pub(super) remote_removals: RemoteRemovals,
     /// Since when the registry has failed to show the attachment, or names that were confirmed earlier.
@@ -267,11 +269,22 @@ impl ProducerState {
         );
     }
 
+    /// Whether the registry may not show yet that the last session has ended.
+    fn has_unapplied_end(&self) -> bool {
+        self.sessions.is_empty()
+            && (self.is_queued || self.undecided.has_attachment() || self.queued_receipt_bytes > 0)
+    }
+
+    /// Whether the nsqd has closed its last session, and the registry may not show that yet.
+    pub(super) fn has_unapplied_disconnect(&self) -> bool {
+        self.was_closed_by_nsqd && self.has_unapplied_end()
+    }
+
     /// Whether the registry does not show yet that the last session has ended, or that a name was unregistered.
     pub(super) fn has_unapplied_removals(&self) -> bool {
-        let has_ended = self.sessions.is_empty()
-            && (self.is_queued || self.undecided.has_attachment() || self.queued_receipt_bytes > 0);
-        has_ended || !self.unregistered.is_empty() || !self.undecided.topics.is_empty()
+        self.has_unapplied_end()
+            || !self.unregistered.is_empty()
+            || !self.undecided.topics.is_empty()
     }
 
     /// Whether the UNREGISTER of this topic is not applied yet.

@@ -144,6 +144,10 @@ impl Owner {
             return;
         }
         self.discarded.extend(producer.clear_queued_names());
+        if producer.was_closed_by_nsqd && db.is_some_and(|db| db.first_attached_at(id).is_some()) {
+            // The registry lists the nsqd for other members, so this member has to remember that it has left.
+            return;
+        }
         producer.kept_claims = KeptClaims::None;
         producer.retry_at = None;
         producer.is_queued = false;

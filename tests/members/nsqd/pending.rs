@@ -218,7 +218,7 @@ fn a_member_that_restarts_on_a_full_disk_serves_its_registry_and_its_nsqds() {
 }
 
 #[test]
-fn without_a_quorum_an_unregistered_topic_is_hidden_and_a_stopped_nsqd_comes_last() {
+fn without_a_quorum_an_unregistered_topic_and_a_stopped_nsqd_are_hidden() {
     let mut cluster = Cluster::start(3, &[]);
     let mut nsqds = ["stopped", "retired", "running"]
         .map(|host| cluster.members[0].register_nsqd(host, "orders", ""));
@@ -231,8 +231,21 @@ fn without_a_quorum_an_unregistered_topic_is_hidden_and_a_stopped_nsqd_comes_las
     assert_eq!(explained.unwrap().json()["producers"][0]["listed"], false);
     let [stopped, _retired, _running] = nsqds;
     drop(stopped);
-    wait_until("the running nsqd comes first", || {
-        let producers = &member.get("/lookup?topic=orders").unwrap().json()["producers"];
-        producers[0]["hostname"] == "running" && producers[1]["hostname"] == "stopped"
+    wait_until("the stopped nsqd is hidden", || {
+        member.lookup("orders").unwrap() == ["running"]
     });
+    for target in ["/nodes", "/debug", "/prometheus/targets"] {
+        let response = member.get(target).unwrap();
+        assert_contains(&response.body, "running");
+        assert!(!response.body.contains("stopped"), "{target}: {response:?}");
+    }
+    let nsqds = member.get("/nsqds").unwrap().json();
+    for nsqd in nsqds["nsqds"].as_array().unwrap() {
+        assert_eq!(nsqd["hidden"], nsqd["hostname"] == "stopped", "{nsqd}");
+    }
+    let explained = member
+        .get("/explain?topic=orders&producer=stopped:4150")
+        .unwrap();
+    assert_eq!(explained.json()["producers"][0]["listed"], false);
+    assert_contains(&explained.body, "it has closed its last connection to");
 }

@@ -243,7 +243,7 @@ impl World {
                         || pending.channels.contains(channel)
                 }
                 None => {
-                    db.lists_topic(id, topic, query_context) && !pending.hidden.contains_key(id)
+                    db.lists_topic(id, topic, query_context) && !pending.omits(id)
                         || db.is_tombstoned(id, topic, query_context)
                         || pending.nsqds.contains_key(id)
                 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use raftlookupd_raft::storage::registry::db::{
     ListedProducer, OwnedProducer, QueryContext, RegistrationDb, SharedRegistrationKey,
 };
-use raftlookupd_raft::storage::registry::rows::AttachmentNumber;
+use raftlookupd_raft::storage::registry::rows::{AttachmentNumber, ProducerNumber};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::overdue::ProducerSet;
@@ -40,6 +40,8 @@ pub enum PendingScope {
     Nodes,
     /// The nsqds that are connected to this member, with their topics.
     Connections,
+    /// Only the nsqds that have disconnected from this member.
+    Disconnects,
 }
 
 impl PendingScope {
@@ -47,7 +49,10 @@ impl PendingScope {
     pub fn topic(&self) -> Option<&Arc<str>> {
         match self {
             PendingScope::Lookup(topic) | PendingScope::Channels(topic) => Some(topic),
-            PendingScope::Topics | PendingScope::Nodes | PendingScope::Connections => None,
+            PendingScope::Topics
+            | PendingScope::Nodes
+            | PendingScope::Connections
+            | PendingScope::Disconnects => None,
         }
     }
 }
@@ -63,17 +68,11 @@ pub struct PendingRegistrations {
     pub nsqds: BTreeMap<ProducerId, PendingNsqd>,
     /// The topics in this scope for which the registry lists an nsqd that no longer has them.
     pub hidden: BTreeMap<ProducerId, BTreeSet<Arc<str>>>,
-    /// The nsqds that a lookup lists last, because they may have stopped and consumers dial in order.
-    pub doubtful: BTreeMap<ProducerId, Doubt>,
-}
-
-/// Why an nsqd may have stopped, in the order in which a lookup lists such nsqds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Doubt {
-    /// It has no session here, and no other member vouches for it: there is no quorum, or its attachments are absent.
-    Unknown,
-    /// Its sessions here have ended or fallen silent.
-    Disconnected,
+    /// The nsqds in this scope that have closed their last session here, although the registry lists them.
+    pub disconnected: BTreeSet<ProducerId>,
+    /// The nsqds that have no live session here, and for which no other member vouches: there is no quorum, or their
+    /// attachments are absent. A lookup lists them last, because consumers dial in order.
+    pub doubtful: BTreeSet<ProducerId>,
 }
 
 /// An nsqd that the registry does not show, or not completely.
@@ -94,13 +93,22 @@ impl PendingRegistrations {
             channels: BTreeSet::new(),
             nsqds: BTreeMap::new(),
             hidden: BTreeMap::new(),
-            doubtful: BTreeMap::new(),
+            disconnected: BTreeSet::new(),
+            doubtful: BTreeSet::new(),
         }
     }
 
     /// Whether the response equals the registry.
     pub fn is_empty(&self) -> bool {
-        self.additions() == 0 && self.hidden.is_empty() && self.doubtful.is_empty()
+        self.additions() == 0
+            && self.hidden.is_empty()
+            && self.disconnected.is_empty()
+            && self.doubtful.is_empty()
+    }
+
+    /// Whether a lookup omits an nsqd that the registry lists for its topic.
+    pub fn omits(&self, id: &ProducerId) -> bool {
+        self.hidden.contains_key(id) || self.disconnected.contains(id)
     }
 
     /// The number of topics, channels and nsqds to add.
@@ -143,8 +151,8 @@ pub struct PendingScan {
     name_cursor: Option<Arc<str>>,
     /// The last of the topic's claims that was examined.
     claim_cursor: Option<AttachmentNumber>,
-    /// The nsqds of the topic that stay listed.
-    listed: Vec<(ListedProducer, Option<Doubt>)>,
+    /// The nsqds of the topic that stay listed, each with whether it is doubtful.
+    listed: Vec<(ListedProducer, bool)>,
 }
 
 /// What a scan is looking for. Orphans come after sessions, so that a session that ends meanwhile hides no name.
@@ -154,6 +162,8 @@ enum ScanStage {
     /// The orphans after this one.
     Orphans(Option<SharedRegistrationKey>),
     Removals,
+    /// The nsqds of the registry after this one.
+    Disconnects(Option<ProducerNumber>),
 }
 
 impl PendingScan {
@@ -181,7 +191,13 @@ impl PendingScan {
             let after = after.take();
             self.stage = self.find_orphans(after, owner, db);
         }
-        let is_done = matches!(self.stage, ScanStage::Removals) && self.find_removals(owner, db);
+        if matches!(self.stage, ScanStage::Removals) && self.find_removals(owner, db) {
+            self.stage = ScanStage::Disconnects(None);
+        }
+        let ScanStage::Disconnects(after) = self.stage else {
+            return None;
+        };
+        let is_done = self.find_disconnects(after, owner, db);
         is_done.then(|| std::mem::take(&mut self.found))
     }
 
@@ -189,6 +205,7 @@ impl PendingScan {
     fn find_additions(&mut self, owner: &Owner, db: &RegistrationDb) -> bool {
         let producers = match self.scope.topic() {
             Some(topic) => owner.outage.overdue.with_topic(topic),
+            None if self.scope == PendingScope::Disconnects => None,
             None => Some(owner.outage.overdue.all()),
         };
         let no_producers = ProducerSet::new();
@@ -215,7 +232,9 @@ impl PendingScan {
             PendingScope::Lookup(_) => (true, true),
             PendingScope::Channels(_) => (false, true),
             PendingScope::Topics => (true, false),
-            PendingScope::Nodes | PendingScope::Connections => return ScanStage::Removals,
+            PendingScope::Nodes | PendingScope::Connections | PendingScope::Disconnects => {
+                return ScanStage::Removals;
+            }
         };
         for (number, name) in (1..).zip(owner.outage.orphans.after(after, self.scope.topic())) {
             let (topic, channel) = name;
@@ -239,12 +258,17 @@ impl PendingScan {
         // The registry cannot tell that an overdue nsqd is connected, and belongs before the absent ones.
         let has_overdue = |topic: &Arc<str>| owner.outage.overdue.with_topic(topic).is_some();
         let may_differ = !producers.is_empty()
+            || owner.inherited.has_disconnects()
             || db.has_absent_attachments() && self.scope.topic().is_some_and(has_overdue)
             || !self.has_quorum
             || owner.is_recovering() && self.scope.topic().is_some_and(has_releases);
         match self.scope.clone() {
             PendingScope::Lookup(topic) if may_differ => self.examine_listed(&topic, owner, db),
             PendingScope::Nodes => self.examine(producers, |scan, id, after| {
+                if owner.has_uncommitted_disconnect(id, db) {
+                    // It is omitted with all its topics.
+                    return Vec::new();
+                }
                 let after = after.map(|topic| &**topic);
                 let topics = db.listed_topics_after(id, after, scan.context, MAX_SCAN_STEP);
                 for topic in &topics {
@@ -256,6 +280,28 @@ impl PendingScan {
             }),
             _ => true,
         }
+    }
+
+    /// Examines the next page of all nsqds, if the scope covers them. Returns whether it was the last page.
+    fn find_disconnects(
+        &mut self,
+        after: Option<ProducerNumber>,
+        owner: &Owner,
+        db: &RegistrationDb,
+    ) -> bool {
+        let lists_all_nsqds = self.scope.topic().is_none() && self.scope != PendingScope::Topics;
+        let may_differ =
+            !owner.outage.overdue.with_removals().is_empty() || owner.inherited.has_disconnects();
+        if !lists_all_nsqds || !may_differ {
+            return true;
+        }
+        let (page, next) = db.producers_after(after, None, MAX_SCAN_STEP);
+        let ids = page.into_iter().map(|nsqd| nsqd.id);
+        self.found
+            .disconnected
+            .extend(ids.filter(|id| owner.has_uncommitted_disconnect(id, db)));
+        self.stage = ScanStage::Disconnects(next);
+        next.is_none()
     }
 
     /// Continues a pass over the producers. `examine_page` examines the names of a producer after a cursor, and returns
@@ -299,15 +345,18 @@ impl PendingScan {
             let Some(id) = views.next().map(|view| view.id) else {
                 continue;
             };
-            if owner.is_hidden(id, topic, db, self.has_quorum) {
+            if owner.has_uncommitted_disconnect(id, db) {
+                self.found.disconnected.insert(id.clone());
+            } else if owner.is_hidden(id, topic, db, self.has_quorum) {
                 self.found.hide(id, topic);
-                continue;
+            } else {
+                // Without a quorum, what the registry says about sessions at other members may be outdated. But this
+                // member believes its own sessions.
+                let is_doubtful =
+                    (listed.is_absent || !self.has_quorum) && owner.wanted(id, db).is_none();
+                self.found.doubtful.extend(is_doubtful.then(|| id.clone()));
+                self.listed.push((listed, is_doubtful));
             }
-            let doubt = self.doubt_about(id, listed.is_absent, owner, db);
-            self.found
-                .doubtful
-                .extend(doubt.map(|doubt| (id.clone(), doubt)));
-            self.listed.push((listed, doubt));
         }
         self.claim_cursor = next;
         if next.is_some() {
@@ -315,32 +364,14 @@ impl PendingScan {
         }
         // A response in the registry's own order does not differ from the registry, and must not be marked.
         self.listed.sort_unstable();
-        if self.found.nsqds.is_empty() && self.listed.is_sorted_by_key(|(_, doubt)| *doubt) {
+        if self.found.nsqds.is_empty()
+            && self
+                .listed
+                .is_sorted_by_key(|(_, is_doubtful)| *is_doubtful)
+        {
             self.found.doubtful.clear();
         }
         true
-    }
-
-    fn doubt_about(
-        &self,
-        id: &ProducerId,
-        is_absent: bool,
-        owner: &Owner,
-        db: &RegistrationDb,
-    ) -> Option<Doubt> {
-        let producer = owner.producers.get(id);
-        let doubt = if self.has_quorum {
-            let is_overdue =
-                owner.outage.overdue.has_removals(id) && owner.is_attachment_current(id, db);
-            is_overdue
-                .then_some(Doubt::Disconnected)
-                .or(is_absent.then_some(Doubt::Unknown))
-        } else {
-            // Without a quorum, what the registry says about sessions at other members may be outdated.
-            Some(producer.map_or(Doubt::Unknown, |_| Doubt::Disconnected))
-        };
-        // This member believes its own sessions over the registry.
-        doubt.filter(|_| owner.wanted(id, db).is_none())
     }
 
     fn add_producer(&mut self, wanted: &WantedView<'_>, db: &RegistrationDb) {
@@ -360,7 +391,7 @@ impl PendingScan {
             PendingScope::Connections => {
                 !wanted.is_active() || db.is_member_hidden(wanted.member, context)
             }
-            PendingScope::Channels(_) | PendingScope::Topics => false,
+            PendingScope::Channels(_) | PendingScope::Topics | PendingScope::Disconnects => false,
         };
         if is_missing {
             self.found.nsqd_entry(wanted.newest);

@@ -14,7 +14,8 @@
 //! | the nsqd has unregistered the topic here | yes |
 //! | the nsqd has unregistered the topic at any member, and this member is [recovering](super::recovery) | yes |
 //! | a session has sent a PING, so it has registered all its topics | yes, if the claim is this member's or there is no quorum |
-//! | otherwise, for example after the last session has ended | no, because the nsqd may be alive at another member |
+//! | the nsqd has closed its last session here | yes, with all its topics, as at an nsqlookupd |
+//! | otherwise, for example after this member has closed the session or has restarted | no, because nobody saw the nsqd stop |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -153,8 +154,21 @@ impl Owner {
         })
     }
 
-    /// Whether responses must omit an nsqd that the registry lists for a topic: the second table at the top of this
-    /// file.
+    /// Whether responses must omit an nsqd altogether, because it has closed its last session here, and this member
+    /// could not commit that in time.
+    pub(super) fn has_uncommitted_disconnect(&self, id: &ProducerId, db: &RegistrationDb) -> bool {
+        self.outage.overdue.has_removals(id)
+            && self
+                .producers
+                .get(id)
+                .is_some_and(ProducerState::has_unapplied_disconnect)
+            || self
+                .local
+                .is_some_and(|local| self.inherited.is_unrecorded(id, local, db))
+    }
+
+    /// Whether responses must omit an nsqd that the registry lists for a topic, although the nsqd may be running: the
+    /// second table at the top of this file.
     pub(super) fn is_hidden(
         &self,
         id: &ProducerId,

@@ -301,8 +301,7 @@ impl Cluster {
         );
         loop {
             if let Some(pending) = scan.step(&member.owner, db) {
-                return is_recorded && !pending.hidden.contains_key(id)
-                    || pending.nsqds.contains_key(id);
+                return is_recorded && !pending.omits(id) || pending.nsqds.contains_key(id);
             }
         }
     }
