@@ -130,9 +130,11 @@ pub(super) struct AbsentScan {
 /// Changes that were proposed, or queued as receipts, but not applied here yet.
 #[derive(Debug, Default)]
 pub(super) struct UndecidedChanges {
-    /// A `Detach` or a `Vacate`. If an `Attach` is undecided too, the `Attach` is the later change.
-    pub(super) detach: bool,
-    pub(super) attach: bool,
+    /// The number of `Detach` and `Vacate` events.
+    ends: usize,
+    attach: bool,
+    /// Whether an end follows the undecided `Attach`.
+    ends_after_attach: bool,
     pub(super) activity: bool,
     /// The number of claims of each name, and of releases of each channel.
     names: BTreeMap<SharedRegistrationKey, usize>,
@@ -144,7 +146,10 @@ impl UndecidedChanges {
     pub(super) fn insert(&mut self, change: &ProposedChange) {
         match change {
             ProposedChange::Attached(_) => self.attach = true,
-            ProposedChange::Detached(_) | ProposedChange::Vacated(_) => self.detach = true,
+            ProposedChange::Detached(_) | ProposedChange::Vacated(_) => {
+                self.ends += 1;
+                self.ends_after_attach = self.attach;
+            }
             ProposedChange::Active(..) => self.activity = true,
             ProposedChange::Released(_, (topic, None)) => {
                 *self.topics.entry(topic.clone()).or_default() += 1;
@@ -157,8 +162,10 @@ impl UndecidedChanges {
 
     pub(super) fn remove(&mut self, change: &ProposedChange) {
         match change {
-            ProposedChange::Attached(_) => self.attach = false,
-            ProposedChange::Detached(_) | ProposedChange::Vacated(_) => self.detach = false,
+            ProposedChange::Attached(_) => (self.attach, self.ends_after_attach) = (false, false),
+            ProposedChange::Detached(_) | ProposedChange::Vacated(_) => {
+                self.ends = self.ends.saturating_sub(1)
+            }
             ProposedChange::Active(..) => self.activity = false,
             ProposedChange::Released(_, (topic, None)) => decrement(&mut self.topics, topic),
             ProposedChange::Claimed(_, name) | ProposedChange::Released(_, name) => {
@@ -169,7 +176,22 @@ impl UndecidedChanges {
 
     /// Whether a change of the attachment is undecided.
     pub(super) fn has_attachment(&self) -> bool {
-        self.attach || self.detach
+        self.attach || self.has_end()
+    }
+
+    /// Whether a `Detach` or a `Vacate` is undecided.
+    pub(super) fn has_end(&self) -> bool {
+        self.ends > 0
+    }
+
+    /// Whether the last undecided change of the attachment is an `Attach`.
+    pub(super) fn is_attaching(&self) -> bool {
+        self.attach && !self.ends_after_attach
+    }
+
+    /// Whether both an `Attach` and its end are undecided. The next `Attach` has to wait for the first.
+    pub(super) fn has_ended_attach(&self) -> bool {
+        self.ends_after_attach
     }
 
     /// Whether a release of the whole topic is undecided.

@@ -47,7 +47,7 @@ impl Owner {
             return Listing::Unlisted;
         };
         let is_ending = self.producers.get(id).is_some_and(|producer| {
-            producer.undecided.detach || producer.is_releasing_topic(&name)
+            producer.undecided.has_end() || producer.is_releasing_topic(&name)
         });
         if is_ending || db.topic_released_at(id, topic).is_some() {
             Listing::Ending

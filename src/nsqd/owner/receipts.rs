@@ -262,14 +262,17 @@ impl Owner {
             .queue
             .front()
             .is_some_and(|first| first.id <= self.receipts.settled);
-        self.settings.nsqd_ack == NsqdAck::Receipt && !(has_expired && self.has_receipt_backlog(id))
+        let must_wait = |producer: &ProducerState| producer.undecided.has_ended_attach();
+        self.settings.nsqd_ack == NsqdAck::Receipt
+            && !(has_expired && self.has_receipt_backlog(id))
+            && !self.producers.get(id).is_some_and(must_wait)
     }
 
     /// Whether the producer will be attached when a receipt that is queued now is applied.
     fn will_be_attached(&self, id: &ProducerId, db: Option<&RegistrationDb>) -> bool {
         self.producers.get(id).is_some_and(|producer| {
-            producer.undecided.attach
-                || !producer.undecided.detach
+            producer.undecided.is_attaching()
+                || !producer.undecided.has_end()
                     && db.is_some_and(|db| self.is_attachment_current(id, db))
         })
     }
@@ -353,7 +356,7 @@ impl Owner {
         self.producers.get(id).is_some_and(|producer| {
             // An undecided `Detach` is about to remove what the registry still shows.
             producer.kept_claims.is_some()
-                && !producer.undecided.detach
+                && !producer.undecided.has_end()
                 && !producer.undecided.contains(name)
         }) && self.is_recorded(id, name, db)
     }

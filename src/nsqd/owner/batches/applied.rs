@@ -178,7 +178,7 @@ impl Owner {
         match change {
             // The registry may already show the `Attach` of a receipt that follows.
             ProposedChange::Detached(_) | ProposedChange::Vacated(_)
-                if producer.undecided.attach => {}
+                if producer.undecided.has_attachment() => {}
             ProposedChange::Attached(_) => {
                 // Without a session, there is no `Attach` to retry.
                 disagrees = !producer.sessions.is_empty()

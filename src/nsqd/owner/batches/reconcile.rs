@@ -2,13 +2,14 @@
 //! member, and returns the next missing change. PURE.
 //!
 //! An attachment, activity flag or claim that has an undecided change is not compared until that change is applied
-//! here. Claims wait for their attachment.
+//! here. Claims wait for their attachment, but the end of the last session does not.
 //!
 //! For a producer, by its newest open session and its attachment in the registry:
 //!
 //! | session | attachment | next change |
 //! |---|---|---|
-//! | any | has an undecided change | none |
+//! | none | has an undecided `Attach`, and no receipts are queued | `Detach`, or `Vacate` if its claims are kept |
+//! | any | has another undecided change | none |
 //! | open | recorded by this incarnation | `SetActive`, if the nsqd has stopped or resumed its PINGs; then the names |
 //! | open | removed by an event of another member | none before the next command or PING |
 //! | open | none, vacant, or recorded by an earlier incarnation | `Attach` |
@@ -93,6 +94,18 @@ impl Reconciler<'_> {
     }
 
     fn find_change(&mut self) -> ReconcileStep {
+        let is_kept = self.keeps_unwanted_claims();
+        if self.producer.sessions.is_empty()
+            && self.producer.undecided.is_attaching()
+            && self.producer.queued_receipt_bytes == 0
+        {
+            // A member whose disk hangs applies nothing. Its batches keep it present, so they must carry this end.
+            return if is_kept && self.db.keeps_history() {
+                self.vacate()
+            } else {
+                self.detach()
+            };
+        }
         if self.producer.undecided.has_attachment() {
             // Every other change depends on the attachment, and the registry does not show its next state yet.
             return ReconcileStep::Idle;
@@ -103,7 +116,6 @@ impl Reconciler<'_> {
             .sessions
             .last()
             .and_then(|newest| self.sessions.get(newest));
-        let is_kept = self.keeps_unwanted_claims();
         // The table of cases at the top of this file, in its order.
         match (newest, recorded) {
             (Some(_), Some(known)) if known.incarnation >= self.incarnation && !known.vacant => {

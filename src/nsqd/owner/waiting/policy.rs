@@ -125,7 +125,7 @@ impl Owner {
 
     /// Whether commits are slow, and the producer's attachment still waits for one.
     fn is_attachment_stuck(&self, id: &ProducerId) -> bool {
-        let is_attaching = |producer: &ProducerState| producer.undecided.attach;
+        let is_attaching = |producer: &ProducerState| producer.undecided.is_attaching();
         !self.waiting.commit_latency.is_fast()
             && self.producers.get(id).is_some_and(is_attaching)
             && self.batches.is_oldest_uncommitted()
