@@ -20,7 +20,7 @@ use crate::net::accept::{ConnectionPermit, accept_loop};
 use crate::nsqd::TcpState;
 use crate::nsqd::broadcast_check::CreationDetector;
 use crate::nsqd::handle::{CommandOutcome, OpenSession};
-use crate::nsqd::owner::{CloseReason, Listing, Register, SessionId, Verdict};
+use crate::nsqd::owner::{CloseReason, ClosedBy, Listing, Register, SessionId, Verdict};
 use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
 use crate::nsqd::repair::Target;
 use crate::security::socket::Socket;
@@ -77,6 +77,7 @@ async fn serve(
         remote,
         permit,
         is_evicted: false,
+        closed_by: ClosedBy::Member,
         decoder: Decoder::new(),
         open_session: None,
         state,
@@ -102,7 +103,7 @@ async fn serve(
             if let Some(repair) = &state.repair {
                 repair.close(session);
             }
-            state.owner.close(session).await;
+            state.owner.close(session, connection.closed_by).await;
         }
         if let Some(mut stream) = stream {
             // Both sides are done, so errors are ignored. With TLS, a client that reads nothing could block the
@@ -148,6 +149,8 @@ struct Connection {
     permit: ConnectionPermit,
     /// Whether the connection ends because another client needs its slot.
     is_evicted: bool,
+    /// Who ends the connection. It is this member, until the socket shows that the client has left.
+    closed_by: ClosedBy,
     state: Arc<TcpState>,
     decoder: Decoder,
     /// Set once the client has identified itself.
@@ -191,10 +194,14 @@ impl Connection {
                     self.is_evicted = true;
                     return false;
                 }
-                Wakeup::Read(Ok(0)) => self.decoder.end_of_input(),
+                Wakeup::Read(Ok(0)) => {
+                    self.closed_by = ClosedBy::Nsqd;
+                    self.decoder.end_of_input();
+                }
                 Wakeup::Read(Ok(count)) => self.decoder.receive(&input[..count]),
                 Wakeup::Read(Err(error)) => {
                     tracing::debug!(remote = %self.remote, %error, "connection lost");
+                    self.closed_by = ClosedBy::Nsqd;
                     return false;
                 }
                 Wakeup::ResponsesReady => {
@@ -210,8 +217,13 @@ impl Connection {
                             return false;
                         }
                     };
-                    if !matches!(written, Ok(Ok(()))) {
-                        return false;
+                    match written {
+                        Ok(Ok(())) => {}
+                        Ok(Err(_)) => {
+                            self.closed_by = ClosedBy::Nsqd;
+                            return false;
+                        }
+                        Err(_) => return false,
                     }
                     output.clear();
                     self.creations.on_response(Instant::now());

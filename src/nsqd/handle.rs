@@ -23,8 +23,8 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use crate::metrics::{Metrics, SessionCounts};
 use crate::nsqd::owner::{
-    CloseReason, CommandReply, EMPTY_REGISTRY, Now, Owner, OwnerSettings, ReceiptId, ReceiptScope,
-    Register, STALL_TIMEOUT, SessionId, Verdict,
+    CloseReason, ClosedBy, CommandReply, EMPTY_REGISTRY, Now, Owner, OwnerSettings, ReceiptId,
+    ReceiptScope, Register, STALL_TIMEOUT, SessionId, Verdict,
 };
 use crate::nsqd::shared_scans::SharedScans;
 use state::OwnerState;
@@ -206,10 +206,10 @@ impl OwnerHandle {
     }
 
     /// Ends the session. Waits briefly until its registrations are removed.
-    pub(crate) async fn close(&self, session: SessionId) {
+    pub(crate) async fn close(&self, session: SessionId, closed_by: ClosedBy) {
         self.lock().connections.remove(&session);
         let closed = self.run_command(ChangeKind::Removal, |owner, now, db, can_commit| {
-            owner.close(now, session, db, can_commit)
+            owner.close(now, session, closed_by, db, can_commit)
         });
         self.wait(closed).await;
     }

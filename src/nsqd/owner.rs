@@ -93,6 +93,7 @@ mod receipts;
 mod session;
 mod sessions;
 mod tick;
+mod tracked;
 mod waiting;
 
 use std::sync::{Arc, LazyLock};
@@ -371,6 +372,15 @@ pub enum Effect {
     Abandoned(usize),
     /// An nsqd spends most of its time waiting for commits. Reported once for each session.
     NsqdHeldUp(ProducerId),
+}
+
+/// Who has ended a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClosedBy {
+    /// The nsqd has closed it, or no longer responds on it.
+    Nsqd,
+    /// This member has, for example to make room for another client.
+    Member,
 }
 
 /// Why this member closes a session.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raftlookupd::config::NsqdAck;
 use raftlookupd::nsqd::owner::{
-    CommandReply, Effect, Now, OwnerSettings, Register, SessionId, Ticket, Verdict,
+    ClosedBy, CommandReply, Effect, Now, OwnerSettings, Register, SessionId, Ticket, Verdict,
 };
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::PeerInfo;
@@ -44,7 +44,10 @@ impl Cluster {
         cluster.ping();
         cluster.register("c", channels);
         let now = cluster.now();
-        cluster.member.owner.close(now, cluster.session, None, true);
+        cluster
+            .member
+            .owner
+            .close(now, cluster.session, ClosedBy::Nsqd, None, true);
         cluster.run_for(10);
         (cluster.commit_millis, cluster.barrier_millis) = (10, 3);
         cluster.session = cluster.member.identify(cluster.now(), "h1");

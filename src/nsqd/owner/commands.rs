@@ -12,7 +12,9 @@ use super::producer::{AbsentScan, MAX_QUEUED_NAMES, ProducerState, WaitCondition
 use super::queries::is_listed;
 use super::session::Session;
 use super::waiting::policy::{CommandFacts, Wait};
-use super::{CloseReason, CommandReply, Effect, Now, Owner, Register, SessionId, Verdict};
+use super::{
+    CloseReason, ClosedBy, CommandReply, Effect, Now, Owner, Register, SessionId, Verdict,
+};
 
 /// How long the registrations of an old connection are kept while the new one has not sent its
 /// first PING. nsqd sends one every 15 seconds.
@@ -228,12 +230,13 @@ impl Owner {
         &mut self,
         now: Now,
         session: SessionId,
+        closed_by: ClosedBy,
         db: Option<&RegistrationDb>,
         can_commit: bool,
     ) -> CommandReply {
         let can_commit = self.begin_command(now, can_commit);
         let overdue = self.sessions.get(&session).map(Session::overdue_names);
-        let Some(id) = self.remove_session(session, true) else {
+        let Some(id) = self.remove_session(session, closed_by) else {
             return CommandReply::Now(Verdict::Done);
         };
         self.keep_orphans(overdue.unwrap_or_default(), db);
@@ -385,7 +388,7 @@ impl Owner {
 
     /// Closes a session on this member's initiative.
     pub(super) fn force_close(&mut self, session: SessionId, reason: CloseReason) {
-        if self.remove_session(session, false).is_some() {
+        if self.remove_session(session, ClosedBy::Member).is_some() {
             self.effects.push(Effect::Close(session, reason));
         }
     }
@@ -394,7 +397,7 @@ impl Owner {
     fn remove_session(
         &mut self,
         session: SessionId,
-        is_closed_by_nsqd: bool,
+        closed_by: ClosedBy,
     ) -> Option<Arc<ProducerId>> {
         let closed = self.sessions.remove(&session)?;
         self.waiting.remove_session(session);
@@ -402,7 +405,8 @@ impl Owner {
         if let Some(producer) = self.producers.get_mut(&id) {
             producer.sessions.retain(|open| *open != session);
             producer.disconnected_at = self.now.cluster;
-            producer.was_closed_by_nsqd = is_closed_by_nsqd;
+            producer.was_closed_by_nsqd =
+                closed_by == ClosedBy::Nsqd && producer.sessions.is_empty();
             // The remaining sessions may not have registered everything.
             producer.absent_scan = None;
             // Sessions are ordered by start.

@@ -9,6 +9,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 use super::grace_period::GracePeriod;
 use super::producer::ProducerState;
 use super::producer::kept_claims::KeptClaims;
+use super::tracked::Tracked;
 use super::{Effect, LocalMember, Now, Owner};
 use crate::text::durations::to_millis;
 
@@ -26,7 +27,7 @@ const MAX_DISCONNECT_CHECKS_PER_TICK: usize = 512;
 pub(super) struct InheritedAttachments {
     /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would be listed
     /// again, and would get a new grace period.
-    uncommitted_disconnects: DisconnectTimes,
+    uncommitted_disconnects: Tracked<DisconnectTimes>,
     grace: GracePeriod,
     /// The grace period has expired for nsqds whose last session ended at or before this time.
     grace_cutoff: UnixMillis,
@@ -65,8 +66,12 @@ impl InheritedAttachments {
         !self.uncommitted_disconnects.is_empty()
     }
 
+    pub(super) fn revision(&self) -> u64 {
+        self.uncommitted_disconnects.revision()
+    }
+
     pub(super) fn forget_disconnect(&mut self, id: &Arc<ProducerId>) {
-        self.uncommitted_disconnects.remove(id);
+        self.uncommitted_disconnects.edit().remove(id);
     }
 }
 
@@ -118,7 +123,10 @@ impl Owner {
                 is_active: true,
                 ..ProducerState::default()
             });
-        if !producer.sessions.is_empty() || producer.undecided.has_attachment() {
+        if !producer.sessions.is_empty()
+            || producer.undecided.has_attachment()
+            || producer.has_unapplied_disconnect()
+        {
             return false;
         }
         producer.kept_claims = KeptClaims::None;
@@ -170,7 +178,7 @@ impl Owner {
 
     /// Passes the uncommitted disconnects on to the next incarnation.
     pub(super) fn inherit_disconnects(&mut self) {
-        self.inherited.uncommitted_disconnects = self.uncommitted_disconnects();
+        *self.inherited.uncommitted_disconnects.edit() = self.uncommitted_disconnects();
     }
 
     /// Restores the uncommitted disconnects of an earlier process, except those of nsqds that have already reconnected.
@@ -178,7 +186,10 @@ impl Owner {
         let earlier = disconnects
             .into_iter()
             .filter(|(id, _)| !self.producers.contains_key(id));
-        self.inherited.uncommitted_disconnects.extend(earlier);
+        self.inherited
+            .uncommitted_disconnects
+            .edit()
+            .extend(earlier);
     }
 
     /// Returns the disconnects of earlier incarnations that must still be recorded, and forgets the other ones.
@@ -197,7 +208,7 @@ impl Owner {
         disconnects.retain(|(id, _)| {
             let is_missing = self.inherited.is_unrecorded(id, local, db);
             if !is_missing {
-                self.inherited.uncommitted_disconnects.remove(id);
+                self.inherited.uncommitted_disconnects.edit().remove(id);
             }
             is_missing && !self.producers.contains_key(id)
         });

@@ -9,7 +9,6 @@ mod orphans;
 mod overdue;
 pub(super) mod pending;
 mod recovery;
-mod tracked;
 mod wanted;
 
 use std::collections::BTreeMap;
@@ -22,10 +21,10 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 use super::producer::{ProposedChange, WaitCondition};
 use super::session::Session;
 use super::sessions::Sessions;
+use super::tracked::Tracked;
 use super::{MonotonicTime, Owner, SessionId};
 use orphans::Orphans;
 use overdue::OverdueProducers;
-use tracked::Tracked;
 
 /// How long outdated claims can outlast an outage. If an nsqd reconnects before they have expired, they stay until its
 /// first PING, 15 seconds later.
@@ -105,7 +104,10 @@ impl Owner {
     pub fn pending_revision(&self) -> u64 {
         // A session counts even if its producer is not overdue: during and after an outage, it can decide whether and in
         // which order lookups list its nsqd.
-        self.sessions.revision() + self.batches.revision() + self.outage.revision()
+        self.sessions.revision()
+            + self.batches.revision()
+            + self.outage.revision()
+            + self.inherited.revision()
     }
 
     /// The number of attachments, topics and channels that could not be committed in time.
@@ -253,6 +255,8 @@ impl Owner {
         let now = self.now.monotonic;
         if !producer.is_reconciling() {
             producer.remote_removals.on_reconciled();
+            producer.was_closed_by_nsqd &=
+                producer.sessions.is_empty() || producer.kept_claims.is_some();
         }
         producer.unlisted_since = is_unlisted.then(|| producer.unlisted_since.unwrap_or(now));
         let is_late = producer

@@ -29,7 +29,8 @@ pub(super) struct ProducerState {
     pub(super) sessions: Vec<SessionId>,
     /// When the last session ended, on the cluster's clock.
     pub(super) disconnected_at: UnixMillis,
-    /// Whether the nsqd ended the session that ended last. Only that is evidence that the nsqd has stopped.
+    /// Whether the nsqd itself has closed its last session, which is the only evidence that it has stopped. After a
+    /// reconnect, this stays set until the registry no longer has the names of that session.
     pub(super) was_closed_by_nsqd: bool,
     pub(super) kept_claims: KeptClaims,
     pub(super) remote_removals: RemoteRemovals,
@@ -294,7 +295,10 @@ impl ProducerState {
     /// Whether the registry may not show yet that the last session has ended.
     fn has_unapplied_end(&self) -> bool {
         self.sessions.is_empty()
-            && (self.is_queued || self.undecided.has_attachment() || self.queued_receipt_bytes > 0)
+            && (self.is_queued
+                || self.retry_at.is_some()
+                || self.undecided.has_attachment()
+                || self.queued_receipt_bytes > 0)
     }
 
     /// Whether the nsqd has closed its last session, and the registry may not show that yet.

@@ -73,7 +73,10 @@ impl Owner {
             && self
                 .inherited
                 .is_past_grace_period(producer.disconnected_at);
-        if is_gone || producer.kept_claims.have_timed_out(now, has_sessions) {
+        // The removal of an inherited attachment does not count as a disconnect, so a disconnect is recorded first.
+        if (is_gone || producer.kept_claims.have_timed_out(now, has_sessions))
+            && !producer.has_unapplied_disconnect()
+        {
             let kept = std::mem::take(&mut producer.kept_claims);
             should_enqueue |= kept.is_some();
             if kept.is_reconnecting() {

@@ -19,9 +19,9 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{ProducerId, is_ephemeral};
 
-use super::tracked::Tracked;
 use crate::nsqd::owner::queries::is_listed;
 use crate::nsqd::owner::session::{Session, name_bytes};
+use crate::nsqd::owner::tracked::Tracked;
 use crate::nsqd::owner::{MonotonicTime, Owner};
 
 /// The pending names that are created without an nsqd.

@@ -15,6 +15,7 @@
 //! | the nsqd has unregistered the topic at any member, and this member is [recovering](super::recovery) | yes |
 //! | a session has sent a PING, so it has registered all its topics | yes, if the claim is this member's or there is no quorum |
 //! | the nsqd has closed its last session here | yes, with all its topics, as at an nsqlookupd |
+//! | the same, and it or a successor has connected since | yes, until the new session registers the topic |
 //! | otherwise, for example after this member has closed the session or has restarted | no, because nobody saw the nsqd stop |
 
 use std::collections::BTreeSet;
@@ -189,12 +190,16 @@ impl Owner {
             return is_unregistered;
         };
         let sessions = || wanted.sessions.iter();
+        let has_disconnected = wanted
+            .producer
+            .is_some_and(|producer| producer.was_closed_by_nsqd)
+            && self.outage.overdue.has_removals(id);
         // A closed session has missed the topics that its nsqd has created since.
         // With a quorum, a claim at another member is current, and may belong to a second nsqd with this address.
         let is_outdated = sessions()
             .any(|session| session.has_pinged && session.closed_at.is_none())
             && (!has_quorum || db.is_claim_recorded(wanted.member, id, topic, None));
-        (is_unregistered || is_outdated)
+        (is_unregistered || has_disconnected || is_outdated)
             && !sessions().any(|session| session.claims.contains(topic, None))
     }
 }

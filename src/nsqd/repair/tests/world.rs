@@ -17,6 +17,7 @@ use super::environment::SimulatedEnvironment;
 use super::nsqd::{Command, Fault, Nsqd, producer_id};
 use crate::config::NsqdAck;
 use crate::metrics::Metrics;
+use crate::nsqd::owner::ClosedBy;
 use crate::nsqd::repair::ChannelRepair;
 use crate::nsqd::repair::environment::Environment;
 use crate::nsqd::repair::scheduler::{PauseNote, Target};
@@ -193,7 +194,7 @@ impl World {
         self.state()
             .cluster
             .command(member, |owner, now, db, can_commit| {
-                owner.close(now, session, db, can_commit)
+                owner.close(now, session, ClosedBy::Nsqd, db, can_commit)
             });
     }
 
