@@ -1,17 +1,16 @@
-//! Simulates the events that the leader proposes itself, for absent members and expired claims. Follows the rules of
-//! the failure detector and of expiry in the crate `raft`, in virtual time.
+//! Proposes the leader's own events in virtual time: absences with the real failure detector, and expiries.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use raftlookupd_raft::presence::{FailureDetector, Observation, SignsOfLife};
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
+use tokio::time::Instant;
 
-/// Time without a keep-alive after which a member is away.
+/// Time without a sign of life after which a member is away.
 pub const AWAY_TIMEOUT_MS: u64 = 3_000;
-
-/// Minimum time before a member is recorded as away again.
-const AWAY_RETRY_DELAY_MS: u64 = 3_000;
 
 /// Time for a producer to attach again.
 pub const GRACE_PERIOD_MS: u64 = 45_000;
@@ -19,63 +18,61 @@ pub const GRACE_PERIOD_MS: u64 = 45_000;
 /// Number of rows read at once.
 const PAGE_SIZE: usize = 1000;
 
-/// The leader's view of the other members.
-#[derive(Debug, Default)]
-pub struct FailureDetector {
-    leader_since: u64,
-    /// When this member last heard from the previous leader.
-    last_leader_contact: Option<u64>,
-    last_keep_alive: BTreeMap<MemberId, u64>,
-    away_proposed_at: BTreeMap<MemberId, u64>,
+/// What one leader knows about the other members. Times are milliseconds since the start of the test.
+pub struct MemberMonitor {
+    start: Instant,
+    detector: FailureDetector,
+    previous_leader_contact: Option<u64>,
+    signs: BTreeMap<MemberId, SignsOfLife>,
 }
 
-impl FailureDetector {
-    pub fn new(leader_since: u64, last_leader_contact: Option<u64>) -> Self {
-        FailureDetector {
-            leader_since,
-            last_leader_contact,
-            ..FailureDetector::default()
+impl MemberMonitor {
+    pub fn new(previous_leader_contact: Option<u64>) -> Self {
+        MemberMonitor {
+            start: Instant::now(),
+            detector: FailureDetector::default(),
+            previous_leader_contact,
+            signs: BTreeMap::new(),
         }
     }
 
-    pub fn record_keep_alive(&mut self, member: MemberId, at: u64) {
-        let last_keep_alive = self.last_keep_alive.entry(member).or_insert(at);
-        *last_keep_alive = at.max(*last_keep_alive);
+    fn instant(&self, at: u64) -> Instant {
+        self.start + Duration::from_millis(at)
+    }
+
+    pub fn record_request(&mut self, member: MemberId, at: u64) {
+        let at = Some(self.instant(at));
+        let signs = self.signs.entry(member).or_default();
+        signs.last_request = signs.last_request.max(at);
+    }
+
+    pub fn record_up_to_date(&mut self, member: MemberId, at: u64) {
+        let at = self.instant(at);
+        self.signs.entry(member).or_default().record_up_to_date(at);
+    }
+
+    pub fn record_batch(&mut self, member: MemberId, at: u64) {
+        self.signs.entry(member).or_default().last_batch = Some(self.instant(at));
     }
 
     /// Returns the events for absent members, and for removed ones.
     pub fn absence_events(
         &mut self,
         now: u64,
-        clock: UnixMillis,
+        cluster_time: UnixMillis,
         membership: &BTreeSet<MemberId>,
         leader_id: MemberId,
         db: &RegistrationDb,
     ) -> Vec<Event> {
-        let mut events = Vec::new();
-        for member in membership.iter().copied().filter(|id| *id != leader_id) {
-            let last_keep_alive = self
-                .last_keep_alive
-                .get(&member)
-                .copied()
-                .max(self.last_leader_contact)
-                .unwrap_or(self.leader_since);
-            let is_silent = now - last_keep_alive.max(self.leader_since) > AWAY_TIMEOUT_MS;
-            let away_proposed_at = self.away_proposed_at.get(&member);
-            let was_just_proposed =
-                away_proposed_at.is_some_and(|at| now - at < AWAY_RETRY_DELAY_MS);
-            let is_recorded = db.member(member).is_none_or(|row| row.away.is_some());
-            if is_recorded || !is_silent || was_just_proposed {
-                continue;
-            }
-            self.away_proposed_at.insert(member, now);
-            let last_heard = clock.saturating_sub(now - last_keep_alive);
-            events.push(Event::Away {
-                member,
-                last_heard,
-                at: clock,
-            });
-        }
+        let others = membership.iter().filter(|id| **id != leader_id);
+        let with_signs = |id: &MemberId| (*id, self.signs.get(id).copied().unwrap_or_default());
+        let observation = Observation {
+            now: self.instant(now),
+            cluster_time,
+            previous_leader_contact: self.previous_leader_contact.map(|at| self.instant(at)),
+            members: others.map(with_signs).collect(),
+        };
+        let mut events = self.detector.detect(&observation, db);
         let removed = db.current_members().filter(|id| !membership.contains(id));
         events.extend(removed.map(|member| Event::RemoveMember { member }));
         events

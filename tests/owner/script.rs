@@ -48,8 +48,8 @@ use std::time::Duration;
 
 use raftlookupd::config::NsqdAck;
 use raftlookupd::nsqd::owner::{
-    CloseReason, CommandReply, Effect, Now, OwnerSettings, PendingScope, ReceiptId, ReceiptScope,
-    SessionId, Ticket, Verdict,
+    CloseReason, ClosedBy, CommandReply, Effect, Now, OwnerSettings, PendingScope, ReceiptId,
+    ReceiptScope, SessionId, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_storage::event::{Event, MemberBatch};
@@ -57,7 +57,7 @@ use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo};
 
 use crate::display;
-use crate::leader::{FailureDetector, expiry_events};
+use crate::leader::{MemberMonitor, expiry_events};
 use crate::log::{Log, entry_of, leader_entry, reloaded};
 use crate::member::{BATCH_BUDGET, BatcherStage, Member, producer, register};
 
@@ -92,7 +92,7 @@ struct Scenario {
     stopped: BTreeMap<MemberId, Member>,
     clients: BTreeMap<String, Client>,
     log: Log,
-    failure_detector: FailureDetector,
+    monitor: MemberMonitor,
     /// Whether an applied entry has woken the leader's task for expiry.
     is_expiry_due: bool,
     has_quorum: bool,
@@ -156,7 +156,7 @@ impl Scenario {
             stopped: BTreeMap::new(),
             clients: BTreeMap::new(),
             log: Log::new(),
-            failure_detector: FailureDetector::new(0, None),
+            monitor: MemberMonitor::new(None),
             is_expiry_due: false,
             has_quorum: true,
             operator_sequence: 0,
@@ -168,6 +168,8 @@ impl Scenario {
             scenario.members.insert(id, member);
         }
         scenario.settle();
+        // The leader's first check, from which the members' timeouts count.
+        scenario.run_leader_checks();
         scenario
     }
 
@@ -379,7 +381,7 @@ impl Scenario {
             "REGISTER" => owner.register(now, id, register(rest[0], channel), db, can_add),
             "UNREGISTER" => owner.unregister(now, id, rest[0], channel, db, quorum),
             "PING" => owner.ping(now, id, can_add),
-            "ends" => owner.close(now, id, db, quorum),
+            "ends" => owner.close(now, id, ClosedBy::Nsqd, db, quorum),
             other => panic!("{other:?} is no command"),
         };
         client.reply_state = to_reply_state(reply);
@@ -528,27 +530,33 @@ impl Scenario {
                     member.owner.tick(now, member.db.as_ref(), staleness);
                 }
                 member.needs_empty_batch |= member.is_recorded_away();
-                if !self.isolated.contains(id) {
-                    self.failure_detector.record_keep_alive(*id, self.millis);
-                }
                 self.apply_effects(*id);
             }
             if self.has_quorum {
-                let all: BTreeSet<MemberId> = (1..=3).chain([OPERATOR_MEMBER_ID]).collect();
-                let (detector, db) = (&mut self.failure_detector, &self.log.registry);
-                detector.record_keep_alive(OPERATOR_MEMBER_ID, self.millis);
-                let leader_id = ids[0];
-                let mut own =
-                    detector.absence_events(self.millis, now.cluster, &all, leader_id, db);
-                own.extend(expiry_events(db));
-                if db.needs_sweep() {
-                    own.push(Event::Sweep);
-                }
-                if !own.is_empty() {
-                    self.log.commit(leader_entry(own));
-                }
+                self.run_leader_checks();
             }
             self.settle();
+        }
+    }
+
+    fn run_leader_checks(&mut self) {
+        for id in self.members.keys().filter(|id| !self.isolated.contains(id)) {
+            self.monitor.record_request(*id, self.millis);
+            self.monitor.record_up_to_date(*id, self.millis);
+        }
+        let all: BTreeSet<MemberId> = (1..=3).chain([OPERATOR_MEMBER_ID]).collect();
+        self.monitor.record_batch(OPERATOR_MEMBER_ID, self.millis);
+        let (clock, db) = (self.now().cluster, &self.log.registry);
+        let leader_id = *self.members.keys().next().unwrap();
+        let mut events = self
+            .monitor
+            .absence_events(self.millis, clock, &all, leader_id, db);
+        events.extend(expiry_events(db));
+        if db.needs_sweep() {
+            events.push(Event::Sweep);
+        }
+        if !events.is_empty() {
+            self.log.commit(leader_entry(events));
         }
     }
 

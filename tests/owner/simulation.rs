@@ -11,7 +11,8 @@
 //!   periodic checks never find anything to repair.
 //! - Names that every present member has withdrawn are removed in time. A running nsqd loses no
 //!   name that it has not unregistered, unless its sessions have ended at all present members.
-//! - Absent members lose such an nsqd at once, unless they had a later session of it.
+//! - An nsqd is unlisted within seconds once a member has seen its last connection close, unless a member that can
+//!   commit still has one ([`stops`]).
 //! - Any other nsqd that has stopped is unlisted within a minute, unless a member that is away holds it.
 //! - A member that has its data lists every nsqd with a live session there, whether or not it can commit ([`pending`]).
 //! - A name that a member has refused outlives its session, and does not return after its deletion.
@@ -41,6 +42,7 @@ mod replication;
 mod revision;
 mod rogue_client;
 mod shrink;
+mod stops;
 mod world;
 
 use std::cell::Cell;

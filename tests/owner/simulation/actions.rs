@@ -22,8 +22,10 @@ pub enum Action {
     Crash(usize, u64),
     /// Stops the process gracefully, and restarts it after this time. Its batch in flight may still be committed.
     Terminate(usize, u64),
-    /// Drops the member's batches for this time, but not its keep-alives.
-    DropBatches(usize, u64),
+    /// Keeps the member from calling the others for this time. It still gets the leader's entries.
+    BlockCalls(usize, u64),
+    /// Keeps the member from storing entries for this time. It still calls the leader.
+    HangDisk(usize, u64),
     /// Makes the member read-only for this time.
     MakeReadOnly(usize, u64),
     /// Isolates the member from the others, but not from its nsqds, for this time.
@@ -201,7 +203,7 @@ fn generate_restarts(rng: &mut Random, at: u64, actions: &mut Vec<TimedAction>) 
             let extra = rng.pick(&[0, 0, 5_000]);
             let restart_delay = rng.pick(&[None, None, Some(60_000)]);
             let stops = at + rng.between(0, 1_000);
-            actions.push((at, Action::DropBatches(member, duration + extra)));
+            actions.push((at, Action::BlockCalls(member, duration + extra)));
             actions.push((stops, Action::StopNsqd(nsqd, true, restart_delay)));
             actions.push((at + duration, restart(member, rng)));
         }
@@ -253,7 +255,9 @@ fn generate_action(rng: &mut Random) -> Action {
     let lookupd_index = rng.index(MEMBER_COUNT);
     match rng.below(100) {
         0..2 => Action::MakeReadOnly(member, rng.pick(&[3_000, 20_000, 60_000])),
-        2..9 => Action::Crash(member, rng.pick(&[50, 500, 1_500, 5_000, 20_000, 60_000])),
+        2 => Action::BlockCalls(member, rng.pick(&[2_000, 20_000, 60_000])),
+        3 => Action::HangDisk(member, rng.pick(&[2_000, 20_000, 60_000])),
+        4..9 => Action::Crash(member, rng.pick(&[50, 500, 1_500, 5_000, 20_000, 60_000])),
         9..13 => Action::Isolate(member, rng.pick(&[1_000, 5_000, 20_000, 60_000])),
         13..16 => Action::Pause(member, rng.pick(&[300, 2_000, 5_000, 20_000])),
         16..18 => Action::DelayApply(member, rng.pick(&[3_000, 15_000])),

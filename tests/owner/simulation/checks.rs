@@ -14,7 +14,7 @@ use super::world::{ConnectionId, START_CLOCK_MS, TOMBSTONE_LIFETIME, Time, World
 use crate::leader::GRACE_PERIOD_MS;
 use crate::member::BatcherStage;
 
-const PRODUCER_COUNT: usize = NSQD_COUNT + ROGUE_COUNT;
+pub const PRODUCER_COUNT: usize = NSQD_COUNT + ROGUE_COUNT;
 
 /// Time within which a member must have recorded its sessions' names.
 const SETTLE_TIMEOUT: Time = 6_000;
@@ -46,7 +46,7 @@ pub struct CheckerState {
     /// The incarnation of the member that last received a PING of the producer.
     pinged_incarnation: [[u64; PRODUCER_COUNT]; MEMBER_COUNT],
     /// When the last session at a present member ended, and when that was committed, unless another one has started.
-    detached_at: [Option<(Time, Time)>; PRODUCER_COUNT],
+    pub detached_at: [Option<(Time, Time)>; PRODUCER_COUNT],
     /// When a member was last recorded as away, restarted or removed.
     absence_recorded_at: Time,
     /// When a present member proposed the release of a name, and when that was committed, unless it was claimed again.
@@ -65,8 +65,8 @@ pub struct CheckerState {
     released_inherited: Vec<usize>,
     /// When each producer last had a client or a session, counting only time with a leader.
     last_alive: [Time; PRODUCER_COUNT],
-    /// When each member last could not commit, counting only time with a leader.
-    last_unable_to_commit: [Time; MEMBER_COUNT],
+    /// When each member last started or was away, counting only time with a leader.
+    last_absent: [Time; MEMBER_COUNT],
     /// Names that an entry may remove although the listed nsqd has not unregistered them.
     protected_names: Vec<(usize, Name)>,
     /// Names that were released because only an older session, which had not registered them, was left.
@@ -96,7 +96,7 @@ impl CheckerState {
 
     /// Records the start of an incarnation, which inherits the recorded claims.
     pub fn record_incarnation_start(&mut self, node_index: usize, time_with_leader: Time) {
-        self.last_unable_to_commit[node_index] = time_with_leader;
+        self.last_absent[node_index] = time_with_leader;
     }
 
     /// Records that a new member replaces this one.
@@ -124,7 +124,7 @@ impl World {
         open.filter(move |id| self.connections[*id].node_index == node_index)
     }
 
-    fn sessions_at(&self, node_index: usize, producer: usize) -> Vec<ConnectionId> {
+    pub fn sessions_at(&self, node_index: usize, producer: usize) -> Vec<ConnectionId> {
         let matches = |id: &ConnectionId| {
             let connection = &self.connections[*id];
             connection.producer == producer && connection.session.is_some()
@@ -154,13 +154,13 @@ impl World {
             .is_claim_recorded(member, producer, topic, channel)
     }
 
-    fn attachment(&self, node_index: usize, producer: usize) -> Option<RecordedAttachment> {
+    pub fn attachment(&self, node_index: usize, producer: usize) -> Option<RecordedAttachment> {
         let (member, registry) = (self.nodes[node_index].member.id, &self.log.registry);
         registry.recorded_attachment(member, &self.producers[producer])
     }
 
     /// Whether the registry has an attachment at a present member.
-    fn is_present(&self, node_index: usize, producer: usize) -> bool {
+    pub fn is_present(&self, node_index: usize, producer: usize) -> bool {
         let recorded = self.attachment(node_index, producer);
         let row = self.log.registry.member(self.nodes[node_index].member.id);
         recorded.zip(row).is_some_and(|(recorded, row)| {
@@ -582,6 +582,7 @@ impl World {
             return;
         }
         self.check_pending();
+        self.check_stops();
         for node_index in 0..MEMBER_COUNT {
             if self.is_settled(node_index) {
                 for producer in 0..PRODUCER_COUNT {
@@ -707,14 +708,12 @@ impl World {
         }
     }
 
-    /// Records which producers have a client or a session, and which members cannot commit.
+    /// Records which producers have a client or a session, and which members are away.
     fn record_liveness(&mut self) {
         let time_with_leader = self.time_with_leader();
         for node_index in 0..MEMBER_COUNT {
-            let node = &self.nodes[node_index];
-            let is_late = node.lags_until.max(node.impaired_until()) > self.now;
-            if node.healthy_since.is_none() || is_late || node.member.stage != BatcherStage::Live {
-                self.checker.last_unable_to_commit[node_index] = time_with_leader;
+            if self.log.is_away(self.nodes[node_index].member.id) {
+                self.checker.last_absent[node_index] = time_with_leader;
             }
         }
         for producer in 0..PRODUCER_COUNT {
@@ -741,9 +740,9 @@ impl World {
         let holders: Vec<usize> = (0..MEMBER_COUNT).filter(is_held).collect();
         let since = holders
             .iter()
-            .map(|node_index| self.checker.last_unable_to_commit[*node_index])
+            .map(|node_index| self.checker.last_absent[*node_index])
             .max()
-            .map(|unable_at| unable_at.max(self.checker.last_alive[producer]));
+            .map(|absent_at| absent_at.max(self.checker.last_alive[producer]));
         if since.is_some_and(|since| since + UNLIST_TIMEOUT < self.time_with_leader()) {
             let text = format!("h{producer} has stopped, held by nodes {holders:?}");
             self.report_violation("unattended", text);
@@ -792,7 +791,7 @@ impl World {
     }
 
     /// When the first batch after this incarnation of a member was committed.
-    fn start_after(&self, member: MemberId, incarnation: u64) -> Option<Time> {
+    pub fn start_after(&self, member: MemberId, incarnation: u64) -> Option<Time> {
         let mut starts = self.checker.incarnation_starts.get(&member)?.iter();
         starts
             .find(|(number, _)| *number > incarnation)

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use raftlookupd::nsqd::owner::{CommandReply, ReceiptScope, SessionId, Verdict};
+use raftlookupd::nsqd::owner::{ClosedBy, CommandReply, ReceiptScope, SessionId, Verdict};
 use raftlookupd_storage::registry::values::PeerInfo;
 
 use crate::member::register;
@@ -201,6 +201,7 @@ impl World {
                 .identify(now, producer, info, remote, db, can_add);
             receiving.session = Some(session);
             node.sessions.insert(session, connection);
+            self.stops.forget(node_index, receiving.producer);
             self.checker
                 .record_session_start(&self.connections[connection], time);
             trace!(
@@ -230,10 +231,11 @@ impl World {
                     ..waiting_command
                 };
                 receiving.session = None;
-                let reply = owner.close(now, session, db, can_commit);
+                let reply = owner.close(now, session, ClosedBy::Nsqd, db, can_commit);
                 self.nodes[node_index].sessions.remove(&session);
                 self.apply_effects(node_index);
                 self.close_server_side(connection);
+                self.record_close(connection);
                 self.handle_reply(node_index, waiting_command, reply);
                 return;
             }

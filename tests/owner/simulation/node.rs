@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{
-    CloseReason, CommandReply, Effect, ReceiptId, SessionId, Ticket, Verdict,
+    CloseReason, ClosedBy, CommandReply, Effect, ReceiptId, SessionId, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes};
 use raftlookupd_storage::registry::db::RegistrationDb;
@@ -36,8 +36,13 @@ pub struct Node {
     /// Number of process starts.
     pub start_count: u32,
     pub lags_until: Time,
-    /// Until when its batches are lost.
-    pub drops_batches_until: Time,
+    /// Until when it cannot call the others.
+    pub calls_blocked_until: Time,
+    /// Until when it stores no entries.
+    pub disk_hangs_until: Time,
+    /// When it last could call the others, and when it last could store entries.
+    pub could_call_at: Time,
+    pub could_store_at: Time,
     /// Until when it accepts only removals.
     pub read_only_until: Time,
     /// The time of a planned restart, and its duration.
@@ -91,7 +96,10 @@ impl Node {
             is_paused: false,
             start_count: 0,
             lags_until: 0,
-            drops_batches_until: 0,
+            calls_blocked_until: 0,
+            disk_hangs_until: 0,
+            could_call_at: 0,
+            could_store_at: 0,
             read_only_until: 0,
             restarts_at: None,
             clock_lag: rng.between(0, 200),
@@ -117,7 +125,17 @@ impl Node {
 
     /// Returns until when the member may fail to commit a registration although it reaches the leader.
     pub fn impaired_until(&self) -> Time {
-        self.drops_batches_until.max(self.read_only_until)
+        self.calls_blocked_until
+            .max(self.disk_hangs_until)
+            .max(self.read_only_until)
+    }
+
+    pub fn can_call(&self, now: Time) -> bool {
+        self.is_reachable() && self.calls_blocked_until <= now
+    }
+
+    pub fn can_store(&self, now: Time) -> bool {
+        self.is_reachable() && self.disk_hangs_until <= now
     }
 
     pub fn is_reachable(&self) -> bool {
@@ -184,6 +202,11 @@ impl World {
             node.checkpoint = (reloaded(db), node.member.applied);
         }
         node.is_up = false;
+        let is_stored = |producer: usize| {
+            node.uncommitted_disconnects
+                .contains_key(&self.producers[producer])
+        };
+        self.stops.retain(node_index, is_stored);
         node.is_paused = false;
         node.died_at = self.now;
         node.deferred_events.clear();
@@ -205,7 +228,7 @@ impl World {
 
     /// Stops the process gracefully. Nothing is detached.
     pub fn terminate(&mut self, node_index: usize, restart_delay: Time) {
-        let stuck = self.nodes[node_index].drops_batches_until > self.now;
+        let stuck = self.nodes[node_index].calls_blocked_until > self.now;
         if self.nodes[node_index].is_up
             && !stuck
             && self.reaches_leader(node_index)
@@ -228,6 +251,12 @@ impl World {
         self.nodes[node_index].is_isolated = false;
         self.schedule_in(node_index, 1, ProcessEvent::Apply(self.log.len()));
         self.update_leader();
+    }
+
+    pub fn hang_disk(&mut self, node_index: usize, time: Time) {
+        self.nodes[node_index].disk_hangs_until = self.now + time;
+        self.update_leader();
+        self.schedule(time, SimEvent::EndDiskHang(node_index));
     }
 
     pub fn pause(&mut self, node_index: usize, time: Time) {
@@ -267,6 +296,7 @@ impl World {
         node.member.incarnation = 0;
         node.checkpoint = (RegistrationDb::new(), 0);
         node.uncommitted_disconnects.clear();
+        self.stops.retain(node_index, |_| false);
         node.is_isolated = false;
         self.membership.insert(self.last_member_id);
         self.checker.record_replacement(node_index);
@@ -299,7 +329,9 @@ impl World {
         }
         let staleness = has_quorum.then(|| Duration::from_millis(self.now - node.caught_up_at));
         member.owner.tick(now, member.db.as_ref(), staleness);
-        node.uncommitted_disconnects = member.owner.uncommitted_disconnects();
+        if node.disk_hangs_until <= self.now {
+            node.uncommitted_disconnects = member.owner.uncommitted_disconnects();
+        }
         self.apply_effects(node_index);
         self.schedule_in(node_index, TICK_INTERVAL, ProcessEvent::Tick);
     }
@@ -337,7 +369,8 @@ impl World {
     }
 
     pub fn apply(&mut self, node_index: usize, until: usize) {
-        if !self.nodes[node_index].is_reachable() || self.nodes[node_index].member.db.is_none() {
+        if !self.nodes[node_index].can_store(self.now) || self.nodes[node_index].member.db.is_none()
+        {
             return;
         }
         let now = self.time_at(node_index);
@@ -478,7 +511,9 @@ impl World {
             }
             !is_dropped
         });
-        node.member.owner.close(now, session, None, can_commit);
+        node.member
+            .owner
+            .close(now, session, ClosedBy::Member, None, can_commit);
         self.close_server_side(connection);
     }
 

@@ -10,12 +10,18 @@ use super::actions::HttpRequest;
 use super::names::Name;
 use super::receipts::DelayedRequest;
 use super::world::{Leader, ProcessEvent, START_CLOCK_MS, SimEvent, Time, World, trace};
-use crate::leader::{AWAY_TIMEOUT_MS, FailureDetector, expiry_events};
+use crate::leader::{AWAY_TIMEOUT_MS, MemberMonitor, expiry_events};
 use crate::log::{entry_of, leader_entry};
 use crate::member::BatcherStage;
 
 /// Interval between the leader's checks.
 const LEADER_CHECK_INTERVAL: Time = 1_000;
+
+/// For how long after its last record a leader is assumed to have led.
+const LAST_RECORD_MARGIN: Time = 1_000;
+
+/// How long after an outage the first batch of a restarted member may arrive.
+const FIRST_BATCH_WINDOW: Time = 10_000;
 
 impl World {
     /// Whether the member can reach a leader with a quorum.
@@ -43,14 +49,37 @@ impl World {
     }
 
     fn has_quorum(&self) -> bool {
-        let reachable = (0..self.nodes.len()).filter(|index| self.is_reachable_member(*index));
-        reachable.count() * 2 > self.membership.len()
+        let storing = (0..self.nodes.len()).filter(|index| {
+            self.is_reachable_member(*index) && self.nodes[*index].can_store(self.now)
+        });
+        storing.count() * 2 > self.membership.len()
+    }
+
+    fn can_lead(&self, node_index: usize) -> bool {
+        let node = &self.nodes[node_index];
+        self.is_reachable_member(node_index) && node.can_call(self.now) && node.can_store(self.now)
+    }
+
+    /// Records what each member can do until the next event, which is at this time.
+    pub fn record_abilities(&mut self, until: Time) {
+        for (node_index, node) in self.nodes.iter_mut().enumerate() {
+            let (can_call, can_store) = (node.can_call(self.now), node.can_store(self.now));
+            if can_call {
+                node.could_call_at = until;
+            }
+            if can_store {
+                node.could_store_at = until;
+            }
+            if can_call && can_store && self.leader.is_some() {
+                self.stops.record_could_commit(node_index, self.now..until);
+            }
+        }
     }
 
     /// Updates the leader after a change of connectivity.
     pub fn update_leader(&mut self) {
         let leads = self.leader.as_ref().map(|leader| leader.node_index);
-        if leads.is_some_and(|index| !self.is_reachable_member(index)) || !self.has_quorum() {
+        if leads.is_some_and(|index| !self.can_lead(index)) || !self.has_quorum() {
             self.lose_leader();
         }
         for node_index in 0..self.nodes.len() {
@@ -105,7 +134,7 @@ impl World {
             return;
         }
         let candidates: Vec<usize> = (0..self.nodes.len())
-            .filter(|node_index| self.is_reachable_member(*node_index))
+            .filter(|node_index| self.can_lead(*node_index))
             .filter(|node_index| self.nodes[*node_index].member.db.is_some())
             .collect();
         if !self.has_quorum() || candidates.is_empty() {
@@ -115,11 +144,18 @@ impl World {
         let leader_index = self.rng.pick(&candidates);
         trace!(self, "node {leader_index} leads");
         // In Raft, a member that has fallen behind cannot win. A new process knows nothing of the previous leader.
-        let last_leader_contact =
-            Some(self.leader_lost_at).filter(|at| *at > self.nodes[leader_index].started_at);
+        let is_new_process = self.leader_lost_at <= self.nodes[leader_index].started_at;
+        let recorded = self
+            .log
+            .registry
+            .last_recorded_time()
+            .filter(|_| is_new_process);
+        let outage_began_at = recorded
+            .map(|at| (at.saturating_sub(START_CLOCK_MS) + LAST_RECORD_MARGIN).min(self.now));
         self.leader = Some(Leader {
             node_index: leader_index,
-            failure_detector: FailureDetector::new(self.now, last_leader_contact),
+            monitor: MemberMonitor::new(outage_began_at.or(Some(self.leader_lost_at))),
+            outage_began_at,
             pending_batches: BTreeMap::new(),
             own_events: Vec::new(),
             is_busy: false,
@@ -138,25 +174,24 @@ impl World {
         let Some(leader) = &mut self.leader else {
             return;
         };
-        for (node_index, node) in self.nodes.iter_mut().enumerate() {
-            // The member may have failed since the last check.
-            let in_contact_at = if node.is_reachable() {
-                self.now
-            } else {
-                node.last_contact
-            };
-            let last_keep_alive = in_contact_at.saturating_sub(node.rng.below(1_000));
-            if node_index != leader.node_index && in_contact_at >= self.leader_since {
+        let started_at = self.nodes[leader.node_index].started_at;
+        for node in &mut self.nodes {
+            // All members call each other, about once a second. Only a leader learns who stores entries.
+            let called_at = node.could_call_at.saturating_sub(node.rng.below(1_000));
+            if called_at > started_at {
+                leader.monitor.record_request(node.member.id, called_at);
+            }
+            if node.could_store_at > self.leader_since {
                 leader
-                    .failure_detector
-                    .record_keep_alive(node.member.id, last_keep_alive);
+                    .monitor
+                    .record_up_to_date(node.member.id, node.could_store_at);
             }
         }
         let node = &self.nodes[leader.node_index];
         let clock = START_CLOCK_MS + self.now - node.clock_lag;
         if let Some(db) = &node.member.db {
             let own = &mut leader.own_events;
-            own.extend(leader.failure_detector.absence_events(
+            own.extend(leader.monitor.absence_events(
                 self.now,
                 clock,
                 &self.membership,
@@ -246,10 +281,16 @@ impl World {
             let restarted = batch.sequence == 1 && known.incarnation < batch.incarnation;
             // The leader must have been running at that time.
             let was_noticed = node.died_at + AWAY_TIMEOUT_MS < self.now
-                && self.nodes[leader_index].died_at < node.died_at;
-            (restarted && was_noticed && known.away.is_none()).then(|| Event::Away {
+                && self.nodes[leader_index].started_at < node.died_at;
+            let outage_began_at = self
+                .leader
+                .as_ref()?
+                .outage_began_at
+                .filter(|_| self.now < self.leader_since + FIRST_BATCH_WINDOW);
+            let last_heard = was_noticed.then_some(node.died_at).or(outage_began_at)?;
+            (restarted && known.away.is_none()).then(|| Event::Away {
                 member: batch.member,
-                last_heard: at - (self.now - node.died_at),
+                last_heard: at - (self.now - last_heard),
                 at,
             })
         });
@@ -268,6 +309,7 @@ impl World {
     }
 
     fn append(&mut self, entry: &Rc<Proposal>) -> Vec<BatchResult> {
+        self.record_attachments();
         self.before_commit(entry);
         let results = self.log.commit(entry.clone());
         trace!(
@@ -297,8 +339,7 @@ impl World {
         let Some(in_flight) = &self.nodes[node_index].member.in_flight else {
             return;
         };
-        if !self.reaches_leader(node_index) || self.nodes[node_index].drops_batches_until > self.now
-        {
+        if !self.reaches_leader(node_index) || !self.nodes[node_index].can_call(self.now) {
             let now = self.time_at(node_index);
             self.nodes[node_index].member.prepare_retry(now);
             self.schedule_in(node_index, 30, ProcessEvent::DeliverBatch);
@@ -308,6 +349,9 @@ impl World {
         if !self.has_message_fault(5)
             && let Some(leader) = &mut self.leader
         {
+            leader.monitor.record_batch(batch.member, self.now);
+            self.stops
+                .record_could_commit(node_index, self.now..self.now);
             leader
                 .pending_batches
                 .insert(batch.member, (process, batch));

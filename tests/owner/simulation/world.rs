@@ -19,7 +19,8 @@ use super::names::Name;
 use super::node::Node;
 use super::nsqd::Nsqd;
 use super::rogue_client::RogueClient;
-use crate::leader::FailureDetector;
+use super::stops::Stops;
+use crate::leader::MemberMonitor;
 use crate::log::Log;
 use crate::member::{BATCH_BUDGET, producer};
 
@@ -49,6 +50,7 @@ pub enum SimEvent {
     // One member.
     StartMember(usize),
     EndIsolation(usize),
+    EndDiskHang(usize),
     Resume(usize),
     Process(ProcessId, ProcessEvent),
     // The leader.
@@ -111,6 +113,7 @@ pub struct World {
     /// Connections that are open at one end or both.
     pub open_connections: Vec<ConnectionId>,
     pub checker: CheckerState,
+    pub stops: Stops,
     pub violation: Option<Violation>,
     /// The trace, if enabled.
     pub trace: Option<Vec<String>>,
@@ -126,7 +129,9 @@ pub struct World {
 /// The leader, and the requests for its next entry.
 pub struct Leader {
     pub node_index: usize,
-    pub failure_detector: FailureDetector,
+    pub monitor: MemberMonitor,
+    /// When the outage began that this leader has ended, if its process is younger than that.
+    pub outage_began_at: Option<Time>,
     pub pending_batches: BTreeMap<MemberId, (ProcessId, MemberBatch)>,
     pub own_events: Vec<raftlookupd_storage::event::Event>,
     pub is_busy: bool,
@@ -184,6 +189,7 @@ impl World {
             connections: Vec::new(),
             open_connections: Vec::new(),
             checker: CheckerState::default(),
+            stops: Stops::default(),
             violation: None,
             trace: traced.then(Vec::new),
             rng,
@@ -220,6 +226,7 @@ impl World {
                 self.now = quiescent_at;
                 self.check_quiescent();
             }
+            self.record_abilities(at);
             self.now = at;
             self.handle_event(event);
             events += 1;
@@ -288,6 +295,9 @@ impl World {
             SimEvent::CheckDeletion(name, started_at) => self.check_deletion(name, started_at),
             SimEvent::StartMember(node_index) => self.start(node_index),
             SimEvent::EndIsolation(node_index) => self.end_isolation(node_index),
+            SimEvent::EndDiskHang(node_index) => {
+                self.schedule_in(node_index, 1, ProcessEvent::Apply(0))
+            }
             SimEvent::Resume(node_index) => self.resume(node_index),
             SimEvent::Process(process, event) => self.handle_process_event(process, event),
             SimEvent::Elect => self.elect(),
@@ -333,9 +343,11 @@ impl World {
         match action {
             Action::Crash(node_index, time) => self.crash(node_index, Some(time)),
             Action::Terminate(node_index, time) => self.terminate(node_index, time),
-            Action::DropBatches(node_index, time) => {
-                self.nodes[node_index].drops_batches_until = self.now + time;
+            Action::BlockCalls(node_index, time) => {
+                self.nodes[node_index].calls_blocked_until = self.now + time;
+                self.update_leader();
             }
+            Action::HangDisk(node_index, time) => self.hang_disk(node_index, time),
             Action::MakeReadOnly(node_index, time) => {
                 self.nodes[node_index].read_only_until = self.now + time;
             }
@@ -394,7 +406,8 @@ impl World {
         for node_index in 0..MEMBER_COUNT {
             let node = &mut self.nodes[node_index];
             node.lags_until = node.lags_until.min(self.now);
-            node.drops_batches_until = node.drops_batches_until.min(self.now);
+            node.calls_blocked_until = node.calls_blocked_until.min(self.now);
+            node.disk_hangs_until = node.disk_hangs_until.min(self.now);
             node.read_only_until = node.read_only_until.min(self.now);
             node.restarts_at = None;
             self.resume(node_index);
@@ -402,6 +415,7 @@ impl World {
                 self.end_isolation(node_index);
             }
             self.start(node_index);
+            self.schedule_in(node_index, 1, ProcessEvent::Apply(0));
         }
     }
 }
