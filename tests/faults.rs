@@ -18,6 +18,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use support::faults::fault_run::FaultRun;
+use support::faults::hanging_disks::HangingDisks;
 use support::faults::multi_session_nsqd::run_two_session_nsqd;
 use support::faults::short_lived_nsqds::run_short_lived_nsqds;
 use support::faults::workload::{
@@ -39,7 +40,7 @@ const MIN_OPERATIONS: usize = 100;
 /// Long enough for the requests of starved members, but so short that most faults of the leader cause an election.
 const ELECTION_TIMEOUT_FLAG: &str = "--election-timeout=600ms..700ms";
 
-/// Shorter runs, in seconds, skip faults that last more than a minute.
+/// Shorter runs, in seconds, skip faults that last more than ten seconds.
 const MIN_SECONDS_FOR_LONG_FAULTS: u64 = 600;
 
 /// Longer runs end with more checks that a majority accepts writes.
@@ -141,22 +142,28 @@ fn check_faults(read_lease: bool) {
     let mut schedule = Schedule::from_environment(read_lease.into());
     let seed = schedule.seed;
     let acks_on_receipt = seed.is_multiple_of(2) == read_lease;
-    let mut faulty = FaultyCluster::start(&[
-        "--snapshot-count=500",
-        if acks_on_receipt {
-            "--nsqd-ack=receipt"
-        } else {
-            "--nsqd-ack=commit"
-        },
-        &format!("--repair-channels={acks_on_receipt}"),
-        &format!("--read-lease={read_lease}"),
-        if is_timed_run() {
-            DEFAULT_ELECTION_TIMEOUT_FLAG
-        } else {
-            ELECTION_TIMEOUT_FLAG
-        },
-        TOMBSTONE_LIFETIME_FLAG,
-    ]);
+    let mut faulty = FaultyCluster::start_on(
+        schedule
+            .all
+            .contains(&Fault::HangDisk)
+            .then(HangingDisks::build),
+        &[
+            "--snapshot-count=500",
+            if acks_on_receipt {
+                "--nsqd-ack=receipt"
+            } else {
+                "--nsqd-ack=commit"
+            },
+            &format!("--repair-channels={acks_on_receipt}"),
+            &format!("--read-lease={read_lease}"),
+            if is_timed_run() {
+                DEFAULT_ELECTION_TIMEOUT_FLAG
+            } else {
+                ELECTION_TIMEOUT_FLAG
+            },
+            TOMBSTONE_LIFETIME_FLAG,
+        ],
+    );
     let ports = faulty.ports();
     let mut run = FaultRun::new(3, NSQD_COUNT);
     run.acks_on_receipt = acks_on_receipt;

@@ -3,6 +3,7 @@
 //! The submodules hold the clients and the checks of the fault test.
 
 pub mod fault_run;
+pub mod hanging_disks;
 pub mod health_claims;
 pub mod history;
 pub mod listing;
@@ -24,6 +25,7 @@ use super::member::Member;
 use super::proxy::{LinkState, ProxyNetwork};
 use super::{free_port, wait_until};
 use fault_run::{FaultRun, MemberPorts};
+use hanging_disks::HangingDisks;
 use membership_faults::MembershipFault;
 use workload::lists_host;
 
@@ -58,6 +60,12 @@ pub enum Fault {
     Away,
     /// Down for longer than the member keeps the claims of stopped nsqds.
     Absent,
+    /// The member cannot dial the others, for longer than a stopped nsqd may stay listed.
+    LongCutOutbound,
+    /// The others cannot dial the member, for as long.
+    LongCutInbound,
+    /// The member's syncs do not return, for as long.
+    HangDisk,
     Membership(MembershipFault),
 }
 
@@ -67,11 +75,14 @@ pub const NARROW_LINK: LinkState = LinkState::Narrow(125_000);
 /// A member is recorded as away 3 s after its last keep-alive.
 const AWAY_FAULT_DURATION: Duration = Duration::from_secs(4);
 
-/// Claims that only an absent member holds are removed at most 45 s after the nsqd has stopped.
+/// Longer than the 45 s for which a restarted member keeps what it has inherited.
 const ABSENT_FAULT_DURATION: Duration = Duration::from_secs(70);
 
+/// Long enough for some nsqds to stop, and to miss their [deadline](unlist_deadline).
+const LONG_FAULT_DURATION: Duration = Duration::from_secs(20);
+
 impl Fault {
-    pub const ALL: [Fault; 26] = [
+    pub const ALL: [Fault; 29] = [
         Fault::KillLeader,
         Fault::KillFollower,
         Fault::StopLeader,
@@ -90,6 +101,9 @@ impl Fault {
         Fault::Wipe,
         Fault::Away,
         Fault::Absent,
+        Fault::LongCutOutbound,
+        Fault::LongCutInbound,
+        Fault::HangDisk,
         Fault::Membership(MembershipFault::RemoveAndAdd),
         Fault::Membership(MembershipFault::ReplaceSameName),
         Fault::Membership(MembershipFault::ReplaceDead),
@@ -120,6 +134,9 @@ impl Fault {
             Fault::Wipe => "wipe",
             Fault::Away => "away",
             Fault::Absent => "absent",
+            Fault::LongCutOutbound => "long cut from",
+            Fault::LongCutInbound => "long cut towards",
+            Fault::HangDisk => "long disk hang",
             Fault::Membership(change) => change.name(),
         }
     }
@@ -129,6 +146,7 @@ impl Fault {
         match self {
             Fault::Away => AWAY_FAULT_DURATION,
             Fault::Absent => ABSENT_FAULT_DURATION,
+            Fault::LongCutOutbound | Fault::LongCutInbound | Fault::HangDisk => LONG_FAULT_DURATION,
             _ => Duration::ZERO,
         }
     }
@@ -153,8 +171,8 @@ impl Fault {
     fn link_states(self, rng: &mut StdRng) -> Option<(LinkState, LinkState)> {
         match self {
             Fault::IsolateLeader | Fault::IsolateFollower => Some((LinkState::Cut, LinkState::Cut)),
-            Fault::CutInbound => Some((LinkState::Cut, LinkState::Pass)),
-            Fault::CutOutbound => Some((LinkState::Pass, LinkState::Cut)),
+            Fault::CutInbound | Fault::LongCutInbound => Some((LinkState::Cut, LinkState::Pass)),
+            Fault::CutOutbound | Fault::LongCutOutbound => Some((LinkState::Pass, LinkState::Cut)),
             Fault::Stall => Some((LinkState::Stall, LinkState::Stall)),
             Fault::NoNewConnections => {
                 Some((LinkState::NoNewConnections, LinkState::NoNewConnections))
@@ -183,12 +201,16 @@ pub struct FaultyCluster {
     args: Vec<String>,
     /// Counter for unique names.
     last_id: usize,
-    /// The number of member starts so far.
-    start_count: usize,
+    /// `None` unless the members' disks can hang.
+    disks: Option<HangingDisks>,
 }
 
 impl FaultyCluster {
     pub fn start(args: &[&str]) -> FaultyCluster {
+        FaultyCluster::start_on(None, args)
+    }
+
+    pub fn start_on(disks: Option<HangingDisks>, args: &[&str]) -> FaultyCluster {
         let cluster = Cluster::prepare(3, args);
         let names = cluster.members.iter().map(|member| member.name.clone());
         let mut faulty = FaultyCluster {
@@ -196,7 +218,7 @@ impl FaultyCluster {
             proxy_ports: (0..3).map(|_| free_port()).collect(),
             args: args.iter().map(ToString::to_string).collect(),
             last_id: 0,
-            start_count: 0,
+            disks,
             cluster,
         };
         for (number, member) in faulty.cluster.members.iter().enumerate() {
@@ -257,9 +279,11 @@ impl FaultyCluster {
     }
 
     pub fn start_member(&mut self, member: usize) {
+        if let Some(disks) = &self.disks {
+            self.cluster.members[member].shell_prelude = disks.prelude(member);
+        }
         self.cluster.members[member].start();
         self.links.mark_up(member);
-        self.start_count += 1;
     }
 
     pub fn kill(&mut self, member: usize) {
@@ -288,7 +312,6 @@ impl FaultyCluster {
     pub fn inject(&mut self, fault: Fault, duration: Duration, run: &FaultRun, rng: &mut StdRng) {
         let victim = fault.choose_victim(self.cluster.leader(), rng);
         let links = fault.link_states(rng);
-        let start_count = self.start_count;
         // Gaps in the victim's own service do not count.
         let disturbed: Vec<usize> = match fault {
             Fault::RestartAll => vec![0, 1, 2],
@@ -314,6 +337,7 @@ impl FaultyCluster {
                 wait_out();
                 self.start_member(victim);
             }
+            Fault::HangDisk => self.disks.as_ref().unwrap().hang(victim, duration),
             Fault::Wipe => self.wipe(victim, duration, run),
             Fault::Membership(change) => {
                 self.inject_membership_fault(change, victim, duration, run, rng);
@@ -336,9 +360,6 @@ impl FaultyCluster {
             }
         }
         self.cluster.wait_ready();
-        if self.start_count > start_count {
-            run.record_start();
-        }
         run.toggle_member_faults(&disturbed);
         run.end_fault();
     }

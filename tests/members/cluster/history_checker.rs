@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::faults::history::{History, ItemHistory, Read, RunTime, Write};
 use crate::support::faults::listing::Listing;
-use crate::support::faults::unlist_deadline::UnlistDelays;
+use crate::support::faults::unlist_deadline::Outages;
 
 fn ms(at: u64) -> RunTime {
     Duration::from_millis(at)
@@ -182,32 +182,19 @@ fn an_unknown_claim_may_be_visible_after_another_session_unregistered() {
 }
 
 #[test]
-fn restarts_and_outages_extend_the_unlist_deadline_up_to_a_limit() {
-    let unlisted_by = |starts: &[u64], outage: std::ops::Range<u64>| {
-        let mut delays = UnlistDelays::default();
-        for start in starts {
-            delays.record_start(Duration::from_secs(*start));
-        }
+fn only_time_without_a_quorum_extends_the_unlist_deadline() {
+    let unlisted_by = |outage: std::ops::Range<u64>| {
+        let mut outages = Outages::default();
         for second in (0..600).filter(|second| *second == outage.start || !outage.contains(second))
         {
-            delays.record_commit(Duration::from_secs(second));
+            outages.record_commit(Duration::from_secs(second));
         }
-        delays.unlist_deadline(Duration::from_secs(100)).as_secs()
+        outages.unlist_deadline(Duration::from_secs(100)).as_secs()
     };
-    assert_eq!(unlisted_by(&[90, 161], 10..20), 160);
-    assert_eq!(unlisted_by(&[150, 200], 0..0), 260);
-    assert_eq!(unlisted_by(&[], 95..110), 170);
-    assert_eq!(unlisted_by(&[165], 120..130), 225);
-    assert_eq!(unlisted_by(&[150, 200, 250, 300, 350, 400, 450], 0..0), 460);
-}
-
-#[test]
-fn only_a_member_that_dies_right_after_the_stop_keeps_an_nsqd_until_it_is_back() {
-    for (exit, expected) in [(99, 160), (102, 240), (106, 160)] {
-        let mut delays = UnlistDelays::default();
-        delays.record_exit(Duration::from_secs(exit));
-        delays.record_start(Duration::from_secs(180));
-        let deadline = delays.unlist_deadline(Duration::from_secs(100));
-        assert_eq!(deadline.as_secs(), expected, "{exit}");
-    }
+    let usual = unlisted_by(0..0);
+    assert!((108..200).contains(&usual), "{usual}");
+    assert_eq!(
+        [10..20, 95..110, 102..112, 300..310].map(unlisted_by),
+        [usual, usual + 10, usual + 10, usual]
+    );
 }

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::history::{History, Read, RunTime, Write};
-use super::unlist_deadline::UnlistDelays;
+use super::unlist_deadline::Outages;
 use crate::support::wait_until;
 
 /// How long consumers keep checking for an nsqd after it must be unlisted.
-const CHECK_AFTER_UNLIST_PERIOD: Duration = Duration::from_secs(30);
+const CHECK_AFTER_UNLIST_PERIOD: Duration = Duration::from_secs(60);
 
 /// The longest times without a successful write and without a successful lookup.
 #[derive(Debug, Clone, Copy, Default)]
@@ -47,7 +47,7 @@ pub struct FaultRun {
     /// Whether the members have `--nsqd-ack=receipt`, and repairs.
     pub acks_on_receipt: bool,
     history: Mutex<History>,
-    unlist_delays: Mutex<UnlistDelays>,
+    outages: Mutex<Outages>,
     /// The writes whose deadline is that for unlisting a stopped nsqd: the item, the position of the write, and the
     /// time at which the nsqd stopped.
     unlist_writes: Mutex<Vec<(String, usize, RunTime)>>,
@@ -106,7 +106,7 @@ impl FaultRun {
             nsqd_count,
             acks_on_receipt: false,
             history: Mutex::default(),
-            unlist_delays: Mutex::default(),
+            outages: Mutex::default(),
             unlist_writes: Mutex::default(),
             fault_state: Mutex::new(FaultState {
                 number: 0,
@@ -161,11 +161,9 @@ impl FaultRun {
         let now = self.now();
         let mut watched_hosts = self.watched_hosts.lock();
         let hosts = watched_hosts.entry(topic.into()).or_default();
-        let unlist_delays = self.unlist_delays.lock();
+        let outages = self.outages.lock();
         hosts.retain(|_, stopped| {
-            stopped.is_none_or(|at| {
-                now < unlist_delays.unlist_deadline(at) + CHECK_AFTER_UNLIST_PERIOD
-            })
+            stopped.is_none_or(|at| now < outages.unlist_deadline(at) + CHECK_AFTER_UNLIST_PERIOD)
         });
         hosts.keys().cloned().collect()
     }
@@ -182,6 +180,13 @@ impl FaultRun {
         fault_counters
             .map(|count| count.load(Ordering::Relaxed))
             .collect()
+    }
+
+    /// Whether the member has a fault, which may keep it from committing.
+    pub fn may_be_away(&self, member: usize) -> bool {
+        !self.fault_counters[member]
+            .load(Ordering::Relaxed)
+            .is_multiple_of(2)
     }
 
     pub fn is_blocked(&self, member: usize) -> bool {
@@ -225,7 +230,6 @@ impl FaultRun {
     /// Records that the member's process is about to exit. The registrations of its nsqds stay.
     pub fn record_exit(&self, member: usize) {
         self.exit_counts[member].fetch_add(1, Ordering::SeqCst);
-        self.unlist_delays.lock().record_exit(self.now());
     }
 
     /// Makes the nsqds of a member disconnect and wait. When this returns, no nsqd has a session at the member.
@@ -244,7 +248,7 @@ impl FaultRun {
     pub fn violations(&self) -> Vec<String> {
         let mut history = self.history.lock();
         for (item, position, stopped) in self.unlist_writes.lock().iter() {
-            let deadline = self.unlist_delays.lock().unlist_deadline(*stopped);
+            let deadline = self.outages.lock().unlist_deadline(*stopped);
             // Later writes of the item cannot be due earlier.
             for write in &mut history.0.get_mut(item).unwrap().writes[*position..] {
                 write.acknowledged_at = write.acknowledged_at.map(|at| at.max(deadline));
@@ -262,14 +266,9 @@ impl FaultRun {
             .push((item.into(), position, stopped));
     }
 
-    /// Records that a member has started.
-    pub fn record_start(&self) {
-        self.unlist_delays.lock().record_start(self.now());
-    }
-
     /// Records that a member has acknowledged a registration.
     pub fn record_commit(&self) {
-        self.unlist_delays.lock().record_commit(self.now());
+        self.outages.lock().record_commit(self.now());
     }
 
     pub fn gaps(&self) -> BTreeMap<&'static str, LongestGaps> {

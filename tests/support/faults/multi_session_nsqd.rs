@@ -292,8 +292,16 @@ impl<'a> MultiSessionNsqd<'a> {
     /// Records that a session is about to end. If no present member has recorded another, the inherited claims end too.
     fn record_possible_expiry(&mut self) {
         let slots = 0..self.slots.len();
-        let is_present =
-            |slot| self.is_alive(slot) && self.slots[slot].acknowledged.contains(&true);
+        let is_present = |slot: usize| {
+            let SessionSlot {
+                ports,
+                acknowledged,
+                ..
+            } = &self.slots[slot];
+            self.is_alive(slot)
+                && acknowledged.contains(&true)
+                && !self.run.may_be_away(ports.member)
+        };
         if !slots.clone().any(is_present) {
             for slot in slots {
                 (0..self.topics.len()).for_each(|topic| self.record_uncertain_claim(slot, topic));
