@@ -8,6 +8,7 @@
 //! - It also names the channels that this nsqlookupd remembers without an nsqd, unless the topic is ephemeral or the
 //!   member has lost its data.
 //! - It omits a connected nsqd that does not have the topic, as nsqlookupd does.
+//! - It omits an nsqd that it has seen stop, as nsqlookupd does.
 //! - It lists the connected nsqds before stopped ones, and without a quorum before all others, because consumers dial in
 //!   order.
 //!
@@ -76,6 +77,8 @@ struct Model {
     nsqds: BTreeMap<Host, Nsqd>,
     /// The channels of the ordinary topic that were registered at each server since its start.
     remembered: BTreeSet<(usize, String)>,
+    /// The nsqds that each server has seen stop since its start.
+    seen_stops: BTreeSet<(usize, Host)>,
 }
 
 impl Model {
@@ -114,8 +117,13 @@ impl Model {
             Step::StartNsqd(host, ref servers, topic) => {
                 let (servers, topics) = (servers.clone(), [(topic, BTreeSet::new())].into());
                 self.nsqds.insert(host, Nsqd { servers, topics });
+                self.seen_stops.retain(|(_, stopped)| *stopped != host);
             }
-            Step::StopNsqd(host) => drop(self.nsqds.remove(host)),
+            Step::StopNsqd(host) => {
+                let servers = self.nsqds.remove(host).unwrap().servers;
+                self.seen_stops
+                    .extend(servers.into_iter().map(|server| (server, host)));
+            }
             Step::Register(host, topic, channel) => {
                 let topics = &mut self.nsqds.get_mut(host).unwrap().topics;
                 topics.entry(topic).or_default().insert(channel);
@@ -129,6 +137,8 @@ impl Model {
             self.remembered
                 .extend(channels.map(|channel| (server, channel)));
         }
+        self.seen_stops
+            .retain(|(server, _)| !self.down.contains(server));
         // A wiped member may receive a snapshot, which drops the pending names that have no nsqd.
         self.remembered
             .retain(|(server, _)| !self.down.contains(server) && !self.wiped.contains(server));
@@ -331,6 +341,12 @@ fn find_violations(
             "an nsqd is listed for a topic that it does not have",
         ),
         (
+            ours.hosts
+                .iter()
+                .any(|host| model.seen_stops.contains(&(server, host))),
+            "an nsqd is listed although this member saw it stop",
+        ),
+        (
             last.any(is_live),
             "a connected nsqd comes after another one",
         ),
@@ -434,6 +450,23 @@ fn members_follow_the_rules_while_another_one_is_away(ack_flag: &str) {
     );
 }
 
+fn an_nsqd_that_stopped_during_an_outage_stays_unlisted(ack_flag: &str) {
+    play_steps(
+        ack_flag,
+        [
+            Step::StartNsqd("h1", vec![0, 1, 2], "orders"),
+            Step::Kill(1),
+            Step::Kill(2),
+            Step::LoseQuorum(0),
+            Step::StopNsqd("h1"),
+            Step::Start(1),
+            Step::Heal,
+            Step::StartNsqd("h2", vec![1], "orders"),
+            Step::Start(2),
+        ],
+    );
+}
+
 fn a_member_without_a_registry_follows_the_rules(ack_flag: &str) {
     play_steps(
         ack_flag,
@@ -451,5 +484,6 @@ test_in_both_modes!(
     consumers_are_never_worse_off_than_with_nsqlookupd,
     a_member_without_a_quorum_follows_the_rules,
     members_follow_the_rules_while_another_one_is_away,
+    an_nsqd_that_stopped_during_an_outage_stays_unlisted,
     a_member_without_a_registry_follows_the_rules
 );
