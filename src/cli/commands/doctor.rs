@@ -58,6 +58,7 @@ Each finding comes with advice, and ends with one of these kinds:
 
 These kinds are warnings:
   channel-unlisted   An nsqd has a channel that the registry does not list for it.
+  channel-leftover   The registry has an undeclared channel that none of its topic's nsqds has.
   no-consumer        A channel has messages, but no consumer.
   no-channel         A topic has messages, but no channel.
   paused             A topic or channel is paused.
@@ -113,6 +114,13 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     warnings.extend(repairs::check_other_lookupds(&survey));
     let mut found_queues = on_nsqds.queues();
     warnings.extend(repairs::take_waiting_topics(&survey, &mut found_queues));
+    if on_nsqds.knowledge(&[]).covers_all_nsqds() {
+        warnings.extend(
+            found_queues
+                .iter()
+                .filter_map(queues::check_leftover_channel),
+        );
+    }
     for queue in found_queues {
         queues::check_queue(
             &queue,

@@ -130,6 +130,32 @@ fn a_gap_is_shown_until_it_is_closed() {
 }
 
 #[test]
+fn the_doctor_warns_of_an_undeclared_channel_that_no_nsqd_of_its_topic_has() {
+    const KIND: &str = "(channel-leftover)";
+    let member = start();
+    let _first = ImitatedNsqd::start(&member, &["orders/billing"]);
+    let _second = ImitatedNsqd::start(&member, &["orders/billing", "orders/billing2"]);
+    member.post_ok("/channel/create?topic=later&channel=billing");
+    member.post_ok("/channel/create?topic=orders&channel=tail%23ephemeral");
+    let warnings =
+        || member.cli("doctor --output=json").expect_code(0).json()["warnings"].to_string();
+    assert!(!warnings().contains(KIND), "{}", warnings());
+
+    member.post_ok("/channel/create?topic=orders&channel=bill");
+    assert_eq!(warnings().matches(KIND).count(), 1, "{}", warnings());
+    assert_contains(&warnings(), "run raftlookupd channel delete orders bill.");
+    member.cli("channel delete orders bill").expect_code(0);
+    assert!(!warnings().contains(KIND), "{}", warnings());
+
+    // An nsqd that cannot be asked may have the channel.
+    member.post_ok("/channel/create?topic=orders&channel=bill");
+    let mut unreachable = member.connect_nsqd("127.0.0.1");
+    unreachable.register("orders", "").unwrap();
+    let result = member.cli("doctor --output=json").expect_code(1).json();
+    assert!(!result["warnings"].to_string().contains(KIND), "{result}");
+}
+
+#[test]
 fn of_what_only_the_nsqds_know_just_an_unlisted_topic_fails_the_doctor() {
     let member = start();
     let nsqd = ImitatedNsqd::start(&member, &["orders/billing", "orders/old", "mails"]);

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
+
 use super::Finding;
 use crate::cli::commands::doctor::survey::SurveyedNsqd;
 use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
@@ -98,6 +100,29 @@ pub(crate) fn check_queue(
         };
         list.push(Finding::new(kind, &name, problem, &advice));
     }
+}
+
+/// Returns a warning for an undeclared channel that only the registry still has. Call it only if all nsqds have responded.
+pub(crate) fn check_leftover_channel(queue: &Queue<'_>) -> Option<Finding> {
+    let channel = queue.channel.filter(|channel| !is_ephemeral(channel))?;
+    // A channel of a topic without nsqds may have been created in advance.
+    if queue.declared || queue.nsqds > 0 || queue.topic_nsqds == 0 {
+        return None;
+    }
+    let problem = "is in the registry, but on none of its topic's nsqds, so the next nsqd that creates the topic will get it";
+    let advice = format!(
+        "If it is no longer needed, run raftlookupd channel delete {} {}. Otherwise, add it to your file of topics, and run \
+         raftlookupd apply FILE --on-nsqds.",
+        shell_quote(queue.topic),
+        shell_quote(channel)
+    );
+    let name = format_name(queue.topic, Some(channel));
+    Some(Finding::new(
+        "channel-leftover",
+        &name,
+        problem.into(),
+        &advice,
+    ))
 }
 
 fn gap_advice(create_command: &str, has_repairs: bool) -> String {
