@@ -84,12 +84,16 @@ impl Reports {
             .list(differing.into_values().collect(), self.setting_mismatches())
     }
 
-    /// The name and the last reported settings of each other member.
-    pub(crate) fn peer_settings(&self) -> Vec<(String, Vec<CommonSetting>)> {
+    /// The name and the last reported settings of each other member that `is_included` accepts.
+    pub(crate) fn peer_settings(
+        &self,
+        is_included: impl Fn(MemberId) -> bool,
+    ) -> Vec<(String, Vec<CommonSetting>)> {
         let members = self.members.lock();
         members
-            .values()
-            .filter_map(|record| record.settings.clone())
+            .iter()
+            .filter(|(id, _)| is_included(**id))
+            .filter_map(|(_, record)| record.settings.clone())
             .collect()
     }
 

@@ -18,6 +18,7 @@ use crate::config::MemberConfig;
 use crate::consensus::registry_state::TopicWatch;
 use crate::environment::Environment;
 use crate::error::{self, Error, Result};
+use crate::fitness::is_running;
 use crate::health::{Alarm, CommonSetting, Health, MemberHealth, Role, VoterChange, WriteTimes};
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::node::Node;
@@ -443,9 +444,22 @@ impl NodeHandle {
 
     /// The name and the last reported settings of each member, including this one.
     pub fn settings_by_member(&self) -> Vec<(String, Vec<CommonSetting>)> {
+        self.settings_of(|_| true)
+    }
+
+    /// The same for the members whose processes respond now.
+    pub fn settings_by_running_member(&self) -> Vec<(String, Vec<CommonSetting>)> {
+        let contacts = self.node.peers.contacts();
+        self.settings_of(|id| is_running(contacts.since_last_response(id)))
+    }
+
+    fn settings_of(
+        &self,
+        is_included: impl Fn(MemberId) -> bool,
+    ) -> Vec<(String, Vec<CommonSetting>)> {
         let settings = &self.node.reports.settings;
         let mut members = vec![(self.node.config.name.clone(), settings.for_peers())];
-        members.extend(self.node.reports.peer_settings());
+        members.extend(self.node.reports.peer_settings(is_included));
         members
     }
 
