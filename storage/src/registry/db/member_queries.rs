@@ -157,7 +157,10 @@ impl RegistrationDb {
                     && self.is_present(**number)
             })
             .map(|(_, attachment)| &attachment.row)
-            .filter_map(|row| Some(&self.producers.get(&row.producer)?.row.id))
+            .filter_map(|row| self.producers.get(&row.producer))
+            // So may one that another member has seen disconnect, if this attachment's member has only just begun to hang.
+            .filter(|producer| producer.row.ended.is_none())
+            .map(|producer| &producer.row.id)
     }
 
     /// Whether an UNREGISTER at a member has an effect although the name is not recorded there: an
