@@ -27,6 +27,10 @@
 //! - A member that stops does not unlist its nsqds, so consumers do not notice a rolling restart.
 //! - Every reason for the process to end is one line in the log, and an exit status.
 
+// The tests of repairs share a driver with an integration test, which knows this crate by its name.
+#[cfg(test)]
+extern crate self as raftlookupd;
+
 pub mod api;
 mod auth;
 pub mod cli;

@@ -7,7 +7,7 @@
 //! - `shared_scans` shares the search for pending registrations between HTTP requests.
 //! - [`owner`] tracks what the sessions of this member have registered, compares that with what the registry records,
 //!   and proposes the difference. PURE.
-//! - `repair` stands between the connections and the owner, and gives new topics their channels before they are listed.
+//! - `repair` gives new topics their channels, and has the owner withhold them until then.
 //! - `broadcast_check` warns if nsqds never ask this member for channels.
 //! - `client` sends requests to the HTTP port of an nsqd, for commands and for members.
 

@@ -72,7 +72,7 @@ pub trait SessionOwner: Send {
     /// name. REGISTERs are numbered, and only those up to `through` count. If there is one, returns the `through` for the
     /// next call, which leaves out the REGISTERs that arrive from now on.
     fn undecided_registers(
-        &self,
+        &mut self,
         _topic: &str,
         _channel: Option<&str>,
         _through: u64,

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use hyper::Method;
-use hyper::header::{ACCEPT, HeaderMap, HeaderValue};
+use hyper::header::{ACCEPT, DATE, HeaderMap, HeaderValue};
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use rustls::ClientConfig;
 use serde::Deserialize;
@@ -271,11 +271,19 @@ impl NsqdClient {
         let mut target =
             format!("/stats?format=json&include_clients={includes_clients}&include_mem=false");
         target.extend(topic.map(|topic| format!("&{}", name_query(topic, None))));
-        let body = self
+        let response = self
             .send(Method::GET, &target, Vec::new(), max_bytes, WORK_TIMEOUT)
             .await?;
-        NsqdStats::parse(&body, topic)
-            .map_err(|reason| format!("its statistics are invalid: {}", shorten(&reason)).into())
+        let mut stats = NsqdStats::parse(&response.body, topic)
+            .map_err(|reason| format!("its statistics are invalid: {}", shorten(&reason)))?;
+        if let Some(date) = response
+            .headers
+            .get(DATE)
+            .and_then(|date| date.to_str().ok())
+        {
+            stats.set_date(date);
+        }
+        Ok(stats)
     }
 
     /// Deletes a topic or one of its channels, with the messages.
@@ -335,7 +343,7 @@ impl NsqdClient {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, NsqdError> {
-        let body = self
+        let response = self
             .send(
                 Method::GET,
                 path,
@@ -344,7 +352,8 @@ impl NsqdClient {
                 STEP_TIMEOUT,
             )
             .await?;
-        serde_json::from_slice(&body).map_err(|_| NsqdError::Other("it is not an nsqd".into()))
+        serde_json::from_slice(&response.body)
+            .map_err(|_| NsqdError::Other("it is not an nsqd".into()))
     }
 
     async fn send(
@@ -354,13 +363,13 @@ impl NsqdClient {
         body: Vec<u8>,
         max_bytes: usize,
         timeout: Duration,
-    ) -> Result<Vec<u8>, NsqdError> {
+    ) -> Result<BufferedResponse, NsqdError> {
         let url = format!("{}{target}", self.base_url);
         let sent = self
             .http
             .request_with_body(&method, &url, body.into(), max_bytes, timeout);
         let port = self.address.port();
-        successful_body(
+        require_success(
             port,
             sent.await.map_err(|error| match error {
                 RequestError::NotSent(reason) => NsqdError::Unreachable { port, reason },
@@ -453,9 +462,9 @@ fn name_query(topic: &str, channel: Option<&str>) -> String {
         .finish()
 }
 
-fn successful_body(port: u16, response: BufferedResponse) -> Result<Vec<u8>, NsqdError> {
+fn require_success(port: u16, response: BufferedResponse) -> Result<BufferedResponse, NsqdError> {
     if response.status.is_success() {
-        return Ok(response.body);
+        return Ok(response);
     }
     let refusal: Refusal = serde_json::from_slice(&response.body).unwrap_or_default();
     let status = response.status.as_u16();

@@ -302,15 +302,10 @@ impl Connection {
         };
         match action {
             Action::Claim(topic, None) => {
-                // In this order, because a withheld topic can reach the owner at any moment.
-                let is_new = !state
-                    .repair
-                    .as_ref()
-                    .is_some_and(|repair| repair.is_withheld(open.session, topic))
-                    && state
-                        .owner
-                        .read(|owner, db| owner.listing(open.session, topic, db))
-                        != Listing::Registered;
+                let is_new = state.owner.read(|owner, db| {
+                    !owner.is_withheld(open.session, topic)
+                        && owner.listing(open.session, topic, db) != Listing::Registered
+                });
                 self.creations.on_topic(Instant::now(), is_new);
             }
             Action::Ping if self.creations.on_ping(Instant::now()) => {
@@ -328,13 +323,7 @@ impl Connection {
         match (action, session) {
             (Action::Ping, Some(session)) => {
                 let timer = timer(CommandKind::Ping);
-                let repair = self.state.repair.as_ref();
-                let outcome = if repair.is_some_and(|repair| repair.withholds_ping(session)) {
-                    CommandOutcome::Ready(Verdict::Done)
-                } else {
-                    owner.ping(session)
-                };
-                Some(QueuedResponse::Verdict(timer, outcome))
+                Some(QueuedResponse::Verdict(timer, owner.ping(session)))
             }
             (Action::Ping, None) => Some(QueuedResponse::Body(OK.to_vec())),
             (Action::Attach(producer, info), _) => {

@@ -182,6 +182,21 @@ impl OwnerHandle {
         )
     }
 
+    /// Handles a REGISTER of a topic that waits for a repair.
+    pub(crate) fn withhold(&self, session: SessionId, topic: &str) {
+        let node = self.node();
+        let mut state = self.lock();
+        read_if_loaded(node.as_ref(), |db| state.owner.withhold(session, topic, db));
+    }
+
+    /// Lets the REGISTER of a withheld topic take effect.
+    pub(crate) fn stop_withholding(&self, session: SessionId, topic: &str) {
+        self.run_command(ChangeKind::Addition, |owner, now, db, can_commit| {
+            owner.stop_withholding(now, session, topic, db, can_commit);
+            CommandReply::Now(Verdict::Done)
+        });
+    }
+
     /// Handles UNREGISTER. All earlier commands must have their responses.
     pub(crate) fn unregister(
         &self,

@@ -22,7 +22,7 @@
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
 //! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/kept_claims` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
 //! | removed remotely | another member's event has removed its claim | `producer/remote_removals` | is claimed again if wanted | ends | ends with the last session | ends |
-//! | withheld | its REGISTER waits for a repair, and the owner has not got it | `../repair/scheduler` | stays, unless it turns out to be listed; while that is unknown, a first PING is withheld too | stays | ends; only a topic that may be unknown is passed on | ends |
+//! | withheld | it is a topic whose REGISTER waits for a repair: wanted, but neither claimed anew nor served | `withheld` | stays | ends, if the deletion began after the REGISTER | ends; becomes an orphan if the registry may lack it | is served until the nsqd is back |
 //!
 //! # Where things are decided
 //!
@@ -95,6 +95,7 @@ mod sessions;
 mod tick;
 mod tracked;
 mod waiting;
+mod withheld;
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -318,8 +319,10 @@ pub enum Listing {
     Registered,
     /// Another session has registered it, at any member.
     Listed,
-    /// The registry still lists the nsqd, but this member knows that it has unregistered the topic or has disconnected.
-    Ending,
+    /// The registry still lists the nsqd, but it has unregistered the topic.
+    Unregistered,
+    /// The registry still lists the nsqd, but it has closed all its earlier sessions at this member.
+    Disconnected,
     /// The topic is new for the nsqd, as far as this member knows.
     Unlisted,
 }

@@ -2,13 +2,14 @@
 //!
 //! nsqd accepts messages before it has greeted its lookupds, and until then it creates topics without asking for their
 //! channels. The messages wait in the topic, and are lost to the other channels only when a lookup sends the first
-//! consumer there. So this member *withholds* the REGISTER of a topic without a *durable* (not ephemeral) channel from
-//! the owner until the topic has its channels. It delays the listing, and never the nsqd. It also closes *gaps*: declared
+//! consumer there. So this member *withholds* the REGISTER of a topic without a channel until the topic has the *durable*
+//! (not ephemeral) channels of the registry. It delays the listing, and never the nsqd. It also closes *gaps*: declared
 //! channels that an nsqd lacks although it has their topic.
 //!
-//! - `scheduler` decides what is withheld, and when to visit which nsqd. PURE.
+//! - `rules` decides whether a REGISTER is withheld, and which channels a topic gets. The owner holds what is withheld.
+//! - `scheduler` decides when to visit which nsqd. PURE.
 //! - `visit` repairs the topics of one nsqd, and `slow_pauses` limits how many visits wait for a busy one.
-//! - `registry` finds out which channels a topic needs.
+//! - `registry` finds the channels of a topic, and the gaps.
 //! - `warnings` tells operators at which members repairs are off or fail. PURE.
 //! - `environment` is all that the repair needs of the rest of the member. `live` implements it with the help of
 //!   `address` and `pause_file`, and the tests simulate it.
@@ -18,7 +19,8 @@
 //! # Invariants
 //! - A member never deletes or empties anything on an nsqd, and creates no topic there.
 //! - A member notes a pause before it requests it, and unpauses only topics that it has noted.
-//! - A reconnect changes neither the listing nor the channels of a working nsqd that is still listed.
+//! - An nsqd that keeps running gets no undeclared channel for a topic that was listed throughout, or that has any channel.
+//! - A reconnect does not change the listing of an nsqd that is still listed.
 //! - Every withheld topic is listed in the end, whatever its nsqd does.
 
 mod address;
@@ -26,18 +28,17 @@ mod environment;
 pub(crate) mod live;
 pub(crate) mod pause_file;
 mod registry;
+mod rules;
 mod scheduler;
 mod slow_pauses;
 mod visit;
 pub(crate) mod warnings;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_raft::LogRateLimiter;
-use raftlookupd_raft::storage::registry::values::ProducerId;
 use tokio::sync::{Notify, RwLock, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -46,9 +47,10 @@ use crate::api::{RepairStatus, UnreachableNsqd};
 use crate::metrics::{Metrics, RepairCounts, RepairResult};
 use crate::nsqd::owner::SessionId;
 use environment::Environment;
-use registry::{GapFinder, need_for_channels};
+use registry::GapFinder;
+use rules::{Decision, decide_register};
 pub(crate) use scheduler::Target;
-use scheduler::{Decision, NsqdKey, PauseNote, Scheduler, Time};
+use scheduler::{PauseNote, Scheduler, Time};
 
 /// The longest time between two looks at the schedule. Only work that is due sooner has to wake the loop.
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -125,34 +127,39 @@ impl<E: Environment> ChannelRepair<E> {
 
     /// Handles REGISTER. Unless it is withheld, the caller passes it to the owner.
     pub(crate) fn withholds(&self, session: SessionId, topic: &str, channel: Option<&str>) -> bool {
-        let need = || need_for_channels(&self.environment, session, topic, channel.is_some());
-        let decision =
-            self.update(|scheduler, now| scheduler.register(now, session, topic, channel, need));
-        if decision == Decision::OverLimit {
-            self.record_skipped(topic, "too many topics wait for a repair");
-        }
-        decision == Decision::Withhold
+        // Under one lock, so that no visit ends between the decision and its effect.
+        self.update(|scheduler, now| {
+            let Some(nsqd) = scheduler.state_of(session) else {
+                return false;
+            };
+            let decision = decide_register(&self.environment, session, nsqd, topic, channel);
+            let origin = match decision {
+                Decision::Pass => None,
+                Decision::PassAndVisit(origin) => Some(origin),
+                Decision::Withhold(origin) => {
+                    self.environment.withhold(session, topic);
+                    Some(origin)
+                }
+                Decision::OverLimit => {
+                    self.record_skipped(topic, "too many topics wait for a repair");
+                    None
+                }
+            };
+            scheduler.register(now, session, topic, channel, origin);
+            matches!(decision, Decision::Withhold(_))
+        })
     }
 
-    /// Handles PING. Unless it is withheld, the caller passes it to the owner, for which it means that the nsqd has no
-    /// topics but those that the owner has got.
-    pub(crate) fn withholds_ping(&self, session: SessionId) -> bool {
-        // The PING of one session ends the kept names of all sessions with its address.
-        let sessions = self
+    /// Lists a session's nsqd for all its withheld topics, as nsqlookupd would, and returns these topics. They are still
+    /// repaired later, unless a consumer finds them first.
+    fn list_unrepaired(&self, session: SessionId) -> Vec<Arc<str>> {
+        let topics = self
             .environment
-            .read_owner(|owner, _| owner.sessions_of_same_nsqd(session));
-        for session in &sessions {
-            self.resolve_unknown(NsqdKey::Session(*session), None);
+            .read_owner(|owner, _| owner.withheld_topics(session));
+        for topic in &topics {
+            self.environment.stop_withholding(session, topic);
         }
-        self.scheduler.lock().ping(self.now(), session, &sessions)
-    }
-
-    /// Passes on what turns out to be no new topic, now that the registry may have loaded.
-    fn resolve_unknown(&self, key: NsqdKey, topic: Option<&str>) {
-        let need = |session, topic: &str, has_channel| {
-            need_for_channels(&self.environment, session, topic, has_channel)
-        };
-        self.update(|scheduler, _| scheduler.resolve_unknown(key, topic, need));
+        topics
     }
 
     /// Handles UNREGISTER, before the owner does.
@@ -193,17 +200,11 @@ impl<E: Environment> ChannelRepair<E> {
         }
     }
 
-    pub(crate) fn is_withheld(&self, session: SessionId, topic: &str) -> bool {
-        self.scheduler.lock().is_withheld(session, topic)
-    }
-
-    /// The nsqds whose REGISTER of this topic waits for a repair.
-    pub(crate) fn withheld_nsqds(&self, topic: &str) -> BTreeSet<ProducerId> {
-        self.scheduler.lock().withheld_nsqds(topic)
-    }
-
     pub(crate) fn counts(&self) -> RepairCounts {
-        self.scheduler.lock().counts()
+        let withheld = self
+            .environment
+            .read_owner(|owner, _| owner.count_withheld());
+        self.scheduler.lock().counts(withheld)
     }
 
     pub(crate) fn count_unreachable(&self) -> usize {
@@ -211,8 +212,8 @@ impl<E: Environment> ChannelRepair<E> {
     }
 
     pub(crate) fn status(&self) -> RepairStatus {
+        let counts = self.counts();
         let scheduler = self.scheduler.lock();
-        let counts = scheduler.counts();
         let unreachable = scheduler
             .failures()
             .take(MAX_NAMED_NSQDS)
@@ -238,11 +239,6 @@ impl<E: Environment> ChannelRepair<E> {
         let mut scheduler = self.scheduler.lock();
         let next_visit = scheduler.next_visit_at();
         let result = change(&mut scheduler, self.now());
-        // Still under the lock, so that these REGISTERs reach the owner before any later command of their sessions.
-        for passed in scheduler.take_passed() {
-            self.environment
-                .register(passed.session, &passed.topic, passed.channel.as_deref());
-        }
         if scheduler.next_visit_at() != next_visit {
             self.schedule_changed.notify_one();
         }
@@ -277,7 +273,11 @@ impl<E: Environment> ChannelRepair<E> {
     async fn watch_queue(&self) {
         loop {
             sleep(QUEUE_CHECK_INTERVAL).await;
-            for topic in self.update(Scheduler::expire_queue) {
+            let sessions = self.scheduler.lock().overdue_sessions(self.now());
+            for topic in sessions
+                .into_iter()
+                .flat_map(|session| self.list_unrepaired(session))
+            {
                 self.record_skipped(&topic, "too many nsqds wait for a repair");
             }
         }

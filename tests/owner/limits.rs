@@ -10,7 +10,7 @@ use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::PeerInfo;
 
-use crate::member::{BATCH_BUDGET, Member, producer, register};
+use crate::driver::member::{BATCH_BUDGET, Member, producer, register};
 
 fn at_second(seconds: u64) -> Now {
     Now {
@@ -160,4 +160,36 @@ fn a_session_is_closed_if_too_many_of_its_unregisters_wait() {
         member.owner.take_effects().contains(&closed)
     });
     assert_eq!(last, Some(50_001));
+}
+
+#[test]
+fn another_nsqd_is_at_a_source_only_with_the_same_ip_address_and_http_port() {
+    let db = RegistrationDb::new();
+    let mut member = new_member();
+    for (host, remote_address, http_port) in [
+        ("h1", "10.0.0.11:5000", 4151),
+        ("h2", "10.0.0.1:5001", 41510),
+    ] {
+        let info = PeerInfo {
+            http_port,
+            ..PeerInfo::default()
+        };
+        member.owner.identify(
+            at_second(1),
+            producer(host),
+            info,
+            remote_address.into(),
+            Some(&db),
+            true,
+        );
+    }
+    let other_at = |host, remote_address| {
+        member
+            .owner
+            .other_nsqd_at(&producer(host), remote_address, 4151, &db)
+    };
+    assert_eq!(other_at("h3", "10.0.0.11:5002"), Some(producer("h1")));
+    assert_eq!(other_at("h1", "10.0.0.11:5000"), None);
+    assert_eq!(other_at("h3", "10.0.0.1:5002"), None);
+    assert_eq!(other_at("h3", "10.0.0.111:5002"), None);
 }

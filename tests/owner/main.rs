@@ -4,10 +4,8 @@
 #![allow(unreachable_pub)] // the modules are private to this test binary
 
 mod display;
-mod leader;
+mod driver;
 mod limits;
-mod log;
-mod member;
 mod script;
 mod simulation;
 mod slow_commits;

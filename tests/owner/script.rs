@@ -57,9 +57,9 @@ use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo};
 
 use crate::display;
-use crate::leader::{MemberMonitor, expiry_events};
-use crate::log::{Log, entry_of, leader_entry, reloaded};
-use crate::member::{BATCH_BUDGET, BatcherStage, Member, producer, register};
+use crate::driver::leader::{MemberMonitor, expiry_events};
+use crate::driver::log::{Log, entry_of, leader_entry, reloaded};
+use crate::driver::member::{BATCH_BUDGET, BatcherStage, Member, producer, register};
 
 const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -9,7 +9,7 @@ use raftlookupd::nsqd::owner::{
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::PeerInfo;
 
-use crate::member::{BATCH_BUDGET, Member, producer, register};
+use crate::driver::member::{BATCH_BUDGET, Member, producer, register};
 
 /// The result of a series of registrations.
 struct Outcome {

@@ -45,7 +45,7 @@ pub(in crate::http) async fn explain(
     let withheld = state
         .repair
         .as_ref()
-        .map(|repair| repair.withheld_nsqds(&topic));
+        .map(|_| owner.read(|owner, _| owner.withheld_nsqds(&topic)));
     let scope = Some(PendingScope::Lookup(topic.as_str().into()));
     let pool = PoolKind::Topic;
     let response = read.respond_large(&state, &client, pool, scope, move |registry, writer| {

@@ -1,6 +1,8 @@
 //! Parses the response of nsqd's /stats. PURE.
 
-use raftlookupd_raft::storage::registry::values::is_ephemeral;
+use std::time::Duration;
+
+use chrono::DateTime;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -11,6 +13,11 @@ use crate::nsqd::protocol::is_valid_name;
 pub(crate) struct NsqdStats {
     #[serde(deserialize_with = "list_or_null")]
     pub(crate) topics: Vec<TopicStats>,
+    /// When the process started, in seconds on its own clock.
+    start_time: Option<i64>,
+    /// The longest time for which the process can have been running; `None` if it does not say.
+    #[serde(skip)]
+    pub(crate) max_uptime: Option<Duration>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -61,6 +68,20 @@ impl NsqdStats {
         Ok(stats)
     }
 
+    /// Sets the uptime, given the `Date` header of the response.
+    pub(crate) fn set_date(&mut self, date: &str) {
+        let now = DateTime::parse_from_rfc2822(date)
+            .ok()
+            .map(|date| date.timestamp());
+        let seconds = now
+            .zip(self.start_time)
+            .and_then(|(now, start)| now.checked_sub(start));
+        // Both times are rounded down to seconds. A negative uptime shows only that the clock was set back.
+        self.max_uptime = seconds
+            .and_then(|seconds| u64::try_from(seconds).ok())
+            .map(|seconds| Duration::from_secs(seconds + 1));
+    }
+
     /// Whether every channel says how many consumers it has.
     pub(super) fn counts_consumers(&self) -> bool {
         let mut channels = self.topics.iter().flat_map(|topic| &topic.channels);
@@ -101,13 +122,6 @@ impl TopicStats {
     /// The messages that wait in the topic itself.
     pub(crate) fn messages(&self) -> MessageCount {
         MessageCount::from_depths(self.depth, self.backend_depth)
-    }
-
-    /// Whether it has a channel that is not ephemeral.
-    pub(crate) fn has_durable_channel(&self) -> bool {
-        self.channels
-            .iter()
-            .any(|channel| !is_ephemeral(&channel.name))
     }
 
     pub(crate) fn has_channel(&self, name: &str) -> bool {
@@ -155,6 +169,46 @@ fn list_or_null<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_uptime_is_measured_on_the_clock_of_the_nsqd() {
+        let date = "Thu, 01 Jan 1970 00:01:40 GMT";
+        for (start_time, date, expected) in [
+            ("70", date, Some(31)),
+            ("100", date, Some(1)),
+            ("101", date, None),
+            ("null", date, None),
+            ("-9223372036854775808", date, None),
+            ("70", "yesterday", None),
+        ] {
+            let json = format!(r#"{{"topics":null,"start_time":{start_time}}}"#);
+            let mut stats = NsqdStats::parse(json.as_bytes(), None).unwrap();
+            stats.set_date(date);
+            assert_eq!(
+                stats.max_uptime,
+                expected.map(Duration::from_secs),
+                "{json}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_topic_is_not_taken_for_one_whose_name_it_begins() {
+        let topic = |name| {
+            format!(
+                r#"{{"topic_name":"{name}","depth":0,"channels":[{{"channel_name":"billing2","depth":0}}]}}"#
+            )
+        };
+        let json = format!(r#"{{"topics":[{},{}]}}"#, topic("order"), topic("orders2"));
+        assert!(
+            NsqdStats::parse(json.as_bytes(), Some("orders"))
+                .unwrap()
+                .topics
+                .is_empty()
+        );
+        let stats = NsqdStats::parse(json.as_bytes(), None).unwrap();
+        assert!(stats.topic("orders").is_none() && !stats.topics[0].has_channel("billing"));
+    }
 
     #[test]
     fn a_negative_depth_makes_the_count_a_lower_bound() {

@@ -61,7 +61,8 @@ impl Owner {
             };
         }
         state.restore_attachment();
-        let opened = Session::new(id.clone(), remote_address, info, now.cluster, now.monotonic);
+        let mut opened = Session::new(id.clone(), remote_address, info, now.cluster, now.monotonic);
+        opened.listed_since = db.and_then(|db| db.first_attached_at(&id));
         let session = self.sessions.open(opened);
         state.sessions.push(session);
         self.waiting.add_session(session, now.monotonic);
@@ -149,7 +150,7 @@ impl Owner {
         let (mut channels, mut overdue) = (None, Vec::new());
         self.sessions.update(session, |session| {
             session.last_heard = now.cluster;
-            overdue = session.overdue.names_within(&name);
+            overdue = session.unrecorded_names(Some(&name));
             match &name {
                 (topic, None) => channels = session.unregister_topic(topic),
                 (topic, Some(channel)) => session.unregister_channel(topic, channel),
@@ -235,7 +236,10 @@ impl Owner {
         can_commit: bool,
     ) -> CommandReply {
         let can_commit = self.begin_command(now, can_commit);
-        let overdue = self.sessions.get(&session).map(Session::overdue_names);
+        let overdue = self
+            .sessions
+            .get(&session)
+            .map(|session| session.unrecorded_names(None));
         let Some(id) = self.remove_session(session, closed_by) else {
             return CommandReply::Now(Verdict::Done);
         };
@@ -399,7 +403,7 @@ impl Owner {
         session: SessionId,
         closed_by: ClosedBy,
     ) -> Option<Arc<ProducerId>> {
-        let closed = self.sessions.remove(&session)?;
+        let mut closed = self.sessions.remove(&session)?;
         self.waiting.remove_session(session);
         let id = closed.producer.clone();
         if let Some(producer) = self.producers.get_mut(&id) {
@@ -425,6 +429,10 @@ impl Owner {
                 // No session is still repeating its names, so there is no reason left to keep the old ones.
                 producer.kept_claims = KeptClaims::None;
                 producer.start_full_scan();
+            }
+            // The withheld topics may have kept recorded claims.
+            for topic in closed.withheld.into_keys() {
+                closed.claims.insert(&(topic, None));
             }
             producer.withdraw_all(closed.claims);
             if producer.is_queue_over_limit() {

@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use raftlookupd_raft::storage::registry::db::{
-    QueryContext, RegistrationDb, SharedRegistrationKey,
-};
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use super::session::Session;
-use super::{Listing, MonotonicTime, Owner, SessionId};
-use crate::text::durations::to_millis;
+use super::{MonotonicTime, Owner, SessionId};
 
 impl Owner {
     /// When any session of a producer last sent a PING, or else its IDENTIFY.
@@ -17,43 +14,6 @@ impl Owner {
         self.sessions_of(producer)
             .map(|session| session.last_ping)
             .max()
-    }
-
-    /// The open sessions of a session's nsqd, including that session.
-    pub(crate) fn sessions_of_same_nsqd(&self, session: SessionId) -> Vec<SessionId> {
-        let session = self.sessions.get(&session);
-        session.map_or_else(Vec::new, |session| self.session_ids(&session.producer))
-    }
-
-    /// Whether a session's nsqd is already listed for a topic.
-    pub fn listing(&self, session: SessionId, topic: &str, db: Option<&RegistrationDb>) -> Listing {
-        let Some(session) = self.sessions.get(&session) else {
-            return Listing::Unlisted;
-        };
-        if session.claims.contains(topic, None) {
-            return Listing::Registered;
-        }
-        let id = &session.producer;
-        let name = (topic.into(), None);
-        let context = QueryContext {
-            now: self.now.cluster,
-            tombstone_lifetime_ms: 0,
-            away_timeout_ms: to_millis(self.settings.inactive_producer_timeout),
-        };
-        // This member's own claim may be hidden, but the new session ends that.
-        let Some(db) =
-            db.filter(|db| db.lists_topic(id, topic, context) || self.is_recorded(id, &name, db))
-        else {
-            return Listing::Unlisted;
-        };
-        let is_ending = self.producers.get(id).is_some_and(|producer| {
-            producer.undecided.has_end() || producer.is_releasing_topic(&name)
-        });
-        if is_ending || db.topic_released_at(id, topic).is_some() {
-            Listing::Ending
-        } else {
-            Listing::Listed
-        }
     }
 
     /// The remote addresses of a producer's sessions.
@@ -112,7 +72,7 @@ impl Owner {
     /// Whether an open session of the producer has registered the name.
     pub(super) fn is_wanted(&self, id: &ProducerId, topic: &str, channel: Option<&str>) -> bool {
         self.sessions_of(id)
-            .any(|session| session.claims.contains(topic, channel))
+            .any(|session| session.wants(topic, channel))
     }
 
     /// Whether the registry has this member's claim of the name.

@@ -152,6 +152,17 @@ struct Unconfirmed {
     bytes: usize,
 }
 
+/// A topic whose REGISTER waits for a repair: see [`withheld`](super::withheld).
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WithheldTopic {
+    /// Whether a recorded claim of the topic stays meanwhile.
+    pub(super) keeps_claim: bool,
+    /// Whether the registry may lack the topic, so that its name has to be created even if the session gives it up.
+    pub(super) may_be_new: bool,
+    /// Whether a deletion of the topic has begun since the REGISTER.
+    pub(super) precedes_deletion: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) producer: Arc<ProducerId>,
@@ -167,7 +178,11 @@ pub(super) struct Session {
     pub(super) closed_at: Option<MonotonicTime>,
     /// nsqd registers all its names before its first PING.
     pub(super) has_pinged: bool,
+    /// When the oldest attachment of its nsqd began, before this session's own replaced it. On the cluster's clock.
+    pub(super) listed_since: Option<UnixMillis>,
     pub(super) claims: Claims,
+    /// The topics that it has registered, but that are not among its claims yet.
+    pub(super) withheld: BTreeMap<Arc<str>, WithheldTopic>,
     /// Names whose REGISTER is not confirmed yet. A delete that is applied in the meantime is ordered before the
     /// REGISTER.
     unconfirmed: BTreeMap<SharedRegistrationKey, Unconfirmed>,
@@ -199,7 +214,9 @@ impl Session {
             last_heard: identified_at,
             closed_at: None,
             has_pinged: false,
+            listed_since: None,
             claims: Claims::default(),
+            withheld: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
             unconfirmed_bytes: 0,
             queued_unregisters: 0,
@@ -214,6 +231,16 @@ impl Session {
         now.saturating_sub(self.last_ping) > timeout
     }
 
+    /// Whether a recorded claim of the name must stay for this session.
+    pub(super) fn wants(&self, topic: &str, channel: Option<&str>) -> bool {
+        self.claims.contains(topic, channel)
+            || channel.is_none()
+                && self
+                    .withheld
+                    .get(topic)
+                    .is_some_and(|withheld| withheld.keeps_claim)
+    }
+
     /// Handles the REGISTER with this number: the name is wanted but unconfirmed. A name that is already
     /// recorded does not count towards the limits, because the size of the registry bounds such names.
     pub(super) fn register(
@@ -222,6 +249,8 @@ impl Session {
         number: u64,
         is_recorded: bool,
     ) {
+        let (topic, _) = name;
+        self.withheld.remove(topic);
         self.claims.insert(name);
         let bytes = if is_recorded { 0 } else { name_bytes(name) };
         let unconfirmed = Unconfirmed { number, bytes };
@@ -262,6 +291,7 @@ impl Session {
         for name in self.unconfirmed_names_of_topic(topic) {
             self.remove_unconfirmed(&name);
         }
+        self.withheld.remove(topic);
         self.overdue.remove_topic(topic);
         self.claims.remove_topic(topic)
     }
@@ -313,10 +343,33 @@ impl Session {
         self.overdue.names_after(after, 1).pop()
     }
 
-    /// All overdue names that the registry is not known to have.
-    pub(super) fn overdue_names(&self) -> Vec<SharedRegistrationKey> {
-        self.overdue
-            .names_after(self.recorded_until.as_ref(), usize::MAX)
+    /// The names that have had their response, and that the registry may lack: all, or those within one name.
+    pub(super) fn unrecorded_names(
+        &self,
+        within: Option<&SharedRegistrationKey>,
+    ) -> Vec<SharedRegistrationKey> {
+        let mut names = match within {
+            Some(name) => self.overdue.names_within(name),
+            None => self
+                .overdue
+                .names_after(self.recorded_until.as_ref(), usize::MAX),
+        };
+        let withheld = self
+            .withheld
+            .iter()
+            .filter(|(_, withheld)| withheld.may_be_new);
+        let withheld = withheld.map(|(topic, _)| (topic.clone(), None));
+        names.extend(withheld.filter(|name| within.is_none_or(|within| within == name)));
+        names
+    }
+
+    /// Serves the withheld topics as pending, because their repair cannot go on.
+    pub(super) fn serve_withheld(&mut self) {
+        for topic in std::mem::take(&mut self.withheld).into_keys() {
+            let name = (topic, None);
+            self.claims.insert(&name);
+            self.overdue.insert(&name);
+        }
     }
 
     pub(super) fn is_unconfirmed(&self, name: &SharedRegistrationKey) -> bool {

@@ -1,15 +1,17 @@
 //! Holds the open sessions, and keeps their total size and their revision up to date. PURE.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::session::Session;
+use super::session::{Session, WithheldTopic};
 use super::{Now, SessionId};
 
 /// The open sessions. They can be changed only through these methods.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     open: BTreeMap<SessionId, Session>,
+    /// The sessions that have withheld topics.
+    withholding: BTreeSet<SessionId>,
     last_id: u64,
     last_register: u64,
     undecided_bytes: usize,
@@ -36,7 +38,36 @@ impl Sessions {
         self.undecided_bytes -= session.undecided_bytes();
         let result = change(session);
         self.undecided_bytes += session.undecided_bytes();
+        if session.withheld.is_empty() {
+            self.withholding.remove(&id);
+        } else {
+            self.withholding.insert(id);
+        }
         Some(result)
+    }
+
+    /// Changes a withheld topic in all sessions. `change` returns whether it stays.
+    pub(super) fn update_withheld(
+        &mut self,
+        topic: &str,
+        change: impl Fn(&mut WithheldTopic) -> bool,
+    ) {
+        for id in self.withholding.clone() {
+            self.update(id, |session| {
+                if session
+                    .withheld
+                    .get_mut(topic)
+                    .is_some_and(|withheld| !change(withheld))
+                {
+                    session.withheld.remove(topic);
+                }
+            });
+        }
+    }
+
+    /// The sessions that have withheld topics.
+    pub(super) fn withholding(&self) -> impl Iterator<Item = &Session> {
+        self.withholding.iter().filter_map(|id| self.open.get(id))
     }
 
     /// Returns the session, and whether this was its first PING.
@@ -58,6 +89,7 @@ impl Sessions {
 
     pub(super) fn remove(&mut self, id: &SessionId) -> Option<Session> {
         let session = self.open.remove(id)?;
+        self.withholding.remove(id);
         self.revision += 1;
         self.undecided_bytes -= session.undecided_bytes();
         Some(session)
@@ -66,6 +98,7 @@ impl Sessions {
     pub(super) fn take_all(&mut self) -> BTreeMap<SessionId, Session> {
         self.revision += 1;
         self.undecided_bytes = 0;
+        self.withholding.clear();
         std::mem::take(&mut self.open)
     }
 

@@ -8,7 +8,7 @@ use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
 use super::scheduler::{PauseNote, Target};
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::channels::TopicRequests;
-use crate::nsqd::client::stats::TopicStats;
+use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::owner::{Owner, SessionId};
 
 /// The owner, the registry, the data path and the nsqds.
@@ -28,8 +28,11 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// This member's id and the cluster's time; `None` if the registry has not loaded.
     fn member_and_time(&self) -> Option<(MemberId, UnixMillis)>;
 
-    /// Passes a REGISTER to the owner. It already has its response.
-    fn register(&self, session: SessionId, topic: &str, channel: Option<&str>);
+    /// See [`Owner::withhold`].
+    fn withhold(&self, session: SessionId, topic: &str);
+
+    /// See [`Owner::stop_withholding`].
+    fn stop_withholding(&self, session: SessionId, topic: &str);
 
     /// Waits until this member's registry includes everything that was committed before the call. Returns `false` if no
     /// quorum has confirmed that in time.
@@ -45,10 +48,10 @@ pub(crate) trait Environment: Send + Sync + 'static {
         target: &Target,
     ) -> impl Future<Output = Result<Self::Client, NsqdError>> + Send;
 
-    /// Returns `None` if the nsqd does not have the topic.
+    /// The nsqd's statistics, with at most this one topic.
     fn topic_stats(
         &self,
         client: &Self::Client,
         topic: &str,
-    ) -> impl Future<Output = Result<Option<TopicStats>, NsqdError>> + Send;
+    ) -> impl Future<Output = Result<NsqdStats, NsqdError>> + Send;
 }

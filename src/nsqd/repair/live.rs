@@ -17,10 +17,10 @@ use super::environment::Environment;
 use super::pause_file::PauseFile;
 use super::scheduler::{PauseNote, Target};
 use super::slow_pauses::PAUSE_TIMEOUT;
-use crate::nsqd::client::stats::TopicStats;
+use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::client::{MAX_STATS_BYTES, NsqdClient, NsqdError};
 use crate::nsqd::handle::OwnerHandle;
-use crate::nsqd::owner::{Owner, Register, SessionId};
+use crate::nsqd::owner::{Owner, SessionId};
 
 /// The statistics of a topic with about 400 channels. Few visits at a time may read a larger response.
 const MAX_SMALL_STATS_BYTES: usize = 128 << 10;
@@ -95,16 +95,12 @@ impl Environment for LiveEnvironment {
         self.node().map(|node| (node.member_id(), node.now()))
     }
 
-    fn register(&self, session: SessionId, topic: &str, channel: Option<&str>) {
-        // Nobody waits for the verdict, so with `--nsqd-ack=commit` the name is pending until its commit.
-        drop(self.owner.register(
-            session,
-            Register {
-                topic,
-                channel,
-                is_pipelined: true,
-            },
-        ));
+    fn withhold(&self, session: SessionId, topic: &str) {
+        self.owner.withhold(session, topic);
+    }
+
+    fn stop_withholding(&self, session: SessionId, topic: &str) {
+        self.owner.stop_withholding(session, topic);
     }
 
     async fn confirm_registry(&self, timeout: Duration) -> bool {
@@ -130,12 +126,8 @@ impl Environment for LiveEnvironment {
         Ok(client.with_pause_timeout(PAUSE_TIMEOUT))
     }
 
-    async fn topic_stats(
-        &self,
-        client: &NsqdClient,
-        topic: &str,
-    ) -> Result<Option<TopicStats>, NsqdError> {
-        let stats = match client
+    async fn topic_stats(&self, client: &NsqdClient, topic: &str) -> Result<NsqdStats, NsqdError> {
+        match client
             .stats_without_consumers(Some(topic), MAX_SMALL_STATS_BYTES)
             .await
         {
@@ -150,7 +142,6 @@ impl Environment for LiveEnvironment {
                     .await
             }
             stats => stats,
-        };
-        Ok(stats?.topics.pop())
+        }
     }
 }

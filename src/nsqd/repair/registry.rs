@@ -1,4 +1,4 @@
-//! Finds out from the registry and the owner which channels the topics on nsqds need.
+//! Finds the channels of topics in the registry, and the gaps on nsqds.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, is_ephemeral};
 use tokio::task::yield_now;
 
 use super::environment::Environment;
-use super::scheduler::{FoundGaps, Need};
-use crate::nsqd::owner::{Listing, SessionId};
+use super::scheduler::FoundGaps;
 
 /// How many channels are read while the registry is locked.
 const CHANNELS_PER_PAGE: usize = 1_024;
@@ -26,31 +25,8 @@ pub(super) enum NoChannelList {
     TooManyChannels,
 }
 
-/// Whether a topic that a session registers without a durable channel needs channels.
-pub(super) fn need_for_channels(
-    environment: &impl Environment,
-    session: SessionId,
-    topic: &str,
-    has_ephemeral_channel: bool,
-) -> Need {
-    let is_caught_up = environment.is_caught_up();
-    if is_caught_up
-        && environment.read_registry(|db| may_have_durable_channel(db, topic)) == Some(false)
-    {
-        return Need::None;
-    }
-    match environment.read_owner(|owner, db| owner.listing(session, topic, db)) {
-        Listing::Registered => Need::None,
-        // The nsqd has reconnected. No messages wait, and it may lack the other channels on purpose.
-        Listing::Listed | Listing::Ending if has_ephemeral_channel => Need::None,
-        Listing::Listed => Need::ChannelsIfEmpty,
-        Listing::Ending | Listing::Unlisted if is_caught_up => Need::Channels,
-        Listing::Ending | Listing::Unlisted => Need::Unknown,
-    }
-}
-
 /// Examines only the first channels, because a command must not wait. The visit examines them all.
-fn may_have_durable_channel(db: &RegistrationDb, topic: &str) -> bool {
+pub(super) fn may_have_durable_channel(db: &RegistrationDb, topic: &str) -> bool {
     db.channels(topic).is_some_and(|mut channels| {
         channels.len() > CHANNELS_PER_PAGE || channels.any(|channel| !is_ephemeral(channel))
     })

@@ -1,16 +1,11 @@
-//! Decides which REGISTERs are withheld, and when which nsqd is visited. PURE.
+//! Decides when which nsqd is visited. PURE.
 //!
 //! | a session | the scheduler |
 //! |---|---|
-//! | registers a new topic without a durable channel, and the registry has such channels or has not loaded | withholds the REGISTER, and those of the topic's ephemeral channels |
-//! | then registers a durable channel, which nsqd normally does within milliseconds | passes everything on, and visits nothing |
-//! | then unregisters the topic, or ends | passes on only a topic that the registry may not know, so that its name is created |
-//! | does none of that for 250 ms | has the topic repaired, and passes everything on afterwards |
-//! | registers a topic for which its nsqd is already listed | passes it on, and has it repaired only if it has no channel at all |
-//! | sends its first PING while it is unknown whether a withheld topic is listed | keeps the PING from the owner, which would unlist the topic |
+//! | registers a topic that may need channels | has the topic visited after 250 ms |
+//! | then registers a channel, which nsqd normally does within milliseconds, unregisters the topic, or ends | visits nothing |
 //! | has a gap for two seconds | has the gap closed. If the nsqd has the channel already, it is not asked again |
-//! | has waited a minute for a visit | passes everything on, and still has the topics repaired |
-//! | belongs to an nsqd whose visit has failed | passes everything on, and withholds nothing until a retry has succeeded |
+//! | belongs to an nsqd whose visit has failed | retries with a growing delay |
 //! | needs no visit | has its nsqd checked after 30 seconds and every five minutes, so that a firewall shows before it matters |
 //!
 //! A *pause note* says that this member may have paused a topic. It outlives its session and, in a file, the process.
@@ -23,20 +18,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, is_ephemeral};
+use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
 
+use super::rules::NsqdState;
 use crate::api::Producer;
 use crate::metrics::RepairCounts;
 use crate::nsqd::client::channels::PauseState;
 use crate::nsqd::owner::SessionId;
 use nsqd::{Nsqd, Priority};
-pub(super) use nsqd::{Task, TaskResult};
+pub(super) use nsqd::{Origin, Task, TaskResult};
 
-/// Limits the topics and ephemeral channels that wait for a repair, for one session and for all. A name takes less than
+/// Limits the topics that wait for a repair, for one session and for all. A name takes less than
 /// 300 bytes.
 const MAX_NAMES_PER_SESSION: usize = 10_000;
 const MAX_NAMES: usize = 100_000;
@@ -93,35 +89,9 @@ pub(crate) struct PauseNote {
     #[serde(flatten)]
     pub(super) target: Target,
     pub(super) topic: Arc<str>,
-}
-
-/// Whether a topic that a session registers without a durable channel needs channels.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
-    /// The nsqd is at work with the topic, or the registry has no durable channel for it.
-    None,
-    Channels,
-    /// The nsqd is listed for the topic already, but may have lost its disk.
-    ChannelsIfEmpty,
-    /// The registry has not loaded.
-    Unknown,
-}
-
-/// What happens to a REGISTER.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Decision {
-    Pass,
-    Withhold,
-    /// It passes, although it should be withheld.
-    OverLimit,
-}
-
-/// A REGISTER that is no longer withheld.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct PassedRegister {
-    pub(super) session: SessionId,
-    pub(super) topic: Arc<str>,
-    pub(super) channel: Option<String>,
+    /// Whether the pause is only for declared channels. Notes of 0.9.0 lack this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_for_gap: bool,
 }
 
 /// Identifies an nsqd by its session, which may have ended, or by a note of an earlier process.
@@ -129,6 +99,15 @@ pub(super) struct PassedRegister {
 pub(super) enum NsqdKey {
     Restored(usize),
     Session(SessionId),
+}
+
+impl NsqdKey {
+    pub(super) fn session(self) -> Option<SessionId> {
+        match self {
+            NsqdKey::Restored(_) => None,
+            NsqdKey::Session(session) => Some(session),
+        }
+    }
 }
 
 /// The order to visit an nsqd. It must end with [`Scheduler::end_visit`].
@@ -167,7 +146,6 @@ pub(super) struct Scheduler {
     max_visits: usize,
     /// The sum of [`Nsqd::names`].
     names: usize,
-    passed: Vec<PassedRegister>,
     is_stopping: bool,
     random: StdRng,
 }
@@ -186,17 +164,16 @@ impl Scheduler {
             background_visits: 0,
             max_visits,
             names: 0,
-            passed: Vec::new(),
             is_stopping: false,
             random: StdRng::seed_from_u64(seed),
         }
     }
 
     pub(super) fn open(&mut self, now: Time, session: SessionId, target: Target) {
-        let nsqd = Nsqd::new(now, Some(session), target);
+        let nsqd = Nsqd::new(now, true, target);
         // The nsqd is back, and may still have a topic that is paused.
         for key in self.disconnected.clone() {
-            self.change(key, |earlier, _| {
+            self.change(key, |earlier| {
                 if earlier.id == nsqd.id {
                     earlier.retry_at(now);
                 }
@@ -205,56 +182,44 @@ impl Scheduler {
         self.insert(NsqdKey::Session(session), nsqd);
     }
 
-    /// Handles REGISTER. `need` is called only for a topic without a durable channel that is not withheld already.
+    /// Returns `None` if the session has ended.
+    pub(super) fn state_of(&self, session: SessionId) -> Option<NsqdState> {
+        let nsqd = self.nsqds.get(&NsqdKey::Session(session))?;
+        let is_failing = nsqd.failure().is_some();
+        let max_names = if is_failing {
+            MAX_NAMES_WITH_FAILURES
+        } else {
+            MAX_NAMES
+        };
+        let has_room = self.names < max_names && nsqd.names() < MAX_NAMES_PER_SESSION;
+        Some(NsqdState {
+            is_failing,
+            has_room,
+        })
+    }
+
+    /// Handles REGISTER. With an origin, the topic needs a visit.
     pub(super) fn register(
         &mut self,
         now: Time,
         session: SessionId,
         topic: &str,
         channel: Option<&str>,
-        need: impl FnOnce() -> Need,
-    ) -> Decision {
+        origin: Option<Origin>,
+    ) {
         let key = NsqdKey::Session(session);
-        // The nsqd is alive, so a pause that has stayed need not wait for the next retry.
-        if self
-            .nsqds
-            .get(&key)
-            .is_some_and(|nsqd| nsqd.failure().is_some() && nsqd.has_pause_note(topic))
+        // Most REGISTERs change nothing here.
+        if origin.is_some()
+            || self
+                .nsqds
+                .get(&key)
+                .is_some_and(|nsqd| nsqd.has_work_for(topic))
         {
-            self.change(key, |nsqd, _| nsqd.retry_at(now));
-        }
-        let Some(nsqd) = self.nsqds.get(&key) else {
-            return Decision::Pass;
-        };
-        let is_known = nsqd.has_new_topic(topic);
-        if channel.is_some_and(|channel| !is_ephemeral(channel)) {
-            if is_known {
-                self.change(key, |nsqd, passed| {
-                    nsqd.on_durable_channel(topic, passed);
-                });
-            }
-            return Decision::Pass;
-        }
-        let need = if is_known { Need::Channels } else { need() };
-        let max_names = if nsqd.failure().is_some() {
-            MAX_NAMES_WITH_FAILURES
-        } else {
-            MAX_NAMES
-        };
-        if need == Need::None {
-            Decision::Pass
-        } else if self.names >= max_names || nsqd.names() >= MAX_NAMES_PER_SESSION {
-            self.change(key, |nsqd, passed| nsqd.pass_on(topic, passed));
-            Decision::OverLimit
-        } else if self.change(key, |nsqd, _| nsqd.withhold(now, topic, channel, need)) == Some(true)
-        {
-            Decision::Withhold
-        } else {
-            Decision::Pass
+            self.change(key, |nsqd| nsqd.register(now, topic, channel, origin));
         }
     }
 
-    /// Handles UNREGISTER. It lists nothing, and so is never withheld.
+    /// Handles UNREGISTER.
     pub(super) fn unregister(
         &mut self,
         now: Time,
@@ -262,34 +227,10 @@ impl Scheduler {
         topic: &str,
         channel: Option<&str>,
     ) {
-        self.change(NsqdKey::Session(session), |nsqd, passed| match channel {
+        self.change(NsqdKey::Session(session), |nsqd| match channel {
             Some(channel) => nsqd.unregister_channel(now, topic, channel),
-            None => nsqd.unregister_topic(topic, passed),
+            None => nsqd.unregister_topic(topic),
         });
-    }
-
-    /// Decides again about the topics that were withheld because the registry had not loaded: about one, or all. `need`
-    /// also gets whether a topic has an ephemeral channel.
-    pub(super) fn resolve_unknown(
-        &mut self,
-        key: NsqdKey,
-        topic: Option<&str>,
-        need: impl Fn(SessionId, &str, bool) -> Need,
-    ) {
-        self.change(key, |nsqd, passed| {
-            nsqd.resolve_unknown(topic, need, passed);
-        });
-    }
-
-    /// Handles PING, given all sessions of its nsqd. Returns whether it is kept from the owner.
-    pub(super) fn ping(&mut self, now: Time, session: SessionId, sessions: &[SessionId]) -> bool {
-        self.nsqds
-            .get_mut(&NsqdKey::Session(session))
-            .is_some_and(|nsqd| nsqd.ping(now))
-            && sessions
-                .iter()
-                .filter_map(|session| self.nsqds.get(&NsqdKey::Session(*session)))
-                .any(Nsqd::has_unknown_topics)
     }
 
     pub(super) fn close(&mut self, session: SessionId) {
@@ -307,13 +248,8 @@ impl Scheduler {
             .map(|(key, _)| *key)
             .collect();
         for key in affected {
-            self.change(key, |nsqd, _| nsqd.set_gaps(now, found.get(&nsqd.id)));
+            self.change(key, |nsqd| nsqd.set_gaps(now, found.get(&nsqd.id)));
         }
-    }
-
-    /// Returns the REGISTERs that the caller has to pass to the owner, in order.
-    pub(super) fn take_passed(&mut self) -> Vec<PassedRegister> {
-        std::mem::take(&mut self.passed)
     }
 }
 
@@ -345,7 +281,7 @@ impl Scheduler {
                 .filter_map(BTreeSet::first)
                 .find(|(at, _)| *at <= now)?;
             // What the nsqd was scheduled for may have been done since.
-            let is_due = self.change(key, |nsqd, _| {
+            let is_due = self.change(key, |nsqd| {
                 nsqd.reschedule().is_some_and(|(_, at)| at <= now)
             });
             let Some(nsqd) = self.nsqds.get(&key).filter(|_| is_due == Some(true)) else {
@@ -392,10 +328,15 @@ impl Scheduler {
             .task(now, topic)
     }
 
-    pub(super) fn finish_task(&mut self, now: Time, key: NsqdKey, task: &Task, result: TaskResult) {
-        self.change(key, |nsqd, passed| {
-            nsqd.finish_task(now, task, result, passed);
-        });
+    /// Returns whether the topic has had the visit that its REGISTER has waited for.
+    pub(super) fn finish_task(
+        &mut self,
+        now: Time,
+        key: NsqdKey,
+        task: &Task,
+        result: TaskResult,
+    ) -> bool {
+        self.change(key, |nsqd| nsqd.finish_task(now, task, result)) == Some(true)
     }
 
     /// Returns whether the nsqd has begun to fail, or has recovered.
@@ -403,12 +344,12 @@ impl Scheduler {
         let keeps_topics = self.names < MAX_NAMES_WITH_FAILURES;
         self.background_visits -=
             usize::from(self.visits.remove(&key) == Some(Priority::Background));
-        let has_changed = self.change(key, |nsqd, passed| {
+        let has_changed = self.change(key, |nsqd| {
             let was_failing = nsqd.failure().is_some();
             match result {
                 VisitResult::NotNeeded => {}
                 VisitResult::Succeeded => nsqd.on_success(now),
-                VisitResult::Failed(reason) => nsqd.on_failure(now, reason, keeps_topics, passed),
+                VisitResult::Failed(reason) => nsqd.on_failure(now, reason, keeps_topics),
             }
             nsqd.end_turn(now);
             nsqd.failure().is_some() != was_failing
@@ -416,19 +357,13 @@ impl Scheduler {
         has_changed == Some(true)
     }
 
-    /// Lists the nsqds that have waited too long for a visit, and returns their topics. They keep their places.
-    pub(super) fn expire_queue(&mut self, now: Time) -> BTreeSet<Arc<str>> {
-        let passed_before = self.passed.len();
+    /// The sessions whose nsqds have waited too long for a visit.
+    pub(super) fn overdue_sessions(&self, now: Time) -> Vec<SessionId> {
         let overdue = self
             .urgent
             .iter()
             .take_while(|(at, _)| *at + QUEUE_TIMEOUT <= now);
-        let overdue: Vec<NsqdKey> = overdue.map(|(_, key)| *key).collect();
-        for key in overdue {
-            self.change(key, Nsqd::list_unrepaired);
-        }
-        let passed = self.passed.iter().skip(passed_before);
-        passed.map(|passed| passed.topic.clone()).collect()
+        overdue.filter_map(|(_, key)| key.session()).collect()
     }
 
     /// Starts no further visit or task.
@@ -444,19 +379,25 @@ impl Scheduler {
 /// The pause notes.
 impl Scheduler {
     /// Call this before the pause is requested.
-    pub(super) fn note_pause(&mut self, now: Time, key: NsqdKey, topic: &Arc<str>) {
-        self.change(key, |nsqd, _| nsqd.note_pause(now, topic));
+    pub(super) fn note_pause(
+        &mut self,
+        now: Time,
+        key: NsqdKey,
+        topic: &Arc<str>,
+        is_for_gap: bool,
+    ) {
+        self.change(key, |nsqd| nsqd.note_pause(now, topic, is_for_gap));
     }
 
     /// Records what a plan with an unpause has left behind.
     pub(super) fn record_pause(&mut self, now: Time, key: NsqdKey, topic: &str, state: PauseState) {
-        self.change(key, |nsqd, _| nsqd.record_pause(now, topic, state));
+        self.change(key, |nsqd| nsqd.record_pause(now, topic, state));
     }
 
     pub(super) fn restore_pauses(&mut self, now: Time, notes: Vec<PauseNote>) {
         for (index, note) in notes.into_iter().enumerate() {
-            let mut nsqd = Nsqd::new(now, None, note.target);
-            nsqd.note_pause(now, &note.topic);
+            let mut nsqd = Nsqd::new(now, false, note.target);
+            nsqd.note_pause(now, &note.topic, note.is_for_gap);
             self.insert(NsqdKey::Restored(index), nsqd);
         }
     }
@@ -485,27 +426,11 @@ impl Scheduler {
             .filter_map(|nsqd| Some((&*nsqd.target, nsqd.failure()?)))
     }
 
-    pub(super) fn is_withheld(&self, session: SessionId, topic: &str) -> bool {
-        self.nsqds
-            .get(&NsqdKey::Session(session))
-            .is_some_and(|nsqd| nsqd.withholds(topic))
-    }
-
-    pub(super) fn withheld_nsqds(&self, topic: &str) -> BTreeSet<ProducerId> {
-        self.nsqds
-            .values()
-            .filter(|nsqd| nsqd.withholds(topic))
-            .map(|nsqd| nsqd.id.clone())
-            .collect()
-    }
-
-    pub(super) fn counts(&self) -> RepairCounts {
+    /// `withheld` is the owner's number of withheld topics.
+    pub(super) fn counts(&self, withheld: usize) -> RepairCounts {
         let nsqds = || self.nsqds.values();
         RepairCounts {
-            withheld: nsqds()
-                .filter(|nsqd| nsqd.failure().is_none())
-                .map(Nsqd::withheld)
-                .sum(),
+            withheld,
             paused_topics: nsqds().map(Nsqd::pause_count).sum(),
             unchecked_nsqds: nsqds().filter(|nsqd| nsqd.is_unchecked()).count(),
             unreachable_nsqds: self.failures().count(),
@@ -516,20 +441,16 @@ impl Scheduler {
     fn insert(&mut self, key: NsqdKey, nsqd: Nsqd) {
         self.pause_revision += u64::from(nsqd.pause_count() > 0);
         self.nsqds.insert(key, nsqd);
-        self.change(key, |nsqd, _| nsqd.reschedule());
+        self.change(key, |nsqd| nsqd.reschedule());
     }
 
     /// Changes an nsqd, and keeps the queues and the totals up to date.
-    fn change<T>(
-        &mut self,
-        key: NsqdKey,
-        change: impl FnOnce(&mut Nsqd, &mut Vec<PassedRegister>) -> T,
-    ) -> Option<T> {
+    fn change<T>(&mut self, key: NsqdKey, change: impl FnOnce(&mut Nsqd) -> T) -> Option<T> {
         let nsqd = self.nsqds.get_mut(&key)?;
         let old_schedule = nsqd.schedule();
         let old_pauses = nsqd.pause_count();
         self.names -= nsqd.names();
-        let result = change(nsqd, &mut self.passed);
+        let result = change(nsqd);
         self.names += nsqd.names();
         self.pause_revision += u64::from(nsqd.pause_count() != old_pauses);
         set_member(&mut self.paused, key, nsqd.pause_count() > 0);

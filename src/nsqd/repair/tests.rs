@@ -1,9 +1,12 @@
 //! Runs the repairs of three members against simulated nsqds, on a simulated clock.
 //!
-//! `cluster` has the real owners and registries, `nsqd` the nsqds, and `environment` connects a repair to both. `world`
+//! `cluster` runs the real owners and registries with the `driver`, `nsqd` the nsqds, and `environment` connects a repair to both. `world`
 //! drives them all. `histories` checks properties of seeded histories, and `scripts` has single situations.
 
 mod cluster;
+#[allow(dead_code, unreachable_pub)] // the tests of sessions use all of it
+#[path = "../../../tests/owner/driver/mod.rs"]
+mod driver;
 mod environment;
 mod histories;
 mod nsqd;

@@ -9,11 +9,13 @@ use tokio::time::{Instant, sleep};
 use super::ChannelRepair;
 use super::environment::Environment;
 use super::registry::{NoChannelList, durable_channels, is_gap_channel, is_listed};
-use super::scheduler::{Task, TaskResult, Time, Visit, VisitResult};
+use super::rules::{RegistryChannels, has_restarted, plan_channels};
+use super::scheduler::{Origin, Task, TaskResult, Time, Visit, VisitResult};
 use super::slow_pauses::LimitedClient;
 use crate::metrics::RepairResult;
 use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanObserver, execute};
 use crate::nsqd::client::{NsqdError, http_port};
+use crate::nsqd::owner::Listing;
 
 /// After this time, an nsqd with many topics goes to the back of the queue.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,6 +52,10 @@ pub(super) async fn run<E: Environment>(repair: Arc<ChannelRepair<E>>, visit: Vi
         repair.metrics.record_repair(RepairResult::Failed);
     }
     let has_changed = repair.update(|scheduler, now| scheduler.end_visit(now, visit.key, result));
+    // Only now, because nothing more is withheld once the scheduler knows of the failure.
+    if let Some(session) = visit.key.session().filter(|_| error.is_some()) {
+        repair.list_unrepaired(session);
+    }
     let nsqd = visit.target.nsqd.address();
     match error {
         // The limit on the number of keys keeps a firewall in front of a whole fleet from flooding the log.
@@ -85,14 +91,19 @@ impl<E: Environment> Visitor<'_, E> {
             if let Some(task) = task().filter(Task::may_have_messages) {
                 self.wait_for_registry(task.new_since.unwrap_or(task.started_at))
                     .await;
-                repair.resolve_unknown(key, Some(topic));
             }
             // Another member may have repaired the topic meanwhile.
             let Some(task) = task() else {
                 continue;
             };
             let result = self.repair_topic(&task).await?;
-            repair.update(|scheduler, now| scheduler.finish_task(now, key, &task, result));
+            repair.update(|scheduler, now| {
+                if scheduler.finish_task(now, key, &task, result)
+                    && let Some(session) = key.session()
+                {
+                    repair.environment.stop_withholding(session, topic);
+                }
+            });
             if self
                 .client
                 .as_ref()
@@ -131,7 +142,10 @@ impl<E: Environment> Visitor<'_, E> {
             return Ok(TaskResult::Done);
         }
         let client = self.connect().await?;
-        let Some(stats) = environment.topic_stats(&client, &task.topic).await? else {
+        // Before the request, so that a slow response cannot make the listing look older than the process.
+        let listed_for = self.listed_for(task);
+        let response = environment.topic_stats(&client, &task.topic).await?;
+        let Some(stats) = response.topic(&task.topic) else {
             return Ok(TaskResult::Done);
         };
         // The nsqd may have taken seconds, so the registry is read only now.
@@ -141,16 +155,24 @@ impl<E: Environment> Visitor<'_, E> {
             .filter(|channel| !stats.has_channel(channel))
             .collect();
         let is_confirmed = !lacking.is_empty() && self.registry.confirm(Duration::ZERO).await;
-        let gap: BTreeSet<String> = lacking
+        let mut gap: BTreeSet<String> = lacking
             .iter()
             .filter(|channel| is_confirmed && is_gap_channel(environment, &task.topic, channel))
             .map(|channel| channel.to_string())
             .collect();
         let listed = self.listed_channels(task).await.unwrap_or_default();
-        let plan = task.plan(&stats, &listed, &gap);
-        let is_gap =
-            !task.needs_first_channels(&stats) && !stats.channels.is_empty() && !plan.needs_unpause;
-        let created = self.execute(&client, task, &plan, is_gap).await?;
+        if task.has_pause_note && stats.paused {
+            // The search for gaps may not have run since this member's start.
+            let declared = listed
+                .iter()
+                .filter(|channel| is_gap_channel(environment, &task.topic, channel));
+            gap.extend(declared.cloned());
+        }
+        let is_new = task.new_since.is_some()
+            && listed_for.is_none_or(|time| has_restarted(response.max_uptime, time));
+        let (plan, gets_undeclared) =
+            plan_channels(task, is_new, stats, &RegistryChannels { listed, gap });
+        let created = self.execute(&client, task, &plan, !gets_undeclared).await?;
         let is_complete = lacking
             .iter()
             .all(|channel| created.iter().any(|created| **created == ***channel));
@@ -159,6 +181,24 @@ impl<E: Environment> Visitor<'_, E> {
         } else {
             TaskResult::Postponed
         })
+    }
+
+    /// For how long the nsqd has been listed, if it was listed for the topic when it registered the topic.
+    fn listed_for(&self, task: &Task) -> Option<Duration> {
+        let (environment, session) = (&self.repair.environment, self.visit.key.session()?);
+        let (_, now) = environment.member_and_time()?;
+        let since = environment.read_owner(|owner, db| {
+            let was_listed = match task.origin? {
+                Origin::New => false,
+                Origin::Listed => true,
+                Origin::Unknown => matches!(
+                    owner.listing(session, &task.topic, db),
+                    Listing::Listed | Listing::Disconnected
+                ),
+            };
+            owner.listed_since(session, db.filter(|_| was_listed)?)
+        })?;
+        Some(Duration::from_millis(now.saturating_sub(since)))
     }
 
     /// Returns `None` if the task has to wait for the registry.
@@ -195,13 +235,13 @@ impl<E: Environment> Visitor<'_, E> {
         }
         if plan.needs_pause {
             // If this process dies from here on, the next one finishes the repair.
-            repair.update(|scheduler, now| scheduler.note_pause(now, key, topic));
+            repair.update(|scheduler, now| scheduler.note_pause(now, key, topic, is_gap));
             repair.wait_until_saved().await;
         }
         let mut observer = Observer {
             registry: &mut self.registry,
             topic,
-            is_gap,
+            is_gap: is_gap && !plan.needs_unpause,
             created: Vec::new(),
         };
         let client = LimitedClient {
@@ -258,7 +298,7 @@ impl<E: Environment> Confirmation<'_, E> {
 struct Observer<'a, 'b, E> {
     registry: &'a mut Confirmation<'b, E>,
     topic: &'a str,
-    /// Whether the topic has its first channels already, so that no messages wait.
+    /// Whether each channel needs a quorum of its own. A paused topic cannot wait for that.
     is_gap: bool,
     created: Vec<String>,
 }

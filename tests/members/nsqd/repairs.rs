@@ -403,16 +403,14 @@ fn a_topic_that_is_unregistered_during_its_visit_is_not_listed() {
 }
 
 #[test]
-fn a_failing_nsqd_is_listed_with_its_ephemeral_channel_and_forgotten_with_its_session() {
+fn a_failing_nsqd_is_listed_and_forgotten_with_its_session() {
     let member = start(&[]);
     let mut nsqd = FakeNsqd::announce(member.tcp_port, 1, free_port());
-    assert_eq!(nsqd.register("orders", "tail#ephemeral").unwrap(), "OK");
+    assert_eq!(nsqd.register("orders", "").unwrap(), "OK");
     wait_until("the visit has failed", || {
         member.metric(UNREACHABLE_NSQDS) == 1
     });
-    member
-        .cli("channels orders")
-        .expect_stdout(0, "tail#ephemeral");
+    member.wait_until_lists("orders", &["127.0.0.1"]);
     drop(nsqd);
     wait_until("the nsqd is forgotten", || {
         member.metric(UNREACHABLE_NSQDS) == 0
@@ -420,7 +418,7 @@ fn a_failing_nsqd_is_listed_with_its_ephemeral_channel_and_forgotten_with_its_se
 }
 
 #[test]
-fn a_member_with_an_old_registry_withholds_any_new_topic_and_the_ping_after_it() {
+fn a_member_with_an_old_registry_withholds_any_new_topic_but_not_the_ping_after_it() {
     let mut cluster = Cluster::start(2, &["--repair-channels=on"]);
     let announce = |member: &Member| FakeNsqd::announce(member.tcp_port, 1, free_port());
     let mut nsqd = announce(&cluster.members[0]);
@@ -440,12 +438,10 @@ fn a_member_with_an_old_registry_withholds_any_new_topic_and_the_ping_after_it()
     nsqd.send(b"REGISTER unknown\nPING\n").unwrap();
     assert_contains(&nsqd.read_response().unwrap(), "topic has no channels yet");
     assert_eq!(nsqd.read_response().unwrap(), "OK");
-    // A PING that reaches the owner hides the topics that the session has not registered.
-    assert!(is_listed());
-    wait_until("a later PING hides the topic", || {
-        nsqd.command("PING").unwrap();
-        !is_listed()
-    });
+    wait_until(
+        "the PING hides the topic that the session has not registered",
+        || !is_listed(),
+    );
 }
 
 #[test]

@@ -11,8 +11,8 @@ use super::connection::Connection;
 use super::names::{NAME_COUNT, Name};
 use super::oracle::Wanted;
 use super::world::{ConnectionId, START_CLOCK_MS, TOMBSTONE_LIFETIME, Time, World};
-use crate::leader::GRACE_PERIOD_MS;
-use crate::member::BatcherStage;
+use crate::driver::leader::GRACE_PERIOD_MS;
+use crate::driver::member::BatcherStage;
 
 pub const PRODUCER_COUNT: usize = NSQD_COUNT + ROGUE_COUNT;
 

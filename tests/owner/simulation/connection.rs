@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use raftlookupd::nsqd::owner::{ClosedBy, CommandReply, ReceiptScope, SessionId, Verdict};
 use raftlookupd_storage::registry::values::PeerInfo;
 
-use crate::member::register;
+use crate::driver::member::register;
 
 use super::names::Name;
 use super::node::WaitingCommand;

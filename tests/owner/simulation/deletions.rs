@@ -7,7 +7,7 @@ use super::actions::MEMBER_COUNT;
 use super::names::Name;
 use super::oracle::Wanted;
 use super::world::{ProcessEvent, SimEvent, Time, World};
-use crate::member::BatcherStage;
+use crate::driver::member::BatcherStage;
 
 const POLL_INTERVAL: Time = 10;
 const WRITE_TIMEOUT: Time = 2_000;
@@ -52,7 +52,7 @@ impl World {
             deletion.is_promised &=
                 responds && healthy_since.is_some_and(|since| since + CHECK_DELAY < self.now);
             deletion.is_promised &= !self.awaits_ping_to_restore(*index, name);
-            let next = node.member.owner.undecided_registers(
+            let next = self.nodes[*index].member.owner.undecided_registers(
                 name.topic_text(),
                 name.channel_text(),
                 *through,

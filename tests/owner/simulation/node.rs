@@ -16,8 +16,8 @@ use super::pending::Exemptions;
 use super::receipts::DelayedRequest;
 use super::world::{ConnectionId, ProcessEvent, SimEvent, Time, World, trace};
 use crate::display::format_batch;
-use crate::log::{entry_of, reloaded};
-use crate::member::{BatcherStage, Member};
+use crate::driver::log::{entry_of, reloaded};
+use crate::driver::member::{BatcherStage, Member};
 
 /// Interval between two ticks.
 const TICK_INTERVAL: Time = 1_000;

@@ -14,7 +14,7 @@ use super::connection::Connection;
 use super::names::{NAME_COUNT, Name};
 use super::oracle::Wanted;
 use super::world::{TOMBSTONE_LIFETIME, Time, World};
-use crate::log::is_new;
+use crate::driver::log::is_new;
 
 /// Time within which a member notices, without a refused command, that it cannot commit. The owner has to check the
 /// producer twice, and does so at every second tick.

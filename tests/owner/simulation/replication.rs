@@ -2,7 +2,7 @@
 //! delayed, lost or repeated.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 
@@ -10,9 +10,9 @@ use super::actions::HttpRequest;
 use super::names::Name;
 use super::receipts::DelayedRequest;
 use super::world::{Leader, ProcessEvent, START_CLOCK_MS, SimEvent, Time, World, trace};
-use crate::leader::{AWAY_TIMEOUT_MS, MemberMonitor, expiry_events};
-use crate::log::{entry_of, leader_entry};
-use crate::member::BatcherStage;
+use crate::driver::leader::{AWAY_TIMEOUT_MS, MemberMonitor, expiry_events};
+use crate::driver::log::{entry_of, leader_entry};
+use crate::driver::member::BatcherStage;
 
 /// Interval between the leader's checks.
 const LEADER_CHECK_INTERVAL: Time = 1_000;
@@ -122,7 +122,7 @@ impl World {
                 batches: batches.collect(),
                 leader_events: leader.own_events,
             };
-            self.schedule(0, SimEvent::CommitLate(Rc::new(proposal)));
+            self.schedule(0, SimEvent::CommitLate(Arc::new(proposal)));
         }
         let election = self.rng.between(300, 1_500);
         self.schedule(election, SimEvent::Elect);
@@ -250,7 +250,7 @@ impl World {
         if !missed.is_empty() {
             self.append(&leader_entry(missed));
         }
-        let entry = Rc::new(Proposal {
+        let entry = Arc::new(Proposal {
             batches,
             leader_events: own,
         });
@@ -297,7 +297,7 @@ impl World {
         missed.collect()
     }
 
-    pub fn commit_late(&mut self, entry: Rc<Proposal>) {
+    pub fn commit_late(&mut self, entry: Arc<Proposal>) {
         if self.leader.is_none() {
             if !self.is_healed {
                 self.schedule(200, SimEvent::CommitLate(entry));
@@ -308,7 +308,7 @@ impl World {
         self.append(&entry);
     }
 
-    fn append(&mut self, entry: &Rc<Proposal>) -> Vec<BatchResult> {
+    fn append(&mut self, entry: &Arc<Proposal>) -> Vec<BatchResult> {
         self.record_attachments();
         self.before_commit(entry);
         let results = self.log.commit(entry.clone());

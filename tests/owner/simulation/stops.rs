@@ -9,7 +9,7 @@ use super::actions::MEMBER_COUNT;
 use super::checks::PRODUCER_COUNT;
 use super::names::Name;
 use super::world::{ConnectionId, Time, World};
-use crate::leader::AWAY_TIMEOUT_MS;
+use crate::driver::leader::AWAY_TIMEOUT_MS;
 
 /// Time within which a member hides a disconnect that it has not committed.
 const HIDE_TIMEOUT: Time = 5_000;

@@ -2,7 +2,7 @@
 //! order, in one thread.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{Now, Ticket};
@@ -20,9 +20,9 @@ use super::node::Node;
 use super::nsqd::Nsqd;
 use super::rogue_client::RogueClient;
 use super::stops::Stops;
-use crate::leader::MemberMonitor;
-use crate::log::Log;
-use crate::member::{BATCH_BUDGET, producer};
+use crate::driver::leader::MemberMonitor;
+use crate::driver::log::Log;
+use crate::driver::member::{BATCH_BUDGET, producer};
 
 /// Milliseconds since the start of the world.
 pub type Time = u64;
@@ -58,7 +58,7 @@ pub enum SimEvent {
     LeaderCheck(u32),
     Commit(u32),
     /// A new leader commits an old proposal.
-    CommitLate(Rc<Proposal>),
+    CommitLate(Arc<Proposal>),
     // Clients.
     MessageArrival(ConnectionId, Message),
     Response(ConnectionId, u32, bool),

@@ -166,14 +166,6 @@ impl<'a> MultiSessionNsqd<'a> {
     /// Registers or unregisters the topic to match its state. Returns whether it was acknowledged.
     pub fn sync_topic(&mut self, slot: usize, topic: usize) -> bool {
         let listed = self.slots[slot].wanted[topic];
-        // With repairs, the other path's REGISTER may be withheld, and then does not protect its inherited claim.
-        if !listed && self.run.acks_on_receipt {
-            for other in (0..self.slots.len()).filter(|other| *other != slot) {
-                if !self.slots[other].acknowledged[topic] {
-                    self.record_uncertain_claim(other, topic);
-                }
-            }
-        }
         let started_at = self.run.now();
         let Some(response) = self.send_registration(slot, topic, listed) else {
             return false;
@@ -221,15 +213,7 @@ impl<'a> MultiSessionNsqd<'a> {
         let session = slot.session.as_mut()?;
         let response = session.command(&format!("{verb} {topic}"));
         Some(response.map(|response| {
-            response == "OK"
-                && is_committed(
-                    self.run,
-                    session,
-                    slot.ports,
-                    topic,
-                    sent_at,
-                    slot.exit_count,
-                )
+            response == "OK" && is_committed(self.run, slot.ports, topic, sent_at, slot.exit_count)
         }))
     }
 

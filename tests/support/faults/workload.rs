@@ -210,14 +210,7 @@ impl<'a> NsqdWriter<'a> {
         };
         let response = nsqd.command(&command);
         let is_acknowledged = matches!(&response, Ok(response) if response == "OK")
-            && is_committed(
-                self.run,
-                nsqd,
-                self.ports,
-                &name,
-                started_at,
-                self.exit_count,
-            );
+            && is_committed(self.run, self.ports, &name, started_at, self.exit_count);
         let write = Write {
             listed,
             started_at,
@@ -310,7 +303,6 @@ pub struct FinalRegistrations {
 /// after a lookup at the same process, which has to wait for the commit. The consumers check that it did.
 pub fn is_committed(
     run: &FaultRun,
-    session: &FakeNsqd,
     ports: MemberPorts,
     topic: &str,
     sent_at: RunTime,
@@ -332,8 +324,6 @@ pub fn is_committed(
     response.is_some_and(|response| [200, 404].contains(&response.status) && !response.is_stale())
         && run.now() < sent_at + COMMIT_TIMEOUT
         && run.exit_count(ports.member) == exit_count
-        // A snapshot closes the session, which drops what was withheld.
-        && session.is_open()
 }
 
 /// Requests a change over HTTP that lists or unlists items. Returns `None` if the member says that nothing was changed.

@@ -285,6 +285,9 @@ impl Owner {
         holders: Vec<ProducerId>,
     ) {
         self.remove_overdue_name(topic, channel.map(|channel| &**channel));
+        if channel.is_none() {
+            self.delete_withheld(topic);
+        }
         let known = holders
             .iter()
             .filter_map(|holder| self.producers.get_key_value(holder));

@@ -95,6 +95,7 @@ impl Owner {
         if builder.events.is_empty() {
             self.repeat_one_claim(&mut builder);
         }
+        self.remember_replaced_attachments(&builder);
         // Last, because a refusal is matched to its change by position, and orphans have no changes.
         let orphans = self.create_orphans(&mut builder);
         if !builder.events.is_empty() {
@@ -112,6 +113,25 @@ impl Owner {
             });
         }
         builder.events
+    }
+
+    /// An `Attach` replaces the time of the earlier one, by which a repair tells a restart of the nsqd from a reconnect.
+    fn remember_replaced_attachments(&mut self, builder: &BatchBuilder<'_>) {
+        for event in &builder.events {
+            if let Event::Attach { producer, .. } = event {
+                let listed_since = builder.db.first_attached_at(producer);
+                for session in self
+                    .producers
+                    .get(producer)
+                    .into_iter()
+                    .flat_map(|known| &known.sessions)
+                {
+                    self.sessions.update(*session, |session| {
+                        session.listed_since = listed_since.or(session.listed_since)
+                    });
+                }
+            }
+        }
     }
 
     /// Adds the missing changes of one producer, up to the limit per turn.

@@ -210,7 +210,12 @@ impl Reconciler<'_> {
             self.producer.blocked.registered.insert(name);
             return None;
         }
-        if !self.is_wanted(&name) {
+        let (topic, channel) = &name;
+        // A withheld topic is wanted too, but must not be claimed yet.
+        if !self
+            .open_sessions()
+            .any(|session| session.claims.contains(topic, channel.as_deref()))
+        {
             return None;
         }
         if self.is_recorded(&name) {
@@ -379,7 +384,7 @@ impl Reconciler<'_> {
     /// Whether an open session has registered the name.
     fn is_wanted(&self, (topic, channel): &SharedRegistrationKey) -> bool {
         self.open_sessions()
-            .any(|session| session.claims.contains(topic, channel.as_deref()))
+            .any(|session| session.wants(topic, channel.as_deref()))
     }
 
     /// Whether an open session's REGISTER of the name is unconfirmed.

@@ -21,6 +21,7 @@ impl Owner {
     ) {
         let closed = self.outage.closed_sessions.edit();
         for mut session in sessions {
+            session.serve_withheld();
             session.closed_at = Some(self.now.monotonic);
             closed
                 .entry(session.producer.clone())

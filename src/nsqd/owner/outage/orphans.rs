@@ -173,7 +173,7 @@ impl Owner {
         for session in dead {
             let overdue = self.sessions.update(session, |session| {
                 session.has_left_orphans = true;
-                session.overdue_names()
+                session.unrecorded_names(None)
             });
             self.keep_orphans(overdue.unwrap_or_default(), db);
         }

@@ -190,16 +190,22 @@ impl Owner {
             return is_unregistered;
         };
         let sessions = || wanted.sessions.iter();
-        let has_disconnected = wanted
-            .producer
-            .is_some_and(|producer| producer.was_closed_by_nsqd)
-            && self.outage.overdue.has_removals(id);
         // A closed session has missed the topics that its nsqd has created since.
         // With a quorum, a claim at another member is current, and may belong to a second nsqd with this address.
         let is_outdated = sessions()
             .any(|session| session.has_pinged && session.closed_at.is_none())
             && (!has_quorum || db.is_claim_recorded(wanted.member, id, topic, None));
-        (is_unregistered || has_disconnected || is_outdated)
-            && !sessions().any(|session| session.claims.contains(topic, None))
+        (is_unregistered || self.has_reconnected_unrecorded(id) || is_outdated)
+            && !sessions().any(|session| session.wants(topic, None))
+    }
+
+    /// Whether an nsqd with a session has closed all earlier ones, and this member could not commit that in time. The
+    /// registry then lists it for the topics of those sessions.
+    pub(in crate::nsqd::owner) fn has_reconnected_unrecorded(&self, id: &ProducerId) -> bool {
+        self.outage.overdue.has_removals(id)
+            && self
+                .producers
+                .get(id)
+                .is_some_and(|producer| producer.was_closed_by_nsqd)
     }
 }

@@ -18,11 +18,15 @@ const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 impl Owner {
     /// See [`SessionOwner::undecided_registers`](raftlookupd_raft::owner::SessionOwner::undecided_registers).
     pub fn undecided_registers(
-        &self,
+        &mut self,
         topic: &str,
         channel: Option<&str>,
         through: u64,
     ) -> Option<u64> {
+        // Only the first poll of a deletion has no bound.
+        if channel.is_none() && through == u64::MAX {
+            self.order_withheld_before_deletion(topic);
+        }
         let is_stuck = self.is_stalled_for(NO_PROGRESS_TIMEOUT);
         if self.settings.nsqd_ack != NsqdAck::Receipt || is_stuck {
             return None;

@@ -1,106 +1,85 @@
-//! Runs the real owners and registries of three members around a log that commits at once.
+//! Runs three members around a log whose commits can be slow.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftlookupd_raft::owner::BatchBudget;
-use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
+use raftlookupd_raft::storage::event::{Event, MemberBatch};
+use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 use tokio::time::Instant;
 
+use super::driver::leader::{MemberMonitor, expiry_events};
+use super::driver::log::{Log, entry_of, leader_entry, reloaded};
+use super::driver::member::{BATCH_BUDGET, BatcherStage, Member};
 use crate::config::NsqdAck;
-use crate::nsqd::owner::{
-    CommandReply, EMPTY_REGISTRY, Now, Owner, OwnerSettings, PendingScan, PendingScope,
-};
+use crate::nsqd::owner::{CommandReply, EMPTY_REGISTRY, Now, Owner, OwnerSettings, PendingScope};
 use crate::text::durations::to_millis;
 
 pub(super) const MEMBERS: usize = 3;
 
-/// The member that commits the operator's changes. It has no nsqds.
+/// The member that leads, and commits the operator's changes. It has no nsqds.
 const OPERATOR_MEMBER_ID: MemberId = 9;
 
 const START_TIME_MS: u64 = 1_000_000;
-const AWAY_TIMEOUT_MS: u64 = 3_000;
 
 /// Longer than any test, for tombstones and for silent nsqds.
 const LIFETIME: Duration = Duration::from_secs(3_600);
 
-const BATCH_BUDGET: BatchBudget = BatchBudget {
-    first_position: 0,
-    max_events: 4096,
-    max_bytes: 128 << 10,
-    removals_only: false,
-};
-
-pub(super) struct Member {
-    pub(super) id: MemberId,
-    pub(super) owner: Owner,
+pub(super) struct Node {
+    pub(super) member: Member,
     pub(super) is_cut_off: bool,
-    db: RegistrationDb,
-    applied: usize,
-    incarnation: u64,
-    /// The number of batches in this incarnation.
-    sequence: u64,
     /// `None` once it has loaded.
-    loads_at: Option<Instant>,
-    last_heard: u64,
+    loading: Option<Loading>,
+    /// When its batch in flight is committed.
+    commits_at: Option<Instant>,
 }
 
-impl Member {
-    /// What the member believes; `None` until it has loaded.
-    pub(super) fn registry(&self) -> Option<&RegistrationDb> {
-        self.loads_at.is_none().then_some(&self.db)
-    }
+/// The registry on a member's disk, with the number of entries in it.
+struct Loading {
+    ends_at: Instant,
+    db: RegistrationDb,
+    applied: usize,
+}
 
+impl Node {
     pub(super) fn has_quorum(&self) -> bool {
-        self.loads_at.is_none() && !self.is_cut_off
+        self.loading.is_none() && !self.is_cut_off
     }
 
     pub(super) fn is_caught_up(&self) -> bool {
-        self.sequence > 0
+        self.member.stage != BatcherStage::AwaitingClock
     }
 
-    fn apply(&mut self, now: Now, log: &[Proposal]) {
-        for entry in &log[self.applied..] {
-            let mut applier = ProposalApplier::new(entry, Some(self.id));
-            loop {
-                let step = applier.step(&mut self.db).unwrap();
-                self.owner.applied(now, step.notifications, &self.db);
-                if step.is_last {
-                    break;
-                }
-            }
+    /// Applies the log, and proposes the next batch. Returns whether a batch was committed.
+    fn replicate(&mut self, now: Now, log: &mut Log, commit_delay: Duration) -> bool {
+        let member = &mut self.member;
+        while member.applied < log.len() {
+            member.apply(now, &log.entry(member.applied));
         }
-        self.applied = log.len();
-    }
-
-    fn next_batch(&mut self, now: Now) -> Option<MemberBatch> {
-        let mut events = Vec::new();
-        while self.is_caught_up() && events.is_empty() && self.owner.has_work() {
-            events = self
-                .owner
-                .propose(now, self.sequence + 1, BATCH_BUDGET, &self.db);
+        member.complete_barrier();
+        member.needs_empty_batch = member.is_recorded_away();
+        member.propose(now, BATCH_BUDGET);
+        let Some(in_flight) = &member.in_flight else {
+            return false;
+        };
+        if *self.commits_at.get_or_insert(Instant::now() + commit_delay) > Instant::now() {
+            return false;
         }
-        // An empty batch begins an incarnation, or ends an absence.
-        if events.is_empty() && self.is_caught_up() && !is_away(&self.db, self.id) {
-            return None;
-        }
-        self.sequence += 1;
-        Some(MemberBatch {
-            member: self.id,
-            incarnation: self.incarnation,
-            sequence: self.sequence,
-            at: now.cluster,
-            events,
-        })
+        self.commits_at = None;
+        let batch = in_flight.batch.clone();
+        let number = (batch.incarnation, batch.sequence);
+        let result = log.commit(entry_of(vec![batch])).remove(0);
+        member.handle_batch_result(now, number, &result);
+        true
     }
 }
 
 pub(super) struct Cluster {
-    pub(super) members: [Member; MEMBERS],
-    /// The registry with all entries applied.
-    pub(super) registry: RegistrationDb,
-    log: Vec<Proposal>,
+    pub(super) nodes: [Node; MEMBERS],
+    pub(super) log: Log,
+    /// How long a member's batch takes.
+    pub(super) commit_delay: Duration,
+    monitor: MemberMonitor,
     settings: OwnerSettings,
     started_at: Instant,
 }
@@ -111,33 +90,24 @@ impl Cluster {
             nsqd_ack,
             ..OwnerSettings::with_timeout(LIFETIME)
         };
-        let members = [1, 2, 3].map(|id| Member {
-            id,
-            owner: Owner::new(settings),
+        let nodes = [1, 2, 3].map(|id| Node {
+            member: Member::new(id, 1, settings),
             is_cut_off: false,
-            db: RegistrationDb::new(),
-            applied: 0,
-            incarnation: 1,
-            sequence: 0,
-            loads_at: Some(Instant::now()),
-            last_heard: START_TIME_MS,
+            loading: Some(Loading {
+                ends_at: Instant::now(),
+                db: RegistrationDb::new(),
+                applied: 0,
+            }),
+            commits_at: None,
         });
-        let mut cluster = Cluster {
-            members,
-            registry: RegistrationDb::new(),
-            log: Vec::new(),
+        Cluster {
+            nodes,
+            log: Log::new(),
+            commit_delay: Duration::ZERO,
+            monitor: MemberMonitor::new(None),
             settings,
             started_at: Instant::now(),
-        };
-        cluster.commit(
-            Vec::new(),
-            vec![Event::ClockTick {
-                at: START_TIME_MS,
-                max_elapsed_ms: 0,
-                retention_ms: 0,
-            }],
-        );
-        cluster
+        }
     }
 
     pub(super) fn now(&self) -> Now {
@@ -157,13 +127,31 @@ impl Cluster {
     }
 
     pub(super) fn restart(&mut self, member: usize, load_time: Duration) {
-        let member = &mut self.members[member];
-        let disconnects = member.owner.uncommitted_disconnects();
-        member.owner = Owner::new(self.settings);
-        member.owner.restore_disconnects(disconnects);
-        member.incarnation += 1;
-        member.sequence = 0;
-        member.loads_at = Some(Instant::now() + load_time);
+        let node = &mut self.nodes[member];
+        let started = Member::new(node.member.id, node.member.incarnation + 1, self.settings);
+        let stopped = std::mem::replace(&mut node.member, started);
+        node.member
+            .owner
+            .restore_disconnects(stopped.owner.uncommitted_disconnects());
+        node.commits_at = None;
+        let (db, applied) = match node.loading.take() {
+            Some(loading) => (loading.db, loading.applied),
+            None => (stopped.db.unwrap(), stopped.applied),
+        };
+        let ends_at = Instant::now() + load_time;
+        node.loading = Some(Loading {
+            ends_at,
+            db,
+            applied,
+        });
+    }
+
+    /// Replaces a member's registry, which closes its sessions.
+    pub(super) fn install_snapshot(&mut self, member: usize) {
+        let (now, db) = (self.now(), reloaded(&self.log.registry));
+        self.nodes[member]
+            .member
+            .install_snapshot(now, db, self.log.len());
     }
 
     /// Passes a command to an owner, with the registry and with whether the member can commit. Nobody waits for its verdict.
@@ -173,9 +161,9 @@ impl Cluster {
         command: impl FnOnce(&mut Owner, Now, Option<&RegistrationDb>, bool) -> CommandReply,
     ) {
         let now = self.now();
-        let member = &mut self.members[member];
-        let db = member.loads_at.is_none().then_some(&member.db);
-        let reply = command(&mut member.owner, now, db, !member.is_cut_off);
+        let node = &mut self.nodes[member];
+        let member = &mut node.member;
+        let reply = command(&mut member.owner, now, member.db.as_ref(), !node.is_cut_off);
         if let CommandReply::Wait(ticket, _) | CommandReply::WaitForBarrier(ticket, _) = reply {
             member.owner.expire(now, ticket);
         }
@@ -183,7 +171,14 @@ impl Cluster {
 
     /// Commits a change that an operator requests over HTTP.
     pub(super) fn change(&mut self, event: Event) {
+        // As a deletion does, before it is proposed.
+        if let Event::DeleteTopic { topic } = &event {
+            for node in self.nodes.iter_mut().filter(|node| node.has_quorum()) {
+                node.member.owner.undecided_registers(topic, None, u64::MAX);
+            }
+        }
         let last = self
+            .log
             .registry
             .member(OPERATOR_MEMBER_ID)
             .map_or(0, |row| row.sequence);
@@ -194,7 +189,7 @@ impl Cluster {
             at: self.now().cluster,
             events: vec![event],
         };
-        self.commit(vec![batch], Vec::new());
+        self.log.commit(entry_of(vec![batch]));
         self.replicate();
     }
 
@@ -223,98 +218,96 @@ impl Cluster {
 
     pub(super) fn tick(&mut self) {
         let now = self.now();
-        for member in &mut self.members {
-            let staleness = member.has_quorum().then_some(Duration::ZERO);
-            member.owner.tick(
-                now,
-                member.loads_at.is_none().then_some(&member.db),
-                staleness,
-            );
+        let millis = to_millis(now.monotonic);
+        for node in &mut self.nodes {
+            let staleness = node.has_quorum().then_some(Duration::ZERO);
+            let member = &mut node.member;
+            member.owner.tick(now, member.db.as_ref(), staleness);
+            member.owner.take_effects();
+            if staleness.is_some() {
+                self.monitor.record_request(member.id, millis);
+                self.monitor.record_up_to_date(member.id, millis);
+            }
         }
+        let members: BTreeSet<MemberId> = self
+            .nodes
+            .iter()
+            .map(|node| node.member.id)
+            .chain([OPERATOR_MEMBER_ID])
+            .collect();
+        let db = &self.log.registry;
+        let absences =
+            self.monitor
+                .absence_events(millis, now.cluster, &members, OPERATOR_MEMBER_ID, db);
+        self.commit_leader_events(absences);
     }
 
-    /// Commits and applies until the members with a quorum have nothing left to propose.
+    /// Commits and applies until the members with a quorum have nothing left that is due.
     pub(super) fn replicate(&mut self) {
         let now = self.now();
         loop {
-            let mut batches = Vec::new();
-            let mut leader_events = Vec::new();
-            for member in &mut self.members {
-                if member
-                    .loads_at
-                    .take_if(|at| *at <= Instant::now())
-                    .is_some()
+            let mut has_committed = false;
+            for node in &mut self.nodes {
+                if let Some(loaded) = node
+                    .loading
+                    .take_if(|loading| loading.ends_at <= Instant::now())
                 {
-                    member
-                        .owner
-                        .begin_incarnation(now, member.id, member.incarnation, false);
+                    node.member.load(now, loaded.db, loaded.applied);
                 }
-                if member.has_quorum() {
-                    member.last_heard = now.cluster;
-                    member.apply(now, &self.log);
-                    batches.extend(member.next_batch(now));
-                } else if member.last_heard + AWAY_TIMEOUT_MS < now.cluster
-                    && !is_away(&self.registry, member.id)
-                {
-                    leader_events.push(Event::Away {
-                        member: member.id,
-                        last_heard: member.last_heard,
-                        at: now.cluster,
-                    });
-                }
+                has_committed |=
+                    node.has_quorum() && node.replicate(now, &mut self.log, self.commit_delay);
             }
-            let (stopped, _) = self.registry.expirable_producers(None, usize::MAX);
-            leader_events.extend(
-                stopped
-                    .into_iter()
-                    .map(|(producer, ended)| Event::Expire { producer, ended }),
-            );
-            if batches.is_empty() && leader_events.is_empty() {
+            if !self.commit_leader_events(expiry_events(&self.log.registry)) && !has_committed {
                 return;
             }
-            self.commit(batches, leader_events);
         }
     }
 
-    fn commit(&mut self, batches: Vec<MemberBatch>, leader_events: Vec<Event>) {
-        let entry = Proposal {
-            batches,
-            leader_events,
-        };
-        self.registry.apply(&entry).unwrap();
-        self.log.push(entry);
+    /// When the next batch is committed.
+    pub(super) fn next_commit_at(&self) -> Option<Instant> {
+        self.nodes
+            .iter()
+            .filter(|node| node.has_quorum())
+            .filter_map(|node| node.commits_at)
+            .min()
+    }
+
+    /// Returns whether there were any.
+    fn commit_leader_events(&mut self, events: Vec<Event>) -> bool {
+        let has_events = !events.is_empty();
+        if has_events {
+            self.log.commit(leader_entry(events));
+        }
+        has_events
     }
 
     /// Whether a lookup at a member returns the nsqd.
     pub(super) fn lists(&self, member: usize, id: &ProducerId, topic: &str) -> bool {
-        let member = &self.members[member];
-        let db = member.registry().unwrap_or(&EMPTY_REGISTRY);
+        let node = &self.nodes[member];
+        let db = node.member.db.as_ref().unwrap_or(&EMPTY_REGISTRY);
         let context = self.query_context();
         let is_recorded = db.lists_topic(id, topic, context);
-        if !is_recorded && !member.owner.has_overdue() {
+        if !is_recorded && !node.member.owner.has_overdue() {
             return false;
         }
-        let mut scan = PendingScan::new(
+        let pending = node.member.pending(
             PendingScope::Lookup(topic.into()),
             context,
-            member.has_quorum(),
+            node.has_quorum(),
         );
-        loop {
-            if let Some(pending) = scan.step(&member.owner, db) {
-                return is_recorded && !pending.omits(id) || pending.nsqds.contains_key(id);
-            }
-        }
+        is_recorded && !pending.omits(id) || pending.nsqds.contains_key(id)
     }
 
     /// Whether any member's copy of the registry has the nsqd, also if that member is still loading it.
     pub(super) fn remembers(&self, id: &ProducerId) -> bool {
-        let copies = self.members.iter().map(|member| &member.db);
+        let copies = self.nodes.iter().filter_map(|node| {
+            node.member
+                .db
+                .as_ref()
+                .or(node.loading.as_ref().map(|loading| &loading.db))
+        });
         copies
-            .chain([&self.registry])
+            .chain([&self.log.registry])
             .any(|db| db.lists_producer(id, self.query_context()))
     }
-}
-
-fn is_away(db: &RegistrationDb, member: MemberId) -> bool {
-    db.member(member).is_some_and(|row| row.away.is_some())
 }

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis, is_ephemeral};
-use raftlookupd_test_kit::nsqd::Topic;
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::nsqd::{Fault, Nsqd};
 use super::world::World;
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::channels::TopicRequests;
-use crate::nsqd::client::stats::TopicStats;
-use crate::nsqd::owner::{Owner, Register, SessionId};
+use crate::nsqd::client::stats::NsqdStats;
+use crate::nsqd::owner::{CommandReply, Owner, SessionId, Verdict};
 use crate::nsqd::repair::environment::Environment;
 use crate::nsqd::repair::scheduler::{PauseNote, Target};
 use crate::nsqd::repair::slow_pauses::PAUSE_TIMEOUT;
@@ -30,8 +30,8 @@ impl Environment for SimulatedEnvironment {
     type Client = SimulatedClient;
 
     fn read_owner<T>(&self, query: impl FnOnce(&Owner, Option<&RegistrationDb>) -> T) -> T {
-        let member = &self.world.state().cluster.members[self.member];
-        query(&member.owner, member.registry())
+        let member = &self.world.state().cluster.nodes[self.member].member;
+        query(&member.owner, member.db.as_ref())
     }
 
     fn read_registry<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> Option<T> {
@@ -39,28 +39,30 @@ impl Environment for SimulatedEnvironment {
     }
 
     fn is_caught_up(&self) -> bool {
-        self.world.state().cluster.members[self.member].is_caught_up()
+        self.world.state().cluster.nodes[self.member].is_caught_up()
     }
 
     fn member_and_time(&self) -> Option<(MemberId, UnixMillis)> {
         let cluster = &self.world.state().cluster;
-        let member = &cluster.members[self.member];
+        let member = &cluster.nodes[self.member].member;
         member
-            .registry()
+            .db
+            .as_ref()
             .map(|_| (member.id, cluster.now().cluster))
     }
 
-    fn register(&self, session: SessionId, topic: &str, channel: Option<&str>) {
-        let command = Register {
-            topic,
-            channel,
-            is_pipelined: true,
-        };
+    fn withhold(&self, session: SessionId, topic: &str) {
+        let member = &mut self.world.state().cluster.nodes[self.member].member;
+        member.owner.withhold(session, topic, member.db.as_ref());
+    }
+
+    fn stop_withholding(&self, session: SessionId, topic: &str) {
         self.world
             .state()
             .cluster
             .command(self.member, |owner, now, db, can_commit| {
-                owner.register(now, session, command, db, can_commit)
+                owner.stop_withholding(now, session, topic, db, can_commit);
+                CommandReply::Now(Verdict::Done)
             });
         self.world.wake();
     }
@@ -68,7 +70,7 @@ impl Environment for SimulatedEnvironment {
     async fn confirm_registry(&self, _: Duration) -> bool {
         let latency = self.world.state().latency();
         sleep(latency).await;
-        self.world.state().cluster.members[self.member].has_quorum()
+        self.world.state().cluster.nodes[self.member].has_quorum()
     }
 
     async fn save_pauses(&self, notes: Vec<PauseNote>) -> Result<(), String> {
@@ -100,13 +102,16 @@ impl Environment for SimulatedEnvironment {
         &self,
         client: &SimulatedClient,
         name: &str,
-    ) -> Result<Option<TopicStats>, NsqdError> {
-        let stats = |topic: &Topic| serde_json::from_value(topic.stats(name)).unwrap();
-        client
-            .request(format!("stats {name}"), |nsqd| {
-                Ok(nsqd.topics.get(name).map(stats))
-            })
-            .await
+    ) -> Result<NsqdStats, NsqdError> {
+        let stats = |nsqd: &mut Nsqd| {
+            let topics = Vec::from_iter(nsqd.topics.get(name).map(|topic| topic.stats(name)));
+            let mut stats: NsqdStats = serde_json::from_value(json!({ "topics": topics })).unwrap();
+            stats.max_uptime = nsqd
+                .started_at
+                .map(|at| at.elapsed() + Duration::from_secs(1));
+            Ok(stats)
+        };
+        client.request(format!("stats {name}"), stats).await
     }
 }
 

@@ -1,7 +1,8 @@
 //! Checks what must be true after a seeded history of starts, crashes, partitions, faulty nsqds and operators' changes.
 //!
-//! Two nsqds are at work throughout, with a topic that has only an ephemeral consumer there. Whatever happens to the
-//! members, these nsqds stay listed, keep their tombstone, and get no channel.
+//! Three nsqds keep running throughout, with a topic that has only an ephemeral consumer there. Whatever happens to
+//! members and links, they get no channel for it. One of them is behind a balancer that restarts. The other two stay
+//! listed, keep their tombstone, and get no channel for a second topic either, which has none.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use raftlookupd_test_kit::nsqd::Topic;
 use raftlookupd_test_kit::random::Random;
 use raftlookupd_test_kit::seeds;
 
-use super::cluster::{MEMBERS, Member};
+use super::cluster::{MEMBERS, Node};
 use super::nsqd::{Fault, producer_id};
 use super::world::{FIRST_CHANNEL, State, World};
 
@@ -24,10 +25,16 @@ const LASTING_CHANNELS: [&str; 3] = [FIRST_CHANNEL, "audit", "shipping"];
 
 const EPHEMERAL_CHANNEL: &str = "tail#ephemeral";
 
-/// The working nsqds come first. This one is connected only to the first member, and the other one to all.
+/// The working nsqds come first: one that is connected only to the first member, one that is connected to all, and one
+/// behind a balancer.
 const LONE_NSQD: usize = 0;
-const WORKING_NSQDS: usize = 2;
+const CONNECTED_NSQD: usize = 1;
+const BALANCED_NSQD: usize = 2;
+const WORKING_NSQDS: usize = 3;
 const WORKING_TOPIC: &str = "prices";
+
+/// An operator has deleted its only channel on the nsqds, so that the messages wait for a successor.
+const WAITING_TOPIC: &str = "invoices";
 
 const FAULTS: [Fault; 4] = [
     Fault::Hangs,
@@ -77,6 +84,8 @@ async fn run_history(seed: u64) {
         complete: BTreeSet::new(),
     };
     start_working_nsqds(&history.world).await;
+    let commit_delay = history.random.pick(&[0, 0, 30, 400, 900]);
+    history.world.state().cluster.commit_delay = Duration::from_millis(commit_delay);
     history.start_nsqd();
     for _ in 0..ACTIONS {
         history.act().await;
@@ -101,12 +110,16 @@ async fn start_working_nsqds(world: &World) {
     for _ in 0..WORKING_NSQDS {
         let nsqd = world.add_nsqd(Fault::None);
         world.state().nsqds[nsqd].create_topic(WORKING_TOPIC, &[EPHEMERAL_CHANNEL]);
+        if nsqd != BALANCED_NSQD {
+            world.state().nsqds[nsqd].create_topic(WAITING_TOPIC, &[]);
+        }
         reconnect(world, nsqd);
     }
     world.run_for(0).await;
     let mut state = world.state();
     let at = state.cluster.now().cluster;
     state.cluster.create(WORKING_TOPIC, "sample");
+    state.cluster.create(WAITING_TOPIC, "retired");
     state.cluster.change(Event::Tombstone {
         topic: WORKING_TOPIC.into(),
         node: "nsqd:0".into(),
@@ -116,7 +129,7 @@ async fn start_working_nsqds(world: &World) {
 }
 
 fn check_working_nsqds(state: &State) {
-    let registry = &state.cluster.registry;
+    let registry = &state.cluster.log.registry;
     let context = state.cluster.query_context();
     for nsqd in 0..WORKING_NSQDS {
         let id = producer_id(nsqd);
@@ -124,6 +137,17 @@ fn check_working_nsqds(state: &State) {
             state.nsqds[nsqd].channels(WORKING_TOPIC),
             [EPHEMERAL_CHANNEL],
             "nsqd {nsqd} was changed"
+        );
+        if nsqd == BALANCED_NSQD {
+            continue;
+        }
+        assert!(
+            state.nsqds[nsqd].channels(WAITING_TOPIC).is_empty(),
+            "nsqd {nsqd} got a channel"
+        );
+        assert!(
+            registry.lists_topic(&id, WAITING_TOPIC, context),
+            "nsqd {nsqd} was unlisted"
         );
         // A tombstone ends with the last claim, so it also shows an unlisting between two checks.
         assert!(
@@ -146,7 +170,7 @@ impl History {
         let topic = self.random.pick(&TOPICS);
         let count = world.state().nsqds.len();
         let nsqd = WORKING_NSQDS + self.random.index(count - WORKING_NSQDS);
-        match self.random.index(14) {
+        match self.random.index(15) {
             0..=2 => self.start_nsqd(),
             3 => self.create_topic_normally(nsqd, topic),
             4 if self.has_crashes => {
@@ -158,7 +182,7 @@ impl History {
             }
             4 | 5 => world.disconnect(nsqd, member),
             6 => self.reconnect_all(),
-            7 => world.state().cluster.members[member].is_cut_off ^= true,
+            7 => world.state().cluster.nodes[member].is_cut_off ^= true,
             8 => world.state().cluster.delete(topic, "retired"),
             9 => world.state().cluster.set_declared(topic, "late", true),
             10 => self.restart_nsqd(nsqd).await,
@@ -166,17 +190,19 @@ impl History {
                 world.state().nsqds[nsqd].create_channel(topic, EPHEMERAL_CHANNEL);
             }
             12 => self.break_working_connection(member).await,
+            13 => self.restart_balancer().await,
             _ => world.state().nsqds[nsqd].delete(topic, Some(EPHEMERAL_CHANNEL)),
         }
     }
 
     /// Breaks one connection of the working nsqd that has three, unless that could be its last one at a present member.
     async fn break_working_connection(&mut self, member: usize) {
-        let nsqd = LONE_NSQD + 1;
+        let nsqd = CONNECTED_NSQD;
         let recorded = self
             .world
             .state()
             .cluster
+            .log
             .registry
             .members_of(&producer_id(nsqd));
         if recorded.len() == MEMBERS
@@ -184,14 +210,20 @@ impl History {
                 .world
                 .state()
                 .cluster
-                .members
+                .nodes
                 .iter()
-                .all(Member::has_quorum)
+                .all(Node::has_quorum)
         {
             self.world.disconnect(nsqd, member);
             self.world.run_for(self.random.between(0, 500)).await;
             self.world.reconnect_to(nsqd, member);
         }
+    }
+
+    async fn restart_balancer(&mut self) {
+        (0..MEMBERS).for_each(|member| self.world.disconnect(BALANCED_NSQD, member));
+        self.world.run_for(self.random.between(0, 2_000)).await;
+        reconnect(&self.world, BALANCED_NSQD);
     }
 
     fn note_interrupted_repairs(&mut self) {
@@ -217,7 +249,7 @@ impl History {
         world.run_for(0).await;
         self.note_interrupted_repairs();
         let mut state = world.state();
-        state.nsqds[nsqd].restarts += 1;
+        state.nsqds[nsqd].restart();
         if self.random.percent_chance(50) {
             for topic in state.nsqds[nsqd].topics.values_mut() {
                 *topic = Topic::default();
@@ -263,7 +295,7 @@ impl History {
     }
 
     fn recover(&self, includes_nsqds: bool) {
-        for member in &mut self.world.state().cluster.members {
+        for member in &mut self.world.state().cluster.nodes {
             member.is_cut_off = false;
         }
         if includes_nsqds {
@@ -301,7 +333,7 @@ impl History {
                     self.paused_by_operator.contains(&key),
                     "{context}"
                 );
-                let registry = &state.cluster.registry;
+                let registry = &state.cluster.log.registry;
                 for channel in registry.channels(name).unwrap() {
                     assert!(
                         !registry.is_declared(name, channel)

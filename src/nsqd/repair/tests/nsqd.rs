@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::values::ProducerId;
 use raftlookupd_test_kit::nsqd::Topic;
+use tokio::time::Instant;
 
 use super::cluster::MEMBERS;
 use crate::nsqd::client::NsqdError;
@@ -36,6 +37,8 @@ pub(super) struct Nsqd {
     pub(super) requests: Vec<String>,
     /// A restart breaks the members' connections.
     pub(super) restarts: u32,
+    /// `None` if its statistics do not say.
+    pub(super) started_at: Option<Instant>,
     pub(super) sessions: [Option<SessionId>; MEMBERS],
     pub(super) commands: VecDeque<Command>,
     pub(super) next_ping_at: Duration,
@@ -48,6 +51,11 @@ pub(super) enum Command {
 }
 
 impl Nsqd {
+    pub(super) fn restart(&mut self) {
+        self.restarts += 1;
+        self.started_at = Some(Instant::now());
+    }
+
     /// Creates a topic with these channels at once, as nsqd does if it can ask its lookupds.
     pub(super) fn create_topic(&mut self, topic: &str, channels: &[&str]) {
         self.topics.entry(topic.into()).or_default();

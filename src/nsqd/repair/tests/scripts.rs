@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftlookupd_raft::storage::event::Event;
 
 use super::cluster::MEMBERS;
-use super::nsqd::{Fault, producer_id};
+use super::nsqd::{Command, Fault, producer_id};
 use super::world::{MAX_VISITS, World};
 
 const REGISTRY: &str = "orders/billing! orders/shipping";
@@ -26,8 +26,8 @@ fn take_requests(world: &World, nsqd: usize) -> String {
 /// The number of an nsqd's channels that the first member has recorded.
 fn registered_channels(world: &World, nsqd: usize) -> usize {
     let cluster = &world.state().cluster;
-    let claims = cluster.registry.recorded_claims_after(
-        cluster.members[0].id,
+    let claims = cluster.log.registry.recorded_claims_after(
+        cluster.nodes[0].member.id,
         &producer_id(nsqd),
         None,
         usize::MAX,
@@ -68,7 +68,6 @@ async fn a_topic_is_listed_only_once_it_has_its_channels() {
 async fn an_nsqd_that_needs_nothing_is_only_checked_and_not_at_once() {
     let world = World::start(0, REGISTRY);
     let nsqd = start_bare_nsqd(&world, Fault::None);
-    world.state().nsqds[nsqd].create_channel("orders", "tail#ephemeral");
     world.state().nsqds[nsqd].create_topic("unknown", &[]);
     world.run_for(100).await;
     assert!(
@@ -76,7 +75,7 @@ async fn an_nsqd_that_needs_nothing_is_only_checked_and_not_at_once() {
     );
     world.state().nsqds[nsqd].create_channel("orders", "billing");
     world.run_for(29_000).await;
-    assert_eq!(registered_channels(&world, nsqd), 2);
+    assert_eq!(registered_channels(&world, nsqd), 1);
     assert_eq!(take_requests(&world, nsqd), "");
     world.state().nsqds[nsqd].fault = Fault::Hangs;
     world.run_for(7_000).await;
@@ -95,7 +94,7 @@ async fn a_single_channel_needs_no_pause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_topic_that_is_given_up_is_passed_on_only_if_its_name_may_be_new() {
+async fn a_topic_that_is_given_up_is_created_only_if_its_name_may_be_new() {
     for (load_time, is_created) in [(Duration::ZERO, false), (Duration::from_secs(2), true)] {
         let world = World::start(0, REGISTRY);
         let delete = || {
@@ -115,7 +114,13 @@ async fn a_topic_that_is_given_up_is_passed_on_only_if_its_name_may_be_new() {
         world.state().nsqds[nsqd].delete("orders", None);
         world.run_for(5_000).await;
         assert_eq!(
-            world.state().cluster.registry.channels("orders").is_some(),
+            world
+                .state()
+                .cluster
+                .log
+                .registry
+                .channels("orders")
+                .is_some(),
             is_created
         );
         assert!(!world.state().is_listed(0, nsqd, "orders"));
@@ -130,7 +135,7 @@ async fn an_old_registry_is_used_only_if_no_current_member_repairs_first() {
         (false, ["billing", "retired"]),
     ] {
         let world = World::start(0, "orders/billing orders/retired");
-        world.state().cluster.members[0].is_cut_off = true;
+        world.state().cluster.nodes[0].is_cut_off = true;
         world.state().cluster.delete("orders", "retired");
         world.state().cluster.create("orders", "shipping");
         let nsqd = start_bare_nsqd(&world, Fault::None);
@@ -336,13 +341,13 @@ async fn a_disk_that_hangs_only_delays_a_repair() {
 #[tokio::test(start_paused = true)]
 async fn a_gap_is_closed_only_with_a_quorum_and_only_for_a_declared_channel() {
     let world = World::start(0, "orders/billing! orders/audit! orders/sample");
-    world.state().cluster.members[0].is_cut_off = true;
+    world.state().cluster.nodes[0].is_cut_off = true;
     let nsqd = world.add_nsqd(Fault::None);
     world.state().nsqds[nsqd].create_topic("orders", &["billing"]);
     world.connect_to(nsqd, 0);
     world.run_for(10_000).await;
     assert_eq!(world.state().nsqds[nsqd].channels("orders"), ["billing"]);
-    world.state().cluster.members[0].is_cut_off = false;
+    world.state().cluster.nodes[0].is_cut_off = false;
     world.run_for(3_000).await;
     assert_eq!(
         world.state().nsqds[nsqd].channels("orders"),
@@ -402,35 +407,136 @@ async fn a_channel_that_is_deleted_at_any_moment_of_a_repair_is_not_requested_af
 
 #[tokio::test(start_paused = true)]
 async fn one_session_cannot_have_more_than_its_share_withheld() {
-    let world = World::start(0, REGISTRY);
-    world.state().has_consumers = false;
-    let nsqd = start_bare_nsqd(&world, Fault::None);
-    for number in 1..10_000 {
-        world.state().nsqds[nsqd].create_channel("orders", &format!("c{number}#ephemeral"));
+    let world = World::start(0, "");
+    world.restart_member(0, Duration::from_secs(60)).await;
+    let nsqd = world.add_nsqd(Fault::None);
+    world.connect_to(nsqd, 0);
+    for number in 0..10_000 {
+        world.state().nsqds[nsqd].create_topic(&format!("t{number}"), &[]);
     }
+    world.state().nsqds[nsqd].create_topic("last", &[]);
     world.run_for(20).await;
     assert_eq!(world.repair(0).counts().withheld, 10_000);
-    world.state().nsqds[nsqd].create_channel("orders", "last#ephemeral");
-    world.run_for(20).await;
-    assert_eq!(world.repair(0).counts().withheld, 0);
-    assert_eq!(registered_channels(&world, nsqd), 10_000);
+    assert!(world.state().is_listed(0, nsqd, "last"));
+}
+
+/// Starts an nsqd that is listed for a topic without channels, for which the registry then learns of some.
+async fn start_waiting_nsqd(world: &World) -> usize {
+    world.state().has_consumers = false;
+    let nsqd = start_bare_nsqd(world, Fault::None);
+    world.run_for(5_000).await;
+    for channel in ["billing", "shipping"] {
+        world.state().cluster.create("orders", channel);
+    }
+    nsqd
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listed_nsqd_that_returns_without_its_channels_stays_listed_and_gets_them() {
+async fn a_listed_nsqd_stays_listed_and_gets_channels_only_if_it_has_restarted() {
     for load_time in [Duration::ZERO, Duration::from_secs(1)] {
-        let world = World::start(0, REGISTRY);
-        world.state().has_consumers = false;
-        let nsqd = start_bare_nsqd(&world, Fault::None);
-        world.run_for(1_000).await;
-        world.state().invariant = |state| assert!(state.is_listed(1, 0, "orders"));
-        world.restart_member(0, load_time).await;
-        world.state().nsqds[nsqd].topics.clear();
-        world.state().nsqds[nsqd].create_topic("orders", &[]);
+        for (restarts, reports_uptime) in [(true, true), (false, true), (true, false)] {
+            let world = World::start(0, "");
+            let nsqd = start_waiting_nsqd(&world).await;
+            world.state().invariant = |state| assert!(state.is_listed(1, 0, "orders"));
+            world.restart_member(0, load_time).await;
+            if restarts {
+                world.state().nsqds[nsqd].restart();
+            }
+            world.state().nsqds[nsqd]
+                .started_at
+                .take_if(|_| !reports_uptime);
+            world.reconnect_to(nsqd, 0);
+            world.run_for(3_000).await;
+            if restarts && reports_uptime {
+                assert_no_message_is_missed(&world, nsqd);
+            } else {
+                assert_eq!(take_requests(&world, nsqd), "info, stats orders");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_cannot_commit_a_disconnect_withholds_the_successor_and_tells_it_from_a_reconnect()
+ {
+    for restarts in [true, false] {
+        let world = World::start(0, "");
+        let nsqd = start_waiting_nsqd(&world).await;
+        world.state().cluster.nodes[0].is_cut_off = true;
+        world.disconnect(nsqd, 0);
+        if restarts {
+            world.state().nsqds[nsqd].restart();
+        }
         world.reconnect_to(nsqd, 0);
         world.run_for(3_000).await;
+        assert!(!world.state().is_listed(0, nsqd, "orders"));
+        world.run_for(1_000).await;
+        let state = world.state();
+        assert!(state.is_listed(0, nsqd, "orders"));
+        assert_eq!(
+            state.nsqds[nsqd].channels("orders").len(),
+            if restarts { 2 } else { 0 }
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_in_a_waiting_topic_brings_only_declared_channels_even_after_a_crash() {
+    for millis in (2_000..3_400).step_by(35) {
+        let world = World::start(millis, "");
+        let nsqd = start_waiting_nsqd(&world).await;
+        for channel in ["audit", "billing"] {
+            world.state().cluster.set_declared("orders", channel, true);
+        }
+        world.run_for(millis).await;
+        world.restart_member(0, Duration::from_millis(500)).await;
+        world.run_for(1_500).await;
+        world.reconnect_to(nsqd, 0);
+        world.run_for(5_000).await;
+        assert_eq!(
+            world.state().nsqds[nsqd].channels("orders"),
+            ["audit", "billing"]
+        );
         assert_no_message_is_missed(&world, nsqd);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_withheld_topic_stays_deleted_unless_its_register_may_be_newer() {
+    for is_member_behind in [false, true] {
+        let world = World::start(0, REGISTRY);
+        let nsqd = start_bare_nsqd(&world, Fault::Hangs);
+        world.run_for(1_000).await;
+        world.state().cluster.nodes[0].is_cut_off = is_member_behind;
+        let topic = "orders".into();
+        world.state().cluster.change(Event::DeleteTopic { topic });
+        world.state().cluster.nodes[0].is_cut_off = false;
+        world.run_for(10_000).await;
+        assert_eq!(world.state().is_listed(0, nsqd, "orders"), is_member_behind);
+        assert_eq!(world.repair(0).counts().withheld, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_leaves_the_withheld_topics_with_similar_names() {
+    let world = World::start(0, "orders/billing order/billing orders2/billing");
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(100).await;
+    for topic in ["order", "orders2"].map(String::from) {
+        world.state().cluster.change(Event::DeleteTopic { topic });
+    }
+    world.run_for(1_000).await;
+    assert!(world.state().is_listed(0, nsqd, "orders"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_withheld_topic_is_served_once_a_snapshot_has_closed_its_session() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    world.run_for(100).await;
+    assert!(!world.state().is_listed(0, nsqd, "orders"));
+    world.install_snapshot(0);
+    assert!(world.state().is_listed(0, nsqd, "orders"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -445,15 +551,18 @@ async fn a_topic_that_returns_before_its_unregister_is_committed_is_withheld() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_topic_gets_all_channels_although_an_ephemeral_consumer_was_first() {
+async fn a_topic_with_an_ephemeral_channel_is_listed_at_once_and_gets_only_declared_channels() {
     let world = World::start(0, REGISTRY);
     let nsqd = world.add_nsqd(Fault::None);
+    world.state().has_consumers = false;
     world.state().nsqds[nsqd].create_topic("orders", &["tail#ephemeral"]);
     world.connect(nsqd);
-    world.run_for(1_000).await;
+    world.run_for(0).await;
+    assert!(world.state().is_listed(0, nsqd, "orders"));
+    world.run_for(5_000).await;
     assert_eq!(
         world.state().nsqds[nsqd].channels("orders"),
-        ["billing", "shipping", "tail#ephemeral"]
+        ["billing", "tail#ephemeral"]
     );
 }
 
@@ -538,7 +647,7 @@ async fn each_channel_of_a_gap_needs_a_quorum_and_a_declaration_of_its_own() {
         world.state().nsqds[nsqd].create_topic("orders", &["billing"]);
         world.connect_to(nsqd, 0);
         world.run_for(15_000).await;
-        world.state().cluster.members[0].is_cut_off = loses_quorum;
+        world.state().cluster.nodes[0].is_cut_off = loses_quorum;
         world
             .state()
             .cluster
@@ -556,27 +665,27 @@ async fn a_topic_whose_nsqd_restarts_during_its_pause_gets_no_early_unpause() {
     let world = World::start(0, REGISTRY);
     let nsqd = start_bare_nsqd(&world, Fault::WritesMetadata(2));
     world.run_for(1_000).await;
-    world.state().nsqds[nsqd].restarts += 1;
+    world.state().nsqds[nsqd].restart();
     world.run_for(10_000).await;
     assert_eq!(take_requests(&world, nsqd).matches("unpause").count(), 1);
     assert_no_message_is_missed(&world, nsqd);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ping_unlists_no_topic_that_is_withheld_from_another_session_of_its_address() {
+async fn another_session_of_its_address_does_not_unlist_a_withheld_topic() {
     let world = World::start(0, "");
     let nsqd = start_bare_nsqd(&world, Fault::None);
     world.run_for(1_000).await;
+    world.state().invariant = |state| assert!(state.is_listed(1, 0, "orders"));
     world.restart_member(0, Duration::from_millis(150)).await;
     world.reconnect_to(nsqd, 0);
-    // The first session stays open, and the second has no topics.
-    world.state().nsqds[nsqd].sessions[0] = None;
-    let topics = std::mem::take(&mut world.state().nsqds[nsqd].topics);
-    world.reconnect_to(nsqd, 0);
-    world.state().nsqds[nsqd].topics = topics;
-    for millis in 0..1_000 {
-        world.state().cluster.replicate();
-        assert!(world.state().is_listed(1, nsqd, "orders"), "{millis} ms");
-        tokio::time::sleep(Duration::from_millis(1)).await;
+    world.impersonate(
+        nsqd,
+        0,
+        &[Command::Ping, Command::Unregister("orders".into(), None)],
+    );
+    for _ in 0..100 {
+        world.run_for(10).await;
     }
+    assert_eq!(world.repair(0).counts().withheld, 0);
 }

@@ -13,13 +13,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
 use super::cluster::{Cluster, MEMBERS};
+use super::driver::member::register;
 use super::environment::SimulatedEnvironment;
 use super::nsqd::{Command, Fault, Nsqd, producer_id};
 use crate::config::NsqdAck;
 use crate::metrics::Metrics;
 use crate::nsqd::owner::ClosedBy;
 use crate::nsqd::repair::ChannelRepair;
-use crate::nsqd::repair::environment::Environment;
 use crate::nsqd::repair::scheduler::{PauseNote, Target};
 
 pub(super) const MAX_VISITS: usize = 8;
@@ -135,12 +135,20 @@ impl World {
         }
     }
 
+    /// Gives a member a snapshot. It closes its sessions, which their nsqds notice later.
+    pub(super) fn install_snapshot(&self, member: usize) {
+        self.state().cluster.install_snapshot(member);
+        let count = self.state().nsqds.len();
+        (0..count).for_each(|nsqd| self.disconnect(nsqd, member));
+    }
+
     pub(super) fn add_nsqd(&self, fault: Fault) -> usize {
         let mut state = self.state();
         let next_ping_at = state.cluster.now().monotonic + PING_INTERVAL;
         state.nsqds.push(Nsqd {
             fault,
             next_ping_at,
+            started_at: Some(Instant::now()),
             ..Nsqd::default()
         });
         state.nsqds.len() - 1
@@ -152,12 +160,20 @@ impl World {
     }
 
     pub(super) fn connect_to(&self, nsqd: usize, member: usize) {
+        if self.state().nsqds[nsqd].sessions[member].is_some() {
+            return;
+        }
+        self.identify(nsqd, member);
+        let greeting = self.state().nsqds[nsqd].greeting();
+        for command in greeting {
+            self.send(nsqd, member, &command);
+        }
+    }
+
+    fn identify(&self, nsqd: usize, member: usize) {
         let mut state = self.state();
         let State { nsqds, cluster, .. } = &mut *state;
         let session = &mut nsqds[nsqd].sessions[member];
-        if session.is_some() {
-            return;
-        }
         let target = Target::new(&producer_id(nsqd), &PeerInfo::default(), REMOTE_ADDRESS);
         cluster.command(member, |owner, now, db, can_commit| {
             let (opened, reply) = owner.identify(
@@ -172,12 +188,8 @@ impl World {
             reply
         });
         let session = session.unwrap();
-        let greeting = nsqds[nsqd].greeting();
         drop(state);
         self.repair(member).open(session, target);
-        for command in greeting {
-            self.send(nsqd, member, &command);
-        }
     }
 
     /// nsqd reconnects when it has a PING to send, so that PING directly follows the names.
@@ -198,6 +210,16 @@ impl World {
             });
     }
 
+    /// Opens another session with the address of an nsqd, and sends these commands. The nsqd's own session stays.
+    pub(super) fn impersonate(&self, nsqd: usize, member: usize, commands: &[Command]) {
+        let own_session = self.state().nsqds[nsqd].sessions[member].take();
+        self.identify(nsqd, member);
+        for command in commands {
+            self.send(nsqd, member, command);
+        }
+        self.state().nsqds[nsqd].sessions[member] = own_session;
+    }
+
     /// Handles a command as a member's connection does.
     fn send(&self, nsqd: usize, member: usize, command: &Command) {
         let Some(session) = self.state().nsqds[nsqd].sessions[member] else {
@@ -207,9 +229,17 @@ impl World {
         match command {
             Command::Register(topic, channel) => {
                 if !repair.withholds(session, topic, channel.as_deref()) {
-                    repair
-                        .environment
-                        .register(session, topic, channel.as_deref());
+                    self.state()
+                        .cluster
+                        .command(member, |owner, now, db, can_commit| {
+                            owner.register(
+                                now,
+                                session,
+                                register(topic, channel.as_deref()),
+                                db,
+                                can_commit,
+                            )
+                        });
                 }
             }
             Command::Unregister(topic, channel) => {
@@ -220,7 +250,6 @@ impl World {
                         owner.unregister(now, session, topic, channel.as_deref(), db, can_commit)
                     });
             }
-            Command::Ping if repair.withholds_ping(session) => {}
             Command::Ping => {
                 self.state()
                     .cluster
@@ -254,7 +283,8 @@ impl World {
             if Instant::now() >= end {
                 return;
             }
-            let next_step_at = end.min(self.state().next_tick_at);
+            let next_commit_at = self.state().cluster.next_commit_at().unwrap_or(end);
+            let next_step_at = end.min(next_commit_at).min(self.state().next_tick_at);
             let _ = timeout_at(next_step_at, self.changed.notified()).await;
         }
     }
@@ -285,7 +315,7 @@ impl State {
         }
         for (repair, task) in self.processes.iter().flatten() {
             assert!(!task.is_finished(), "a member has broken a rule");
-            assert!(repair.counts().visits <= MAX_VISITS);
+            assert!(repair.scheduler.lock().counts(0).visits <= MAX_VISITS);
         }
     }
 
@@ -298,6 +328,7 @@ impl State {
                     && !topic.channels.contains_key(FIRST_CHANNEL)
                     && self
                         .cluster
+                        .log
                         .registry
                         .shared_key(name, Some(FIRST_CHANNEL))
                         .is_some()

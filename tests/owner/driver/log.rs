@@ -1,13 +1,13 @@
 //! Models the replicated log and the resulting registry.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 
 pub struct Log {
-    entries: Vec<Rc<Proposal>>,
+    entries: Vec<Arc<Proposal>>,
     /// The registry's hash after each entry.
     hashes: Vec<u128>,
     /// The registry with all entries applied.
@@ -35,7 +35,7 @@ impl Log {
         self.entries.len()
     }
 
-    pub fn entry(&self, index: usize) -> Rc<Proposal> {
+    pub fn entry(&self, index: usize) -> Arc<Proposal> {
         self.entries[index].clone()
     }
 
@@ -47,7 +47,7 @@ impl Log {
         }
     }
 
-    pub fn commit(&mut self, entry: Rc<Proposal>) -> Vec<BatchResult> {
+    pub fn commit(&mut self, entry: Arc<Proposal>) -> Vec<BatchResult> {
         let applied = self.registry.apply(&entry).expect("the registry is usable");
         self.hashes.push(self.registry.state_hash());
         self.entries.push(entry);
@@ -72,15 +72,15 @@ pub fn is_new(db: &RegistrationDb, batch: &MemberBatch) -> bool {
     })
 }
 
-pub fn entry_of(batches: Vec<MemberBatch>) -> Rc<Proposal> {
-    Rc::new(Proposal {
+pub fn entry_of(batches: Vec<MemberBatch>) -> Arc<Proposal> {
+    Arc::new(Proposal {
         batches,
         leader_events: Vec::new(),
     })
 }
 
-pub fn leader_entry(leader_events: Vec<Event>) -> Rc<Proposal> {
-    Rc::new(Proposal {
+pub fn leader_entry(leader_events: Vec<Event>) -> Arc<Proposal> {
+    Arc::new(Proposal {
         batches: Vec::new(),
         leader_events,
     })

@@ -10,7 +10,7 @@ use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
 
-use crate::log::entry_of;
+use super::log::entry_of;
 
 pub const BATCH_BUDGET: BatchBudget = BatchBudget {
     first_position: 0,

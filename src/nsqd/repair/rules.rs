@@ -1,0 +1,148 @@
+//! Decides whether a REGISTER is withheld, and which channels a topic gets.
+//!
+//! Messages wait only in a topic without any channel, and its first channel takes them all. So only such a topic is
+//! withheld, and only such a topic gets channels that nobody has declared.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::environment::Environment;
+use super::registry::may_have_durable_channel;
+use super::scheduler::{Origin, Task};
+use crate::nsqd::client::channels::ChannelPlan;
+use crate::nsqd::client::stats::TopicStats;
+use crate::nsqd::owner::{Listing, SessionId};
+
+/// Two clocks that are both adjusted may differ in speed by one part in this many.
+const MAX_CLOCK_DRIFT_DIVISOR: u32 = 50;
+
+/// What happens to a REGISTER.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// It takes effect, and the topic needs no visit.
+    Pass,
+    /// It takes effect, and the topic is visited later.
+    PassAndVisit(Origin),
+    /// It takes effect only after the visit.
+    Withhold(Origin),
+    /// It takes effect, although the topic may need a repair.
+    OverLimit,
+}
+
+/// What the scheduler knows about the nsqd that has sent a REGISTER.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NsqdState {
+    pub(super) is_failing: bool,
+    /// Whether another of its topics may wait for a visit.
+    pub(super) has_room: bool,
+}
+
+/// Decides whether a session's REGISTER is withheld.
+pub(super) fn decide_register(
+    environment: &impl Environment,
+    session: SessionId,
+    nsqd: NsqdState,
+    topic: &str,
+    channel: Option<&str>,
+) -> Decision {
+    if channel.is_some() {
+        // The topic has a channel, so no messages wait there. An ephemeral channel takes them too.
+        return Decision::Pass;
+    }
+    let is_caught_up = environment.is_caught_up();
+    if is_caught_up
+        && environment.read_registry(|db| may_have_durable_channel(db, topic)) == Some(false)
+    {
+        // There is no channel that could miss the messages.
+        return Decision::Pass;
+    }
+    let listing = environment.read_owner(|owner, db| owner.listing(session, topic, db));
+    let origin = match listing {
+        // nsqd repeats its REGISTERs when it starts. The first one has decided.
+        Listing::Registered => return Decision::Pass,
+        // The nsqd has either reconnected, or lost its disk. Only the visit can tell which.
+        Listing::Listed | Listing::Disconnected => Origin::Listed,
+        // The nsqd has created the topic, perhaps before it could ask for the channels.
+        Listing::Unregistered | Listing::Unlisted if is_caught_up => Origin::New,
+        // The registry may yet turn out to list the nsqd.
+        Listing::Unregistered | Listing::Unlisted => Origin::Unknown,
+    };
+    if !nsqd.has_room {
+        // An unrepaired topic is better than one that is never listed.
+        Decision::OverLimit
+    } else if listing == Listing::Listed {
+        // Consumers know the nsqd already, and a reconnect must not change its listing.
+        Decision::PassAndVisit(origin)
+    } else if nsqd.is_failing {
+        // The visit would probably fail too, and only delay the listing.
+        Decision::PassAndVisit(origin)
+    } else {
+        Decision::Withhold(origin)
+    }
+}
+
+/// The channels of a topic in the registry.
+#[derive(Debug)]
+pub(super) struct RegistryChannels {
+    /// All durable ones.
+    pub(super) listed: BTreeSet<String>,
+    /// The declared ones that the nsqd lacks. Unless a pause is resumed, a quorum has just confirmed them.
+    pub(super) gap: BTreeSet<String>,
+}
+
+/// Decides which channels a topic gets. Also returns whether they include undeclared ones. `is_new` says whether the
+/// topic is new on its nsqd, or the nsqd [has restarted](has_restarted) since it was listed for the topic.
+pub(super) fn plan_channels(
+    task: &Task,
+    is_new: bool,
+    stats: &TopicStats,
+    channels: &RegistryChannels,
+) -> (ChannelPlan, bool) {
+    let RegistryChannels { listed, gap } = channels;
+    let is_resumed = task.has_pause_note && stats.paused;
+    let gets_undeclared = if is_resumed {
+        // An earlier plan has kept the messages waiting, and is completed as it began.
+        task.paused_for_undeclared
+    } else {
+        // The nsqd would have got them all if it had asked. Any other topic may lack a channel on purpose: an operator
+        // deletes the last one so that the messages wait for its successor.
+        (is_new || task.paused_for_undeclared) && stats.channels.is_empty()
+    };
+    let wanted = if gets_undeclared { listed } else { gap };
+    let plan = if is_resumed {
+        ChannelPlan::resuming(stats, wanted)
+    } else {
+        ChannelPlan::new(stats, wanted, wanted)
+    };
+    (plan, gets_undeclared)
+}
+
+/// Whether an nsqd's process is certainly newer than its listing, so that it may have lost its disk. Each duration is
+/// measured on one clock, because the nsqd's may be hours off.
+pub(super) fn has_restarted(max_uptime: Option<Duration>, listed_for: Duration) -> bool {
+    max_uptime.is_some_and(|uptime| uptime < listed_for - listed_for / MAX_CLOCK_DRIFT_DIVISOR)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_process_that_is_clearly_newer_than_its_listing_has_restarted() {
+        for (uptime, listed_for, expected) in [
+            (Some(16), 20, true),
+            (Some(20), 20, false),
+            (Some(21), 20, false),
+            (Some(86_000), 86_400, false),
+            (Some(3_600), 86_400, true),
+            (Some(0), 0, false),
+            (None, 86_400, false),
+        ] {
+            let found = has_restarted(
+                uptime.map(Duration::from_secs),
+                Duration::from_secs(listed_for),
+            );
+            assert_eq!(found, expected, "{uptime:?} {listed_for}");
+        }
+    }
+}
