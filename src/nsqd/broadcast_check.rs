@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlookupd_raft::health::CommonSetting;
 
 /// An nsqd that sends nothing for this long after a response has reported the topics of its start.
@@ -29,6 +30,7 @@ pub(crate) struct BroadcastCheck {
     has_warned: AtomicBool,
     /// Members before 0.9.0 do not report whether they were asked.
     has_older_peer: AtomicBool,
+    peer_silent_at: Mutex<Option<Instant>>,
 }
 
 impl BroadcastCheck {
@@ -45,8 +47,11 @@ impl BroadcastCheck {
             .any(|flag| flag.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn on_channels_request(&self, user_agent: &[u8]) {
-        if user_agent.starts_with(NSQD_USER_AGENT) {
+    /// nsqadmin has the same user agent as nsqd, but uses the address that it was configured with.
+    pub(crate) fn on_channels_request(&self, user_agent: &[u8], host: &[u8]) {
+        if user_agent.starts_with(NSQD_USER_AGENT)
+            && host.eq_ignore_ascii_case(self.address.as_bytes())
+        {
             self.was_asked.store(true, Ordering::Relaxed);
         }
     }
@@ -80,6 +85,15 @@ impl BroadcastCheck {
         );
         self.has_older_peer
             .store(reports().any(|report| report.is_none()), Ordering::Relaxed);
+    }
+
+    /// Records that another member does not respond.
+    pub(crate) fn on_silent_peer(&self, now: Instant) {
+        *self.peer_silent_at.lock() = Some(now);
+    }
+
+    pub(super) fn peer_silent_at(&self) -> Option<Instant> {
+        *self.peer_silent_at.lock()
     }
 
     pub(super) fn warn_once(&self) {
@@ -117,9 +131,12 @@ impl CreationDetector {
     }
 
     /// Returns whether a request for channels should have arrived by now.
-    pub(super) fn on_ping(&mut self, now: Instant) -> bool {
-        if !std::mem::replace(&mut self.has_pinged, true) && !self.follows_pause(now) {
-            // nsqd reconnects when it has a PING to send, so all commands until now were its greeting.
+    pub(super) fn on_ping(&mut self, now: Instant, peer_silent_at: Option<Instant>) -> bool {
+        // nsqd asks nobody until it has greeted all its lookupds, and one that hangs makes that look like a pause.
+        let may_have_been_held_up = peer_silent_at >= self.created_at;
+        // nsqd reconnects when it has a PING to send, so a PING without a pause ends a greeting too.
+        let may_have_greeted = may_have_been_held_up || !self.follows_pause(now);
+        if !std::mem::replace(&mut self.has_pinged, true) && may_have_greeted {
             self.created_at = None;
         }
         self.created_at
@@ -158,11 +175,28 @@ mod tests {
                 detector.on_response(now);
             }
             assert_eq!(
-                detector.on_ping(start + Duration::from_secs(15)),
+                detector.on_ping(start + Duration::from_secs(15), None),
                 expected,
                 "{topics:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_silent_member_excuses_only_the_topics_before_the_first_ping() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let created_at_two = || {
+            let mut detector = CreationDetector::default();
+            detector.on_response(start);
+            detector.on_topic(at(2), true);
+            detector
+        };
+        assert!(created_at_two().on_ping(at(15), Some(at(1))));
+        let mut detector = created_at_two();
+        assert!(!detector.on_ping(at(15), Some(at(5))));
+        detector.on_topic(at(20), true);
+        assert!(detector.on_ping(at(30), Some(at(29))));
     }
 
     #[test]
@@ -181,9 +215,12 @@ mod tests {
             })
         };
         assert_eq!(may_warn(true), [false; 3]);
-        checks[2].on_channels_request(b"curl/8.0");
+        checks[2].on_channels_request(b"curl/8.0", b"shared:4161");
+        for host in ["127.0.0.1:4161", "shared:416", "shared:41611", ""] {
+            checks[2].on_channels_request(b"Go-http-client/1.1", host.as_bytes());
+        }
         assert_eq!(may_warn(false), [true; 3]);
-        checks[2].on_channels_request(b"Go-http-client/1.1");
+        checks[2].on_channels_request(b"Go-http-client/1.1", b"shared:4161");
         assert_eq!(may_warn(false), [true, false, false]);
     }
 }

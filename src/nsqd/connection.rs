@@ -308,7 +308,11 @@ impl Connection {
                 });
                 self.creations.on_topic(Instant::now(), is_new);
             }
-            Action::Ping if self.creations.on_ping(Instant::now()) => {
+            Action::Ping
+                if self
+                    .creations
+                    .on_ping(Instant::now(), state.broadcast_check.peer_silent_at()) =>
+            {
                 state.broadcast_check.warn_once();
             }
             _ => {}

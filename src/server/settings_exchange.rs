@@ -2,7 +2,7 @@
 //! and logs when their security settings differ.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::health::CommonSetting;
@@ -76,6 +76,9 @@ impl SettingsExchange {
             self.publish(&node);
             let members = node.settings_by_member();
             self.broadcast_check.on_reports(&members);
+            if node.settings_by_running_member().len() < members.len() {
+                self.broadcast_check.on_silent_peer(Instant::now());
+            }
             let warnings = compare(&members).warnings;
             for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
                 tracing::warn!("{warning}");
