@@ -373,6 +373,7 @@ fn connection_limiter(
             .max_connections_per_client
             .map(|limit| limit.try_into().unwrap_or(usize::MAX)),
         allowlist: allowed.clone(),
+        has_idle_connections: name == "HTTP",
     })
 }
 

@@ -205,7 +205,7 @@ pub struct Config {
     #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_bytes)]
     pub(crate) max_memory_bytes: Option<u64>,
     /// maximum number of connections per client to each of the TCP and HTTP ports (default: no limit; when a port is
-    /// full, each new client displaces a connection of the client that has the most)
+    /// full, an idle connection makes room, or else one of the client that has the most)
     #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_count)]
     pub(crate) max_connections_per_client: Option<u64>,
     /// maximum number of HTTP requests per second per client; excess requests get status 429 (default: no limit)

@@ -1,11 +1,13 @@
 //! Serves one HTTP connection with hyper. Adds a write timeout, and a lingering close so that the last response
 //! arrives.
 
+mod activity;
 pub(super) mod client;
 mod uri_escape;
 
 use std::convert::Infallible;
 use std::error::Error;
+use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice, Read};
 use std::net::{Shutdown, SocketAddr};
 use std::pin::{Pin, pin};
@@ -30,6 +32,7 @@ use crate::http::HttpInterface;
 use crate::metrics::Metrics;
 use crate::net::accept::ConnectionPermit;
 use crate::security::socket::{ClientTlsAcceptor, is_from_this_machine};
+use activity::Activity;
 use client::{ClientSocket, WriteStall};
 use uri_escape::{EscapingStream, RequestLengths};
 
@@ -67,11 +70,11 @@ pub(super) async fn serve(
     let metrics = interface.state.metrics.clone();
     let client = ClientSocket::new(&socket, remote, stop.clone());
     let stream = ClientStream::new(socket, client.stall().clone());
-    let permit_ref = &permit;
+    let activity = &Activity::new(&permit, client.stall().clone());
     let lengths = RequestLengths::default();
     let service_lengths = lengths.clone();
     let service = service_fn(move |request: Request<Incoming>| {
-        permit_ref.mark_used();
+        let in_progress = activity.begin_request();
         let lengths = service_lengths.clone();
         let has_large_head = lengths.head() > MAX_KEEP_ALIVE_HEAD_BYTES;
         let request = request.map(|body| lengths.track(body));
@@ -83,11 +86,19 @@ pub(super) async fn serve(
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
-            Ok::<_, Infallible>(response)
+            Ok::<_, Infallible>(response.map(|body| in_progress.until_end_of(body)))
         }
     });
     let ended = match tls {
-        None => serve_stream(EscapingStream::new(stream, lengths), service, &permit, stop).await,
+        None => {
+            serve_stream(
+                EscapingStream::new(stream, lengths),
+                service,
+                activity,
+                stop,
+            )
+            .await
+        }
         Some(acceptor) => {
             let accepted = tokio::select! {
                 accepted = acceptor.accept(stream, is_local) => accepted,
@@ -97,7 +108,7 @@ pub(super) async fn serve(
             match accepted {
                 Ok(stream) => {
                     let stream = EscapingStream::new(stream, lengths);
-                    serve_stream(stream, service, &permit, stop).await
+                    serve_stream(stream, service, activity, stop).await
                 }
                 Err(error) => {
                     tracing::info!(%remote, %error, "refused an HTTPS client");
@@ -124,7 +135,7 @@ fn log_connection_error(remote: SocketAddr, error: &hyper::Error, metrics: &Metr
 async fn serve_stream<I, S, B>(
     stream: I,
     service: S,
-    permit: &ConnectionPermit,
+    activity: &Activity<'_>,
     stop: CancellationToken,
 ) -> Option<hyper::Result<()>>
 where
@@ -144,11 +155,19 @@ where
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
+    let served = poll_fn(|context| {
+        let polled = connection.as_mut().poll(context);
+        activity.report_if_idle();
+        polled
+    });
     let grace_period = tokio::select! {
-        ended = connection.as_mut() => return Some(ended),
+        // First, so that a request that has just arrived is not taken for idleness.
+        biased;
+        ended = served => return Some(ended),
         () = stop.cancelled() => SHUTDOWN_GRACE_PERIOD,
-        () = permit.evicted() => {
-            if !permit.is_used() {
+        () = activity.permit.evicted() => {
+            // A lingering close would keep the new connection waiting for a client that has nothing to read.
+            if !activity.permit.is_busy() {
                 return None;
             }
             EVICTION_GRACE_PERIOD

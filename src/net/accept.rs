@@ -51,16 +51,23 @@ impl ConnectionPermit {
         }
     }
 
-    /// Records that the client has sent a request. Connections without a request are evicted first.
+    /// Records that a request has begun. Connections without a request are evicted first.
     pub(crate) fn mark_used(&self) {
         if let Some(slot) = &self.slot {
             slot.mark_used();
         }
     }
 
-    /// Whether the client has sent a request.
-    pub(crate) fn is_used(&self) -> bool {
-        self.slot.as_ref().is_some_and(Slot::is_used)
+    /// Records that the last response is sent, so that the connection can make room without harm.
+    pub(crate) fn mark_idle(&self) {
+        if let Some(slot) = &self.slot {
+            slot.mark_idle();
+        }
+    }
+
+    /// Whether a request is in progress.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.slot.as_ref().is_some_and(Slot::is_busy)
     }
 
     /// Frees the slot, because the socket is closed.
@@ -165,6 +172,26 @@ async fn accept_with_slot(
 /// its other connections.
 const MAX_YIELDS: usize = 3;
 
+/// At a full port, new connections wait for an idle one during at most half of each period. They wait one after the other,
+/// so a flood could otherwise keep all other clients in the backlog.
+const IDLE_WAIT_PERIOD: Duration = Duration::from_secs(1);
+
+/// What is left of the time for which new connections may wait for an idle one.
+#[derive(Debug)]
+struct WaitBudget {
+    period_start: Instant,
+    spent: Duration,
+}
+
+impl WaitBudget {
+    fn remaining(&mut self, now: Instant) -> Duration {
+        if now >= self.period_start + IDLE_WAIT_PERIOD {
+            (self.period_start, self.spent) = (now, Duration::ZERO);
+        }
+        (IDLE_WAIT_PERIOD / 2).saturating_sub(self.spent)
+    }
+}
+
 /// Limits the concurrent connections of an interface. Clones share the limit.
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionLimiter(Arc<LimiterState>);
@@ -180,14 +207,17 @@ pub(crate) struct LimiterConfig {
     pub(crate) max_per_client: Option<usize>,
     /// The networks that may connect; `None` for all.
     pub(crate) allowlist: Option<Networks>,
+    /// Whether connections become idle after each request, as HTTP's do. Otherwise, they are in use until they end.
+    pub(crate) has_idle_connections: bool,
 }
 
 #[derive(Debug)]
 struct LimiterState {
     limits: LimiterConfig,
     fair_share: Mutex<FairShare<Arc<Notify>>>,
-    /// Wakes the next waiting connection.
+    /// Wakes the next waiting connection when another has ended, or has become idle.
     freed: Notify,
+    idle_wait: Mutex<WaitBudget>,
     evicted: AtomicU64,
     refused: AtomicU64,
     not_allowed: AtomicU64,
@@ -201,8 +231,8 @@ pub(crate) struct Slot {
     client: IpAddr,
     connection_id: u64,
     evicted: Arc<Notify>,
-    /// Whether the client has sent a request.
-    is_used: AtomicBool,
+    /// Whether the connection has had a request, and has not become idle since.
+    is_busy: AtomicBool,
 }
 
 impl ConnectionLimiter {
@@ -213,6 +243,7 @@ impl ConnectionLimiter {
             max_connections,
             max_per_client: None,
             allowlist: None,
+            has_idle_connections: false,
         })
     }
 
@@ -223,6 +254,10 @@ impl ConnectionLimiter {
             limits,
             fair_share: Mutex::new(fair_share),
             freed: Notify::new(),
+            idle_wait: Mutex::new(WaitBudget {
+                period_start: Instant::now(),
+                spent: Duration::ZERO,
+            }),
             evicted: AtomicU64::default(),
             refused: AtomicU64::default(),
             not_allowed: AtomicU64::default(),
@@ -252,17 +287,30 @@ impl ConnectionLimiter {
         ]
     }
 
-    /// Acquires a slot. At the limit, evicts an unused connection, or a connection of the client that has the most.
-    /// Returns `None` if this client has the most itself, or is not on the allowlist. Waits while every other client
-    /// has only one connection, which is in use.
+    /// Acquires a slot, for which another connection may have to make room. Returns `None` if none does, or if the client
+    /// is not on the allowlist.
     pub(crate) async fn acquire(&self, address: IpAddr) -> Option<Slot> {
         if !self.0.check_allowlist(address) {
             return None;
         }
         let (client, evicted) = (client_key(address), Arc::new(Notify::new()));
+        let has_idle_connections = self.0.limits.has_idle_connections;
         let mut yields_left = MAX_YIELDS;
+        let mut spares_requests = has_idle_connections;
         let connection_id = loop {
-            match self.0.admit(client, &evicted, false) {
+            let decide = if spares_requests {
+                FairShare::admit_without_harm
+            } else {
+                FairShare::admit
+            };
+            let decision = decide(
+                &mut self.0.fair_share.lock(),
+                client,
+                evicted.clone(),
+                Instant::now(),
+            );
+            self.0.signal_eviction(&decision);
+            match decision {
                 AdmitDecision::Admitted(connection_id) => break Some(connection_id),
                 AdmitDecision::Refused(_) if yields_left > 0 => {
                     yields_left -= 1;
@@ -272,8 +320,23 @@ impl ConnectionLimiter {
                     self.0.record_refused(heaviest);
                     break None;
                 }
+                // Most requests end within milliseconds, so a burst of them is no reason to refuse or evict anybody.
+                AdmitDecision::Full if spares_requests => {
+                    spares_requests = self.0.wait_for_idle().await
+                }
+                AdmitDecision::Full if has_idle_connections => {
+                    self.0.refused.fetch_add(1, Ordering::Relaxed);
+                    self.0.log_full("are refused");
+                    break None;
+                }
+                AdmitDecision::Full => {
+                    self.0.log_full("wait");
+                    self.0.freed.notified().await;
+                }
                 // `Notify` stores a permit, so a slot that was freed in the meantime is not missed.
-                AdmitDecision::Evict(..) | AdmitDecision::WaitForEviction | AdmitDecision::Full => {
+                AdmitDecision::Evict(..)
+                | AdmitDecision::CloseIdle(_)
+                | AdmitDecision::WaitForEviction => {
                     self.0.freed.notified().await;
                 }
             }
@@ -287,13 +350,17 @@ impl ConnectionLimiter {
     /// connection has ended.
     pub(crate) fn try_acquire(&self, address: IpAddr) -> Option<Slot> {
         let (client, evicted) = (client_key(address), Arc::new(Notify::new()));
-        let connection_id = match self.0.admit(client, &evicted, true) {
+        let (mut fair_share, now) = (self.0.fair_share.lock(), Instant::now());
+        let decision = match fair_share.admit(client, evicted.clone(), now) {
+            AdmitDecision::WaitForEviction => fair_share.evict_for(client, now),
+            decision => decision,
+        };
+        drop(fair_share);
+        self.0.signal_eviction(&decision);
+        let connection_id = match decision {
             AdmitDecision::Admitted(connection_id) => connection_id,
-            AdmitDecision::Evict(..) => {
-                self.0
-                    .fair_share
-                    .lock()
-                    .add(client, evicted.clone(), Instant::now())
+            AdmitDecision::Evict(..) | AdmitDecision::CloseIdle(_) => {
+                self.0.fair_share.lock().add(client, evicted.clone(), now)
             }
             AdmitDecision::Refused(heaviest) => {
                 self.0.record_refused(heaviest);
@@ -310,7 +377,7 @@ impl ConnectionLimiter {
             client,
             connection_id,
             evicted,
-            is_used: AtomicBool::default(),
+            is_busy: AtomicBool::default(),
         }
     }
 }
@@ -330,40 +397,37 @@ impl LimiterState {
         false
     }
 
-    /// Decides whether to admit a new connection. Signals, counts and logs an eviction.
-    fn admit(
-        &self,
-        client: IpAddr,
-        evict_signal: &Arc<Notify>,
-        no_wait: bool,
-    ) -> AdmitDecision<Arc<Notify>> {
-        let mut fair_share = self.fair_share.lock();
-        let now = Instant::now();
-        let mut decision = fair_share.admit(client, evict_signal.clone(), now);
-        if no_wait && matches!(decision, AdmitDecision::WaitForEviction) {
-            decision = fair_share.evict_for(client, now);
+    /// Tells a connection that it has to make room. That of an idle one is routine, and neither counted nor logged.
+    fn signal_eviction(&self, decision: &AdmitDecision<Arc<Notify>>) {
+        if let AdmitDecision::Evict(evicted, _) | AdmitDecision::CloseIdle(evicted) = decision {
+            evicted.notify_one();
         }
-        drop(fair_share);
-        match &decision {
-            AdmitDecision::Evict(evicted, heaviest) => {
-                evicted.notify_one();
-                self.evicted.fetch_add(1, Ordering::Relaxed);
-                self.log_heaviest(*heaviest);
-            }
-            AdmitDecision::Full if !no_wait && self.log_limiter.allows("full") => {
-                tracing::warn!(
-                    most = self.limits.max_connections,
-                    "{}: connection limit reached, new connections wait; to allow more, raise the limit of open \
-                     files",
-                    self.limits.interface
-                );
-            }
-            AdmitDecision::Admitted(_)
-            | AdmitDecision::Refused(_)
-            | AdmitDecision::WaitForEviction
-            | AdmitDecision::Full => {}
+        if let AdmitDecision::Evict(_, heaviest) = decision {
+            self.evicted.fetch_add(1, Ordering::Relaxed);
+            self.log_heaviest(*heaviest);
         }
-        decision
+    }
+
+    /// Waits until a connection may have ended or become idle. Returns `false` if the time for that is used up.
+    async fn wait_for_idle(&self) -> bool {
+        let started_at = Instant::now();
+        let remaining = self.idle_wait.lock().remaining(started_at);
+        if remaining.is_zero() {
+            return false;
+        }
+        let waited = tokio::time::timeout(remaining, self.freed.notified()).await;
+        self.idle_wait.lock().spent += started_at.elapsed();
+        waited.is_ok()
+    }
+
+    fn log_full(&self, consequence: &str) {
+        if self.log_limiter.allows("full") {
+            tracing::warn!(
+                most = self.limits.max_connections,
+                "{}: connection limit reached, new connections {consequence}; to allow more, raise the limit of open files",
+                self.limits.interface
+            );
+        }
     }
 
     /// Counts and logs a refused connection.
@@ -403,9 +467,9 @@ impl Slot {
         self.evicted.notified().await;
     }
 
-    /// Records that the client has sent a request. Until then, the slot is among the first to be evicted.
+    /// Records that a request has begun. Until then, the slot is among the first to be evicted.
     pub(crate) fn mark_used(&self) {
-        if !self.is_used.swap(true, Ordering::Relaxed) {
+        if !self.is_busy.swap(true, Ordering::Relaxed) {
             self.limiter
                 .fair_share
                 .lock()
@@ -413,8 +477,18 @@ impl Slot {
         }
     }
 
-    fn is_used(&self) -> bool {
-        self.is_used.load(Ordering::Relaxed)
+    fn mark_idle(&self) {
+        if self.is_busy.swap(false, Ordering::Relaxed) {
+            self.limiter
+                .fair_share
+                .lock()
+                .mark_idle(self.client, self.connection_id);
+            self.limiter.freed.notify_one();
+        }
+    }
+
+    fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Relaxed)
     }
 }
 
@@ -483,6 +557,45 @@ mod tests {
         drop(clients);
         assert!(limiter.acquire(CLIENT).await.is_some());
         assert_eq!(limiter.denied_counts()[1], ("refused", 1));
+    }
+
+    #[tokio::test]
+    async fn a_port_full_of_requests_waits_briefly_for_one_to_end_and_then_refuses() {
+        let limiter = ConnectionLimiter::with_config(LimiterConfig {
+            interface: "HTTP",
+            max_connections: 1,
+            max_per_client: None,
+            allowlist: None,
+            has_idle_connections: true,
+        });
+        let first = limiter.acquire(CLIENT).await.unwrap();
+        first.mark_used();
+        let respond = async move {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            first.mark_idle();
+            first.evicted().await;
+        };
+        let (second, ()) = tokio::join!(limiter.acquire(CLIENT), respond);
+        let second = second.unwrap();
+        second.mark_used();
+        assert_eq!(
+            limiter.denied_counts()[..2],
+            [("displaced", 0), ("refused", 0)]
+        );
+
+        // If each of them waited, they would exceed the deadline.
+        let flood = async {
+            for last in 0..200 {
+                assert!(limiter.acquire([127, 0, 0, last].into()).await.is_none());
+            }
+        };
+        tokio::time::timeout(30 * IDLE_WAIT_PERIOD, flood)
+            .await
+            .unwrap();
+        assert_eq!(
+            limiter.denied_counts()[..2],
+            [("displaced", 0), ("refused", 200)]
+        );
     }
 
     #[test]

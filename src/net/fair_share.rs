@@ -1,14 +1,15 @@
 //! Shares a limited number of connections fairly among clients. PURE.
 //!
 //! There is no default limit per client while slots are free, because thousands of nsqds may share one address behind a
-//! NAT or a proxy. Once all slots are taken, a client with fewer connections evicts one of the client that has the
-//! most. So however many connections some clients open, other clients are served.
+//! NAT or a proxy. Once all slots are taken, the first of these makes room for a new connection:
 //!
-//! Unused connections, which have not sent a request yet, are evicted first. Otherwise, many addresses with one unused
-//! connection each could lock out everybody else. Legitimate clients send their first request at once, so the oldest
-//! unused connections are not theirs. A client that already has more connections evicts only connections that have been
-//! unused for a while. Otherwise, a client that keeps reconnecting could evict all other connections before their first
-//! request.
+//! 1. An *unused* connection, which has sent no request yet, although it has had the time. Otherwise, many addresses with
+//!    one such connection each could lock out everybody else.
+//! 2. The *idle* connection that has waited longest for its next request, whoever owns it. go-nsq keeps one for each
+//!    consumer between its polls, and opens another if it is closed.
+//! 3. A newer unused connection of a client that has more connections. Otherwise, a client that keeps reconnecting could
+//!    evict all other connections before their first request.
+//! 4. A connection of the client that has the most. So however many connections some clients open, others are served.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -29,6 +30,7 @@ pub(super) struct FairShare<T> {
     /// Connections without a request, and when they were opened.
     unused: ConnectionsByClient<(Instant, T)>,
     used: ConnectionsByClient<T>,
+    idle: IdleConnections,
     /// Open connections, including evicted ones that have not ended yet.
     open: usize,
     evicted: usize,
@@ -42,10 +44,11 @@ pub(super) enum AdmitDecision<T> {
     Admitted(u64),
     /// The connection is admitted once the given connection of another client has ended.
     Evict(T, ClientUsage),
+    /// The connection is admitted once the given idle connection has ended, which harms nobody.
+    CloseIdle(T),
     /// The connection has to wait for an evicted connection, which is about to end.
     WaitForEviction,
-    /// The connection has to wait until any other ends: its client has none, and every other client has only one, which
-    /// is in use.
+    /// No connection may be evicted for this one, so it has to wait.
     Full,
     /// The client is at its own limit, or no other client has enough connections to give one up.
     Refused(ClientUsage),
@@ -68,6 +71,7 @@ impl<T> FairShare<T> {
             max_per_client,
             unused: ConnectionsByClient::new(),
             used: ConnectionsByClient::new(),
+            idle: IdleConnections::default(),
             open: 0,
             evicted: 0,
             next_id: 0,
@@ -80,9 +84,25 @@ impl<T> FairShare<T> {
 
     /// Decides whether to admit a new connection.
     pub(super) fn admit(&mut self, client: IpAddr, handle: T, now: Instant) -> AdmitDecision<T> {
+        match self.admit_without_harm(client, handle, now) {
+            AdmitDecision::Full => self.evict_for(client, now),
+            decision => decision,
+        }
+    }
+
+    /// The same, but spares all connections that have a request in progress, or are about to send their first.
+    pub(super) fn admit_without_harm(
+        &mut self,
+        client: IpAddr,
+        handle: T,
+        now: Instant,
+    ) -> AdmitDecision<T> {
         let own = self.usage_of(client);
         if own.connections >= self.max_per_client {
-            return AdmitDecision::Refused(own);
+            let longest = self.idle.longest_of(self.used.ids(client));
+            return self
+                .close_idle(longest)
+                .unwrap_or(AdmitDecision::Refused(own));
         }
         if self.open < self.max_connections {
             return AdmitDecision::Admitted(self.add(client, handle, now));
@@ -90,7 +110,21 @@ impl<T> FairShare<T> {
         if self.evicted > 0 {
             return AdmitDecision::WaitForEviction;
         }
-        self.evict_for(client, now)
+        if let Some(heaviest) = self.unused.heaviest()
+            && self.has_overdue_request(heaviest.client, now)
+        {
+            return self.evict_unused(heaviest);
+        }
+        self.close_idle(self.idle.longest())
+            .unwrap_or(AdmitDecision::Full)
+    }
+
+    fn close_idle(&mut self, idle: Option<(IpAddr, u64)>) -> Option<AdmitDecision<T>> {
+        let (client, connection_id) = idle?;
+        self.idle.remove(connection_id);
+        let handle = self.used.remove(client, connection_id)?;
+        self.evicted += 1;
+        Some(AdmitDecision::CloseIdle(handle))
     }
 
     /// Picks a connection to evict at the limit, even if an earlier evicted connection has not ended yet.
@@ -101,8 +135,7 @@ impl<T> FairShare<T> {
             .heaviest()
             .filter(|heaviest| self.may_evict_unused(heaviest.client, own, now))
         {
-            let oldest = self.unused.remove_oldest(heaviest.client);
-            return self.evict(oldest.map(|(_, handle)| handle), heaviest);
+            return self.evict_unused(heaviest);
         }
         let Some(heaviest) = self.used.heaviest() else {
             return AdmitDecision::Refused(own);
@@ -120,10 +153,19 @@ impl<T> FairShare<T> {
 
     /// Whether the oldest unused connection of `client` may be evicted for a new connection of `other`.
     fn may_evict_unused(&self, client: IpAddr, other: ClientUsage, now: Instant) -> bool {
-        let since = self.unused.oldest(client).map(|(since, _)| *since);
-        let is_old =
-            since.is_some_and(|since| now.duration_since(since) >= FIRST_REQUEST_GRACE_PERIOD);
-        client != other.client && (is_old || other.connections < self.usage_of(client).connections)
+        let has_more = other.connections < self.usage_of(client).connections;
+        client != other.client && (has_more || self.has_overdue_request(client, now))
+    }
+
+    /// Whether the oldest unused connection of a client has had the time to send a request.
+    fn has_overdue_request(&self, client: IpAddr, now: Instant) -> bool {
+        let oldest = self.unused.oldest(client);
+        oldest.is_some_and(|(since, _)| now.duration_since(*since) >= FIRST_REQUEST_GRACE_PERIOD)
+    }
+
+    fn evict_unused(&mut self, heaviest: ClientUsage) -> AdmitDecision<T> {
+        let oldest = self.unused.remove_oldest(heaviest.client);
+        self.evict(oldest.map(|(_, handle)| handle), heaviest)
     }
 
     fn evict(&mut self, oldest: Option<T>, heaviest: ClientUsage) -> AdmitDecision<T> {
@@ -144,16 +186,27 @@ impl<T> FairShare<T> {
         connection_id
     }
 
-    /// Records that the client has sent its first request on this connection.
+    /// Records that a request has begun on this connection.
     pub(super) fn mark_used(&mut self, client: IpAddr, connection_id: u64) {
-        if let Some((_, handle)) = self.unused.remove(client, connection_id) {
+        if !self.idle.remove(connection_id)
+            && let Some((_, handle)) = self.unused.remove(client, connection_id)
+        {
             self.used.insert(client, connection_id, handle);
+        }
+    }
+
+    /// Records that a used connection waits for its next request.
+    pub(super) fn mark_idle(&mut self, client: IpAddr, connection_id: u64) {
+        // It may have been evicted already.
+        if self.used.contains(client, connection_id) {
+            self.idle.push(client, connection_id);
         }
     }
 
     /// Removes a connection that has ended.
     pub(super) fn remove(&mut self, client: IpAddr, connection_id: u64) {
         self.open = self.open.saturating_sub(1);
+        self.idle.remove(connection_id);
         let was_unused = self.unused.remove(client, connection_id).is_some();
         if !was_unused && self.used.remove(client, connection_id).is_none() {
             self.evicted = self.evicted.saturating_sub(1);
@@ -165,6 +218,45 @@ impl<T> FairShare<T> {
             client,
             connections: self.unused.count(client) + self.used.count(client),
         }
+    }
+}
+
+/// The idle connections, in the order in which they became idle.
+#[derive(Debug, Default)]
+struct IdleConnections {
+    /// The client and the id of each, by its position.
+    queue: BTreeMap<u64, (IpAddr, u64)>,
+    positions: HashMap<u64, u64>,
+    next_position: u64,
+}
+
+impl IdleConnections {
+    fn push(&mut self, client: IpAddr, connection_id: u64) {
+        if let Some(earlier) = self.positions.insert(connection_id, self.next_position) {
+            self.queue.remove(&earlier);
+        }
+        self.queue
+            .insert(self.next_position, (client, connection_id));
+        self.next_position += 1;
+    }
+
+    /// Returns whether the connection was idle.
+    fn remove(&mut self, connection_id: u64) -> bool {
+        let position = self.positions.remove(&connection_id);
+        position
+            .and_then(|position| self.queue.remove(&position))
+            .is_some()
+    }
+
+    fn longest(&self) -> Option<(IpAddr, u64)> {
+        self.queue.values().next().copied()
+    }
+
+    fn longest_of(&self, connection_ids: impl Iterator<Item = u64>) -> Option<(IpAddr, u64)> {
+        let position = connection_ids
+            .filter_map(|id| self.positions.get(&id))
+            .min()?;
+        self.queue.get(position).copied()
     }
 }
 
@@ -197,6 +289,20 @@ impl<T> ConnectionsByClient<T> {
     /// The number of connections that a client has.
     pub(super) fn count(&self, client: IpAddr) -> usize {
         self.clients.get(&client).map_or(0, BTreeMap::len)
+    }
+
+    fn ids(&self, client: IpAddr) -> impl Iterator<Item = u64> {
+        self.clients
+            .get(&client)
+            .into_iter()
+            .flat_map(BTreeMap::keys)
+            .copied()
+    }
+
+    fn contains(&self, client: IpAddr, connection_id: u64) -> bool {
+        self.clients
+            .get(&client)
+            .is_some_and(|connections| connections.contains_key(&connection_id))
     }
 
     /// The client with the most connections.
@@ -308,6 +414,40 @@ mod tests {
         assert_eq!(admit_at_limit(&used(&[1, 2, 2, 1]), 2), refuse(2, 2));
         assert_eq!(admit_at_limit(&used(&[1, 2]), 3), AdmitDecision::Full);
         assert_eq!(admit_at_limit(&used(&[1, 2]), 2), refuse(2, 1));
+    }
+
+    #[test]
+    fn the_longest_idle_connection_makes_room_whoever_owns_it() {
+        let now = Instant::now();
+        for newcomer in [1, 2, 9] {
+            let connections = [(1, true), (1, true), (2, true), (3, true), (1, false)];
+            let mut fair_share = full_fair_share(&connections, now);
+            for (client, connection_id) in [(3, 3), (2, 2), (1, 1)] {
+                fair_share.mark_idle(ip(client), connection_id);
+            }
+            fair_share.mark_used(ip(3), 3);
+            for (client, position) in [(2, 2), (1, 1)] {
+                let decision = fair_share.admit(ip(newcomer), (newcomer, 99), now);
+                assert_eq!(decision, AdmitDecision::CloseIdle((client, position)));
+                fair_share.remove(ip(client), position as u64);
+                fair_share.add(ip(newcomer), (newcomer, 99), now);
+            }
+            let decision = fair_share.admit_without_harm(ip(newcomer), (newcomer, 99), now);
+            assert_eq!(decision, AdmitDecision::Full);
+        }
+    }
+
+    #[test]
+    fn at_its_own_limit_a_client_loses_only_its_own_idle_connection() {
+        let (mut fair_share, now) = (FairShare::new(10, 1), Instant::now());
+        for client in [1, 2] {
+            let connection_id = fair_share.add(ip(client), client, now);
+            fair_share.mark_used(ip(client), connection_id);
+        }
+        fair_share.mark_idle(ip(1), 0);
+        assert_eq!(fair_share.admit(ip(2), 9, now), refuse(2, 1));
+        fair_share.mark_idle(ip(2), 1);
+        assert_eq!(fair_share.admit(ip(2), 9, now), AdmitDecision::CloseIdle(2));
     }
 
     #[test]

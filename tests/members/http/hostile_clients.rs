@@ -9,7 +9,7 @@ use socket2::{Domain, Socket, Type};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{wait_for, wait_until};
+use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
 
 /// The source address of floods. All other connections in these tests come from 127.0.0.1.
 const FLOOD_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
@@ -111,6 +111,42 @@ fn other_clients_are_served_despite_idle_connections_from_many_addresses() {
         assert!(denied_connections(&member, interface) > 0, "{interface}");
     }
     drop(flood);
+}
+
+#[test]
+fn idle_connections_make_room_for_requests_but_a_watch_does_not() {
+    let mut member = Member::single(&[]);
+    member.shell_prelude = "ulimit -n 300".into();
+    member.start_and_wait();
+    let _nsqd = member.register_nsqd("h1", "orders", "");
+    let limit = member.metric("nsqlookup_connections_limit{interface=\"http\"}");
+    let request = |target: &str| {
+        let mut stream = connect_from(Ipv4Addr::LOCALHOST, member.http_port);
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        stream
+            .write_all(format!("GET {target} HTTP/1.1\r\nHost: member\r\n\r\n").as_bytes())
+            .unwrap();
+        stream
+    };
+    let read_until = |stream: &mut TcpStream, text: &str| {
+        let mut received = Vec::new();
+        while !received.ends_with(text.as_bytes()) {
+            let mut byte = [0];
+            stream.read_exact(&mut byte).unwrap();
+            received.extend(byte);
+        }
+    };
+    let _turn = FLOOD_TURN.lock();
+    let mut watch = request("/watch?topic=orders");
+    read_until(&mut watch, "h1");
+    let mut consumers = Vec::from_iter((0..3 * limit).map(|_| request("/lookup?topic=orders")));
+    for consumer in &mut consumers {
+        read_until(consumer, "h1");
+    }
+    let _second = member.register_nsqd("h2", "orders", "");
+    read_until(&mut watch, "h2");
+    assert_eq!(denied_connections(&member, "http"), 0);
+    member.expect_log_count("connection limit reached", 0);
 }
 
 #[test]
