@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
-use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
+use raftlookupd_raft::storage::registry::values::{HttpOrigin, ProducerId};
 
 use super::session::Session;
 use super::{MonotonicTime, Owner, SessionId};
@@ -32,17 +32,12 @@ impl Owner {
         http_port: i64,
         db: &RegistrationDb,
     ) -> Option<ProducerId> {
-        let ip_and_colon = &remote_address[..=remote_address.rfind(':')?];
-        let matches = |remote: &str, info: &PeerInfo| {
-            info.http_port == http_port && remote.starts_with(ip_and_colon)
-        };
+        let origin = HttpOrigin::new(remote_address, http_port)?;
         self.sessions
-            .values()
-            .filter(|session| {
-                matches(&session.remote_address, &session.info) && !self.is_silent(session)
-            })
+            .at(origin)
+            .filter(|session| !self.is_silent(session))
             .map(|session| &*session.producer)
-            .chain(db.producers_connected_by(matches))
+            .chain(db.producers_at(origin))
             .find(|other| *other != id)
             .cloned()
     }

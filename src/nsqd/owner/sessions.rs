@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raftlookupd_raft::storage::registry::values::HttpOrigin;
+
 use super::session::{Session, WithheldTopic};
 use super::{Now, SessionId};
 
@@ -12,6 +14,7 @@ pub(super) struct Sessions {
     open: BTreeMap<SessionId, Session>,
     /// The sessions that have withheld topics.
     withholding: BTreeSet<SessionId>,
+    by_origin: BTreeSet<(HttpOrigin, SessionId)>,
     last_id: u64,
     last_register: u64,
     undecided_bytes: usize,
@@ -23,6 +26,8 @@ impl Sessions {
         self.revision += 1;
         self.last_id += 1;
         let id = SessionId(self.last_id);
+        self.by_origin
+            .extend(origin_of(&session).map(|origin| (origin, id)));
         self.open.insert(id, session);
         id
     }
@@ -70,6 +75,14 @@ impl Sessions {
         self.withholding.iter().filter_map(|id| self.open.get(id))
     }
 
+    /// The sessions of the nsqds at an origin.
+    pub(super) fn at(&self, origin: HttpOrigin) -> impl Iterator<Item = &Session> {
+        let entries = self
+            .by_origin
+            .range((origin, SessionId(0))..=(origin, SessionId(u64::MAX)));
+        entries.filter_map(|(_, id)| self.open.get(id))
+    }
+
     /// Returns the session, and whether this was its first PING.
     pub(super) fn record_ping(
         &mut self,
@@ -90,6 +103,9 @@ impl Sessions {
     pub(super) fn remove(&mut self, id: &SessionId) -> Option<Session> {
         let session = self.open.remove(id)?;
         self.withholding.remove(id);
+        if let Some(origin) = origin_of(&session) {
+            self.by_origin.remove(&(origin, *id));
+        }
         self.revision += 1;
         self.undecided_bytes -= session.undecided_bytes();
         Some(session)
@@ -99,6 +115,7 @@ impl Sessions {
         self.revision += 1;
         self.undecided_bytes = 0;
         self.withholding.clear();
+        self.by_origin.clear();
         std::mem::take(&mut self.open)
     }
 
@@ -136,4 +153,8 @@ impl Sessions {
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
+}
+
+fn origin_of(session: &Session) -> Option<HttpOrigin> {
+    HttpOrigin::new(&session.remote_address, session.info.http_port)
 }

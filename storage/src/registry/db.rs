@@ -76,7 +76,7 @@ use crate::registry::event::Refusal;
 use crate::registry::rows::{
     AttachmentNumber, AttachmentRow, ClockRow, ProducerNumber, ProducerRow,
 };
-use crate::registry::values::{MemberId, ProducerId, Requester, UnixMillis};
+use crate::registry::values::{HttpOrigin, MemberId, ProducerId, Requester, UnixMillis};
 use crate::sorted_hash_map::SortedHashMap;
 pub use absence::{ExpirableName, ReleasedCursor};
 pub use apply::{ApplyResult, ProposalApplier, StepResult};
@@ -113,6 +113,8 @@ pub struct RegistrationDb {
     producer_numbers: NumberPool,
     attachments: BTreeMap<AttachmentNumber, Attachment>,
     attachment_numbers: NumberPool,
+    /// The live attachments, by the origin of their nsqds.
+    by_origin: BTreeSet<(HttpOrigin, AttachmentNumber)>,
     /// Attachments that have ended but still have claims to be removed.
     leaving: BTreeSet<AttachmentNumber>,
     /// The vacant attachments, each with the time at which its last session ended.

@@ -3,6 +3,8 @@
 //! nsqlookupd keys everything by (category, key, subkey). Here the categories are types: a
 //! *client* is a [`ProducerId`] with at least one attachment; a *topic* and a *channel* are names.
 
+use std::net::{IpAddr, SocketAddr};
+
 use serde::{Deserialize, Serialize};
 
 /// Identifies a member by its Raft node id. Never reused within a cluster.
@@ -68,4 +70,19 @@ pub struct PeerInfo {
     pub topology_zone: String,
     /// Empty in nsqd up to v1.3.0.
     pub topology_region: String,
+}
+
+/// Where an nsqd's HTTP port is, if no proxy is in between: the IP address from which it connects, with the announced port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HttpOrigin {
+    ip: IpAddr,
+    http_port: i64,
+}
+
+impl HttpOrigin {
+    /// Returns `None` unless the remote address is an IP address with a port.
+    pub fn new(remote_address: &str, http_port: i64) -> Option<HttpOrigin> {
+        let ip = remote_address.parse::<SocketAddr>().ok()?.ip();
+        Some(HttpOrigin { ip, http_port })
+    }
 }

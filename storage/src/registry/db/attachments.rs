@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::{Attachment, Producer, RegistrationDb, expect_entry, expect_entry_mut};
 use crate::registry::rows::{AttachmentNumber, AttachmentRow, ProducerNumber, ProducerRow, Row};
-use crate::registry::values::{MemberId, ProducerId, UnixMillis};
+use crate::registry::values::{HttpOrigin, MemberId, ProducerId, UnixMillis};
 
 impl RegistrationDb {
     /// Whether ended attachments or released topics still have claims for sweeps to remove.
@@ -79,6 +79,7 @@ impl RegistrationDb {
         change_set.invalidations.producers.push(producer_number);
         self.update_attachment_index(member, row.incarnation, number, true);
         change_set.insert(&Row::Attachment(number, row.clone()))?;
+        self.by_origin.extend(origin_entry(number, &row));
         let topics = BTreeSet::new();
         let replaced = self.attachments.insert(number, Attachment { row, topics });
         debug_assert!(
@@ -282,11 +283,24 @@ impl RegistrationDb {
         );
         debug_assert!(!old.is_leaving, "attachment {number} changes after its end");
         if old != new {
+            if let Some(entry) = origin_entry(number, &old) {
+                self.by_origin.remove(&entry);
+            }
+            self.by_origin.extend(origin_entry(number, &new));
             change_set.invalidations.producers.push(new.producer);
             change_set.replace(&Row::Attachment(number, old), &Row::Attachment(number, new))?;
         }
         Ok(before)
     }
+}
+
+/// An attachment's entry in the index by origin, if it has one.
+pub(super) fn origin_entry(
+    number: AttachmentNumber,
+    row: &AttachmentRow,
+) -> Option<(HttpOrigin, AttachmentNumber)> {
+    let origin = HttpOrigin::new(&row.remote_address, row.info.http_port)?;
+    (!row.is_leaving).then_some((origin, number))
 }
 
 /// Allocates the smallest free number. Its time and memory depend on how many numbers are allocated, not on the largest

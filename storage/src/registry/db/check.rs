@@ -9,6 +9,7 @@ use super::load::topic_hash;
 use super::{Attachment, RegistrationDb, expect_entry, expect_found};
 use crate::encoding::encode;
 use crate::error::{Error, Result};
+use crate::registry::db::attachments::origin_entry;
 use crate::registry::db::topic::Topic;
 use crate::registry::rows::row_hash;
 use crate::registry::values::is_ephemeral;
@@ -114,6 +115,15 @@ impl RegistrationDb {
                 &claimed,
             )?;
         }
+        let by_origin = self
+            .attachments
+            .iter()
+            .filter_map(|(number, attachment)| origin_entry(*number, &attachment.row));
+        ensure_equal(
+            "the index by origin and attachments",
+            &self.by_origin,
+            &by_origin.collect(),
+        )?;
         ensure_equal(
             "the index of ended attachments and attachments",
             &self.leaving,

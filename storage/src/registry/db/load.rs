@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::compact_map::CompactMap;
 use crate::encoding::{decode, encode};
 use crate::error::{Error, Result};
-use crate::registry::db::attachments::NumberPool;
+use crate::registry::db::attachments::{NumberPool, origin_entry};
 use crate::registry::db::channels::{ChannelRef, Channels};
 use crate::registry::db::topic::{Topic, TopicClaim};
 use crate::registry::db::{Attachment, Producer, RegistrationDb, expect_entry_mut};
@@ -193,6 +193,7 @@ impl RegistrationDb {
                 continue;
             }
             producer.attachments.insert(row.member, *number);
+            self.by_origin.extend(origin_entry(*number, row));
             let member = self.members.entry(row.member).or_default();
             member.attachments.insert((row.incarnation, *number));
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::RegistrationDb;
 use crate::registry::rows::AttachmentNumber;
-use crate::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis, is_ephemeral};
+use crate::registry::values::{HttpOrigin, MemberId, ProducerId, UnixMillis, is_ephemeral};
 
 /// A topic, and optionally one of its channels, with strings that are shared with the registry.
 pub type SharedRegistrationKey = (Arc<str>, Option<Arc<str>>);
@@ -140,24 +140,15 @@ impl RegistrationDb {
         }
     }
 
-    /// The producers with a connection to a present member that `matches` accepts by its remote address and by
-    /// what the nsqd has announced.
-    pub fn producers_connected_by(
-        &self,
-        matches: impl Fn(&str, &PeerInfo) -> bool,
-    ) -> impl Iterator<Item = &ProducerId> {
-        self.attachments
-            .iter()
-            .filter(move |(number, attachment)| {
-                let row = &attachment.row;
-                // The nsqd of an absent attachment may have stopped, and left its address to a successor.
-                row.active
-                    && !row.is_leaving
-                    && matches(&row.remote_address, &row.info)
-                    && self.is_present(**number)
-            })
-            .map(|(_, attachment)| &attachment.row)
-            .filter_map(|row| self.producers.get(&row.producer))
+    /// The producers that are connected from this origin, as far as the registry knows.
+    pub fn producers_at(&self, origin: HttpOrigin) -> impl Iterator<Item = &ProducerId> {
+        self.by_origin
+            .range((origin, AttachmentNumber::MIN)..=(origin, AttachmentNumber::MAX))
+            // The nsqd of an absent attachment may have stopped, and left its address to a successor.
+            .filter(|(_, number)| self.is_present(*number))
+            .filter_map(|(_, number)| self.attachments.get(number))
+            .filter(|attachment| attachment.row.active)
+            .filter_map(|attachment| self.producers.get(&attachment.row.producer))
             // So may one that another member has seen disconnect, if this attachment's member has only just begun to hang.
             .filter(|producer| producer.row.ended.is_none())
             .map(|producer| &producer.row.id)
