@@ -9,14 +9,14 @@ mod audit;
 mod propose;
 mod reconcile;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::producer::ProposedChange;
+use super::producer::{ProducerState, ProposedChange};
 use super::receipts::Receipt;
 use super::waiting::budget::SampleStart;
 use super::{MonotonicTime, Owner, STALL_TIMEOUT};
@@ -30,6 +30,8 @@ const MAX_IN_FLIGHT_BATCHES: usize = 64;
 pub(super) struct Batches {
     /// The producers with names to compare.
     producer_queue: VecDeque<Arc<ProducerId>>,
+    /// Includes all producers that are changing, so that a deletion need not scan the fleet for them.
+    recently_changed: BTreeSet<Arc<ProducerId>>,
     /// How often a producer was queued because it had changed.
     revision: u64,
     in_flight: VecDeque<InFlightBatch>,
@@ -202,6 +204,7 @@ impl Owner {
     /// Queues a producer only to continue or repeat its comparison, which changes no response.
     pub(super) fn enqueue_without_revision(&mut self, id: &Arc<ProducerId>) {
         self.begin_work();
+        self.mark_changed(id);
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
@@ -225,10 +228,42 @@ impl Owner {
         }
     }
 
+    /// Drops the producers that are forgotten, and the marks of those that no longer change.
     pub(super) fn dequeue_forgotten(&mut self) {
         self.batches
             .producer_queue
             .retain(|id| self.producers.contains_key(id));
+        self.batches.recently_changed.retain(|id| {
+            self.producers.get_mut(id).is_some_and(|producer| {
+                producer.has_changed_recently = producer.is_changing() || producer.is_queued;
+                producer.has_changed_recently
+            })
+        });
+    }
+
+    /// Must be called whenever a producer begins to [change](ProducerState::is_changing).
+    pub(super) fn mark_changed(&mut self, id: &Arc<ProducerId>) {
+        if let Some(producer) = self.producers.get_mut(id)
+            && !std::mem::replace(&mut producer.has_changed_recently, true)
+        {
+            self.batches.recently_changed.insert(id.clone());
+        }
+    }
+
+    /// The producers that are [changing](ProducerState::is_changing).
+    pub(super) fn changing_producers(
+        &self,
+    ) -> impl Iterator<Item = (&Arc<ProducerId>, &ProducerState)> {
+        debug_assert!(
+            self.producers
+                .values()
+                .all(|producer| producer.has_changed_recently || !producer.is_changing()),
+            "a producer is changing, but was not marked"
+        );
+        let recent = self.batches.recently_changed.iter();
+        recent
+            .filter_map(|id| self.producers.get_key_value(id))
+            .filter(|(_, producer)| producer.is_changing())
     }
 
     pub(super) fn continue_audit(&mut self) {

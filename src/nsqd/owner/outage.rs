@@ -201,7 +201,7 @@ impl Owner {
         self.outage.orphans.delete(topic, channel);
         let serving: Vec<SessionId> = self
             .sessions
-            .iter()
+            .with_overdue_names()
             .filter(|(_, session)| session.overdue.contains(topic, channel))
             .map(|(id, _)| *id)
             .collect();

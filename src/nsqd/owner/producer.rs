@@ -54,6 +54,8 @@ pub(super) struct ProducerState {
     pub(super) waiters: BTreeMap<WaitCondition, Vec<Ticket>>,
     /// Whether the producer is queued for the next batch.
     pub(super) is_queued: bool,
+    /// Whether the producer is among the [recently changed](super::Owner::changing_producers) ones.
+    pub(super) has_changed_recently: bool,
     /// When to retry after a change was rejected.
     pub(super) retry_at: Option<MonotonicTime>,
     /// Whether the producer is recorded as active, as far as this member knows.
@@ -381,6 +383,11 @@ impl ProducerState {
     /// Whether a difference from the registry may still be waiting to be committed.
     pub(super) fn is_reconciling(&self) -> bool {
         !self.has_no_changes() || self.full_scan.as_ref().is_some_and(|scan| !scan.is_audit)
+    }
+
+    /// Whether the registry may differ from what the producer wants, or is being compared with it.
+    pub(super) fn is_changing(&self) -> bool {
+        !self.remote_removals.is_empty() || self.full_scan.is_some() || !self.has_no_changes()
     }
 
     /// Whether all claims of ended sessions are removed.

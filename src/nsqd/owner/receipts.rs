@@ -302,6 +302,7 @@ impl Owner {
         };
         // Before the receipt is queued, or it would count as earlier work.
         self.begin_work();
+        self.mark_changed(id);
         let producer = self.producers.get_mut(id)?;
         if let (ReceiptKind::Attach(_), Some((local, db))) = (&receipt.kind, self.local.zip(db)) {
             // Before the first batch, the registry may not show all that earlier incarnations have recorded.

@@ -23,6 +23,10 @@ pub(super) type Channels = CompactMap<Arc<str>, ()>;
 pub(super) struct Claims(BTreeMap<Arc<str>, Channels>);
 
 impl Claims {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn insert(&mut self, (topic, channel): &SharedRegistrationKey) {
         let channels = self.0.entry(topic.clone()).or_default();
         if let Some(channel) = channel {

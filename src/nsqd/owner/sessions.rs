@@ -14,6 +14,8 @@ pub(super) struct Sessions {
     open: BTreeMap<SessionId, Session>,
     /// The sessions that have withheld topics.
     withholding: BTreeSet<SessionId>,
+    /// The sessions that have overdue names.
+    overdue: BTreeSet<SessionId>,
     by_origin: BTreeSet<(HttpOrigin, SessionId)>,
     last_id: u64,
     last_register: u64,
@@ -43,10 +45,15 @@ impl Sessions {
         self.undecided_bytes -= session.undecided_bytes();
         let result = change(session);
         self.undecided_bytes += session.undecided_bytes();
-        if session.withheld.is_empty() {
-            self.withholding.remove(&id);
-        } else {
-            self.withholding.insert(id);
+        for (index, is_included) in [
+            (&mut self.withholding, !session.withheld.is_empty()),
+            (&mut self.overdue, !session.overdue.is_empty()),
+        ] {
+            if is_included {
+                index.insert(id);
+            } else {
+                index.remove(&id);
+            }
         }
         Some(result)
     }
@@ -73,6 +80,13 @@ impl Sessions {
     /// The sessions that have withheld topics.
     pub(super) fn withholding(&self) -> impl Iterator<Item = &Session> {
         self.withholding.iter().filter_map(|id| self.open.get(id))
+    }
+
+    /// The sessions that have overdue names.
+    pub(super) fn with_overdue_names(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
+        self.overdue
+            .iter()
+            .filter_map(|id| self.open.get_key_value(id))
     }
 
     /// The sessions of the nsqds at an origin.
@@ -103,6 +117,7 @@ impl Sessions {
     pub(super) fn remove(&mut self, id: &SessionId) -> Option<Session> {
         let session = self.open.remove(id)?;
         self.withholding.remove(id);
+        self.overdue.remove(id);
         if let Some(origin) = origin_of(&session) {
             self.by_origin.remove(&(origin, *id));
         }
@@ -115,6 +130,7 @@ impl Sessions {
         self.revision += 1;
         self.undecided_bytes = 0;
         self.withholding.clear();
+        self.overdue.clear();
         self.by_origin.clear();
         std::mem::take(&mut self.open)
     }
@@ -135,10 +151,6 @@ impl Sessions {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
         self.open.iter()
-    }
-
-    pub(super) fn values(&self) -> impl Iterator<Item = &Session> {
-        self.open.values()
     }
 
     pub(super) fn len(&self) -> usize {

@@ -293,12 +293,7 @@ impl Owner {
             .filter_map(|holder| self.producers.get_key_value(holder));
         let mut ids: Vec<Arc<ProducerId>> = known.map(|(id, _)| id.clone()).collect();
         // Other producers have no recorded claim on the name, but may have an undecided one.
-        let changing = self.producers.iter().filter(|(_, producer)| {
-            !producer.remote_removals.is_empty()
-                || producer.full_scan.is_some()
-                || !producer.has_no_changes()
-        });
-        ids.extend(changing.map(|(id, _)| id.clone()));
+        ids.extend(self.changing_producers().map(|(id, _)| id.clone()));
         for id in ids {
             let Some(producer) = self.producers.get_mut(&id) else {
                 continue;
@@ -330,6 +325,7 @@ impl Owner {
         db: &RegistrationDb,
     ) {
         let id = self.intern_id(producer);
+        self.mark_changed(&id);
         let Some(producer) = self.producers.get_mut(&id) else {
             return;
         };

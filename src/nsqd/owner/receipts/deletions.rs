@@ -46,7 +46,7 @@ impl Owner {
 
     /// Whether the name may be about to be claimed again, after another member's event has removed it.
     fn is_restoring(&self, topic: &str, channel: Option<&str>) -> bool {
-        self.producers.iter().any(|(id, producer)| {
+        self.changing_producers().any(|(id, producer)| {
             producer.remote_removals.needs_restore()
                 && !producer.remote_removals.is_attachment_removed()
                 && producer.is_reconciling()
@@ -64,7 +64,8 @@ impl Owner {
         // The producer need not be overdue: a name that is recorded already would also be claimed again after the deletion.
         let wanted = self
             .sessions
-            .values()
+            .with_overdue_names()
+            .map(|(_, session)| session)
             .filter(|session| session.overdue.contains(topic, None))
             // Nothing is proposed for a removed attachment before the nsqd's next command, which may never come.
             .filter(|session| {
