@@ -52,7 +52,7 @@ struct Args {
         default_value = "small"
     )]
     size: Vec<RegistrySize>,
-    /// Also measure fleets of this many nsqds; repairs are measured only for targets with ",--repair-channels=on"
+    /// Also measure fleets of this many nsqds, and as many consumers; repairs are measured only for targets with ",--repair-channels=on"
     #[arg(long, value_name = "N", value_delimiter = ',')]
     fleet: Vec<usize>,
     /// Also run the workloads that need a real nsqd, with this program

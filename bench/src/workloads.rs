@@ -3,6 +3,7 @@
 mod busy_nsqd;
 mod channels;
 mod commands;
+mod consumers;
 mod failover;
 mod fleet;
 mod imitated_nsqd;
@@ -45,6 +46,8 @@ pub(crate) enum Scenario<'a> {
     PendingFleet(usize),
     /// A fleet of this many nsqds that stops while one lookupd is down.
     StoppingFleet(usize),
+    /// This many consumers, each with a connection of its own.
+    Consumers(usize),
     /// This many nsqds with the same declared channels.
     Channels(usize),
     /// This many nsqds that start at once, with topics that lack their channels.
@@ -68,6 +71,7 @@ impl fmt::Display for Scenario<'_> {
             Scenario::ConnectingFleet(nsqds) => write!(formatter, "{nsqds} connecting nsqds"),
             Scenario::PendingFleet(nsqds) => write!(formatter, "{nsqds} pending nsqds"),
             Scenario::StoppingFleet(nsqds) => write!(formatter, "{nsqds} stopping nsqds"),
+            Scenario::Consumers(count) => write!(formatter, "{count} consumers"),
             Scenario::Channels(nsqds) => write!(formatter, "declared channels on {nsqds} nsqds"),
             Scenario::Repairs(nsqds) => write!(formatter, "repairs of channels on {nsqds} nsqds"),
             Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
@@ -93,6 +97,7 @@ impl<'a> Scenario<'a> {
         all.extend(fleets.iter().copied().map(Scenario::ConnectingFleet));
         all.extend(fleets.iter().copied().map(Scenario::PendingFleet));
         all.extend(fleets.iter().copied().map(Scenario::StoppingFleet));
+        all.extend(fleets.iter().copied().map(Scenario::Consumers));
         all.extend(fleets.iter().copied().map(Scenario::Channels));
         all.extend(fleets.iter().copied().map(Scenario::Repairs));
         all.extend(nsqd.map(Scenario::NsqdStart));
@@ -134,6 +139,7 @@ impl<'a> Scenario<'a> {
                 vec![fleet::ALL_PENDING_WORKLOAD]
             }
             (Scenario::StoppingFleet(_), _) if kind.is_lookupd() => vec![fleet::STOP_WORKLOAD],
+            (Scenario::Consumers(_), _) if kind.is_lookupd() => vec![consumers::WORKLOAD],
             (Scenario::NsqdStart(_), _) if kind.is_lookupd() => nsqd_start::WORKLOADS.to_vec(),
             (Scenario::BusyNsqd(_), _) if kind.is_lookupd() => busy_nsqd::WORKLOADS.to_vec(),
             (Scenario::MissedMessages(_, startup), _) if kind.is_lookupd() => {
@@ -145,6 +151,7 @@ impl<'a> Scenario<'a> {
                 Scenario::PendingFleet(_)
                 | Scenario::ConnectingFleet(_)
                 | Scenario::StoppingFleet(_)
+                | Scenario::Consumers(_)
                 | Scenario::Channels(_)
                 | Scenario::Repairs(_)
                 | Scenario::NsqdStart(_)
@@ -167,6 +174,7 @@ impl<'a> Scenario<'a> {
             Scenario::ConnectingFleet(nsqds) => fleet::run_all_connect(context, nsqds).await,
             Scenario::PendingFleet(nsqds) => fleet::run_all_pending(context, nsqds).await,
             Scenario::StoppingFleet(nsqds) => fleet::run_stop(context, nsqds).await,
+            Scenario::Consumers(count) => consumers::run(context, count).await,
             Scenario::Channels(nsqds) => channels::run(context, nsqds).await,
             Scenario::Repairs(nsqds) => repairs::run(context, nsqds).await,
             Scenario::NsqdStart(program) => nsqd_start::run(context, program).await,
@@ -233,6 +241,7 @@ impl ScenarioContext<'_> {
             | Scenario::ConnectingFleet(nsqds)
             | Scenario::PendingFleet(nsqds)
             | Scenario::StoppingFleet(nsqds)
+            | Scenario::Consumers(nsqds)
             | Scenario::Channels(nsqds)
             | Scenario::Repairs(nsqds) => {
                 format!("{workload} {nsqds} {unit}")

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::OnceCell;
 
-use crate::clients::connect;
+use crate::clients::{connect, connect_from};
 use crate::error::{Error, Result};
 use crate::load::Outcome;
 
@@ -39,7 +39,25 @@ impl Session {
         tcp_port: u16,
         http_port: u16,
     ) -> Result<Session> {
-        let stream = connect(address).await?;
+        Session::identify(connect(address).await?, host, tcp_port, http_port).await
+    }
+
+    /// Like [`open`](Self::open), from this address.
+    pub(crate) async fn open_from(
+        source: Ipv4Addr,
+        address: SocketAddr,
+        host: &str,
+    ) -> Result<Session> {
+        let stream = connect_from(source, address).await?;
+        Session::identify(stream, host, 4150, refusing_port().await?).await
+    }
+
+    async fn identify(
+        stream: TcpStream,
+        host: &str,
+        tcp_port: u16,
+        http_port: u16,
+    ) -> Result<Session> {
         let mut session = Session {
             stream,
             output: Vec::new(),

@@ -1,6 +1,6 @@
 //! Measures a fleet: an nsqd on every application host, so that each topic has very many producers.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::ScenarioContext;
@@ -8,7 +8,7 @@ use super::registry::{RegistrySize, register_commands, wait_for_lookup};
 use super::workers::{STALE_PARAM, lookup_path, lookup_paths, topic_name};
 use crate::clients::v1::Session;
 use crate::error::Result;
-use crate::load::{self, Outcome};
+use crate::load::{self, Latencies, Outcome};
 use crate::targets::{Member, Target, TargetKind};
 
 const CONNECT_WORKLOAD: &str = "fleet-connect";
@@ -29,6 +29,9 @@ const CHURN_INTERVAL: Duration = Duration::from_millis(25);
 
 /// nsqd closes its connection if a response takes longer.
 const NSQD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// With repairs, a member checks each nsqd within this time after its connection.
+const CHECK_ROUND: Duration = Duration::from_secs(32);
 
 /// By this time, the leader has recorded a dead member as away.
 const AWAY_DELAY: Duration = Duration::from_secs(6);
@@ -67,10 +70,15 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
     let _sessions = connect_fleet(context, nsqds).await?;
     context.record(MEMORY_WORKLOAD, "MB", context.target.resident_megabytes()?);
     if context.is_selected(LOOKUP_WORKLOAD) {
+        let usual = context.duration;
+        if context.target.kind == TargetKind::Raftlookupd {
+            context.duration = usual.max(CHECK_ROUND);
+        }
         let paths = lookup_paths(1, "");
         context
             .measure_lookups(LOOKUP_WORKLOAD, http, &paths)
             .await?;
+        context.duration = usual;
     }
     if context.is_selected(CHURN_WORKLOAD) {
         measure_lookups_during_churn(context, CHURN_WORKLOAD, follower, 1).await?;
@@ -87,45 +95,51 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
     Ok(())
 }
 
-/// The registrations of one nsqd that did not get `OK` in time.
+/// The responses to the registrations of one nsqd.
 #[derive(Default)]
-pub(super) struct Failures {
+pub(super) struct Responses {
     /// Temporarily refused.
     refused: u32,
-    /// Answered after [`NSQD_TIMEOUT`].
-    late: u32,
+    /// The times of all responses.
+    latencies: Vec<Duration>,
 }
 
-impl Failures {
-    /// Sends a command, and counts it unless it gets `OK` in time.
+impl Responses {
+    /// Sends a command, and records its response.
     pub(super) async fn send(&mut self, session: &mut Session, line: &str) -> Result<()> {
         let sent_at = Instant::now();
         self.refused += u32::from(session.command(line).await? == Outcome::Refused);
-        self.late += u32::from(sent_at.elapsed() > NSQD_TIMEOUT);
+        self.latencies.push(sent_at.elapsed());
         Ok(())
     }
 }
 
-/// Records the failures of a whole fleet.
-pub(super) fn record_failures(
+/// Records the responses of a whole fleet.
+pub(super) fn record_responses(
     context: &mut ScenarioContext<'_>,
     workload: &str,
-    failures: &[Failures],
+    responses: &[Responses],
 ) {
-    let refused: u32 = failures.iter().map(|it| it.refused).sum();
+    let refused: u32 = responses.iter().map(|it| it.refused).sum();
     context.record(workload, "refused", refused.into());
-    let late: u32 = failures.iter().map(|it| it.late).sum();
+    let (mut latencies, mut late) = (Latencies::new(), 0);
+    for latency in responses.iter().flat_map(|it| &it.latencies) {
+        latencies.record(*latency);
+        late += u32::from(*latency > NSQD_TIMEOUT);
+    }
     context.record(workload, "late", late.into());
+    context.record_latencies(workload, &latencies);
 }
 
 /// Connects an nsqd and registers its names one by one, like nsqd.
-async fn connect_nsqd(address: SocketAddr, host: String) -> Result<(Session, Failures)> {
-    let mut session = Session::open(address, &host).await?;
-    let mut failures = Failures::default();
+async fn connect_nsqd(address: SocketAddr, number: usize) -> Result<(Session, Responses)> {
+    let mut session =
+        Session::open_from(source_address(number), address, &host_name(number)).await?;
+    let mut responses = Responses::default();
     for line in register_commands(REGISTRY_SIZE) {
-        failures.send(&mut session, &line).await?;
+        responses.send(&mut session, &line).await?;
     }
-    Ok((session, failures))
+    Ok((session, responses))
 }
 
 /// Connects all nsqds at once, spread over the members. Returns when every member lists all nsqds, because refused
@@ -134,15 +148,15 @@ async fn connect_fleet(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resul
     let started = Instant::now();
     let joins = (0..nsqds).map(|number| {
         let address = context.target.member_for(number).tcp;
-        connect_nsqd(address, host_name(number))
+        connect_nsqd(address, number)
     });
-    let (sessions, failures): (_, Vec<Failures>) =
+    let (sessions, responses): (_, Vec<Responses>) =
         load::try_join_all(joins).await?.into_iter().unzip();
     for member in context.target.replicas() {
         wait_until_listed(member.http, &last_topic_path(), nsqds).await?;
     }
     context.record_elapsed(CONNECT_WORKLOAD, "s", started);
-    record_failures(context, CONNECT_WORKLOAD, &failures);
+    record_responses(context, CONNECT_WORKLOAD, &responses);
     Ok(sessions)
 }
 
@@ -204,7 +218,7 @@ pub(super) async fn run_all_pending(context: &mut ScenarioContext<'_>, nsqds: us
     let survivor = context.target.follower().await?;
     kill_others(context, survivor)?;
     let Member { tcp, http, .. } = context.target.members[survivor];
-    let joins = (0..nsqds).map(|number| connect_nsqd(tcp, host_name(number)));
+    let joins = (0..nsqds).map(|number| connect_nsqd(tcp, number));
     let _sessions = load::try_join_all(joins).await?;
     let path = lookup_path(&topic_name(0)) + STALE_PARAM;
     wait_until_listed(http, &path, nsqds).await?;
@@ -214,13 +228,13 @@ pub(super) async fn run_all_pending(context: &mut ScenarioContext<'_>, nsqds: us
 }
 
 /// Connects all nsqds at once, each to one lookupd after the other, as nsqd does. Returns when all lookupds list them.
-async fn connect_to_all(target: &Target, nsqds: usize) -> Result<(Vec<Session>, Vec<Failures>)> {
+async fn connect_to_all(target: &Target, nsqds: usize) -> Result<(Vec<Session>, Vec<Responses>)> {
     let joins = (0..nsqds).map(|number| {
         let addresses: Vec<SocketAddr> = target.members.iter().map(|member| member.tcp).collect();
         async move {
             let mut sessions = Vec::new();
             for address in addresses {
-                sessions.push(connect_nsqd(address, host_name(number)).await?);
+                sessions.push(connect_nsqd(address, number).await?);
             }
             Ok(sessions)
         }
@@ -235,9 +249,9 @@ async fn connect_to_all(target: &Target, nsqds: usize) -> Result<(Vec<Session>, 
 /// Measures the start of a fleet as it is usually deployed.
 pub(super) async fn run_all_connect(context: &mut ScenarioContext<'_>, nsqds: usize) -> Result<()> {
     let started = Instant::now();
-    let (_sessions, failures) = connect_to_all(&context.target, nsqds).await?;
+    let (_sessions, responses) = connect_to_all(&context.target, nsqds).await?;
     context.record_elapsed(ALL_CONNECT_WORKLOAD, "s", started);
-    record_failures(context, ALL_CONNECT_WORKLOAD, &failures);
+    record_responses(context, ALL_CONNECT_WORKLOAD, &responses);
     Ok(())
 }
 
@@ -265,6 +279,12 @@ pub(super) async fn run_stop(context: &mut ScenarioContext<'_>, nsqds: usize) ->
     }
     context.record_elapsed(STOP_WORKLOAD, "s", started);
     Ok(())
+}
+
+/// Each nsqd has an address of its own, where the system has enough. Members do not visit nsqds that share one.
+fn source_address(number: usize) -> Ipv4Addr {
+    let offset = if cfg!(target_os = "linux") { number } else { 0 };
+    Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + offset as u32)
 }
 
 fn host_name(number: usize) -> String {

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::ScenarioContext;
 use super::commands::declare;
-use super::fleet::record_failures;
+use super::fleet::record_responses;
 use super::imitated_nsqd::{HANGING_NSQDS, HttpServer, is_hanging};
 use super::workers::{listed_ports, topic_name};
 use crate::error::Result;
@@ -57,7 +57,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
         .nsqds
         .iter()
         .map(|nsqd| nsqd.clone().run_sessions(lookupds.clone()));
-    let (failures, (repaired, hanging_listed)) =
+    let (responses, (repaired, hanging_listed)) =
         tokio::try_join!(load::try_join_all(sessions), fleet.measure())?;
     context.record(WORKLOAD, "s", repaired.as_secs_f64());
     context.record(WORKLOAD, "hanging listed s", hanging_listed.as_secs_f64());
@@ -70,7 +70,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
         "growth MB",
         growths.max().unwrap_or(0) as f64 / 1e6,
     );
-    record_failures(context, WORKLOAD, &failures);
+    record_responses(context, WORKLOAD, &responses);
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::{CHANNELS, TOPICS};
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
-use crate::workloads::fleet::Failures;
+use crate::workloads::fleet::Responses;
 use crate::workloads::workers::{channel_name, topic_name};
 
 const WAITING_MESSAGES: u64 = 100;
@@ -122,25 +122,25 @@ impl Nsqd {
     pub(super) async fn run_sessions(
         self: Arc<Self>,
         members: Vec<SocketAddr>,
-    ) -> Result<Failures> {
-        let mut failures = Failures::default();
+    ) -> Result<Responses> {
+        let mut responses = Responses::default();
         let mut sessions = Vec::new();
         for member in members {
             let mut session =
                 Session::open_with_ports(member, "127.0.0.1", self.tcp_port, self.http_port)
                     .await?;
             for line in self.initial_commands() {
-                failures.send(&mut session, &line).await?;
+                responses.send(&mut session, &line).await?;
             }
             sessions.push(session);
         }
         while let Some(line) = self.next_command().await {
             for session in &mut sessions {
-                failures.send(session, &line).await?;
+                responses.send(session, &line).await?;
             }
             self.state.lock().outbox.pop_front();
         }
-        Ok(failures)
+        Ok(responses)
     }
 
     /// The commands that follow IDENTIFY. A topic is registered by itself only if it has no channel.
