@@ -74,6 +74,7 @@ pub mod health;
 mod leader_jobs;
 mod log_limiter;
 mod maintenance;
+pub mod member_choice;
 mod membership;
 mod membership_change;
 mod monitor;

@@ -22,6 +22,7 @@ use crate::election::transfer::{LeadershipTransfer, TransferError};
 use crate::fitness::quorum::TOO_DISTANT;
 use crate::fitness::{MAX_QUORUM_AGE, Replication};
 use crate::health::{LinkError, human_duration};
+use crate::member_choice::find_member_id;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::monitor::reports::Reports;
 use crate::peer::client::PeerClient;
@@ -526,18 +527,17 @@ fn to_rpc_result(written: Result<WriteResult, Elapsed>) -> RpcResult<()> {
 
 pub(super) type Members = BTreeMap<MemberId, PeerNode>;
 
+pub(super) fn ids_and_names(members: &Members) -> Vec<(MemberId, &str)> {
+    members
+        .iter()
+        .map(|(id, node)| (*id, node.name.as_str()))
+        .collect()
+}
+
 /// Finds a member by name or node id.
 pub(super) fn find_member(members: &Members, name_or_id: &str) -> RpcResult<(MemberId, PeerNode)> {
-    let named = members.iter().filter(|(_, node)| node.name == name_or_id);
-    let ids: Vec<MemberId> = named.map(|(id, _)| *id).collect();
-    if ids.len() > 1 {
-        let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
-        return Err(RemoteError::Rejected(format!(
-            "{name_or_id} is being replaced: specify one of the node ids, {}",
-            ids.join(" or ")
-        )));
-    }
-    let id = ids.first().copied().or_else(|| name_or_id.parse().ok());
+    let id = find_member_id(&ids_and_names(members), name_or_id)
+        .map_err(|ambiguous| RemoteError::Rejected(ambiguous.to_string()))?;
     let found = id.and_then(|id| Some((id, members.get(&id)?.clone())));
     found.ok_or_else(|| {
         let existing: Vec<&str> = members.values().map(|node| node.name.as_str()).collect();
@@ -546,31 +546,4 @@ pub(super) fn find_member(members: &Members, name_or_id: &str) -> RpcResult<(Mem
             existing.join(", ")
         ))
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn members_are_named_by_name_or_id() {
-        let node = |name: &str| PeerNode::announced(name.into(), String::new());
-        let members = [
-            (1, node("a")),
-            (2, node("b")),
-            (4, node("b")),
-            (5, node("1")),
-        ]
-        .into();
-        let found = |name_or_id| find_member(&members, name_or_id).map(|(id, _)| id);
-        assert_eq!(found("a"), Ok(1));
-        assert_eq!(found("4"), Ok(4));
-        assert_eq!(found("1"), Ok(5), "names take precedence");
-        let both = found("b").unwrap_err().to_string();
-        assert!(both.ends_with("one of the node ids, 2 or 4"), "{both}");
-        for unknown in ["c", "3", "", "-1"] {
-            let unknown = found(unknown);
-            assert!(matches!(unknown, Err(RemoteError::UnknownMember(_))));
-        }
-    }
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use raftlookupd_raft::health::{PEER_SILENCE_TIMEOUT, Role};
+use raftlookupd_raft::member_choice::{AmbiguousMember, member_id_word, portable_member_word};
 use serde_json::json;
 
 use crate::api::{ChangedMember, Member, Members, RegisteredNsqd};
@@ -22,6 +23,7 @@ use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
+use show::ids_and_names;
 use status::{STATUS_HELP, status};
 
 /// Shows the members, their problems, and the size of the registry
@@ -40,6 +42,8 @@ pub(crate) async fn run_status(command: StatusCommand) -> Result<(), CliError> {
 /// Shows and changes the members of a cluster
 #[derive(Debug, Args)]
 #[command(after_help = "\
+A member is given by its name or its node id. If a word could mean several members, write the id as id=4.
+
 Exit status: 0 success, 1 failure (status: not healthy), 2 invalid flags, 3 no endpoint responds,
 4 no quorum, 5 no such member, 6 refused because it is unsafe.")]
 pub(crate) struct ClusterCommand {
@@ -170,6 +174,18 @@ async fn members_before_change(client: &ClusterClient) -> Vec<Member> {
     members.map_or(Vec::new(), |members| members.members)
 }
 
+impl From<AmbiguousMember> for CliError {
+    fn from(ambiguous: AmbiguousMember) -> CliError {
+        CliError::new(FailureKind::Refused, ambiguous.to_string())
+    }
+}
+
+/// Returns a word that means only this member, also to an endpoint that runs an earlier release.
+async fn resolve_member(client: &ClusterClient, name_or_id: &str) -> Result<String, CliError> {
+    let members = client.members().await?.body.members;
+    Ok(portable_member_word(&ids_and_names(&members), name_or_id)?)
+}
+
 /// Whether the member already had this address.
 fn had_address(before: &[Member], id: u64, address: &str) -> bool {
     before
@@ -184,7 +200,8 @@ async fn move_member(
     address: &str,
 ) -> Result<(), CliError> {
     let before = members_before_change(client).await;
-    let response = client.move_member(member, address).await?;
+    let member = resolve_member(client, member).await?;
+    let response = client.move_member(&member, address).await?;
     let label = member_label(&response.body);
     if had_address(&before, response.body.id, address) {
         print_note(&format!(
@@ -204,7 +221,11 @@ async fn transfer_leader(
     to: Option<&str>,
 ) -> Result<(), CliError> {
     let before = members_before_change(client).await;
-    let response = client.transfer_leader(to).await?;
+    let to = match to {
+        Some(to) => Some(resolve_member(client, to).await?),
+        None => None,
+    };
+    let response = client.transfer_leader(to.as_deref()).await?;
     let id = response.body.id;
     let label = member_label(&response.body);
     if before.iter().any(|member| member.id == id && member.leader) {
@@ -260,7 +281,7 @@ async fn replace(
     let name = &*args.name;
     let address = &*args.address;
     let members = members_with_leader(client).await?;
-    let Some(old) = members.find(member).cloned() else {
+    let Some(old) = members.find(member)?.cloned() else {
         let reason = format!("there is no member {member}; see raftlookupd cluster members");
         return Err(CliError::new(FailureKind::NotFound, reason));
     };
@@ -272,7 +293,7 @@ async fn replace(
         let instructions = start_instructions(client, name, address).await?;
         print_note(&format!("{name} may join: {instructions}"));
         ExpectedMember::ReplacementOf(old.id)
-    } else if let Some(existing) = members.find(name)
+    } else if let Some(existing) = members.find_newest(name, 0)
         && existing.peer_address == address
         && existing.role != Role::Announced
     {
@@ -291,7 +312,7 @@ async fn replace(
         "id": new_id, "name": name, "replaced": { "id": old.id, "name": old.name },
     });
     if old.name != name
-        && let Err(error) = request_removal(client, &old.id.to_string(), false).await
+        && let Err(error) = request_removal(client, &member_id_word(old.id), false).await
         && error.kind != FailureKind::NotFound
     {
         return Err(error.context(format!("{name} is a voter; removing {}", old.name)));
@@ -492,9 +513,11 @@ async fn request_removal(
     member: &str,
     force: bool,
 ) -> Result<WithJson<ChangedMember>, CliError> {
-    let existing = client.members().await?.body.find(member).cloned();
+    let members = client.members().await?.body;
+    let existing = members.find(member)?.cloned();
+    let member = portable_member_word(&ids_and_names(&members.members), member)?;
     let nsqds = client.all_nsqds().await;
-    let removed = client.remove_member(member, force).await;
+    let removed = client.remove_member(&member, force).await;
     let response = match (removed, existing) {
         // The endpoint itself was removed, and exited before it responded; another endpoint
         // confirms the removal.

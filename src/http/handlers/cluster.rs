@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use raftlookupd_raft::health::Role;
+use raftlookupd_raft::member_choice::find_member_id;
 use raftlookupd_raft::{AffectedMember, MembershipChange, NodeHandle, ReplicationProgress};
 
 use crate::api::{ChangedMember, Member, Members};
@@ -141,5 +142,10 @@ fn removes_this_member(change: &MembershipChange, node: &NodeHandle) -> bool {
         return false;
     };
     let own = node.status();
-    *member == own.name || *member == own.id.to_string()
+    let members = Vec::from_iter(
+        own.members
+            .iter()
+            .map(|member| (member.id, member.name.as_str())),
+    );
+    find_member_id(&members, member) == Ok(Some(own.id))
 }

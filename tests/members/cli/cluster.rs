@@ -6,6 +6,8 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 
 use crate::support::cli::{CommandOutput, run_cluster_command};
+use crate::support::cluster::Cluster;
+use crate::support::http;
 use crate::support::mock_cluster::{STATUS, member, serve, serve_members};
 
 const ADD: &str = "/cluster/add?name=c&address=127.0.0.1%3A3";
@@ -38,6 +40,56 @@ fn a_member_is_not_its_own_replacement() {
     run(replace, &others, &[]).expect_stderr(6, "is still running");
     others[0]["heard_ms"] = json!(60_000);
     run(replace, &others, &[]).expect_stderr(1, "b has not joined yet");
+}
+
+#[test]
+fn a_word_that_could_mean_two_members_changes_neither() {
+    let others = [
+        member(2, "0", "voter"),
+        member(3, "2", "voter"),
+        member(4, "3", "voter"),
+    ];
+    for command in [
+        "remove 2",
+        "move 2 127.0.0.1:9",
+        "transfer-leader --to=2",
+        "replace 2 d 127.0.0.1:9",
+    ] {
+        run(command, &others, &[]).expect_stderr(
+            6,
+            "id=2 for the member named 0, or id=3 for the member named 2",
+        );
+    }
+    // The endpoint may run 0.9.0, which takes a number for a name if it can.
+    let remove = "/cluster/remove?name=02&force=false";
+    for command in ["remove 0", "remove id=2", "replace 0 3 127.0.0.1:4"] {
+        run(command, &others, &[remove]).expect_code(0);
+    }
+}
+
+#[test]
+fn members_refuse_a_word_that_could_mean_two_of_them() {
+    let cluster = Cluster::start(3, &[]);
+    let member = &cluster.members[(cluster.leader() + 1) % 3];
+    member.post_ok("/cluster/add?name=1&address=127.0.0.1:9");
+    for target in [
+        "remove?name=1",
+        "move?name=1&address=127.0.0.1:8",
+        "transfer-leader?to=1",
+    ] {
+        let response =
+            http::request(member.http_port, "POST", &format!("/cluster/{target}")).unwrap();
+        assert_eq!(response.status, 409, "{target}: {}", response.body);
+        assert!(
+            response.body.contains("id=4 for the member named 1"),
+            "{}",
+            response.body
+        );
+    }
+    member.post_ok("/cluster/transfer-leader?to=id%3D1");
+    assert_eq!(cluster.leader(), 0);
+    cluster.members[1].post_ok("/cluster/remove?name=id%3D4");
+    cluster.wait_until_all_vote(1);
 }
 
 #[test]

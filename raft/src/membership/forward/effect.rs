@@ -51,10 +51,11 @@ impl Observation {
             MembershipChange::Add { name, address } => {
                 let mut earlier = before.nodes()?.values();
                 let had_joined = earlier.any(|node| node.name == *name && !node.is_announced());
-                let added = self
-                    .member(name)
-                    .filter(|added| added.name == *name && !had_joined)?;
-                (self.nodes()?.get(&added.id)?.address == *address).then_some(added)
+                let (&id, added) = self.nodes()?.iter().find(|(_, node)| node.name == *name)?;
+                (!had_joined && added.address == *address).then(|| AffectedMember {
+                    id,
+                    name: name.clone(),
+                })
             }
             MembershipChange::Remove { member, .. } => {
                 let removed = before.member(member)?;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftlookupd_raft::health::{MemberHealth, Problem, Role, human_duration, is_running};
+use raftlookupd_raft::member_choice::{AmbiguousMember, find_member_id};
 
 use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
 use crate::cli::client::views::CombinedView;
@@ -80,14 +81,18 @@ impl Member {
     }
 }
 
+pub(super) fn ids_and_names(members: &[Member]) -> Vec<(u64, &str)> {
+    members
+        .iter()
+        .map(|member| (member.id, member.name.as_str()))
+        .collect()
+}
+
 impl Members {
-    /// Finds a member by name or id.
-    pub(super) fn find(&self, name_or_id: &str) -> Option<&Member> {
-        let by_id = |member: &&Member| member.id.to_string() == name_or_id;
-        self.members
-            .iter()
-            .find(|member| member.name == name_or_id)
-            .or_else(|| self.members.iter().find(by_id))
+    /// Finds a member by name or id. Fails if the word could mean several.
+    pub(super) fn find(&self, name_or_id: &str) -> Result<Option<&Member>, AmbiguousMember> {
+        let id = find_member_id(&ids_and_names(&self.members), name_or_id)?;
+        Ok(self.members.iter().find(|member| Some(member.id) == id))
     }
 
     /// Finds the newest member of this name with at least this id.
@@ -371,14 +376,6 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
                 "e does not respond to the leader: start e at e:4162 if it has stopped, or check the network",
             ]
         );
-    }
-
-    #[test]
-    fn a_member_is_found_by_name_or_id() {
-        let members = members("a leader 0, 1 voter 0");
-        let id = |name_or_id| members.find(name_or_id).map(|member| member.id);
-        assert_eq!((id("a"), id("1"), id("2")), (Some(1), Some(2), Some(2)));
-        assert_eq!(id("b"), None);
     }
 
     /// A member that lags behind still lists removed members.

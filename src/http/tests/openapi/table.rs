@@ -182,7 +182,7 @@ arguments! {
     NEW_MEMBER "name" true (Pattern(r"^[^\s,=]+$")) "d" ["d,e"]
     "The new member's name."
     MEMBER "name" true (Text) "d" []
-    "The member's name or ID."
+    "The member's name or ID. A word that could mean several members is refused; `id=4` means only an ID."
     ADDRESS "address" true (HOST_AND_PORT) "d.example:4162" ["d.example"]
     "The `host:port` at which the other members reach the member."
     FORCE "force" false (Boolean) "false" ["maybe"]
@@ -190,7 +190,7 @@ arguments! {
     HIDDEN "hidden" false (Boolean) "true" ["maybe"]
     "Set to `true` to also list the nsqds that lookups omit, such as those whose only member has been away for too long."
     TO "to" false (Text) "a" []
-    "The name or ID of the new leader. The default is the fastest voter that can accept writes."
+    "The name or ID of the new leader; `id=4` means only an ID. The default is the fastest voter that can accept writes."
     PORT "port" false (UpTo(65535)) "9117" ["0"]
     "The port to scrape. The default is each nsqd's HTTP port."
     SECONDS "seconds" false (UpTo(300)) "1" []
