@@ -57,6 +57,7 @@ Each finding comes with advice, and ends with one of these kinds:
   channels-refused   The members require a token for /channels, which nsqd cannot send.
 
 These kinds are warnings:
+  nsqd-unhealthy     An nsqd reports that its last write has failed, for example on a full disk.
   channel-unlisted   An nsqd has a channel that the registry does not list for it.
   channel-leftover   The registry has an undeclared channel that none of its topic's nsqds has.
   no-consumer        A channel has messages, but no consumer.
@@ -112,6 +113,9 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     findings.extend(repairs::check_unreachable(&survey));
     warnings.extend(repairs::check_settings(&survey));
     warnings.extend(repairs::check_other_lookupds(&survey));
+    for (nsqd, stats) in &on_nsqds.reports {
+        warnings.extend(queues::check_health(nsqd, stats));
+    }
     let mut found_queues = on_nsqds.queues();
     warnings.extend(repairs::take_waiting_topics(&survey, &mut found_queues));
     if on_nsqds.knowledge(&[]).covers_all_nsqds() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::DateTime;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::nsqd::protocol::is_valid_name;
 
@@ -13,6 +13,9 @@ use crate::nsqd::protocol::is_valid_name;
 pub(crate) struct NsqdStats {
     #[serde(deserialize_with = "list_or_null")]
     pub(crate) topics: Vec<TopicStats>,
+    /// `OK`, or the error of its last write.
+    #[serde(default, deserialize_with = "or_none")]
+    health: Option<String>,
     /// When the process started, in seconds on its own clock.
     start_time: Option<i64>,
     /// The longest time for which the process can have been running; `None` if it does not say.
@@ -66,6 +69,11 @@ impl NsqdStats {
             sort_and_check(&mut topic.channels, |channel| &channel.name)?;
         }
         Ok(stats)
+    }
+
+    /// What the nsqd says about its health, unless that is fine.
+    pub(crate) fn illness(&self) -> Option<&str> {
+        self.health.as_deref().filter(|health| *health != "OK")
     }
 
     /// Sets the uptime, given the `Date` header of the response.
@@ -164,6 +172,13 @@ fn list_or_null<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+/// Reads a field that is not needed, so that an unexpected value does not make all statistics invalid.
+fn or_none<'de, D: serde::Deserializer<'de>, T: DeserializeOwned>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    serde_json::Value::deserialize(deserializer).map(|value| serde_json::from_value(value).ok())
 }
 
 #[cfg(test)]

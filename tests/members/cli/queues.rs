@@ -155,6 +155,42 @@ fn the_doctor_warns_of_an_undeclared_channel_that_no_nsqd_of_its_topic_has() {
     assert!(!result["warnings"].to_string().contains(KIND), "{result}");
 }
 
+/// Makes an nsqd add these fields to its statistics.
+fn add_to_stats(nsqd: &ImitatedNsqd, fields: serde_json::Value) {
+    nsqd.intercept(move |path, state| {
+        let mut stats = state.stats();
+        stats.as_object_mut()?.extend(fields.as_object()?.clone());
+        (path == "/stats").then(|| (200, stats.to_string()))
+    });
+}
+
+#[test]
+fn the_doctor_quotes_the_error_of_an_unhealthy_nsqd_as_text() {
+    let member = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/billing"]);
+    for health in [json!("OK"), json!(null), json!(7)] {
+        add_to_stats(&nsqd, json!({"health": health}));
+        let output = member.cli("doctor").expect_code(0);
+        assert!(!output.stdout.contains("warning"), "{output:?}");
+    }
+    add_to_stats(
+        &nsqd,
+        json!({"health": "NOK - no space left\u{1b}[2J\nforged"}),
+    );
+    let output = member.cli("doctor").expect_stdout(0, "(nsqd-unhealthy)");
+    assert_contains(
+        &output.stdout,
+        &format!(
+            "{}: reports that it is unhealthy: NOK - no space left",
+            nsqd.address
+        ),
+    );
+    assert!(
+        !output.stdout.contains('\u{1b}') && !output.stdout.contains("\nforged"),
+        "{output:?}"
+    );
+}
+
 #[test]
 fn of_what_only_the_nsqds_know_just_an_unlisted_topic_fails_the_doctor() {
     let member = start();

@@ -12,6 +12,8 @@ use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
 use crate::cli::fleet::lookupds::drop_command;
 use crate::cli::output::{join_some, shell_quote};
+use crate::nsqd::client::shorten;
+use crate::nsqd::client::stats::NsqdStats;
 
 /// A member or a command that was lost while it created channels leaves their topic paused.
 const PAUSED_TOPIC_ADVICE: &str = "If that is not intended, first create any channels that the topic lacks there, or they miss its waiting \
@@ -123,6 +125,16 @@ pub(crate) fn check_leftover_channel(queue: &Queue<'_>) -> Option<Finding> {
         problem.into(),
         &advice,
     ))
+}
+
+/// Returns a warning for an nsqd that reports an error. It is no finding, because nsqd keeps an error that is long gone.
+pub(crate) fn check_health(nsqd: &str, stats: &NsqdStats) -> Option<Finding> {
+    let problem = format!(
+        "reports that it is unhealthy: {}",
+        shorten(stats.illness()?)
+    );
+    let advice = "Check the nsqd's disk, because it may refuse or lose messages. It reports this until its next successful write.";
+    Some(Finding::new("nsqd-unhealthy", nsqd, problem, advice))
 }
 
 fn gap_advice(create_command: &str, has_repairs: bool) -> String {
