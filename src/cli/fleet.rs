@@ -101,12 +101,19 @@ impl<'a> Fleet<'a> {
         retry(RETRY_TIMEOUT, read).await
     }
 
-    /// Asks an nsqd for the queues of one topic, or of all.
-    async fn examine(
+    /// Asks an nsqd for the addresses of its connected publishers.
+    pub(crate) async fn publishers(
         &self,
         nsqd: &RegisteredNsqd,
         topic: Option<&str>,
-    ) -> Result<ExaminedNsqd, NsqdError> {
+    ) -> Result<Vec<String>, NsqdError> {
+        self.connect_if_registered(nsqd)
+            .await?
+            .publishers(topic)
+            .await
+    }
+
+    async fn connect_if_registered(&self, nsqd: &RegisteredNsqd) -> Result<NsqdClient, NsqdError> {
         // A restored copy of a cluster must not touch the nsqds of the original.
         if !is_connected(nsqd) {
             return Err(NsqdError::Other(
@@ -114,8 +121,16 @@ impl<'a> Fleet<'a> {
             ));
         }
         let connected = NsqdClient::connect(&nsqd.producer, &self.tls).await;
-        let client = connected
-            .map_err(|error| error.with_tls_advice("--nsqd-ca-file and --nsqd-cert-file"))?;
+        connected.map_err(|error| error.with_tls_advice("--nsqd-ca-file and --nsqd-cert-file"))
+    }
+
+    /// Asks an nsqd for the queues of one topic, or of all.
+    async fn examine(
+        &self,
+        nsqd: &RegisteredNsqd,
+        topic: Option<&str>,
+    ) -> Result<ExaminedNsqd, NsqdError> {
+        let client = self.connect_if_registered(nsqd).await?;
         let stats = client.stats(topic).await?;
         let is_shared =
             may_share_address(nsqd) && shares_address(nsqd, client.lookupds().await?.len());

@@ -262,15 +262,30 @@ impl NsqdClient {
         self.fetch_stats(topic, false, max_bytes).await
     }
 
+    /// The addresses of the connected publishers, of any topic. `topic` only makes the response smaller.
+    pub(crate) async fn publishers(&self, topic: Option<&str>) -> Result<Vec<String>, NsqdError> {
+        let target = stats_target(topic, true);
+        let response = self
+            .send(
+                Method::GET,
+                &target,
+                Vec::new(),
+                MAX_STATS_BYTES,
+                WORK_TIMEOUT,
+            )
+            .await?;
+        stats::parse_publishers(&response.body).map_err(|reason| {
+            format!("its statistics do not list them: {}", shorten(&reason)).into()
+        })
+    }
+
     async fn fetch_stats(
         &self,
         topic: Option<&str>,
         includes_clients: bool,
         max_bytes: usize,
     ) -> Result<NsqdStats, NsqdError> {
-        let mut target =
-            format!("/stats?format=json&include_clients={includes_clients}&include_mem=false");
-        target.extend(topic.map(|topic| format!("&{}", name_query(topic, None))));
+        let target = stats_target(topic, includes_clients);
         let response = self
             .send(Method::GET, &target, Vec::new(), max_bytes, WORK_TIMEOUT)
             .await?;
@@ -455,6 +470,13 @@ pub(crate) fn is_unusable(ip: IpAddr) -> bool {
     is_local || ip.is_unspecified() || ip.is_multicast() || CLOUD_METADATA_ADDRESSES.contains(&ip)
 }
 
+fn stats_target(topic: Option<&str>, includes_clients: bool) -> String {
+    let mut target =
+        format!("/stats?format=json&include_clients={includes_clients}&include_mem=false");
+    target.extend(topic.map(|topic| format!("&{}", name_query(topic, None))));
+    target
+}
+
 fn name_query(topic: &str, channel: Option<&str>) -> String {
     form_urlencoded::Serializer::new(String::new())
         .append_pair("topic", topic)
@@ -481,7 +503,8 @@ fn require_success(port: u16, response: BufferedResponse) -> Result<BufferedResp
     })
 }
 
-fn shorten(text: &str) -> String {
+/// Limits a text of an nsqd that a message quotes.
+pub(crate) fn shorten(text: &str) -> String {
     text.chars().take(MAX_QUOTED_CHARS).collect()
 }
 

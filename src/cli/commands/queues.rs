@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde_json::json;
 
+use crate::api::RegisteredNsqd;
 use crate::cli::client::ClientArgs;
 use crate::cli::client::address::parse_nsqd_address;
 use crate::cli::client::credentials::NsqdTlsArgs;
@@ -16,6 +17,7 @@ use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::names::parse_topic_or_channel;
 use crate::cli::output::{format_table, join_or, join_some, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
+use crate::nsqd::client::{NsqdError, shorten};
 use crate::text::escape::escape;
 
 /// Shows the messages and consumers of each channel, across all nsqds
@@ -35,9 +37,12 @@ no consumer, no channel, paused, or negative depth. raftlookupd doctor names the
 deleted channel was declared again, it is shown as unlisted on at most ten nsqds.
 If an nsqd cannot be asked, shares its address with another nsqd, or reports a negative depth, the result is
 incomplete: the sums are lower bounds, and begin with >=.
+With --nsqd, a warning names the publishers that are still connected over TCP.
 
 JSON fields: complete, messages, nsqds (how many have reported), failed [{nsqd, reason}], and queues [{topic,
-channel, messages, consumers, nsqds, topic_nsqds, declared, problems {KIND: [nsqd]}}].
+channel, messages, consumers, nsqds, topic_nsqds, declared, problems {KIND: [nsqd]}}]. With --nsqd, also
+publishers (how many are connected) and received (messages since the nsqd started, also those sent over HTTP).
+These two are null without --nsqd, or if the nsqd does not say.
 Exit status: 0 every nsqd has reported, 1 an nsqd could not be asked, 3 no endpoint responds, 4 there is no
 quorum, so nsqds may be missing, 5 there is no such topic or nsqd.")]
 pub(crate) struct QueuesCommand {
@@ -67,7 +72,20 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
         Some(_) => None,
         None => client.check_quorum().await.err(),
     };
+    // Before the queues, or a publisher could send its last message and leave between the two questions.
+    let publishers = match command.nsqd {
+        Some(_) => Some(find_publishers(&fleet, &nsqds, command.topic.as_deref()).await),
+        None => None,
+    };
     let survey = fleet.survey(&nsqds, command.topic.as_deref()).await?;
+    // The failure of an nsqd that cannot be asked is reported below.
+    let publishers = publishers.filter(|_| !survey.reports.is_empty());
+    let mut reports = survey.reports.values();
+    let received = publishers.as_ref().and_then(|_| {
+        reports.try_fold(0, |sum: u64, stats| {
+            Some(sum.saturating_add(stats.received()?))
+        })
+    });
     let mut queues = survey.queues();
     let knowledge = survey.knowledge(&queues);
     let covers_all_nsqds = knowledge.covers_all_nsqds() && list_error.is_none();
@@ -84,6 +102,8 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
     let result = json!({
         "complete": is_complete,
         "messages": knowledge.messages,
+        "publishers": publishers.as_ref().and_then(|found| Some(found.as_ref().ok()?.len())),
+        "received": received,
         "nsqds": survey.reports.len(),
         "failed": failures_to_json(knowledge.unknown),
         "queues": queues,
@@ -96,6 +116,9 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
         survey.reports.len()
     );
     print_result(command.client_args.output, &result, &text)?;
+    if let Some(warning) = publishers.and_then(describe_publishers) {
+        print_note(&escape(&format!("warning: {warning}")));
+    }
     if !knowledge.uncounted.is_empty() {
         let nsqds = join_some(&knowledge.uncounted, knowledge.uncounted.len());
         print_note(&escape(&format!(
@@ -119,6 +142,36 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
         list_error.map_or(FailureKind::Other, |error| error.kind),
         lines.join("\n"),
     ))
+}
+
+async fn find_publishers(
+    fleet: &Fleet<'_>,
+    nsqds: &[RegisteredNsqd],
+    topic: Option<&str>,
+) -> Result<Vec<String>, NsqdError> {
+    let mut addresses = Vec::new();
+    for nsqd in nsqds {
+        addresses.extend(fleet.publishers(nsqd, topic).await?);
+    }
+    Ok(addresses)
+}
+
+/// Says why more messages may arrive, unless no publisher is connected.
+fn describe_publishers(publishers: Result<Vec<String>, NsqdError>) -> Option<String> {
+    match publishers {
+        Ok(addresses) if addresses.is_empty() => None,
+        Ok(addresses) => Some(format!(
+            "the nsqd still has {}, so more messages may arrive: {}",
+            pluralize(addresses.len(), "connected publisher"),
+            join_some(
+                addresses.iter().map(|address| shorten(address)),
+                addresses.len()
+            )
+        )),
+        Err(error) => Some(format!(
+            "cannot tell whether publishers are connected to the nsqd: {error}"
+        )),
+    }
 }
 
 /// Leaves out the topics whose channels say everything, and sorts the queues.

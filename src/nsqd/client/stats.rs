@@ -31,6 +31,9 @@ pub(crate) struct TopicStats {
     depth: i64,
     #[serde(default)]
     backend_depth: i64,
+    /// How many messages it has received since the nsqd started.
+    #[serde(default, deserialize_with = "or_none")]
+    message_count: Option<u64>,
     #[serde(default)]
     pub(crate) paused: bool,
     #[serde(deserialize_with = "list_or_null")]
@@ -71,6 +74,12 @@ impl NsqdStats {
         Ok(stats)
     }
 
+    /// How many messages the topics have received since the nsqd started, if all of them say so.
+    pub(crate) fn received(&self) -> Option<u64> {
+        let mut counts = self.topics.iter().map(|topic| topic.message_count);
+        counts.try_fold(0, |sum: u64, count| Some(sum.saturating_add(count?)))
+    }
+
     /// What the nsqd says about its health, unless that is fine.
     pub(crate) fn illness(&self) -> Option<&str> {
         self.health.as_deref().filter(|health| *health != "OK")
@@ -106,6 +115,26 @@ impl NsqdStats {
         let index = self.topics.binary_search_by_key(&name, |topic| &topic.name);
         self.topics.get(index.ok()?)
     }
+}
+
+/// Returns the addresses of the clients that have published over their TCP connections, from statistics with clients.
+pub(super) fn parse_publishers(body: &[u8]) -> Result<Vec<String>, String> {
+    #[derive(Deserialize)]
+    struct Stats {
+        #[serde(deserialize_with = "list_or_null")]
+        producers: Vec<Publisher>,
+    }
+    #[derive(Deserialize)]
+    struct Publisher {
+        #[serde(default)]
+        remote_address: String,
+    }
+    let stats: Stats = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+    Ok(stats
+        .producers
+        .into_iter()
+        .map(|publisher| publisher.remote_address)
+        .collect())
 }
 
 /// The messages in one queue of an nsqd.

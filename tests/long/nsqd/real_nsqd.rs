@@ -1,9 +1,13 @@
 //! Tests the real nsqd and NSQ's own consumers, if they are on `PATH` or in `NSQ_BIN_DIR`.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::ops::Range;
 use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::consumer::{Consumer, run_discovery_scenario};
+use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program, lookupd_flags, publish};
 use crate::support::{http, wait_until};
 
@@ -159,4 +163,58 @@ fn nsq_stat_finds_the_channel() {
     let text = String::from_utf8_lossy(&stat.stdout);
     let row = text.lines().last().unwrap_or_default();
     assert!(row.split_whitespace().any(|word| word == "7"), "{text}");
+}
+
+#[test]
+fn an_nsqd_that_is_retired_by_its_queues_loses_no_message() {
+    let Some((program, tail)) = find_program("nsqd").zip(find_program("nsq_tail")) else {
+        return;
+    };
+    let member = Member::start_single(&[]);
+    let directory = tempfile::tempdir().unwrap();
+    let nsqd = NsqProcess::nsqd(&program, directory.path(), &[member.tcp_port]);
+    let channels = ["archive", "billing"];
+    channels
+        .iter()
+        .for_each(|channel| nsqd.create_channel("orders", channel));
+    member.wait_until_lists("orders", &LOCALHOST);
+    let mut publisher = TcpStream::connect(("127.0.0.1", nsqd.tcp_port)).unwrap();
+    publisher.write_all(b"  V2").unwrap();
+    let message = |number: u32| format!("message-{number:04}");
+    let mut send = |numbers: Range<u32>| {
+        for body in numbers.map(message) {
+            let length = (body.len() as u32).to_be_bytes();
+            publisher
+                .write_all(&[b"PUB orders\n", &length[..], body.as_bytes()].concat())
+                .unwrap();
+            publisher.read_exact(&mut [0; 10]).unwrap();
+        }
+    };
+    let queues = || {
+        let command = format!("queues --nsqd=127.0.0.1:{} --output=json", nsqd.tcp_port);
+        let result = member.cli(&command).expect_code(0).json();
+        ["messages", "publishers", "received"].map(|field| result[field].as_u64().unwrap())
+    };
+    send(0..500);
+    wait_until("the messages wait in both channels", || {
+        queues() == [1_000, 1, 500]
+    });
+    let consumers = channels.map(|channel| {
+        let mut command = Command::new(&tail);
+        command
+            .args(["--topic=orders", &format!("--channel={channel}")])
+            .args(lookupd_flags(&[member.http_port]));
+        Consumer::start(&mut command, directory.path().join(channel))
+    });
+    // Empty queues alone would let the operator stop the nsqd here.
+    wait_until("only the publisher is left", || queues() == [0, 1, 500]);
+    send(500..600);
+    drop(publisher);
+    wait_until("the nsqd is drained", || queues() == [0, 0, 600]);
+    drop(nsqd);
+    for consumer in consumers {
+        let missing =
+            Vec::from_iter((0..600).filter(|number| !consumer.has_received(&message(*number))));
+        assert_eq!(missing, [0; 0]);
+    }
 }

@@ -192,6 +192,47 @@ fn the_doctor_quotes_the_error_of_an_unhealthy_nsqd_as_text() {
 }
 
 #[test]
+fn the_queues_of_one_nsqd_come_with_its_publishers_if_it_lists_them() {
+    let member = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/billing"]);
+    let command = format!("queues --nsqd={} --output=json", nsqd.address);
+    let seven =
+        Vec::from_iter((1..=7).map(|port| json!({"remote_address": format!("h\u{1b}:{port}")})));
+    for (fields, count, warning) in [
+        (json!({"producers": null}), json!(0), ""),
+        (json!({"producers": []}), json!(0), ""),
+        (
+            json!({"producers": seven}),
+            json!(7),
+            "still has 7 connected publishers",
+        ),
+        (json!({}), json!(null), "cannot tell whether publishers"),
+        (
+            json!({"producers": 3}),
+            json!(null),
+            "cannot tell whether publishers",
+        ),
+    ] {
+        add_to_stats(&nsqd, fields);
+        let output = member.cli(&command).expect_stderr(0, warning);
+        assert_eq!(output.stderr.is_empty(), warning.is_empty(), "{output:?}");
+        assert!(
+            !output.stderr.contains('\u{1b}') && !output.stderr.contains(":6"),
+            "{output:?}"
+        );
+        assert_eq!(
+            (&output.json()["publishers"], &output.json()["complete"]),
+            (&count, &json!(true))
+        );
+    }
+    let result = member.cli("queues --output=json").expect_code(0).json();
+    assert_eq!(
+        [result.get("publishers"), result.get("received")],
+        [Some(&json!(null)); 2]
+    );
+}
+
+#[test]
 fn of_what_only_the_nsqds_know_just_an_unlisted_topic_fails_the_doctor() {
     let member = start();
     let nsqd = ImitatedNsqd::start(&member, &["orders/billing", "orders/old", "mails"]);
