@@ -31,7 +31,9 @@ use tokio_util::sync::CancellationToken;
 use crate::http::HttpInterface;
 use crate::metrics::Metrics;
 use crate::net::accept::ConnectionPermit;
-use crate::security::socket::{ClientTlsAcceptor, is_from_this_machine};
+use crate::security::socket::{
+    ClientTlsAcceptor, HANDSHAKE_TIMEOUT, first_byte, is_from_this_machine, log_failed_handshake,
+};
 use activity::Activity;
 use client::{ClientSocket, WriteStall};
 use uri_escape::{EscapingStream, RequestLengths};
@@ -69,7 +71,7 @@ pub(super) async fn serve(
     let socket = Arc::new(socket);
     let metrics = interface.state.metrics.clone();
     let client = ClientSocket::new(&socket, remote, stop.clone());
-    let stream = ClientStream::new(socket, client.stall().clone());
+    let stream = ClientStream::new(socket.clone(), client.stall().clone());
     let activity = &Activity::new(&permit, client.stall().clone());
     let lengths = RequestLengths::default();
     let service_lengths = lengths.clone();
@@ -100,19 +102,26 @@ pub(super) async fn serve(
             .await
         }
         Some(acceptor) => {
+            let handshake = async {
+                // Health checks connect and leave, which is no failed handshake.
+                tokio::time::timeout(HANDSHAKE_TIMEOUT, first_byte(&socket))
+                    .await
+                    .ok()??;
+                Some(acceptor.accept(stream, is_local).await)
+            };
             let accepted = tokio::select! {
-                accepted = acceptor.accept(stream, is_local) => accepted,
+                accepted = handshake => accepted,
                 () = permit.evicted() => return,
                 () = stop.cancelled() => return,
             };
             match accepted {
-                Ok(stream) => {
+                None => return,
+                Some(Ok(stream)) => {
                     let stream = EscapingStream::new(stream, lengths);
                     serve_stream(stream, service, activity, stop).await
                 }
-                Err(error) => {
-                    tracing::info!(%remote, %error, "refused an HTTPS client");
-                    return;
+                Some(Err(error)) => {
+                    return log_failed_handshake(remote, &error, "refused an HTTPS client");
                 }
             }
         }

@@ -23,7 +23,7 @@ use crate::nsqd::handle::{CommandOutcome, OpenSession};
 use crate::nsqd::owner::{CloseReason, ClosedBy, Listing, Register, SessionId, Verdict};
 use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
 use crate::nsqd::repair::Target;
-use crate::security::socket::Socket;
+use crate::security::socket::{Socket, log_failed_handshake};
 
 /// Once this many commands of a client await a response, no more input is read.
 const MAX_PIPELINED_COMMANDS: usize = 256;
@@ -68,7 +68,6 @@ async fn serve(
     permit: ConnectionPermit,
     stop: CancellationToken,
 ) {
-    upstream::new_client(remote);
     let Some(stream) = maybe_accept_tls(stream, remote, &state, &permit, stop.clone()).await else {
         return;
     };
@@ -76,6 +75,7 @@ async fn serve(
         stream,
         remote,
         permit,
+        has_sent: false,
         is_evicted: false,
         closed_by: ClosedBy::Member,
         decoder: Decoder::new(),
@@ -89,7 +89,9 @@ async fn serve(
     };
     let stopped = connection.run(stop).await;
     if !stopped {
-        upstream::exiting(remote);
+        if connection.has_sent {
+            upstream::exiting(remote);
+        }
         connection.responses.clear();
         let mut stream = Some(connection.stream);
         if connection.is_evicted {
@@ -136,8 +138,11 @@ async fn maybe_accept_tls(
     match detected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(socket) => Some(socket),
         Err(error) => {
-            tracing::info!(%remote, %error, "a connection on the TCP port ended before its first command");
-            upstream::exiting(remote);
+            log_failed_handshake(
+                remote,
+                &error,
+                "a connection on the TCP port ended before its first command",
+            );
             None
         }
     }
@@ -147,6 +152,8 @@ struct Connection {
     stream: Socket,
     remote: SocketAddr,
     permit: ConnectionPermit,
+    /// Whether the client has sent anything. Health checks do not, and are not logged.
+    has_sent: bool,
     /// Whether the connection ends because another client needs its slot.
     is_evicted: bool,
     /// Who ends the connection. It is this member, until the socket shows that the client has left.
@@ -198,7 +205,12 @@ impl Connection {
                     self.closed_by = ClosedBy::Nsqd;
                     self.decoder.end_of_input();
                 }
-                Wakeup::Read(Ok(count)) => self.decoder.receive(&input[..count]),
+                Wakeup::Read(Ok(count)) => {
+                    if !std::mem::replace(&mut self.has_sent, true) {
+                        upstream::new_client(self.remote);
+                    }
+                    self.decoder.receive(&input[..count]);
+                }
                 Wakeup::Read(Err(error)) => {
                     tracing::debug!(remote = %self.remote, %error, "connection lost");
                     self.closed_by = ClosedBy::Nsqd;

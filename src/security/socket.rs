@@ -2,11 +2,13 @@
 //! need a certificate from their CA, and the certificate of the dialled member must contain its address.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::LazyLock;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use raftlookupd_raft::{ConnectFuture, Stream, Transport};
+use raftlookupd_raft::{ConnectFuture, LogRateLimiter, Stream, Transport};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -36,10 +38,8 @@ impl Socket {
         stream: TcpStream,
         acceptor: &ClientTlsAcceptor,
     ) -> io::Result<Socket> {
-        let mut first = [0];
-        stream.peek(&mut first).await?;
-        match first {
-            [TLS_HANDSHAKE_RECORD_TYPE] => {
+        match first_byte(&stream).await {
+            Some(TLS_HANDSHAKE_RECORD_TYPE) => {
                 let is_local = is_from_this_machine(&stream);
                 let accepted = acceptor.accept(stream, is_local).await?;
                 Ok(Socket::Tls(Box::new(accepted)))
@@ -89,7 +89,7 @@ impl AsyncWrite for Socket {
     }
 }
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Accepts TLS connections of clients, with the current certificate.
 #[derive(Debug, Clone)]
@@ -104,6 +104,20 @@ impl ClientTlsAcceptor {
         let ServerTlsConfig { remote, local, .. } = self.0.borrow().clone();
         let config = if is_local { local } else { remote };
         tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(config, stream)).await?
+    }
+}
+
+/// Waits for a client's first byte, without reading it. Returns `None` if the client leaves first, as a health check does.
+pub(crate) async fn first_byte(stream: &TcpStream) -> Option<u8> {
+    let mut first = [0];
+    matches!(stream.peek(&mut first).await, Ok(1)).then_some(first[0])
+}
+
+/// Logs that a client has begun a handshake that failed. A client that keeps trying does not flood the log.
+pub(crate) fn log_failed_handshake(remote: SocketAddr, error: &io::Error, message: &str) {
+    static LIMITER: LazyLock<LogRateLimiter> = LazyLock::new(LogRateLimiter::default);
+    if LIMITER.allows(&format!("{message} {} {error}", remote.ip())) {
+        tracing::info!(%remote, %error, "{message}");
     }
 }
 

@@ -2,13 +2,16 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use serde_json::Value;
+use socket2::SockRef;
 
+use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
-use crate::support::wait_until;
+use crate::support::{free_port, wait_until};
 
 /// Covers startup, elections, protocol errors and shutdown.
 #[test]
@@ -257,4 +260,47 @@ fn an_unread_log_does_not_block_a_member() {
     member.register_nsqd("h1", "orders", "");
     assert_eq!(member.metric("nsqlookup_log_lines_lost_total"), 0);
     assert_eq!(member.terminate(), Some(0));
+}
+
+#[test]
+fn health_checks_log_nothing_and_failed_handshakes_log_little() {
+    let directory = tempfile::tempdir().unwrap();
+    let identity = CertificateAuthority::new(directory.path(), "ca").issue("member");
+    let https_port = free_port();
+    let mut cluster = Cluster::prepare(1, &[&format!("--https-address=127.0.0.1:{https_port}")]);
+    cluster.members[0].args.extend(identity.client_tls_flags());
+    cluster.start_and_wait();
+    let member = &cluster.members[0];
+    for port in [
+        member.tcp_port,
+        member.http_port,
+        member.peer_port,
+        https_port,
+    ] {
+        // Some balancers end their checks with a reset.
+        for linger in [None, Some(Duration::ZERO)] {
+            let check = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            SockRef::from(&check).set_linger(linger).unwrap();
+        }
+    }
+    let refusals = [
+        (https_port, "refused an HTTPS client"),
+        (member.tcp_port, "ended before its first command"),
+    ];
+    for (port, line) in refusals {
+        for _ in 0..20 {
+            let mut client = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            client
+                .write_all(b"\x16\x03\x01\x00\x04\xff\x00\x00\x00")
+                .unwrap();
+            let _ = client.read_to_end(&mut Vec::new());
+        }
+        member.expect_log_count(line, 1);
+    }
+    let log = member.log();
+    assert_eq!(log.matches("remote=").count(), refusals.len(), "{log}");
+    assert!(
+        !log.contains("new client") && !log.contains("exiting ioloop"),
+        "{log}"
+    );
 }
