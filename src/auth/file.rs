@@ -96,9 +96,14 @@ fn parse_token(name: &str, entry: &Value<'_>) -> Result<Token, ParseError> {
     for (key, value) in fields.ok_or_else(|| ParseError::at(entry, TOKEN_FORMAT_ERROR))? {
         match key.get_ref().as_ref() {
             "hash" => {
-                let reason =
-                    "hash must be \"sha256:\" and 64 hexadecimal digits, not the token itself";
-                let parsed = value.get_ref().as_str().and_then(parse_hash);
+                let text = value.get_ref().as_str();
+                // A template leaves these behind if its variable is not set.
+                let reason = if text.is_some_and(|text| matches!(text.trim(), "" | "sha256:")) {
+                    "hash is empty: copy it from the entry that raftlookupd token prints"
+                } else {
+                    "hash must be \"sha256:\" and 64 hexadecimal digits, not the token itself"
+                };
+                let parsed = text.and_then(parse_hash);
                 hash = Some(parsed.ok_or_else(|| ParseError::at(value, reason))?);
             }
             "scopes" => scopes = Some(parse_scopes("scopes", value)?),
@@ -224,6 +229,12 @@ mod tests {
             ("\n[tokens.ci]\nHASH", "line 2: missing field `scopes`"),
             ("[tokens.ci]\nhash = 'TOKEN'", "line 2: hash must be"),
             ("[tokens.ci]\nhash = 'sha256:TOKEN'", "line 2: hash must be"),
+            ("[tokens.ci]\nhash = ''", "line 2: hash is empty"),
+            ("[tokens.ci]\nhash = 'sha256:'", "line 2: hash is empty"),
+            (
+                "```toml\nanonymous = []\n```",
+                "line 1: it is a Markdown code fence",
+            ),
             ("[tokens.ci]\ntoken = 'TOKEN'", "line 2: unknown key"),
             (
                 "[tokens.ci]\nHASH\nscopes = ['TOKEN']",

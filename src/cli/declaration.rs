@@ -69,7 +69,7 @@ fn explain_json_error(text: &str, error: &serde_json::Error) -> String {
             Some("JSON has no comments: remove the comment, or write the file in TOML".into())
         }
         Some(b'\'') => Some("JSON needs double quotes, \"".into()),
-        _ => toml_file::explain_non_ascii(line),
+        _ => toml_file::explain_code_fence(line).or_else(|| toml_file::explain_non_ascii(line)),
     };
     match message {
         Some(message) => format!("line {}: {message}", error.line()),

@@ -22,6 +22,14 @@ pub(crate) fn decode(content: &[u8]) -> Result<&str, String> {
     })
 }
 
+/// Explains a line that the parser has rejected, if it is a code fence.
+pub(crate) fn explain_code_fence(line: &str) -> Option<String> {
+    let is_fence = ["```", "~~~"]
+        .iter()
+        .any(|fence| line.trim_start().starts_with(fence));
+    is_fence.then(|| "it is a Markdown code fence, which was copied with the text: remove this line, and the other fence".into())
+}
+
 /// Explains an error of the parser on one line, with the line number and the key.
 pub(crate) fn explain_error(text: &str, error: &toml::de::Error) -> String {
     let start = error.span().map_or(0, |span| span.start);
@@ -51,7 +59,8 @@ pub(crate) fn explain_without_quoting(text: &str, position: usize) -> Option<Str
     let before = text.get(..position)?;
     let line_start = before.rfind('\n').map_or(0, |end| end + 1);
     let line = text.get(line_start..)?.lines().next().unwrap_or_default();
-    explain_non_ascii(line)
+    explain_code_fence(line)
+        .or_else(|| explain_non_ascii(line))
         .or_else(|| explain_list_error(text, find_unclosed_list(before)?, line_start, position))
 }
 
@@ -243,6 +252,7 @@ mod tests {
 
     #[test]
     fn common_mistakes_are_explained() {
+        let fence = "it is a Markdown code fence, which was copied with the text: remove this line, and the other fence";
         for (text, expected) in [
             (
                 "log_level = info",
@@ -309,6 +319,8 @@ mod tests {
                 "line 1, a: its value must be in quotes, or be a list as in [\"a\", \"b\"]",
             ),
             ("a = 1\na = 2", "line 2, a: duplicate key"),
+            ("```toml\na = 1\n```", &format!("line 1: {fence}")),
+            ("a = 1\n  ~~~\n", &format!("line 2: {fence}")),
         ] {
             let error = text.parse::<toml::Table>().unwrap_err();
             assert_eq!(explain_error(text, &error), expected, "{text}");
