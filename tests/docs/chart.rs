@@ -116,6 +116,52 @@ fn the_topics_job_shares_only_the_node_affinity() {
     assert!(!job.contains("podAntiAffinity:"), "{job}");
 }
 
+/// Flux appends `+` and a revision to the version of a chart.
+#[test]
+fn labels_stay_valid_with_build_metadata_in_the_version() {
+    if !has_helm() {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let version = format!("1.2.3+{}", "abcdef.".repeat(8) + "0");
+    let mut package = Command::new("helm");
+    package.args([
+        "package",
+        "--version",
+        &version,
+        "--app-version",
+        &version,
+        "--destination",
+    ]);
+    let packaged = package
+        .arg(directory.path())
+        .arg(repo_root().join("deploy/helm/raftlookupd"))
+        .output()
+        .unwrap();
+    assert!(packaged.status.success(), "{packaged:?}");
+    let chart = directory.path().join(format!("raftlookupd-{version}.tgz"));
+    let output = Command::new("helm")
+        .args(["template", "lookup"])
+        .arg(chart)
+        .output()
+        .unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let values = text.lines().filter_map(|line| {
+        VERSION_LABELS
+            .iter()
+            .find_map(|key| line.trim().strip_prefix(key))
+    });
+    let values = Vec::from_iter(values.map(|value| value.trim().trim_matches('"')));
+    assert!(!values.is_empty(), "{text}");
+    for value in values {
+        let ends_well = value.ends_with(|c: char| c.is_ascii_alphanumeric());
+        assert!(
+            value.contains("1.2.3_abcdef") && value.len() <= 63 && ends_well,
+            "{value}"
+        );
+    }
+}
+
 #[test]
 fn aliases_that_would_lead_nowhere_are_refused() {
     if !has_helm() {
