@@ -9,7 +9,9 @@ power_on() {
   local disk=$world/$host
   mkdir -p "$disk"/{usr/local,var/lib,var/backups,run,root,tmp}
   chmod 700 "$disk/root"
-  cp --archive /etc "$disk/"
+  # /etc/skel can hold a whole toolchain.
+  mkdir "$disk/etc"
+  find /etc -mindepth 1 -maxdepth 1 ! -name skel -exec cp --archive --target-directory="$disk/etc" {} +
   rm -rf "$disk"/etc/raftlookupd*
   cp --recursive "$REPOSITORY/tests/docs/machines/bin" "$disk/usr/local/"
   cp --recursive "$REPOSITORY/deploy/systemd" "$disk/usr/local/"
