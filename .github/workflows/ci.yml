@@ -99,6 +99,8 @@ jobs:
         exclude:
           - runner: ${{ github.ref_type == 'tag' && 'macos-15' || '' }}
     runs-on: ${{ matrix.runner }}
+    # The tests have never run on macOS. Remove this line once they have passed there.
+    continue-on-error: ${{ startsWith(matrix.runner, 'macos') }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5

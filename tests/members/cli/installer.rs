@@ -112,6 +112,7 @@ impl Machine {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU install and mv")]
 fn only_the_service_can_read_the_installed_secrets() {
     let machine = Machine::new();
     machine
@@ -140,6 +141,7 @@ fn only_the_service_can_read_the_installed_secrets() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU install and mv")]
 fn replaced_files_are_kept() {
     let machine = Machine::new();
     machine.install().expect_code(0);
@@ -169,6 +171,7 @@ fn machine_with_changed_files() -> Machine {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU install and mv")]
 fn no_file_is_replaced_if_one_is_invalid_or_missing() {
     let machine = machine_with_changed_files();
     let before = read_all_files(&machine.path("etc"));
@@ -186,6 +189,7 @@ fn no_file_is_replaced_if_one_is_invalid_or_missing() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU install and mv")]
 fn a_configuration_that_cannot_use_the_data_path_is_refused() {
     let machine = Machine::new();
     machine.install().expect_code(0);
@@ -210,6 +214,7 @@ fn a_configuration_that_cannot_use_the_data_path_is_refused() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU install and mv")]
 fn a_failed_rename_undoes_the_earlier_ones() {
     for machine in [Machine::new(), machine_with_changed_files()] {
         let before = read_all_files(&machine.path("etc"));
@@ -221,6 +226,7 @@ fn a_failed_rename_undoes_the_earlier_ones() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU install and mv")]
 fn a_restart_is_advised_only_while_the_member_runs_with_another_configuration() {
     let machine = Machine::new();
     let advises_restart = || machine.install().expect_code(0).stdout.contains("restart");
@@ -238,6 +244,7 @@ fn a_restart_is_advised_only_while_the_member_runs_with_another_configuration() 
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU install and mv")]
 fn nothing_is_installed_before_the_package() {
     let machine = Machine::new();
     fs::remove_file(machine.path("user-raftlookupd")).unwrap();

@@ -181,6 +181,7 @@ fn a_member_that_is_killed_during_a_pause_finishes_the_repair_after_its_restart(
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 fn a_client_cannot_aim_a_member_at_another_host_or_nsqd() {
     for (flags, is_allowed) in [
         (&[][..], false),
@@ -303,6 +304,7 @@ fn damaged_notes_are_dropped_without_advice_to_empty_the_member() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 fn an_allowed_broadcast_address_replaces_the_source_address_even_if_it_fails() {
     let member = start(&["--repair-allow=127.0.0.2"]);
     let balancer = TcpListener::bind("127.0.0.1:0").unwrap();
