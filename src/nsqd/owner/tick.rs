@@ -19,6 +19,9 @@ const MIN_CHECKS_PER_TICK: usize = 64;
 /// Number of topics of absent attachments that one check of a producer compares.
 const MAX_ABSENT_TOPICS_PER_CHECK: usize = 512;
 
+/// Without a quorum, a member remembers this many disconnects of nsqds that its copy of the registry does not know.
+const MAX_UNKNOWN_DISCONNECTS: usize = 1_024;
+
 impl Owner {
     /// Checks some of the producers. Eight calls cover all of them. `staleness` is how far the registry may be behind,
     /// or `None` if there is no quorum.
@@ -43,7 +46,7 @@ impl Owner {
             if let Some(db) = with_absent {
                 self.withdraw_absent_topics(&id, db);
             }
-            self.drop_if_unrecorded(&id, db);
+            self.drop_if_unrecorded(&id, db, has_quorum);
             // The check of the producer can close a silent session, which would take its pending names with it.
             self.keep_orphans_of_dead_sessions(&id, db);
             self.check_producer(&id);
@@ -135,7 +138,15 @@ impl Owner {
 
     /// Forgets the names of a producer that has neither sessions nor recorded claims. They would
     /// accumulate without a quorum.
-    fn drop_if_unrecorded(&mut self, id: &Arc<ProducerId>, db: Option<&RegistrationDb>) {
+    fn drop_if_unrecorded(
+        &mut self,
+        id: &Arc<ProducerId>,
+        db: Option<&RegistrationDb>,
+        has_quorum: bool,
+    ) {
+        let disconnected = self.producers.len().saturating_sub(self.sessions.len());
+        let may_be_listed = db.is_some_and(|db| db.first_attached_at(id).is_some())
+            || !has_quorum && disconnected <= MAX_UNKNOWN_DISCONNECTS;
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
@@ -147,8 +158,8 @@ impl Owner {
             return;
         }
         self.discarded.extend(producer.clear_queued_names());
-        if producer.was_closed_by_nsqd && db.is_some_and(|db| db.first_attached_at(id).is_some()) {
-            // The registry lists the nsqd for other members, so this member has to remember that it has left.
+        if producer.was_closed_by_nsqd && may_be_listed {
+            // It may be listed for other members, or in entries that this member lacks, so its disconnect is remembered.
             return;
         }
         producer.kept_claims = KeptClaims::None;
