@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `s1 is h1 at 1` | nsqd h1 opens a session at member 1 |
 //! | `s1 REGISTER t c`, `s1 UNREGISTER t`, `s1 PING`, `s1 ends` | its commands, and its end |
+//! | `s1 yields` | its member closes it to make room for another client |
 //! | `s1 REGISTERs 3000 of t` | registers channels c0#ephemeral, c1#ephemeral ... of a topic |
 //! | `s1 < OK` | expects this response to its last command; also `E_UNAVAILABLE`, `waits` |
 //! | `s1 waits in vain` | its last command times out |
@@ -382,6 +383,7 @@ impl Scenario {
             "UNREGISTER" => owner.unregister(now, id, rest[0], channel, db, quorum),
             "PING" => owner.ping(now, id, can_add),
             "ends" => owner.close(now, id, ClosedBy::Nsqd, db, quorum),
+            "yields" => owner.close(now, id, ClosedBy::Member, db, quorum),
             other => panic!("{other:?} is no command"),
         };
         client.reply_state = to_reply_state(reply);

@@ -25,8 +25,8 @@
 //!   undecided, and the log does not grow.
 //!
 //! `SIM_SEEDS=50000 cargo test --release --test owner simulation -- --nocapture` runs more seeds,
-//! starting at `SIM_FIRST`; with `SIM_ALL` it continues after failures. `SIM_SEED=7` runs one seed
-//! and reduces it to the actions that cause the failure; `SIM_TRACE` prints its events.
+//! starting at `SIM_FIRST`; with `SIM_ALL` it lists all that fail. `SIM_SEED=7` runs one seed
+//! and, without `SIM_UNSHRUNK`, reduces it to the actions that cause the failure; `SIM_TRACE` prints its events.
 
 mod actions;
 mod checks;
@@ -121,6 +121,10 @@ fn the_registry_matches_the_open_sessions() {
     }
     let took = started.elapsed().as_secs_f64();
     println!("seeds {seeds:?} in {took:.1} s, {} failed", failed.len());
+    assert!(
+        failed.is_empty() || !is_env_set("SIM_ALL"),
+        "these seeds fail: {failed:?}"
+    );
     if let Some(seed) = failed.first() {
         shrink_and_print(*seed);
         panic!("seed {seed} does not fail every time");
@@ -149,7 +153,12 @@ fn shrink_and_print(seed: u64) {
         println!("seed {seed} does not fail");
         return;
     };
-    let (conditions, actions) = shrink::shrink(conditions, generate_actions(seed), kind);
+    // Shrinking takes minutes if the failure depends on exact times.
+    let (conditions, actions) = if is_env_set("SIM_UNSHRUNK") {
+        (conditions, generate_actions(seed))
+    } else {
+        shrink::shrink(conditions, generate_actions(seed), kind)
+    };
     println!("seed {seed} fails: {kind}: {text}\n{conditions:?}");
     for (at, action) in &actions {
         println!("{:4}.{:03} {action:?}", at / 1000, at % 1000);

@@ -664,7 +664,8 @@ impl World {
             // A PING restores only what the member has already seen removed.
             let known = remote_removal_at
                 .max(node.healthy_since.unwrap_or(self.now))
-                .max(node.lags_until);
+                .max(node.lags_until)
+                .max(node.disk_hangs_until);
             remote_removal_at > 0
                 && last_ping.is_none_or(|last_ping| {
                     last_ping <= known + 1_000 || last_ping + settled > self.now

@@ -328,6 +328,8 @@ impl World {
             node.caught_up_at = self.now;
         }
         let staleness = has_quorum.then(|| Duration::from_millis(self.now - node.caught_up_at));
+        // As at a real member, a registry that lags by seconds counts as one without a quorum.
+        let staleness = staleness.filter(|age| member.db.is_some() && age.as_secs() < 3);
         member.owner.tick(now, member.db.as_ref(), staleness);
         if node.disk_hangs_until <= self.now {
             node.uncommitted_disconnects = member.owner.uncommitted_disconnects();
@@ -571,7 +573,11 @@ impl World {
         let Some(db) = &member.db else {
             return;
         };
-        let reply = member.owner.confirm(now, ticket, db);
+        let mut reply = member.owner.confirm(now, ticket, db);
+        // As at a real connection, one deadline covers the whole command.
+        if let CommandReply::Wait(_, timeout) = &mut reply {
+            *timeout = Duration::from_millis(waiting_command.deadline.saturating_sub(self.now));
+        }
         self.apply_effects(node_index);
         self.handle_reply(node_index, waiting_command, reply);
     }

@@ -71,7 +71,8 @@ impl World {
                 node.could_store_at = until;
             }
             if can_call && can_store && self.leader.is_some() {
-                self.stops.record_could_commit(node_index, self.now..until);
+                self.stops
+                    .record_could_commit(node_index, &node.member, self.now..until);
             }
         }
     }
@@ -99,7 +100,8 @@ impl World {
                         .member(node.member.id)
                         .is_none_or(|row| row.away.is_none())
                     {
-                        node.present_until = self.now;
+                        node.present_until =
+                            self.now.min(node.could_call_at).min(node.could_store_at);
                     }
                 }
                 _ => {}
@@ -350,8 +352,11 @@ impl World {
             && let Some(leader) = &mut self.leader
         {
             leader.monitor.record_batch(batch.member, self.now);
-            self.stops
-                .record_could_commit(node_index, self.now..self.now);
+            self.stops.record_could_commit(
+                node_index,
+                &self.nodes[node_index].member,
+                self.now..self.now,
+            );
             leader
                 .pending_batches
                 .insert(batch.member, (process, batch));

@@ -1,15 +1,18 @@
 //! Checks that an nsqd is unlisted within seconds once a member has seen its last connection close, unless a member that
 //! can commit still has one. The other members may be down, cut off, unable to call, or unable to store entries.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use raftlookupd::nsqd::owner::PendingScope;
+use raftlookupd_storage::registry::values::MemberId;
 
 use super::actions::MEMBER_COUNT;
 use super::checks::PRODUCER_COUNT;
 use super::names::Name;
 use super::world::{ConnectionId, Time, World};
 use crate::driver::leader::AWAY_TIMEOUT_MS;
+use crate::driver::member::Member;
 
 /// Time within which a member hides a disconnect that it has not committed.
 const HIDE_TIMEOUT: Time = 5_000;
@@ -25,6 +28,8 @@ pub struct Stops {
     /// When the registry last had a present attachment of a producer at a member.
     attached_at: [[Time; PRODUCER_COUNT]; MEMBER_COUNT],
     could_commit: [Vec<Range<Time>>; MEMBER_COUNT],
+    /// When each incarnation of each member last could commit.
+    last_could_commit: BTreeMap<(MemberId, u64), Time>,
 }
 
 impl Stops {
@@ -39,7 +44,9 @@ impl Stops {
         }
     }
 
-    pub fn record_could_commit(&mut self, node_index: usize, period: Range<Time>) {
+    pub fn record_could_commit(&mut self, node_index: usize, member: &Member, period: Range<Time>) {
+        self.last_could_commit
+            .insert((member.id, member.incarnation), period.end);
         match self.could_commit[node_index].last_mut() {
             Some(last) if last.end >= period.start => last.end = last.end.max(period.end),
             _ => self.could_commit[node_index].push(period),
@@ -122,6 +129,7 @@ impl World {
             || Name::all().filter(|name| name.is_topic()).any(|name| {
                 let topic = name.topic_text();
                 db.lists_topic(id, topic, context)
+                    && !db.is_tombstoned(id, topic, context)
                     && !pending(PendingScope::Lookup(topic.into())).omits(id)
             })
     }
@@ -156,10 +164,13 @@ impl World {
             self.stops.attached_at[other][producer] >= recently.start
                 && self.stops.could_commit_during(other, recently.clone())
         };
+        let holder = (self.nodes[node_index].member.id, held.incarnation);
         !self.stops.could_commit_during(node_index, ended..until)
+            && self.stops.last_could_commit.get(&holder).is_none_or(|at| *at <= ended)
             && !(0..MEMBER_COUNT).any(has_vouched)
             // A new leader has to assume that a member was present for as long as the previous leader led.
             && self.leader_lost_at < ended
+            && self.leader.as_ref().and_then(|leader| leader.outage_began_at) < Some(ended)
             && self.has_had_time_since(committed_at)
     }
 
