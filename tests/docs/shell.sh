@@ -11,16 +11,16 @@ shopt -s expand_aliases
 world=$PWD
 host=terminal
 address=127.0.0.1
-name=a
+name=lookupd-a
 block=
 # The process groups in the background.
 groups=()
 # All blocks that were entered.
 declare -A entered=()
 
-# The other flags of member a, where the docs write `...`.
-usual='--name=a --data-path=/var/lib/raftlookupd --broadcast-address=host1'
-usual+=' --initial-cluster=a=host1:4162,b=host2:4162,c=host3:4162'
+# The other flags of lookupd-a, where the docs write `...`.
+usual='--name=lookupd-a --data-path=/var/lib/raftlookupd --broadcast-address=host1'
+usual+=' --initial-cluster=lookupd-a=host1:4162,lookupd-b=host2:4162,lookupd-c=host3:4162'
 
 # On a busy machine, a member may have to wait for a processor longer than by default.
 export RAFTLOOKUPD_ELECTION_TIMEOUT=1s..2s
@@ -89,10 +89,11 @@ use_machines() {
   source "$REPOSITORY/tests/docs/machines/cluster.sh"
 }
 
-# Does it on this machine. The docs show the commands of member a on host1: on host2, they have the name and address of b.
+# Does it on this machine. The docs show the commands of lookupd-a on host1: on host2, they have the name and address of
+# lookupd-b.
 on() { # HOST COMMAND...
   local host=$1 address=127.0.0.${1#host} name
-  name=$(tr 12345 abcde <<<"${1#host}")
+  name=lookupd-$(tr 12345 abcde <<<"${1#host}")
   # The machines share their ports, so no member may listen on all addresses.
   local -x RAFTLOOKUPD_TCP_ADDRESS=$address:4160
   local -x RAFTLOOKUPD_HTTP_ADDRESS=$address:4161
@@ -107,7 +108,7 @@ each() { # COMMAND...
   for number in 1 2 3; do on "host$number" "$@"; done
 }
 
-# Starts the members a, b and c.
+# Starts the members lookupd-a, lookupd-b and lookupd-c.
 cluster() {
   each member
   ready host1 host2 host3
@@ -180,7 +181,7 @@ enter() { # BLOCK
 here() {
   sed -E \
     -e "s/ \.\.\.$/ ${usual//\//\\/}/" \
-    -e "s/\b(name ?= ?\"?)a\b/\1$name/" \
+    -e "s/\b(name ?= ?\"?)lookupd-a\b/\1$name/" \
     -e "s/(address ?= ?\"?)host1\b/\1$address/g" \
     -e 's/\bhost([1-9])\b/127.0.0.\1/g' \
     -e "s#(^|[ =>\"])/(etc|tmp|usr|var)\b#\1$world/$host/\2#g" \

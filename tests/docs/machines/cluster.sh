@@ -2,8 +2,8 @@
 # Gives a story separate machines, on which it runs the cluster that docs/installation.md sets up.
 #
 # Each machine has its own network, /etc and /var, the service's user, and Debian's /etc/hosts. So commands run as they
-# are printed, except that each machine gets its own member's name in place of a. The story's shell is the operator's
-# machine. A machine is a set of namespaces, or a container with systemd if PACKAGE names a Debian package.
+# are printed, except that each machine gets its own member's name in place of lookupd-a. The story's shell is the
+# operator's machine. A machine is a set of namespaces, or a container with systemd if PACKAGE names a Debian package.
 
 if [ $$ != 1 ] || ! setpriv --reuid=1 true 2>/dev/null; then
   echo "SKIPPED: run as root, which the machines of $PAGE need"
@@ -16,8 +16,8 @@ source "$REPOSITORY/tests/docs/machines/$([ -n "${PACKAGE-}" ] && echo container
 
 # The first process of each machine, as /proc numbers it.
 declare -gA first_process=()
-# host5 is the new machine of b.
-declare -gA member_on=([host1]=a [host2]=b [host3]=c [host4]=d [host5]=b)
+# host5 is the new machine of lookupd-b.
+declare -gA member_on=([host1]=lookupd-a [host2]=lookupd-b [host3]=lookupd-c [host4]=lookupd-d [host5]=lookupd-b)
 
 printf '%s\n' '127.0.0.1 localhost' '::1 localhost ip6-localhost ip6-loopback' '10.0.0.100 nsqd1' '10.0.0.101 nsqd2' >"$world/hosts"
 for number in 1 2 3 4 5; do echo "10.0.0.$number host$number"; done >>"$world/hosts"
@@ -39,7 +39,7 @@ here() {
     cat
   else
     printf 'execute %s bash -ec %q' "$host" \
-      "$(sed -E "s/--name=a\b/--name=$name/; s# a/# $name/#g; s/address=host1\b/address=$host/")"
+      "$(sed -E "s/--name=lookupd-a\b/--name=$name/; s# lookupd-a/# $name/#g; s/address=host1\b/address=$host/")"
   fi
 }
 
@@ -107,7 +107,7 @@ start_nsqd() {
     spawn nsqd --broadcast-address=nsqd1 "${nsqd_flags[@]}"
     eventually curl -sf -X POST 'nsqd1:4151/topic/create?topic=orders'
     curl -sf -X POST 'nsqd1:4151/channel/create?topic=orders&channel=billing'
-    eventually nsqd_is_connected_to 'a, b, c'
+    eventually nsqd_is_connected_to 'lookupd-a, lookupd-b, lookupd-c'
   else
     echo "SKIPPED: install nsqd, which a part of $PAGE needs"
     eventually raftlookupd channel create orders billing

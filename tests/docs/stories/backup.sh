@@ -34,7 +34,7 @@ each run 'install.sh'
 run 'scp raftlookupd.backup'
 each run 'to-restore'
 each run 'systemctl enable'
-healthy a b c
+healthy lookupd-{a,b,c}
 has_channel
 each is_secure
 
@@ -47,9 +47,9 @@ on host1 run 'systemctl start'
 on host2 boot
 on host3 boot
 from docs/installation.md run 'scp -r'
-background 'cluster add b'
+background 'cluster add lookupd-b'
 from docs/installation.md on host2 run 'install.sh'
 from docs/installation.md on host3 run 'install.sh'
-eventually healthy a b c
+eventually healthy lookupd-{a,b,c}
 has_channel
 start_nsqd

@@ -7,7 +7,7 @@ each is_secure
 each repairs_channels
 needs nsqd
 background 'nsqd --broadcast-address'
-eventually nsqd_is_connected_to 'a, b, c'
+eventually nsqd_is_connected_to 'lookupd-a, lookupd-b, lookupd-c'
 curl -sf -d early 'nsqd1:4151/pub?topic=orders' >/dev/null
 
 # Declare your channels. Each gets the message that was waiting.

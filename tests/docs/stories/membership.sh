@@ -6,39 +6,39 @@ has_stopped() { ! execute "$host" systemctl is-active raftlookupd; }
 
 # Add a member
 on host4 boot
-run '--add d=host4'
-background 'cluster add d'
-on host4 run 'd/install.sh'
-prints 'd (id 4) is a voter'
+run '--add lookupd-d=host4'
+background 'cluster add lookupd-d'
+on host4 run 'lookupd-d/install.sh'
+prints 'lookupd-d (id 4) is a voter'
 on host4 is_secure
 
 # Remove a member, and empty its data path
-run 'cluster remove d'
+run 'cluster remove lookupd-d'
 on host4 eventually has_stopped
 on host4 shows '--set-aside' "moved the member's data to"
-rm -r cluster/d
+rm -r cluster/lookupd-d
 lose host4
 
 # Replace a member
 lose host2
 on host5 boot
-run '--replace b=host5'
-background 'cluster replace b b'
-on host5 run 'b/install.sh'
-prints 'is a voter and replaces b (id 2)'
+run '--replace lookupd-b=host5'
+background 'cluster replace lookupd-b lookupd-b'
+on host5 run 'lookupd-b/install.sh'
+prints 'is a voter and replaces lookupd-b (id 2)'
 on host5 is_secure
 
 # Update the addresses
 from docs/operations.md run 'admin.env'
-healthy a b c
+healthy lookupd-{a,b,c}
 run 'raftlookupd nsqds update'
-eventually nsqd_is_connected_to 'a, \(b, c\|c, b\)'
+eventually nsqd_is_connected_to 'lookupd-a, \(lookupd-b, lookupd-c\|lookupd-c, lookupd-b\)'
 if type -P nsqd >/dev/null; then
   [ "$(curl -s nsqd1:4151/config/nsqlookupd_tcp_addresses | grep -o 'host[0-9]' | sort | xargs)" = 'host1 host3 host5' ]
 fi
 install_new_list() {
   scp "cluster/$name" "$host:"
-  from docs/security.md shows 'sh a/install.sh' 'until you restart it'
+  from docs/security.md shows 'sh lookupd-a/install.sh' 'until you restart it'
   from docs/operations.md run 'systemctl restart'
   from docs/operations.md run 'until raftlookupd health'
 }
@@ -46,25 +46,25 @@ on host1 install_new_list
 on host3 install_new_list
 eventually raftlookupd doctor
 
-# Move a member: b goes back to host2
-run 'cluster move b'
+# Move a member: lookupd-b goes back to host2
+run 'cluster move lookupd-b'
 on host2 boot
-raftlookupd init cluster --replace b=host2 >/dev/null
-scp cluster/b host2:
+raftlookupd init cluster --replace lookupd-b=host2 >/dev/null
+scp cluster/lookupd-b host2:
 execute host5 systemctl disable --now raftlookupd 2>/dev/null
 execute host5 tar --create --directory /var/lib raftlookupd | execute host2 tar --extract --directory /var/lib
-on host2 run 'b/install.sh'
+on host2 run 'lookupd-b/install.sh'
 from docs/operations.md run 'admin.env'
 from docs/operations.md shows 'raftlookupd status' host2:4162
-healthy a b c
+healthy lookupd-{a,b,c}
 
 # Replace a member that is still running
 on host4 boot
-run '--add d=host4'
-spawn raftlookupd cluster replace b d host4:4162
-on host4 run 'd/install.sh'
+run '--add lookupd-d=host4'
+spawn raftlookupd cluster replace lookupd-b lookupd-d host4:4162
+on host4 run 'lookupd-d/install.sh'
 on host2 eventually has_stopped
-healthy a c d
+healthy lookupd-{a,c,d}
 
 # Grow from a single member
 lose host5

@@ -52,7 +52,7 @@ gets_no_harmful_advice() {
 # The check must fail for an nsqd that the first member shuts out. Both nsqds connect from one address here, so
 # announce_allow stands in for tcp_allow.
 shut_out_nsqd2() {
-  execute host1 sed --in-place '$ a announce_allow = "10.0.0.0/8=nsqd1"' a/raftlookupd.toml
+  execute host1 sed --in-place '$ a announce_allow = "10.0.0.0/8=nsqd1"' lookupd-a/raftlookupd.toml
   on host1 run 'disable --now nsqlookupd'
   eventually eval "raftlookupd nsqds | grep nsqd1:4150"
   shows 'nsqds check' -x 'nsqd2:4150 is not connected to http://host1:4161'

@@ -17,7 +17,7 @@ execute host1 mv /etc/raftlookupd.toml.good /etc/raftlookupd.toml
 restart() {
   run 'systemctl restart'
   run 'until raftlookupd health'
-  nsqd_is_connected_to 'a, b, c'
+  nsqd_is_connected_to 'lookupd-a, lookupd-b, lookupd-c'
 }
 each restart
 run 'cluster transfer-leader'

@@ -11,7 +11,7 @@ done
 
 # Tokens for HTTP
 install_without_restart() {
-  run 'sh a/install.sh'
+  run 'sh lookupd-a/install.sh'
   if grep restart "$output"; then exit 1; fi
 }
 install_changes() {
@@ -44,9 +44,9 @@ serves_its_certificate() {
 }
 renew() {
   run 'cluster --renew'
-  each run 'a/member.key'
+  each run 'lookupd-a/member.key'
   each eventually serves_its_certificate
-  healthy a b c
+  healthy lookupd-{a,b,c}
 }
 renew
 
@@ -61,16 +61,16 @@ install_ca() {
   until [ "$(reload_count)" -gt "$before" ]; do pause; done
 }
 switch_to_new_ca() {
-  cp cluster/a/member.crt old.crt
+  cp cluster/lookupd-a/member.crt old.crt
   run 'scp cluster/ca.crt'
   each install_ca
   renew
   run 'mv cluster/new-ca.crt'
   run 'scp cluster/ca.crt'
   each install_ca
-  if openssl verify -CAfile cluster/c/ca.crt old.crt >/dev/null 2>&1; then exit 1; fi
+  if openssl verify -CAfile cluster/lookupd-c/ca.crt old.crt >/dev/null 2>&1; then exit 1; fi
   execute host3 systemctl restart raftlookupd
-  healthy a b c
+  healthy lookupd-{a,b,c}
 }
 run 'next/ca.key'
 switch_to_new_ca

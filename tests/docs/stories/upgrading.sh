@@ -17,5 +17,5 @@ each change_version "$previous_package" '--allow-downgrades'
 start_nsqd
 from docs/backup.md run 'raftlookupd backup raftlookupd.backup'
 each change_version "$package" 'apt install --yes -o'
-nsqd_is_connected_to 'a, b, c'
+nsqd_is_connected_to 'lookupd-a, lookupd-b, lookupd-c'
 has_channel
