@@ -1,36 +1,27 @@
 //! Runs one member: binds its listeners before it changes anything on disk, then loads the registry, serves, and stops.
 
 mod data_path;
+mod listeners;
+mod node_start;
 mod panics;
 mod peer_address;
 pub(crate) mod preflight;
 mod scheduled_backups;
 mod settings_exchange;
 pub mod signals;
+mod supervisor;
 pub mod system_limits;
 pub(crate) mod systemd;
 
-use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use raftlookupd_raft::health::CommonSetting;
-use raftlookupd_raft::storage::data_dir::is_in_use;
-use raftlookupd_raft::storage::fs::durable::disk_space;
-use raftlookupd_raft::{
-    BootstrapMode, MemberConfig, Networks, NodeHandle, StartupStatus, Tasks, UnusableFiles,
-    registration_timeout,
-};
+use raftlookupd_raft::{Networks, NodeHandle, StartupStatus, Tasks, registration_timeout};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, DEFAULT_PEER_PORT, NsqdAck};
+use crate::config::{Config, NsqdAck};
 use crate::error::{Error, Result};
-use crate::http;
-use crate::http::HttpSockets;
 use crate::http::cache::ResponseCache;
 use crate::http::limits::RequestLimiter;
 use crate::http::read::NO_REGISTRY_DELAY;
@@ -40,23 +31,22 @@ use crate::logging::Log;
 use crate::metrics::Metrics;
 use crate::net::accept::{ConnectionLimiter, LimiterConfig};
 use crate::net::address::join_host_port;
-use crate::net::listen;
 use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
 use crate::nsqd::repair::live::LiveEnvironment;
 use crate::nsqd::repair::{ChannelRepair, pause_file};
-use crate::nsqd::{IdentifyResponse, TcpState, connection};
+use crate::nsqd::{IdentifyResponse, TcpState};
 use crate::security::InterfaceSecurity;
 use crate::server::system_limits::{ConnectionLimits, raise_open_file_limit};
 use crate::server::systemd::SystemdNotifier;
-use crate::text::durations::{format_duration, unix_millis};
-use data_path::{
-    DataPathCandidates, ServiceLock, disk_full_error, explain_permission_error, is_locked_error,
-};
+use data_path::{DataPathCandidates, ServiceLock};
+use listeners::{Listeners, local_address};
+use node_start::{PeerInterface, node_config, start_node};
 use panics::PanicMonitor;
 use scheduled_backups::ScheduledBackups;
 use settings_exchange::SettingsExchange;
+use supervisor::{Servers, Supervisor};
 
 /// How long the Raft node may take to shut down. All acknowledged data is on disk already.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -407,350 +397,11 @@ fn spawn_systemd_notifier(
     notifier
 }
 
-/// The parts of a member that run in the background. The member stops if one of them ends.
-struct Supervisor {
-    servers: Servers,
-    tasks: Tasks,
-    panics: PanicMonitor,
-}
-
-impl Supervisor {
-    /// Waits for `work`, or fails as soon as a part does.
-    async fn supervise<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let reason = tokio::select! {
-            // A panic explains more than the failures that follow from it.
-            biased;
-            panic = self.panics.wait_for_fatal() => panic,
-            done = work => return done,
-            failure = self.tasks.wait_for_failure() => failure,
-            server = self.servers.wait_for_exit() => format!("{server} ended"),
-        };
-        Err(Error::Bug(reason))
-    }
-}
-
 async fn shut_down_node(node: NodeHandle) {
     let closed = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.shutdown()).await;
     if closed.is_err() {
         tracing::warn!("the registry did not close in time; no acknowledged data is lost");
     }
-}
-
-/// Where and how other members connect.
-struct PeerInterface {
-    /// `None` for a cluster of one.
-    listener: Option<TcpListener>,
-    /// 0 without a listener.
-    port: u16,
-    max_connections: usize,
-    security: raftlookupd_raft::Security,
-    unusable_files: UnusableFiles,
-    startup: StartupStatus,
-    /// Where nsqds reach this member. It is shared with the other members.
-    tcp_address: String,
-}
-
-/// How long a data path may stay locked after its member has closed its ports: longer than a shutdown takes.
-const DATA_PATH_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-
-const DATA_PATH_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-
-/// A start reads the whole log, so it is not repeated while the disk has less free space than this.
-const MIN_RETRY_FREE_BYTES: u64 = 1 << 20;
-
-/// Starts the Raft node on the preferred data path, or on the fallback if another process holds that path. Waits for a
-/// former process of this member to release its path, and for space on a full disk.
-async fn start_node(
-    data_path: DataPathCandidates,
-    config: impl Fn(PathBuf) -> Result<MemberConfig>,
-    owner: &OwnerHandle,
-    startup: &StartupStatus,
-) -> Result<(NodeHandle, PathBuf, Option<ServiceLock>)> {
-    let has_waited_for_space = AtomicBool::new(false);
-    let start = async |dir: &Path| loop {
-        let started = NodeHandle::start(config(dir.into())?, owner.shared_owner());
-        let started = started.await.map_err(Error::Start);
-        match disk_full_error(&started) {
-            Some(error) => wait_for_space(dir, &error.to_string(), startup).await,
-            None => return started,
-        }
-        has_waited_for_space.store(true, Ordering::Relaxed);
-    };
-    let mut dir = &data_path.preferred;
-    let mut started = start(dir).await;
-    if is_locked_error(&started) {
-        tracing::info!(
-            "DATA: waiting up to {} for another process to release {}",
-            format_duration(DATA_PATH_RELEASE_TIMEOUT),
-            dir.display()
-        );
-        let end = Instant::now() + DATA_PATH_RELEASE_TIMEOUT;
-        while is_locked_error(&started) && Instant::now() < end {
-            tokio::time::sleep(DATA_PATH_POLL_INTERVAL).await;
-            if !is_in_use(dir) {
-                started = start(dir).await;
-            } else if data_path.fallback.is_some() && ServiceLock::is_held(dir) {
-                break;
-            }
-        }
-    }
-    // A member that has waited for space may have data in the preferred directory, even if that is locked now.
-    if let Some(other) = &data_path.fallback
-        && is_locked_error(&started)
-        && !has_waited_for_space.load(Ordering::Relaxed)
-    {
-        dir = other;
-        started = start(dir).await;
-    }
-    let node = started.map_err(|error| explain_permission_error(error, dir))?;
-    tracing::info!("DATA: stored in {}", dir.display());
-    // Never lock a directory that the operator has chosen: an nsqd may share it, and takes the same kind of lock.
-    let lock = data_path
-        .fallback
-        .as_ref()
-        .and_then(|_| ServiceLock::acquire(dir));
-    Ok((node, dir.clone(), lock))
-}
-
-/// Waits until another start is worth trying. The member keeps running, because it can list its nsqds without a disk.
-async fn wait_for_space(dir: &Path, error: &str, startup: &StartupStatus) {
-    let has_no_inodes = disk_space(dir).is_ok_and(|space| space.free_inodes == Some(0));
-    let reason = if has_no_inodes {
-        format!("{error}. The disk has no free inodes: delete some files")
-    } else {
-        format!("{error}. Free some disk space")
-    };
-    if startup
-        .wait_reason()
-        .is_none_or(|(known, _)| known != reason)
-    {
-        tracing::error!(
-            error,
-            "disk full: the registry is not loaded until space is freed, so only connected nsqds are listed"
-        );
-        startup.set_waiting(&reason);
-    }
-    loop {
-        tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
-        if !disk_space(dir).is_ok_and(|space| space.free_bytes < MIN_RETRY_FREE_BYTES) {
-            return;
-        }
-    }
-}
-
-/// Settings that all members should share. If they differ, the response to a lookup depends on the member, or the
-/// expiry of names depends on the leader.
-fn common_settings(config: &Config) -> Vec<CommonSetting> {
-    let settings = [
-        (
-            "--inactive-producer-timeout",
-            config.inactive_producer_timeout,
-        ),
-        ("--tombstone-lifetime", config.tombstone_lifetime),
-        ("--registration-retention", config.registration_retention),
-    ];
-    settings
-        .map(|(flag, value)| CommonSetting {
-            flag: flag.into(),
-            value: format_duration(value),
-        })
-        .into()
-}
-
-fn node_config(config: &Config, peers: &PeerInterface, data_path: PathBuf) -> Result<MemberConfig> {
-    let listener = peers
-        .listener
-        .as_ref()
-        .map(TcpListener::try_clone)
-        .transpose()
-        .map_err(|source| Error::System {
-            action: "duplicate the peer listener",
-            source,
-        })?;
-    let (heartbeat_interval, election_timeout) = config.raft_timing();
-    Ok(MemberConfig {
-        max_peer_connections: peers.max_connections,
-        security: peers.security.clone(),
-        peer_broadcast_address: config.peer_broadcast_address(peers.port),
-        peer_listener: listener,
-        peer_allow: config.peer_allow.clone(),
-        name: config.name().into(),
-        data_path,
-        bootstrap_mode: match &config.initial_cluster {
-            Some(members) => BootstrapMode::InitialCluster(members.clone()),
-            None => BootstrapMode::SingleMember,
-        },
-        heartbeat_interval,
-        election_timeout,
-        read_lease: config.read_lease,
-        member_timeout: config.inactive_producer_timeout,
-        wall_clock: unix_millis,
-        snapshot_count: config.snapshot_count,
-        min_free_bytes: config.min_free_bytes,
-        max_memory_bytes: config.max_memory_bytes,
-        scrub_interval: config.scrub_interval,
-        registration_retention: config.registration_retention,
-        startup: peers.startup.clone(),
-        unusable_files: peers.unusable_files.clone(),
-        common_settings: common_settings(config),
-        tcp_address: peers.tcp_address.clone(),
-    })
-}
-
-/// How long to wait for connections to close. Only clients that do not read need this long.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
-
-/// The tasks that serve V1 and HTTP, and the guard that stops them when it is dropped.
-struct Servers {
-    addresses: Vec<(&'static str, SocketAddr)>,
-    stop_guard: DropGuard,
-    tcp: JoinHandle<()>,
-    http: JoinHandle<()>,
-}
-
-impl Servers {
-    fn start(
-        tcp: TcpListener,
-        tcp_state: TcpState,
-        http: HttpListeners,
-        app_state: AppState,
-    ) -> Result<Servers> {
-        let stop = CancellationToken::new();
-        let listeners = [
-            ("TCP", Some(&tcp)),
-            ("HTTP", http.plain.as_ref()),
-            ("HTTPS", http.tls.as_ref()),
-        ];
-        let mut addresses = Vec::new();
-        for (name, listener) in listeners {
-            if let Some(listener) = listener {
-                addresses.push((name, local_address(listener)?));
-            }
-        }
-        for (name, address) in &addresses {
-            tracing::info!("{name}: listening on {address}");
-        }
-        let (tcp_state, app_state) = (Arc::new(tcp_state), Arc::new(app_state));
-        let tcp = listen::into_tokio(tcp)?;
-        let http = HttpSockets {
-            plain: http.plain.map(listen::into_tokio).transpose()?,
-            tls: match (http.tls, &tcp_state.tls) {
-                (Some(listener), Some(tls)) => Some((listen::into_tokio(listener)?, tls.clone())),
-                _ => None,
-            },
-        };
-        let tcp = connection::accept_nsqds(tcp, tcp_state, stop.clone());
-        let http = http::serve(http, app_state, stop.clone());
-        Ok(Servers {
-            addresses,
-            stop_guard: stop.drop_guard(),
-            tcp: tokio::spawn(tcp),
-            http: tokio::spawn(http),
-        })
-    }
-
-    /// Resolves when one of the servers ends by itself, which is a bug.
-    async fn wait_for_exit(&mut self) -> &'static str {
-        tokio::select! {
-            _ = &mut self.tcp => "the V1 server",
-            _ = &mut self.http => "the HTTP server",
-        }
-    }
-
-    /// Stops both servers, and closes their connections.
-    async fn stop(self) {
-        for (name, address) in self.addresses {
-            tracing::info!("{name}: closing {address}");
-        }
-        drop(self.stop_guard);
-        let both = async {
-            for task in [self.tcp, self.http] {
-                // A task that `wait_for_exit` has polled to completion must not be polled again.
-                if !task.is_finished() {
-                    let _ = task.await;
-                }
-            }
-        };
-        if tokio::time::timeout(DRAIN_TIMEOUT, both).await.is_err() {
-            tracing::debug!("some connections did not close in time");
-        }
-    }
-}
-
-/// The listeners of a member.
-struct Listeners {
-    tcp: TcpListener,
-    /// Plain HTTP, HTTPS or both.
-    http: HttpListeners,
-    /// `None` for a cluster of one without `--peer-address`. Several nsqlookupds can share a host,
-    /// so their replacements must not all use the same additional port.
-    peers: Option<TcpListener>,
-    data_path: DataPathCandidates,
-}
-
-/// The listeners of the HTTP interface, of which there is at least one.
-struct HttpListeners {
-    plain: Option<TcpListener>,
-    tls: Option<TcpListener>,
-}
-
-impl HttpListeners {
-    /// The port that the response to IDENTIFY reports.
-    fn port(&self) -> Result<u16> {
-        let listener = self.plain.as_ref().or(self.tls.as_ref());
-        listener.map_or(Ok(0), |listener| Ok(local_address(listener)?.port()))
-    }
-}
-
-static DEFAULT_PEER_ADDRESS: LazyLock<String> =
-    LazyLock::new(|| format!("0.0.0.0:{DEFAULT_PEER_PORT}"));
-
-/// Where the member listens for its peers; `None` if that depends on the membership in its data path.
-fn configured_peer_address(config: &Config) -> Option<&str> {
-    let default = config
-        .initial_cluster
-        .as_ref()
-        .map(|_| DEFAULT_PEER_ADDRESS.as_str());
-    config.peer_address.as_deref().or(default)
-}
-
-impl Listeners {
-    fn bind(config: &Config) -> Result<Listeners> {
-        let bind = |address: Option<&str>| address.map(listen::bind).transpose();
-        let tcp = listen::bind(&config.tcp_address)?;
-        let http = HttpListeners {
-            plain: bind(config.http_address())?,
-            tls: bind(config.https_address())?,
-        };
-        let data_path = DataPathCandidates::choose(config, local_address(&tcp)?.port());
-        let is_alone = || {
-            let alone = raftlookupd_raft::is_single_member(&data_path.preferred);
-            alone.map_err(|error| {
-                explain_permission_error(Error::Start(error), &data_path.preferred)
-            })
-        };
-        let peers = match configured_peer_address(config) {
-            Some(address) => Some(listen::bind(address)?),
-            None if is_alone()? => None,
-            None => Some(listen::bind(&DEFAULT_PEER_ADDRESS)?),
-        };
-        Ok(Listeners {
-            tcp,
-            http,
-            peers,
-            data_path,
-        })
-    }
-}
-
-/// Returns the actual address of a listener, whose port may have been chosen by the system.
-fn local_address(listener: &TcpListener) -> Result<SocketAddr> {
-    listener.local_addr().map_err(|source| Error::System {
-        action: "get the address of a listener",
-        source,
-    })
 }
 
 #[cfg(test)]

@@ -9,7 +9,8 @@ use futures_util::future::join_all;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::{configured_peer_address, data_path, peer_address};
+use super::listeners::configured_peer_address;
+use super::{data_path, peer_address};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
