@@ -4,43 +4,37 @@
 //! A snapshot is a file that is copied from the tables in the background (thesis, 5.1). It allows the log to be purged
 //! up to its index, and is sent to peers that lag behind the log.
 
-use std::path::Path;
+mod incarnations;
+mod snapshots;
+
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder,
-    StorageIOError,
-};
-use raftlookupd_storage::checkpoint::FrozenCheckpoint;
+use openraft::{AnyError, EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, StorageIOError};
 use raftlookupd_storage::data_dir::{LoadedRegistry, Store};
-use raftlookupd_storage::event::{BatchResult, MemberBatch, Proposal};
+use raftlookupd_storage::event::{BatchResult, Proposal};
 use raftlookupd_storage::registry::db::{Change, ProposalApplier, RegistrationDb, StepResult};
-use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::snapshot::{SnapshotFiles, SnapshotHeader};
-use raftlookupd_storage::{Error, ErrorClass, Result};
+use raftlookupd_storage::snapshot::SnapshotFiles;
+use raftlookupd_storage::{Error, Result};
 use tokio::fs::File;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cluster_state::identity::IncarnationCounter;
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::blocking::block_in_place;
-use crate::consensus::checkpoint::{CheckpointWriter, FREEZE_POLL_INTERVAL, record_table_damage};
+use crate::consensus::checkpoint::CheckpointWriter;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::read_state::ReadState;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
 use crate::maintenance::scrub::ScrubReport;
-use crate::owner::SharedOwner;
 use crate::types::{
-    Entry, LeaderId, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,
+    Entry, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,
     TypeConfig,
 };
-
-/// Interval between attempts while file descriptors, memory or disk space are short.
-const SHORTAGE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+use incarnations::LocalSessions;
+pub use snapshots::SnapshotBuilder;
+use snapshots::{ShortageRetry, applied_index, snapshot_meta};
 
 type RaftResult<T> = std::result::Result<T, StorageError>;
 
@@ -58,26 +52,6 @@ pub struct StateMachine {
     applied_state: AppliedState,
     was_rebuilt: bool,
     scrub_report: Arc<ScrubReport>,
-}
-
-/// The sessions of this member, and its incarnation, which advances when a snapshot is installed.
-struct LocalSessions {
-    member: MemberId,
-    owner: SharedOwner,
-    incarnation: IncarnationCounter,
-}
-
-impl LocalSessions {
-    /// Ends the sessions, and abandons the batch in flight.
-    fn advance_incarnation(&mut self, state: &RegistryState) -> Result<()> {
-        let recorded = state.read(|db| incarnation_of(db, self.member));
-        let next = block_in_place(|| self.incarnation.advance(recorded))?;
-        let mut owner = self.owner.lock();
-        state.read(|db| owner.on_replaced(self.member, next, db));
-        drop(owner);
-        self.incarnation.publish();
-        Ok(())
-    }
 }
 
 impl StateMachine {
@@ -144,24 +118,6 @@ impl StateMachine {
 
     pub(crate) fn state(&self) -> Arc<RegistryState> {
         self.state.clone()
-    }
-
-    /// Starts to notify this owner of applied events.
-    pub(crate) fn attach_owner(
-        &mut self,
-        member: MemberId,
-        owner: SharedOwner,
-        incarnation: IncarnationCounter,
-    ) {
-        let now = *incarnation.subscribe().borrow();
-        let mut locked = owner.lock();
-        self.state.read(|db| locked.on_loaded(member, now, db));
-        drop(locked);
-        self.sessions = Some(LocalSessions {
-            member,
-            owner,
-            incarnation,
-        });
     }
 
     async fn apply_entries(&mut self, entries: Vec<Entry>) -> Result<Vec<ProposalResult>> {
@@ -251,170 +207,6 @@ impl StateMachine {
         self.state.record_hash(point);
         self.applied.send_replace(point);
     }
-
-    async fn install_snapshot_file(
-        &mut self,
-        meta: &SnapshotMeta,
-        mut file: std::fs::File,
-    ) -> Result<()> {
-        self.checkpoint_writer.wait_for_write().await?;
-        let decoded = block_in_place(|| self.snapshots.read_received(&mut file))?;
-        let applied_state = AppliedState::decode(&decoded.applied_state)?;
-        let announced = meta.last_log_id;
-        let Some(last) = announced.filter(|_| announced == applied_state.last_applied) else {
-            return Err(Error::Encoding {
-                what: "a snapshot",
-                reason: "its position differs from the announced one".into(),
-            });
-        };
-        // The file comes first. Once it exists, a restart rebuilds the tables if they are older or incomplete.
-        let mut shortage = ShortageRetry::default();
-        while let Err(error) =
-            block_in_place(|| self.snapshots.install_received(&mut file, last.index))
-        {
-            shortage.wait(error).await?;
-        }
-        while let Err(error) = self
-            .checkpoint_writer
-            .install(&decoded.db, &decoded.applied_state)
-            .await
-        {
-            shortage.wait(error).await?;
-        }
-        block_in_place(|| {
-            self.applied_state = applied_state;
-            let replaced = self.replace_registry(decoded.db)?;
-            self.publish_applied();
-            self.state.wake_all_watchers();
-            drop(replaced);
-            Ok(())
-        })
-    }
-
-    /// Begins a new incarnation if the registry has recorded a later incarnation of this member, or the same one from
-    /// another process. That happens if the data path was restored from an older copy, and no peer with a newer record
-    /// was there to detect the rollback.
-    fn advance_incarnation_if_stale(&mut self) -> Result<()> {
-        let Some(sessions) = &mut self.sessions else {
-            return Ok(());
-        };
-        let recorded = self.state.read(|db| incarnation_of(db, sessions.member));
-        let current = sessions.incarnation.current();
-        if recorded < current
-            || (recorded == current && self.state.batches().has_sent_under(current))
-        {
-            return Ok(());
-        }
-        sessions.advance_incarnation(&self.state)
-    }
-
-    /// Begins a new incarnation if a proposal has a batch of the current one that this process has not sent. That must
-    /// happen before the batch is applied, or the owner would take it for its own batch with that number.
-    fn advance_incarnation_if_reused(&mut self, proposal: &Proposal) -> Result<()> {
-        let Some(sessions) = &mut self.sessions else {
-            return Ok(());
-        };
-        let own = (sessions.member, sessions.incarnation.current());
-        let is_foreign = |batch: &MemberBatch| {
-            (batch.member, batch.incarnation) == own && !self.state.batches().has_sent(batch)
-        };
-        if !proposal.batches.iter().any(is_foreign) {
-            return Ok(());
-        }
-        tracing::warn!(
-            "the log has changes of this member that this process has not made: closing the connections of its nsqds, which will register again"
-        );
-        sessions.advance_incarnation(&self.state)
-    }
-
-    /// Replaces the registry. Returns the old one, which takes a while to free.
-    fn replace_registry(&mut self, db: RegistrationDb) -> Result<RegistrationDb> {
-        let swap_in = |db| self.state.write(|current| current.replace(db));
-        let Some(sessions) = &mut self.sessions else {
-            return Ok(swap_in(db));
-        };
-        let member = sessions.member;
-        let next = sessions.incarnation.advance(incarnation_of(&db, member))?;
-        let mut owner = sessions.owner.lock();
-        let replaced = swap_in(db);
-        self.state.read(|db| owner.on_replaced(member, next, db));
-        drop(owner);
-        sessions.incarnation.publish();
-        Ok(replaced)
-    }
-
-    /// Opens the newest snapshot after verifying it, since a damaged snapshot would stop the peer that installs it.
-    /// Takes a new snapshot if the file cannot be used or all files were damaged, because openraft stops the member if
-    /// a peer needs a snapshot and there is none.
-    fn open_current_snapshot(&self) -> Result<Option<Snapshot>> {
-        let opened = match self.snapshots.newest() {
-            Some(newest) => match self.snapshots.open_checked(newest) {
-                Ok(opened) => Ok(opened),
-                Err(error) => {
-                    self.discard_snapshot_file(newest, error)?;
-                    self.take_snapshot_now()
-                }
-            },
-            None if self.snapshots.all_damaged() => self.take_snapshot_now(),
-            None => return Ok(None),
-        };
-        let (file, header) = match opened {
-            // A full disk may stay full, and a backup that waited here would keep deletions from being applied.
-            Err(error) if error.is_shortage() => {
-                tracing::warn!(%error, "cannot replace a damaged snapshot file now");
-                return Ok(None);
-            }
-            opened => opened?,
-        };
-        Ok(Some(Snapshot {
-            meta: snapshot_meta(&AppliedState::decode(&header.applied_state)?),
-            snapshot: Box::new(File::from_std(file)),
-        }))
-    }
-
-    /// Handles a snapshot file that cannot be opened. Fails if a new file would not help.
-    fn discard_snapshot_file(&self, index: u64, error: Error) -> Result<()> {
-        match error.class() {
-            ErrorClass::ResourceShortage => return Err(error),
-            ErrorClass::Damage => {
-                tracing::warn!(index, %error, "a snapshot file is damaged: taking a new one");
-                self.snapshots.set_aside(index);
-                self.scrub_report.record_snapshot_damage();
-            }
-            ErrorClass::Fatal => {
-                tracing::warn!(index, %error, "a snapshot file cannot be used: taking a new one");
-            }
-        }
-        Ok(())
-    }
-
-    /// Takes a snapshot of everything applied, and opens it.
-    fn take_snapshot_now(&self) -> Result<(std::fs::File, SnapshotHeader)> {
-        let index = applied_index(&self.applied_state);
-        let write = |frozen: FrozenCheckpoint| frozen.write_snapshot(&self.snapshots, index);
-        if let Err(error) = write(self.freeze_blocking()?) {
-            record_table_damage(&self.scrub_report, error)?;
-            write(self.freeze_blocking()?)?;
-        }
-        self.snapshots.open_checked(index)
-    }
-
-    /// Freezes the tables, waiting while another snapshot holds them frozen.
-    fn freeze_blocking(&self) -> Result<FrozenCheckpoint> {
-        let applied_state = self.applied_state.encode()?;
-        loop {
-            if let Some(frozen) = self.checkpoint_writer.freeze(&applied_state)? {
-                return Ok(frozen);
-            }
-            std::thread::sleep(FREEZE_POLL_INTERVAL);
-        }
-    }
-
-    async fn freeze(&mut self) -> Result<Option<FrozenCheckpoint>> {
-        self.checkpoint_writer.wait_for_write().await?;
-        let applied_state = self.applied_state.encode()?;
-        block_in_place(|| self.checkpoint_writer.freeze(&applied_state))
-    }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -484,143 +276,28 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Copies the registry, as of the builder's creation, into a file.
-pub struct SnapshotBuilder {
-    /// The frozen tables, or why they could not be frozen; `None` after they were copied.
-    frozen: Option<Result<Option<FrozenCheckpoint>>>,
-    snapshots: SnapshotFiles,
-    meta: SnapshotMeta,
-    scrub_report: Arc<ScrubReport>,
-}
-
-impl SnapshotBuilder {
-    /// Writes the file. Returns the position to report to openraft: that of the new snapshot, or
-    /// none during a shortage or if the tables are damaged. The log is then kept for longer.
-    fn write(
-        frozen: Result<Option<FrozenCheckpoint>>,
-        snapshots: &SnapshotFiles,
-        meta: SnapshotMeta,
-        scrub_report: &ScrubReport,
-    ) -> Result<SnapshotMeta> {
-        let index = meta.last_log_id.map_or(0, |id| id.index);
-        let Some(frozen) = frozen? else {
-            return Ok(SnapshotMeta::default());
-        };
-        match frozen.write_snapshot(snapshots, index) {
-            Ok(bytes) => {
-                tracing::info!(
-                    index,
-                    bytes,
-                    "snapshot taken: older log entries can be purged"
-                );
-                return Ok(meta);
-            }
-            Err(error) if error.is_shortage() => {
-                tracing::warn!(%error, "no snapshot taken; retrying");
-            }
-            Err(error) => record_table_damage(scrub_report, error)?,
-        }
-        Ok(SnapshotMeta::default())
-    }
-}
-
-impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    /// openraft uses only the metadata that a build returns, so the file is not opened.
-    async fn build_snapshot(&mut self) -> RaftResult<Snapshot> {
-        let (snapshots, meta) = (self.snapshots.clone(), self.meta.clone());
-        let frozen = self.frozen.take().unwrap_or(Ok(None));
-        let scrub_report = self.scrub_report.clone();
-        let built = tokio::task::spawn_blocking(move || {
-            Self::write(frozen, &snapshots, meta, &scrub_report)
-        });
-        let subject = ErrorSubject::Snapshot(Some(self.meta.signature()));
-        let built = built.await.map_err(|error| {
-            StorageIOError::new(subject.clone(), ErrorVerb::Write, AnyError::new(&error))
-        })?;
-        let failed = |error| storage_error(subject.clone(), ErrorVerb::Write, &error);
-        let meta = built.map_err(failed)?;
-        let null = Path::new("/dev/null");
-        let opened =
-            ShortageRetry::retry(|| std::fs::File::open(null).map_err(Error::io("open", null)));
-        let empty_file = File::from_std(opened.await.map_err(failed)?);
-        Ok(Snapshot {
-            meta,
-            snapshot: Box::new(empty_file),
-        })
-    }
-}
-
-/// Waits for the end of a [resource shortage](ErrorClass::ResourceShortage). openraft stops the member at any error of
-/// the state machine, so a call that cannot report a temporary failure has to wait.
-#[derive(Default)]
-struct ShortageRetry {
-    is_logged: bool,
-}
-
-impl ShortageRetry {
-    /// Repeats an attempt for as long as a shortage makes it fail.
-    async fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-        let mut shortage = ShortageRetry::default();
-        loop {
-            match attempt() {
-                Ok(done) => return Ok(done),
-                Err(error) => shortage.wait(error).await?,
-            }
-        }
-    }
-
-    /// Pauses before the next attempt, or returns the error if it is not a shortage.
-    async fn wait(&mut self, error: Error) -> Result<()> {
-        if !error.is_shortage() {
-            return Err(error);
-        }
-        if !std::mem::replace(&mut self.is_logged, true) {
-            tracing::warn!(%error, "a snapshot is delayed by a resource shortage; retrying");
-        }
-        tokio::time::sleep(SHORTAGE_RETRY_INTERVAL).await;
-        Ok(())
-    }
-}
-
-fn incarnation_of(db: &RegistrationDb, member: MemberId) -> u64 {
-    db.member(member).map_or(0, |row| row.incarnation)
-}
-
-fn applied_index(applied_state: &AppliedState) -> u64 {
-    applied_state.last_applied.map_or(0, |id| id.index)
-}
-
-fn snapshot_meta(applied_state: &AppliedState) -> SnapshotMeta {
-    let snapshot_id = applied_state.last_applied.map_or_else(String::new, |id| {
-        let LeaderId { term, node_id } = id.leader_id;
-        format!("{term}-{node_id}-{}", id.index)
-    });
-    SnapshotMeta {
-        last_log_id: applied_state.last_applied,
-        last_membership: applied_state.membership.clone(),
-        snapshot_id,
-    }
-}
-
 fn storage_error(subject: ErrorSubject<u64>, verb: ErrorVerb, error: &Error) -> StorageError {
     StorageIOError::new(subject, verb, AnyError::error(error)).into()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
     use std::pin::pin;
     use std::sync::Mutex;
+    use std::time::Duration;
 
-    use raftlookupd_storage::event::{Event, Refusal};
+    use openraft::RaftSnapshotBuilder;
+    use raftlookupd_storage::event::{Event, MemberBatch, Refusal};
     use raftlookupd_storage::registry::db::Notification;
-    use raftlookupd_storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
+    use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
     use tokio::io::AsyncSeekExt;
 
     use super::*;
-    use crate::cluster_state::identity::IdentityFile;
+    use crate::cluster_state::identity::{IdentityFile, IncarnationCounter};
     use crate::config::BootstrapMode;
     use crate::consensus::fixtures::{blank_entry, log_id, temp_store};
-    use crate::owner::{BatchBudget, SessionOwner};
+    use crate::owner::{BatchBudget, SessionOwner, SharedOwner};
     use crate::peer::identity::handshake::LocalIdentity;
     use crate::tests::fixtures::{create_topic, first_batch, is_pending, proposal_of, run};
 
