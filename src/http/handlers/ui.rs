@@ -13,12 +13,19 @@ const CSS: &str = "text/css; charset=utf-8";
 const SVG: &str = "image/svg+xml";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-const ASSETS: [Asset; 10] = [
+const ASSETS: [Asset; 17] = [
     ("/ui", HTML, include_str!("../ui/index.html")),
     ("/ui/style.css", CSS, include_str!("../ui/style.css")),
     ("/ui/icon.svg", SVG, include_str!("../ui/icon.svg")),
     ("/ui/page.js", SCRIPT, include_str!("../ui/page.js")),
     ("/ui/views.js", SCRIPT, include_str!("../ui/views.js")),
+    ("/ui/widgets.js", SCRIPT, include_str!("../ui/widgets.js")),
+    ("/ui/cluster.js", SCRIPT, include_str!("../ui/cluster.js")),
+    ("/ui/topics.js", SCRIPT, include_str!("../ui/topics.js")),
+    ("/ui/nsqds.js", SCRIPT, include_str!("../ui/nsqds.js")),
+    ("/ui/events.js", SCRIPT, include_str!("../ui/events.js")),
+    ("/ui/idle.js", SCRIPT, include_str!("../ui/idle.js")),
+    ("/ui/explain.js", SCRIPT, include_str!("../ui/explain.js")),
     ("/ui/table.js", SCRIPT, include_str!("../ui/table.js")),
     ("/ui/links.js", SCRIPT, include_str!("../ui/links.js")),
     ("/ui/api.js", SCRIPT, include_str!("../ui/api.js")),
