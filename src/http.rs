@@ -21,6 +21,7 @@ mod connection;
 pub(crate) mod error;
 mod explanation;
 mod handlers;
+mod history;
 pub(crate) mod limits;
 pub mod listing;
 mod query;

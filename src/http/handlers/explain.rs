@@ -15,7 +15,8 @@ use crate::api::{
 use crate::http::SharedState;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::explanation::{ExplainContext, event_summary};
+use crate::http::explanation::ExplainContext;
+use crate::http::history::event_summary;
 use crate::http::listing::RegistryView;
 use crate::http::query::QueryParams;
 use crate::http::read::{BARRIER_TIMEOUT, Consistency, begin_read};
