@@ -49,7 +49,6 @@ pub(crate) async fn run(dev: DevCommand) -> Result<(), CliError> {
     let started = spawned.collect::<Result<Vec<_>, _>>()?;
     let pids: Vec<u32> = started.iter().map(|process| process.pid).collect();
     console.print_block(&plan.member_table(&pids));
-    console.print_block(&plan.example_commands());
     let mut processes = JoinSet::new();
     for (index, process) in started.into_iter().enumerate() {
         processes.spawn(process.supervise(index, console, stop.clone()));
@@ -61,8 +60,9 @@ pub(crate) async fn run(dev: DevCommand) -> Result<(), CliError> {
     let token = credentials.and_then(DevCredentials::load_token);
     let ports = plan.members.iter().map(|member| member.http_port).collect();
     let poller = tokio::spawn(monitor::poll_members(ports, token, observation_tx));
+    let mut examples = Some(plan.example_commands());
     loop {
-        let lines = tokio::select! {
+        let mut lines = tokio::select! {
             Some(exit) = processes.join_next() => match exit {
                 Ok((index, description)) => monitor.on_exit(index, &description),
                 // Happens only when the runtime shuts down.
@@ -71,6 +71,12 @@ pub(crate) async fn run(dev: DevCommand) -> Result<(), CliError> {
             Some(observations) = observation_rx.recv() => monitor.observe(&observations),
             () = stop.cancelled() => break,
         };
+        // They follow the line that says `ready`, or the members' first log lines would push them off the screen.
+        if let Some(ready) = lines.last_mut()
+            && let Some(examples) = examples.take_if(|_| monitor.has_had_leader())
+        {
+            *ready += &format!("\n\n{examples}");
+        }
         lines.iter().for_each(|line| console.print_message(line));
         if processes.is_empty() && !monitor.has_had_leader() {
             poller.abort();

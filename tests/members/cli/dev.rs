@@ -84,6 +84,12 @@ fn a_killed_member_is_restarted_by_the_printed_command() {
     let base_port = free_base_port();
     let dev = DevProcess::start(dir.path(), base_port, &[]);
     dev.wait_for_output("==> ready: ");
+    let stdout = dev.stdout();
+    let (before, after) = stdout.split_once("==> ready: ").unwrap();
+    assert!(
+        !before.contains("curl ") && after.contains("curl "),
+        "{stdout}"
+    );
     wait_until("the topic is created", || {
         let created = http::request(base_port + 201, "POST", "/topic/create?topic=orders");
         created.is_some_and(|created| created.status == 200)
