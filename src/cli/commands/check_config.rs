@@ -41,16 +41,19 @@ pub(crate) struct CheckConfigCommand {
 /// Prints the warnings, and a summary if the configuration is valid.
 pub(crate) async fn run(command: CheckConfigCommand) -> Result<(), CliError> {
     let mut problems = Vec::new();
-    let kind = match check(command.member_args, &mut problems).await {
+    let (kind, concession) = match check(command.member_args, &mut problems).await {
         Ok(text) if problems.is_empty() => return print_text(&text),
-        Ok(_) => FailureKind::Other,
+        Ok(_) => (
+            FailureKind::Other,
+            "a member would ignore these mistakes, but ",
+        ),
         Err(error) => {
             problems.push(error.reason);
-            error.kind
+            (error.kind, "")
         }
     };
     let mut lines: Vec<_> = problems.iter().map(|line| escape(line)).collect();
-    lines.push("the configuration is not valid".into());
+    lines.push(format!("{concession}the configuration is not valid").into());
     Err(CliError::new(kind, lines.join("\n")))
 }
 
