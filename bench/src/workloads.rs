@@ -11,6 +11,7 @@ mod missed_messages;
 mod nsqd_start;
 mod registry;
 mod repairs;
+mod rolling_restart;
 mod workers;
 
 use std::fmt;
@@ -56,6 +57,8 @@ pub(crate) enum Scenario<'a> {
     NsqdStart(&'a Path),
     /// The nsqd at this path, with many short-lived consumers.
     BusyNsqd(&'a Path),
+    /// The nsqd at this path, while its lookupds restart in turn.
+    RollingRestart(&'a Path),
     /// Several nsqds of the program at this path, which start beside their publishers.
     MissedMessages(&'a Path, Startup),
     /// The leader fails or leaves.
@@ -75,6 +78,7 @@ impl fmt::Display for Scenario<'_> {
             Scenario::Channels(nsqds) => write!(formatter, "declared channels on {nsqds} nsqds"),
             Scenario::Repairs(nsqds) => write!(formatter, "repairs of channels on {nsqds} nsqds"),
             Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
+            Scenario::RollingRestart(_) => formatter.write_str("a rolling restart"),
             Scenario::BusyNsqd(_) => formatter.write_str("a busy nsqd"),
             Scenario::MissedMessages(_, startup) => {
                 write!(formatter, "missed messages ({startup:?})")
@@ -102,6 +106,7 @@ impl<'a> Scenario<'a> {
         all.extend(fleets.iter().copied().map(Scenario::Repairs));
         all.extend(nsqd.map(Scenario::NsqdStart));
         all.extend(nsqd.map(Scenario::BusyNsqd));
+        all.extend(nsqd.map(Scenario::RollingRestart));
         if let Some(nsqd) = nsqd {
             all.extend(Startup::ALL.map(|startup| Scenario::MissedMessages(nsqd, startup)));
         }
@@ -141,6 +146,9 @@ impl<'a> Scenario<'a> {
             (Scenario::StoppingFleet(_), _) if kind.is_lookupd() => vec![fleet::STOP_WORKLOAD],
             (Scenario::Consumers(_), _) if kind.is_lookupd() => vec![consumers::WORKLOAD],
             (Scenario::NsqdStart(_), _) if kind.is_lookupd() => nsqd_start::WORKLOADS.to_vec(),
+            (Scenario::RollingRestart(_), _) if kind.is_lookupd() => {
+                vec![rolling_restart::WORKLOAD]
+            }
             (Scenario::BusyNsqd(_), _) if kind.is_lookupd() => busy_nsqd::WORKLOADS.to_vec(),
             (Scenario::MissedMessages(_, startup), _) if kind.is_lookupd() => {
                 vec![startup.workload()]
@@ -156,6 +164,7 @@ impl<'a> Scenario<'a> {
                 | Scenario::Repairs(_)
                 | Scenario::NsqdStart(_)
                 | Scenario::BusyNsqd(_)
+                | Scenario::RollingRestart(_)
                 | Scenario::MissedMessages(..),
                 _,
             )
@@ -178,6 +187,7 @@ impl<'a> Scenario<'a> {
             Scenario::Channels(nsqds) => channels::run(context, nsqds).await,
             Scenario::Repairs(nsqds) => repairs::run(context, nsqds).await,
             Scenario::NsqdStart(program) => nsqd_start::run(context, program).await,
+            Scenario::RollingRestart(program) => rolling_restart::run(context, program).await,
             Scenario::BusyNsqd(program) => busy_nsqd::run(context, program).await,
             Scenario::MissedMessages(program, startup) => {
                 missed_messages::run(context, program, startup).await
