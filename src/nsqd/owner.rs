@@ -220,12 +220,14 @@ impl Owner {
             incarnation,
             started_at: now.monotonic,
         });
+        if replaced {
+            // The disconnects are read from the producers and their batches, which are forgotten next.
+            self.inherit_disconnects();
+        }
         // Receipts become pending while their batches and sessions still exist, so that their names stay served.
         self.abandon_receipts();
         self.batches.abandon_in_flight(now.monotonic);
         if replaced {
-            // The disconnects are read from the producers, which are forgotten next.
-            self.inherit_disconnects();
             self.producers = SortedHashMap::default();
             self.dequeue_forgotten();
             self.waiting.clear();
