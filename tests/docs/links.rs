@@ -31,6 +31,44 @@ fn each_alert_names_its_own_runbook() {
     }
 }
 
+#[test]
+fn the_index_lists_every_page() {
+    let index = parse_page("docs/README.md");
+    let mut missing = page_paths();
+    missing.retain(|file| {
+        let is_listed = |page: &str| index.links.iter().any(|(_, link)| link == page);
+        file.strip_prefix("docs/")
+            .is_some_and(|page| page != "README.md" && !is_listed(page))
+    });
+    assert!(missing.is_empty(), "{missing:?}");
+}
+
+/// Installed programs and files keep pointing to these places, so no later manual may move them.
+#[test]
+fn what_releases_cite_still_exists() {
+    let index = parse_page("docs/README.md");
+    for link in [
+        "behaviour.md#when-nsqd-gets-ok",
+        "earlier-releases.md#a-comment-in-the-secrets-file",
+        "installation.md#connect-nsqadmin",
+        "kubernetes.md#in-place-of-the-nsqlookupds-of-nsqs-chart",
+        "kubernetes.md#restore",
+        "kubernetes.md#service-meshes",
+        "membership.md",
+        "migration.md#swap-in-place",
+        "other-installations.md#docker-compose",
+        "other-installations.md#one-load-balancer",
+        "reference.md#exit-statuses",
+        "repairs.md",
+        "security.md#add-a-secret-or-tls-to-a-running-cluster",
+        "security.md#rebuild-a-lost-directory",
+        "security.md#replace-the-ca",
+        "security.md#use-your-own-ca",
+    ] {
+        assert!(has_target("docs/README.md", &index, link), "{link}");
+    }
+}
+
 fn has_target(from: &str, page: &Page, link: &str) -> bool {
     if link.contains("://") {
         return true;
