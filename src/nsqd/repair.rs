@@ -21,7 +21,8 @@
 //! - A member notes a pause before it requests it, and unpauses only topics that it has noted.
 //! - An nsqd that keeps running gets no undeclared channel for a topic that was listed throughout, or that has any channel.
 //! - A reconnect does not change the listing of an nsqd that is still listed.
-//! - Every withheld topic is listed in the end, whatever its nsqd does.
+//! - Every withheld topic is listed in the end, whatever its nsqd does. If a snapshot closes its session, that happens at
+//!   once, and the repair follows when the nsqd reconnects.
 
 mod address;
 mod environment;
@@ -133,19 +134,19 @@ impl<E: Environment> ChannelRepair<E> {
                 return false;
             };
             let decision = decide_register(&self.environment, session, nsqd, topic, channel);
-            let origin = match decision {
+            let prior_listing = match decision {
                 Decision::Pass => None,
-                Decision::PassAndVisit(origin) => Some(origin),
-                Decision::Withhold(origin) => {
+                Decision::PassAndVisit(prior_listing) => Some(prior_listing),
+                Decision::Withhold(prior_listing) => {
                     self.environment.withhold(session, topic);
-                    Some(origin)
+                    Some(prior_listing)
                 }
                 Decision::OverLimit => {
                     self.record_skipped(topic, "too many topics wait for a repair");
                     None
                 }
             };
-            scheduler.register(now, session, topic, channel, origin);
+            scheduler.register(now, session, topic, channel, prior_listing);
             matches!(decision, Decision::Withhold(_))
         })
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::environment::Environment;
 use super::registry::may_have_durable_channel;
-use super::scheduler::{Origin, Task};
+use super::scheduler::{PriorListing, Task};
 use crate::nsqd::client::channels::ChannelPlan;
 use crate::nsqd::client::stats::TopicStats;
 use crate::nsqd::owner::{Listing, SessionId};
@@ -22,9 +22,9 @@ pub(super) enum Decision {
     /// It takes effect, and the topic needs no visit.
     Pass,
     /// It takes effect, and the topic is visited later.
-    PassAndVisit(Origin),
+    PassAndVisit(PriorListing),
     /// It takes effect only after the visit.
-    Withhold(Origin),
+    Withhold(PriorListing),
     /// It takes effect, although the topic may need a repair.
     OverLimit,
 }
@@ -57,27 +57,27 @@ pub(super) fn decide_register(
         return Decision::Pass;
     }
     let listing = environment.read_owner(|owner, db| owner.listing(session, topic, db));
-    let origin = match listing {
-        // nsqd repeats its REGISTERs when it starts. The first one has decided.
+    let prior_listing = match listing {
+        // nsqd repeats its REGISTERs when it starts, and an earlier one has taken effect.
         Listing::Registered => return Decision::Pass,
         // The nsqd has either reconnected, or lost its disk. Only the visit can tell which.
-        Listing::Listed | Listing::Disconnected => Origin::Listed,
+        Listing::Listed | Listing::Disconnected => PriorListing::Listed,
         // The nsqd has created the topic, perhaps before it could ask for the channels.
-        Listing::Unregistered | Listing::Unlisted if is_caught_up => Origin::New,
+        Listing::Unregistered | Listing::Unlisted if is_caught_up => PriorListing::Unlisted,
         // The registry may yet turn out to list the nsqd.
-        Listing::Unregistered | Listing::Unlisted => Origin::Unknown,
+        Listing::Unregistered | Listing::Unlisted => PriorListing::Unknown,
     };
     if !nsqd.has_room {
         // An unrepaired topic is better than one that is never listed.
         Decision::OverLimit
     } else if listing == Listing::Listed {
         // Consumers know the nsqd already, and a reconnect must not change its listing.
-        Decision::PassAndVisit(origin)
+        Decision::PassAndVisit(prior_listing)
     } else if nsqd.is_failing {
         // The visit would probably fail too, and only delay the listing.
-        Decision::PassAndVisit(origin)
+        Decision::PassAndVisit(prior_listing)
     } else {
-        Decision::Withhold(origin)
+        Decision::Withhold(prior_listing)
     }
 }
 
@@ -90,23 +90,41 @@ pub(super) struct RegistryChannels {
     pub(super) gap: BTreeSet<String>,
 }
 
-/// Decides which channels a topic gets. Also returns whether they include undeclared ones. `is_new` says whether the
-/// topic is new on its nsqd, or the nsqd [has restarted](has_restarted) since it was listed for the topic.
+/// What a visit knows about the past of a topic on its nsqd.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum TopicHistory {
+    /// The nsqd has registered the topic without being listed for it.
+    New,
+    /// The nsqd was listed for the topic, and has been in the registry for this long.
+    ListedFor(Duration),
+    /// The visit is only for a gap or a pause, or the session has ended.
+    Unknown,
+}
+
+/// Decides which channels a topic gets. Also returns whether they include undeclared ones.
 pub(super) fn plan_channels(
     task: &Task,
-    is_new: bool,
+    history: TopicHistory,
+    max_uptime: Option<Duration>,
     stats: &TopicStats,
     channels: &RegistryChannels,
 ) -> (ChannelPlan, bool) {
     let RegistryChannels { listed, gap } = channels;
     let is_resumed = task.has_pause_note && stats.paused;
-    let gets_undeclared = if is_resumed {
+    let gets_undeclared = match history {
         // An earlier plan has kept the messages waiting, and is completed as it began.
-        task.paused_for_undeclared
-    } else {
-        // The nsqd would have got them all if it had asked. Any other topic may lack a channel on purpose: an operator
-        // deletes the last one so that the messages wait for its successor.
-        (is_new || task.paused_for_undeclared) && stats.channels.is_empty()
+        _ if is_resumed => task.paused_for_undeclared,
+        // No messages wait, and the nsqd may lack a channel on purpose.
+        _ if !stats.channels.is_empty() => false,
+        // An earlier plan has failed before its pause.
+        _ if task.paused_for_undeclared => true,
+        // The nsqd would have got them all if it had asked.
+        TopicHistory::New => true,
+        // A new process may have lost its disk. At an old one, an operator may have deleted the last channel, so that the
+        // messages wait for its successor.
+        TopicHistory::ListedFor(listed_for) => has_restarted(max_uptime, listed_for),
+        // A channel that takes the waiting messages cannot be undone.
+        TopicHistory::Unknown => false,
     };
     let wanted = if gets_undeclared { listed } else { gap };
     let plan = if is_resumed {
@@ -119,7 +137,7 @@ pub(super) fn plan_channels(
 
 /// Whether an nsqd's process is certainly newer than its listing, so that it may have lost its disk. Each duration is
 /// measured on one clock, because the nsqd's may be hours off.
-pub(super) fn has_restarted(max_uptime: Option<Duration>, listed_for: Duration) -> bool {
+fn has_restarted(max_uptime: Option<Duration>, listed_for: Duration) -> bool {
     max_uptime.is_some_and(|uptime| uptime < listed_for - listed_for / MAX_CLOCK_DRIFT_DIVISOR)
 }
 

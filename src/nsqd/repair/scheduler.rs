@@ -30,7 +30,7 @@ use crate::metrics::RepairCounts;
 use crate::nsqd::client::channels::PauseState;
 use crate::nsqd::owner::SessionId;
 use nsqd::{Nsqd, Priority};
-pub(super) use nsqd::{Origin, Task, TaskResult};
+pub(super) use nsqd::{PriorListing, Task, TaskResult};
 
 /// Limits the topics that wait for a repair, for one session and for all. A name takes less than
 /// 300 bytes.
@@ -198,24 +198,26 @@ impl Scheduler {
         })
     }
 
-    /// Handles REGISTER. With an origin, the topic needs a visit.
+    /// Handles REGISTER. With a prior listing, the topic needs a visit.
     pub(super) fn register(
         &mut self,
         now: Time,
         session: SessionId,
         topic: &str,
         channel: Option<&str>,
-        origin: Option<Origin>,
+        prior_listing: Option<PriorListing>,
     ) {
         let key = NsqdKey::Session(session);
         // Most REGISTERs change nothing here.
-        if origin.is_some()
+        if prior_listing.is_some()
             || self
                 .nsqds
                 .get(&key)
                 .is_some_and(|nsqd| nsqd.has_work_for(topic))
         {
-            self.change(key, |nsqd| nsqd.register(now, topic, channel, origin));
+            self.change(key, |nsqd| {
+                nsqd.register(now, topic, channel, prior_listing)
+            });
         }
     }
 

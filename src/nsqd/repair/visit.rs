@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 use super::ChannelRepair;
 use super::environment::Environment;
 use super::registry::{NoChannelList, durable_channels, is_gap_channel, is_listed};
-use super::rules::{RegistryChannels, has_restarted, plan_channels};
-use super::scheduler::{Origin, Task, TaskResult, Time, Visit, VisitResult};
+use super::rules::{RegistryChannels, TopicHistory, plan_channels};
+use super::scheduler::{PriorListing, Task, TaskResult, Time, Visit, VisitResult};
 use super::slow_pauses::LimitedClient;
 use crate::metrics::RepairResult;
 use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanObserver, execute};
@@ -143,7 +143,7 @@ impl<E: Environment> Visitor<'_, E> {
         }
         let client = self.connect().await?;
         // Before the request, so that a slow response cannot make the listing look older than the process.
-        let listed_for = self.listed_for(task);
+        let history = self.topic_history(task).unwrap_or(TopicHistory::Unknown);
         let response = environment.topic_stats(&client, &task.topic).await?;
         let Some(stats) = response.topic(&task.topic) else {
             return Ok(TaskResult::Done);
@@ -168,11 +168,10 @@ impl<E: Environment> Visitor<'_, E> {
                 .filter(|channel| is_gap_channel(environment, &task.topic, channel));
             gap.extend(declared.cloned());
         }
-        let is_new = task.new_since.is_some()
-            && listed_for.is_none_or(|time| has_restarted(response.max_uptime, time));
+        let channels = RegistryChannels { listed, gap };
         let (plan, gets_undeclared) =
-            plan_channels(task, is_new, stats, &RegistryChannels { listed, gap });
-        let created = self.execute(&client, task, &plan, !gets_undeclared).await?;
+            plan_channels(task, history, response.max_uptime, stats, &channels);
+        let created = self.execute(&client, task, &plan, gets_undeclared).await?;
         let is_complete = lacking
             .iter()
             .all(|channel| created.iter().any(|created| **created == ***channel));
@@ -183,22 +182,29 @@ impl<E: Environment> Visitor<'_, E> {
         })
     }
 
-    /// For how long the nsqd has been listed, if it was listed for the topic when it registered the topic.
-    fn listed_for(&self, task: &Task) -> Option<Duration> {
+    fn topic_history(&self, task: &Task) -> Option<TopicHistory> {
         let (environment, session) = (&self.repair.environment, self.visit.key.session()?);
         let (_, now) = environment.member_and_time()?;
-        let since = environment.read_owner(|owner, db| {
-            let was_listed = match task.origin? {
-                Origin::New => false,
-                Origin::Listed => true,
-                Origin::Unknown => matches!(
-                    owner.listing(session, &task.topic, db),
-                    Listing::Listed | Listing::Disconnected
-                ),
+        environment.read_owner(|owner, db| {
+            // An earlier visit may have failed, and listed the topic. Only one that still waits is known to be unlisted.
+            let is_unlisted = || {
+                owner.is_withheld(session, &task.topic)
+                    && matches!(
+                        owner.listing(session, &task.topic, db),
+                        Listing::Unlisted | Listing::Unregistered
+                    )
             };
-            owner.listed_since(session, db.filter(|_| was_listed)?)
-        })?;
-        Some(Duration::from_millis(now.saturating_sub(since)))
+            match task.prior_listing? {
+                PriorListing::Unlisted => Some(TopicHistory::New),
+                PriorListing::Unknown if is_unlisted() => Some(TopicHistory::New),
+                PriorListing::Listed | PriorListing::Unknown => {
+                    let since = owner.listed_since(session, db?)?;
+                    Some(TopicHistory::ListedFor(Duration::from_millis(
+                        now.saturating_sub(since),
+                    )))
+                }
+            }
+        })
     }
 
     /// Returns `None` if the task has to wait for the registry.
@@ -222,7 +228,7 @@ impl<E: Environment> Visitor<'_, E> {
         client: &E::Client,
         task: &Task,
         plan: &ChannelPlan,
-        is_gap: bool,
+        gets_undeclared: bool,
     ) -> Result<Vec<String>, NsqdError> {
         let repair = self.repair;
         let key = self.visit.key;
@@ -235,13 +241,13 @@ impl<E: Environment> Visitor<'_, E> {
         }
         if plan.needs_pause {
             // If this process dies from here on, the next one finishes the repair.
-            repair.update(|scheduler, now| scheduler.note_pause(now, key, topic, is_gap));
+            repair.update(|scheduler, now| scheduler.note_pause(now, key, topic, !gets_undeclared));
             repair.wait_until_saved().await;
         }
         let mut observer = Observer {
             registry: &mut self.registry,
             topic,
-            is_gap: is_gap && !plan.needs_unpause,
+            confirms_each_channel: !gets_undeclared && !plan.needs_unpause,
             created: Vec::new(),
         };
         let client = LimitedClient {
@@ -299,7 +305,7 @@ struct Observer<'a, 'b, E> {
     registry: &'a mut Confirmation<'b, E>,
     topic: &'a str,
     /// Whether each channel needs a quorum of its own. A paused topic cannot wait for that.
-    is_gap: bool,
+    confirms_each_channel: bool,
     created: Vec<String>,
 }
 
@@ -308,7 +314,7 @@ impl<E: Environment> PlanObserver for Observer<'_, '_, E> {
 
     async fn is_wanted(&mut self, channel: &str) -> bool {
         let environment = self.registry.environment;
-        if self.is_gap {
+        if self.confirms_each_channel {
             return self.registry.confirm(Duration::ZERO).await
                 && is_gap_channel(environment, self.topic, channel);
         }

@@ -60,13 +60,13 @@ pub(super) struct Nsqd {
 #[derive(Debug)]
 struct NewTopic {
     due_at: Time,
-    origin: Origin,
+    prior_listing: PriorListing,
 }
 
 /// Whether an nsqd was listed for a topic when it registered the topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
-    New,
+pub(crate) enum PriorListing {
+    Unlisted,
     Listed,
     /// The registry had not caught up.
     Unknown,
@@ -105,7 +105,7 @@ pub(crate) struct Task {
     pub(crate) started_at: Time,
     /// Since when the visit of a topic that may have no channel is due.
     pub(crate) new_since: Option<Time>,
-    pub(crate) origin: Option<Origin>,
+    pub(crate) prior_listing: Option<PriorListing>,
     /// Declared channels that the nsqd has not registered.
     pub(crate) gap: Vec<Arc<str>>,
     /// Whether this member may have left the topic paused.
@@ -156,7 +156,7 @@ impl Nsqd {
         now: Time,
         topic: &str,
         channel: Option<&str>,
-        origin: Option<Origin>,
+        prior_listing: Option<PriorListing>,
     ) {
         if self.failure().is_some() && self.pauses.contains_key(topic) {
             // The nsqd is alive, so a pause that has stayed need not wait for the next retry.
@@ -164,11 +164,12 @@ impl Nsqd {
         }
         if channel.is_some() {
             self.new_topics.remove(topic);
-        } else if let Some(origin) = origin {
+        } else if let Some(prior_listing) = prior_listing {
             let due_at = now + REPAIR_DELAY;
-            self.new_topics
-                .entry(topic.into())
-                .or_insert(NewTopic { due_at, origin });
+            self.new_topics.entry(topic.into()).or_insert(NewTopic {
+                due_at,
+                prior_listing,
+            });
             self.add_task_at(due_at);
         }
     }
@@ -275,7 +276,7 @@ impl Nsqd {
             topic: topic.clone(),
             started_at: now,
             new_since: new_topic.map(|topic| topic.due_at),
-            origin: new_topic.map(|topic| topic.origin),
+            prior_listing: new_topic.map(|topic| topic.prior_listing),
             gap: gap.map(|gap| gap.channels.clone()).unwrap_or_default(),
             has_pause_note: self.pauses.contains_key(topic),
             paused_for_undeclared: self

@@ -457,6 +457,60 @@ async fn a_listed_nsqd_stays_listed_and_gets_channels_only_if_it_has_restarted()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failed_visit_does_not_make_a_listed_topic_new() {
+    let world = World::start(0, "");
+    let nsqd = start_waiting_nsqd(&world).await;
+    world.restart_member(0, Duration::from_millis(100)).await;
+    world.state().nsqds[nsqd].fault = Fault::Hangs;
+    world.reconnect_to(nsqd, 0);
+    world.run_for(10_000).await;
+    world.state().nsqds[nsqd].fault = Fault::None;
+    world.run_for(40_000).await;
+    assert!(take_requests(&world, nsqd).contains("stats orders"));
+    assert!(world.state().nsqds[nsqd].channels("orders").is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_that_ends_during_its_visit_does_not_make_a_listed_topic_new() {
+    for millis in (240..340).step_by(5) {
+        let world = World::start(millis, "");
+        let nsqd = start_waiting_nsqd(&world).await;
+        world.restart_member(0, Duration::ZERO).await;
+        world.reconnect_to(nsqd, 0);
+        world.run_for(millis).await;
+        world.disconnect(nsqd, 0);
+        world.run_for(3_000).await;
+        assert!(
+            world.state().nsqds[nsqd].channels("orders").is_empty(),
+            "{millis}"
+        );
+        world.end();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_process_that_has_taken_over_its_predecessors_listing_is_not_new_for_ever() {
+    let world = World::start(0, "");
+    let nsqd = start_waiting_nsqd(&world).await;
+    // Its machine reboots, and the members notice the old connections' end only after the new ones have begun.
+    world.state().nsqds[nsqd].restart();
+    let old_sessions = std::mem::take(&mut world.state().nsqds[nsqd].sessions);
+    world.connect(nsqd);
+    let new_sessions = std::mem::replace(&mut world.state().nsqds[nsqd].sessions, old_sessions);
+    (0..MEMBERS).for_each(|member| world.disconnect(nsqd, member));
+    world.state().nsqds[nsqd].sessions = new_sessions;
+    world.run_for(60_000).await;
+    for channel in ["billing", "shipping"] {
+        world.state().nsqds[nsqd].delete("orders", Some(channel));
+    }
+    world.run_for(1_000).await;
+    world.restart_member(0, Duration::ZERO).await;
+    world.reconnect_to(nsqd, 0);
+    world.run_for(3_000).await;
+    assert!(world.state().nsqds[nsqd].channels("orders").is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_that_cannot_commit_a_disconnect_withholds_the_successor_and_tells_it_from_a_reconnect()
  {
     for restarts in [true, false] {
