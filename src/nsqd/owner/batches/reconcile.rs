@@ -10,6 +10,7 @@
 //! |---|---|---|
 //! | none | has an undecided `Attach`, and no receipts are queued | `Detach`, or `Vacate` if its claims are kept |
 //! | any | has another undecided change | none |
+//! | open | recorded by this incarnation, for a session that has ended | `Attach`, once the open ones have sent a PING |
 //! | open | recorded by this incarnation | `SetActive`, if the nsqd has stopped or resumed its PINGs; then the names |
 //! | open | removed by an event of another member | none before the next command or PING |
 //! | open | none, vacant, or recorded by an earlier incarnation | `Attach` |
@@ -118,7 +119,12 @@ impl Reconciler<'_> {
             .and_then(|newest| self.sessions.get(newest));
         // The table of cases at the top of this file, in its order.
         match (newest, recorded) {
-            (Some(_), Some(known)) if known.incarnation >= self.incarnation && !known.vacant => {
+            (Some(newest), Some(known))
+                if known.incarnation >= self.incarnation && !known.vacant =>
+            {
+                if self.has_outlived_its_session(known) {
+                    return self.attach(newest, false);
+                }
                 self.reconcile_activity(known.active)
                     .unwrap_or_else(|| self.next_name_change())
             }
@@ -145,6 +151,17 @@ impl Reconciler<'_> {
                 ReconcileStep::Idle
             }
         }
+    }
+
+    /// Whether the attachment has the time of a session that has ended, while a later one works. That may belong to another
+    /// process, which a repair would take for a restarted one at every reconnect.
+    fn has_outlived_its_session(&self, known: RecordedAttachment) -> bool {
+        !self.removals_only
+            && known.active
+            && self.has_live_session()
+            && self
+                .open_sessions()
+                .all(|session| session.has_pinged && session.identified_at > known.at)
     }
 
     /// Whether the claims are kept although the last session has ended, and the registry does not record that end yet.
