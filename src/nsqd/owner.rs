@@ -323,7 +323,7 @@ pub enum Listing {
     Listed,
     /// The registry still lists the nsqd, but it has unregistered the topic.
     Unregistered,
-    /// The registry still lists the nsqd, but it has closed all its earlier sessions at this member.
+    /// The registry still lists the nsqd, but all its earlier sessions at this member have ended.
     Disconnected,
     /// The topic is new for the nsqd, as far as this member knows.
     Unlisted,
@@ -382,7 +382,7 @@ pub enum Effect {
 /// Who has ended a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClosedBy {
-    /// The nsqd has closed it, or no longer responds on it.
+    /// The nsqd has closed it, or the socket reports an error.
     Nsqd,
     /// This member has, for example to make room for another client.
     Member,

@@ -18,7 +18,7 @@ use super::{
 
 /// How long the registrations of an old connection are kept while the new one has not sent its
 /// first PING. nsqd sends one every 15 seconds.
-const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(20);
+const REREGISTRATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Two paths to a member and some half-open connections add up to only a handful of sessions.
 const MAX_SESSIONS_PER_PRODUCER: usize = 64;
@@ -40,8 +40,8 @@ impl Owner {
     ) -> (SessionId, CommandReply) {
         let can_commit = self.begin_command(now, can_commit);
         let id = self.intern_id(producer);
-        // The nsqd is back, so a disconnect from before this member's restart must not remove its names.
-        self.inherited.forget_disconnect(&id);
+        // The nsqd is back, so a disconnect from before this member's restart now hides only the names that it lacks.
+        let was_closed_by_nsqd = self.inherited.take_disconnect(&id);
         let started_at = self
             .local
             .map_or(now.monotonic, |local| local.started_at.max(now.monotonic));
@@ -52,12 +52,13 @@ impl Owner {
                 // An earlier incarnation may have recorded names that the nsqd is about to register again.
                 kept_claims: KeptClaims::Inherited { until },
                 is_active: true,
+                was_closed_by_nsqd,
                 ..ProducerState::default()
             });
         if state.sessions.is_empty() && state.kept_claims.is_none() {
             // Its recorded claims were about to be released.
             state.kept_claims = KeptClaims::Reconnecting {
-                until: now.monotonic + RECONNECT_GRACE_PERIOD,
+                until: now.monotonic + REREGISTRATION_TIMEOUT,
             };
         }
         state.restore_attachment();
@@ -422,7 +423,7 @@ impl Owner {
                 // The newer session may not have repeated all names yet. Releasing them now would briefly unlist the
                 // nsqd.
                 producer.kept_claims = KeptClaims::Reconnecting {
-                    until: self.now.monotonic + RECONNECT_GRACE_PERIOD,
+                    until: self.now.monotonic + REREGISTRATION_TIMEOUT,
                 };
             }
             if producer.kept_claims.is_reconnecting() && newest_pinged != Some(false) {

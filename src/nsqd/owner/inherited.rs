@@ -70,8 +70,9 @@ impl InheritedAttachments {
         self.uncommitted_disconnects.revision()
     }
 
-    pub(super) fn forget_disconnect(&mut self, id: &Arc<ProducerId>) {
-        self.uncommitted_disconnects.edit().remove(id);
+    /// Returns whether an earlier incarnation has left a disconnect of this nsqd.
+    pub(super) fn take_disconnect(&mut self, id: &Arc<ProducerId>) -> bool {
+        self.uncommitted_disconnects.edit().remove(id).is_some()
     }
 }
 

@@ -16,7 +16,7 @@
 //! | a session has sent a PING, so it has registered all its topics | yes, if the claim is this member's or there is no quorum |
 //! | the nsqd has closed its last session here | yes, with all its topics, as at an nsqlookupd |
 //! | the same, and it or a successor has connected since | yes, until the new session registers the topic |
-//! | otherwise, for example after this member has closed the session or has restarted | no, because nobody saw the nsqd stop |
+//! | otherwise, for example after the session has ended by this member's own decision or restart | no, because nobody saw the nsqd stop |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
