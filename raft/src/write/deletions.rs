@@ -98,14 +98,15 @@ impl DeletionGate {
 
     /// Responds to a poll.
     pub(crate) fn respond(&self, request: &UndecidedRegistersRequest) -> Option<u64> {
-        // A member that is starting or read-only proposes no names, and a deletion may be what frees its disk.
-        if !self.batcher.is_first_batch_applied() || self.resource_limits.is_read_only() {
-            return None;
-        }
-        self.owner.lock().undecided_registers(
+        // The owner is asked in any case, because the poll also tells it which withheld topics precede the deletion.
+        let undecided = self.owner.lock().undecided_registers(
             &request.topic,
             request.channel.as_deref(),
             request.through,
-        )
+        );
+        // A member that is starting or read-only proposes no names, and a deletion may be what frees its disk.
+        undecided.filter(|_| {
+            self.batcher.is_first_batch_applied() && !self.resource_limits.is_read_only()
+        })
     }
 }
