@@ -49,9 +49,12 @@ impl BroadcastCheck {
 
     /// nsqadmin has the same user agent as nsqd, but uses the address that it was configured with.
     pub(crate) fn on_channels_request(&self, user_agent: &[u8], host: &[u8]) {
-        if user_agent.starts_with(NSQD_USER_AGENT)
-            && host.eq_ignore_ascii_case(self.address.as_bytes())
-        {
+        // A proxy may leave out the port.
+        let without_port = self.address.rsplit_once(':').map_or("", |(name, _)| name);
+        let is_announced = [&*self.address, without_port]
+            .iter()
+            .any(|address| host.eq_ignore_ascii_case(address.as_bytes()));
+        if user_agent.starts_with(NSQD_USER_AGENT) && is_announced {
             self.was_asked.store(true, Ordering::Relaxed);
         }
     }
