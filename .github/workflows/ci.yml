@@ -47,10 +47,10 @@ jobs:
           echo "NSQ_BIN_DIR=$PWD/bin" >>"$GITHUB_ENV"
 
       # The runner already has Chromium, Go, Helm, Node.js and Python.
-      - name: Install nginx, promtool and strace
+      - name: Install HAProxy, nginx, promtool, socat and strace
         run: |
           sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends nginx-light prometheus strace
+          sudo apt-get install --yes --no-install-recommends haproxy nginx-light prometheus socat strace
 
       - name: Install the client libraries
         run: |
