@@ -110,9 +110,9 @@ Run a member:
   raftlookupd check-config [flags]  check a member's configuration without starting it
   raftlookupd dev [flags]           run a test cluster on this machine
 
-For a cluster of three, run this on host1, and likewise for b on host2 and for c on host3:
-  raftlookupd --name=a --data-path=/var/lib/raftlookupd --broadcast-address=host1 \\
-    --initial-cluster=a=host1:4162,b=host2:4162,c=host3:4162 \\
+For a cluster of three, run this on host1, and likewise on host2 and host3 with their names:
+  raftlookupd --name=lookupd-a --data-path=/var/lib/raftlookupd --broadcast-address=host1 \\
+    --initial-cluster=lookupd-a=host1:4162,lookupd-b=host2:4162,lookupd-c=host3:4162 \\
     --nsqd-ack=receipt --repair-channels=on
 
 Inspect the registry:

@@ -41,9 +41,9 @@ use members::{DEFAULT_BASE_PORT, Member, MemberSpec, Ports};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  raftlookupd init cluster a=host1 b=host2 c=host3 --allow=10.0.0.0/8
-  raftlookupd init cluster --add d=host4
-  raftlookupd init cluster --replace b=host5
+  raftlookupd init cluster lookupd-a=host1 lookupd-b=host2 lookupd-c=host3 --allow=10.0.0.0/8
+  raftlookupd init cluster --add lookupd-d=host4
+  raftlookupd init cluster --replace lookupd-b=host5
   raftlookupd init cluster --renew")]
 pub(crate) struct InitCommand {
     /// Where to write the files; for a new cluster, it must be missing or empty

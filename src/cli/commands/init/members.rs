@@ -77,7 +77,7 @@ impl MemberSpec {
         }
         let (name, address) = text
             .split_once('=')
-            .ok_or("write NAME=HOST, such as a=host1")?;
+            .ok_or("write NAME=HOST, such as lookupd-a=host1")?;
         check_name(name)?;
         if address.contains('/') {
             return Err("write only the host, and not a URL".into());
@@ -177,7 +177,7 @@ pub(super) fn parse_host(text: &str) -> Result<String, String> {
 /// Checks that these members can form a cluster, if they accept peers only from the networks in `allow`.
 pub(super) fn check_cluster(members: &[Member], allow: Option<&str>) -> Result<(), String> {
     if members.is_empty() {
-        return Err("list the members after the directory, such as a=host1 b=host2 c=host3".into());
+        return Err("list the members after the directory, such as lookupd-a=host1 lookupd-b=host2 lookupd-c=host3".into());
     }
     for (index, Member { name, host, .. }) in members.iter().enumerate() {
         for earlier in &members[..index] {
