@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::read::clock::millis;
+use crate::timing::PEER_SILENCE_TIMEOUT;
 use crate::write::proposer::Proposer;
 
 /// How long after an outage the first batch of a restarted member may arrive.
@@ -69,21 +70,38 @@ fn unrecorded_absence(
     let silence = contacts
         .get(member)
         .and_then(|contact| contact.last_silence);
-    let last_heard = match silence.filter(|silence| is_recent(silence.end)) {
-        Some(silence) => silence.start,
+    let silent_since = match silence.filter(|silence| is_recent(silence.end)) {
+        Some(silence) => Some(silence.start),
         // A leader that has restarted too has seen no silence. Only other members can have seen nsqds stop meanwhile.
         None if contacts.last_leader_contact().is_none()
             && !view.other_nodes().is_empty()
             && is_recent(state.term_start(view.term())?.applied_at) =>
         {
-            previous_leader_contact(view, state, at)?
+            previous_leader_contact(view, state, at)
         }
-        None => return None,
+        None => None,
     };
+    let last_heard = silent_since
+        .into_iter()
+        .chain(start_of_recent_outage(view, state, at))
+        .min()?;
     Some(Event::Away {
         member,
         last_heard: at.saturating_sub(millis(last_heard.elapsed())),
         at,
+    })
+}
+
+/// When an outage began, if it has ended so recently that no member can have been recorded as away yet. A member may have
+/// responded until its restart, but it could report nothing meanwhile.
+fn start_of_recent_outage(
+    view: &ClusterView,
+    state: &RegistryState,
+    at: UnixMillis,
+) -> Option<Instant> {
+    let has_just_ended = state.term_start(view.term())?.applied_at.elapsed() < PEER_SILENCE_TIMEOUT;
+    previous_leader_contact(view, state, at).filter(|start| {
+        has_just_ended && !view.other_nodes().is_empty() && start.elapsed() > PEER_SILENCE_TIMEOUT
     })
 }
 
@@ -184,6 +202,23 @@ mod tests {
                 assert_eq!(fixture.absence(2, 1).is_some(), second < 10);
                 fixture.call_after(1).await;
             }
+        });
+    }
+
+    #[test]
+    fn a_member_that_restarts_as_an_outage_ends_was_absent_although_it_has_responded() {
+        run(async {
+            let fixture = Fixture::new();
+            fixture.view.contacts().record_leader_contact();
+            for _ in 0..20 {
+                fixture.call_after(1).await;
+            }
+            fixture.state.record_term_start(fixture.view.term());
+            assert_eq!(fixture.absence(2, 1), away(40_000));
+            for _ in 0..PEER_SILENCE_TIMEOUT.as_secs() + 1 {
+                fixture.call_after(1).await;
+            }
+            assert_eq!(fixture.absence(2, 1), None, "it has been present since");
         });
     }
 

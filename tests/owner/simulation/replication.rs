@@ -289,7 +289,13 @@ impl World {
                 .as_ref()?
                 .outage_began_at
                 .filter(|_| self.now < self.leader_since + FIRST_BATCH_WINDOW);
-            let last_heard = was_noticed.then_some(node.died_at).or(outage_began_at)?;
+            let ends_outage = self.now < self.leader_since + AWAY_TIMEOUT_MS
+                && self.leader_lost_at + AWAY_TIMEOUT_MS < self.now;
+            let dates = [
+                was_noticed.then_some(node.died_at).or(outage_began_at),
+                ends_outage.then(|| outage_began_at.unwrap_or(self.leader_lost_at)),
+            ];
+            let last_heard = dates.into_iter().flatten().min()?;
             (restarted && known.away.is_none()).then(|| Event::Away {
                 member: batch.member,
                 last_heard: at - (self.now - last_heard),
