@@ -540,9 +540,13 @@ pub(super) fn find_member(members: &Members, name_or_id: &str) -> RpcResult<(Mem
         .map_err(|ambiguous| RemoteError::Rejected(ambiguous.to_string()))?;
     let found = id.and_then(|id| Some((id, members.get(&id)?.clone())));
     found.ok_or_else(|| {
-        let existing: Vec<&str> = members.values().map(|node| node.name.as_str()).collect();
+        let existing = Vec::from_iter(
+            members
+                .iter()
+                .map(|(id, node)| format!("{} (id {id})", node.name)),
+        );
         RemoteError::UnknownMember(format!(
-            "no member is called {name_or_id:?}; there are {}",
+            "there is no member {name_or_id:?}; the members are {}",
             existing.join(", ")
         ))
     })
