@@ -285,6 +285,8 @@ mod tests {
         });
         let hidden = [("nsqd2:4150".into(), vec!["c".into()])];
         assert_finds(&["hidden"], |survey| survey.hidden = hidden.into());
+        let has_left_a = [("nsqd2:4150".into(), vec!["a".into(), "c".into()])];
+        assert_finds(&[], |survey| survey.hidden = has_left_a.into());
     }
 
     #[test]

@@ -19,6 +19,13 @@ pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
         check_nsqd(nsqd, survey, is_single_machine, findings);
     }
     for (address, members) in &survey.hidden {
+        // A member that responds hides an nsqd that has left it, until it can commit the disconnect.
+        if survey
+            .reports()
+            .any(|report| members.contains(&report.name))
+        {
+            continue;
+        }
         let problem = format!(
             "is hidden from consumers, because it was connected only to {}",
             members.join(" and ")
