@@ -44,12 +44,17 @@ pub(super) struct OutageState {
     began_at: Tracked<Option<MonotonicTime>>,
     /// The last tick without a quorum.
     lasted_until: MonotonicTime,
+    /// Whether that was the last tick of all.
+    is_ongoing: Tracked<bool>,
 }
 
 impl OutageState {
     /// Begins, prolongs or ends the outage. `staleness` is how far the registry may be behind; `None` without a quorum.
     pub(super) fn tick(&mut self, now: MonotonicTime, staleness: Option<Duration>) {
         self.orphans.set_staleness(now, staleness);
+        if *self.is_ongoing != staleness.is_none() {
+            *self.is_ongoing.edit() = staleness.is_none();
+        }
         if staleness.is_none() {
             self.lasted_until = now;
             if self.began_at.is_none() {
@@ -88,6 +93,7 @@ impl OutageState {
             + self.orphans.revision()
             + self.closed_sessions.revision()
             + self.began_at.revision()
+            + self.is_ongoing.revision()
     }
 }
 

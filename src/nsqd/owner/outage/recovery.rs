@@ -37,8 +37,13 @@ impl Owner {
         let Some(began_at) = *self.outage.began_at else {
             return false;
         };
+        let ended_at = if *self.outage.is_ongoing {
+            self.now.monotonic
+        } else {
+            self.outage.lasted_until
+        };
         // Converted only now, because a member that is starting does not know the cluster's time.
-        let [start, end] = [began_at, self.outage.lasted_until].map(|time| {
+        let [start, end] = [began_at, ended_at].map(|time| {
             let age = self.now.monotonic.saturating_sub(time);
             self.now.cluster.saturating_sub(to_millis(age))
         });
