@@ -322,7 +322,7 @@ impl ConnectionLimiter {
                 }
                 // Most requests end within milliseconds, so a burst of them is no reason to refuse or evict anybody.
                 AdmitDecision::Full if spares_requests => {
-                    spares_requests = self.0.wait_for_idle().await
+                    spares_requests = self.0.wait_for_idle().await;
                 }
                 AdmitDecision::Full if has_idle_connections => {
                     self.0.refused.fetch_add(1, Ordering::Relaxed);

@@ -126,21 +126,21 @@ impl Contacts {
     /// Records that a peer has just sent a batch.
     pub(crate) fn record_batch(&self, peer: MemberId) {
         self.update(peer, |contact| {
-            contact.last.signs_of_life.last_batch = Some(Instant::now())
+            contact.last.signs_of_life.last_batch = Some(Instant::now());
         });
     }
 
     /// Records that a peer has just acknowledged new entries, or a chunk of a snapshot.
     pub(crate) fn record_stored(&self, peer: MemberId) {
         self.update(peer, |contact| {
-            contact.last.signs_of_life.record_stored(Instant::now())
+            contact.last.signs_of_life.record_stored(Instant::now());
         });
     }
 
     /// Records that a peer has just acknowledged a heartbeat, and lacks no committed entry.
     pub(crate) fn record_up_to_date(&self, peer: MemberId) {
         self.update(peer, |contact| {
-            contact.last.signs_of_life.record_up_to_date(Instant::now())
+            contact.last.signs_of_life.record_up_to_date(Instant::now());
         });
     }
 

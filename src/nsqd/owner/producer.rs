@@ -167,7 +167,7 @@ impl UndecidedChanges {
         match change {
             ProposedChange::Attached(_) => (self.attach, self.ends_after_attach) = (false, false),
             ProposedChange::Detached(_) | ProposedChange::Vacated(_) => {
-                self.ends = self.ends.saturating_sub(1)
+                self.ends = self.ends.saturating_sub(1);
             }
             ProposedChange::Active(..) => self.activity = false,
             ProposedChange::Released(_, (topic, None)) => decrement(&mut self.topics, topic),

@@ -216,7 +216,7 @@ impl Scheduler {
                 .is_some_and(|nsqd| nsqd.has_work_for(topic))
         {
             self.change(key, |nsqd| {
-                nsqd.register(now, topic, channel, prior_listing)
+                nsqd.register(now, topic, channel, prior_listing);
             });
         }
     }

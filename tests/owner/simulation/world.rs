@@ -296,7 +296,7 @@ impl World {
             SimEvent::StartMember(node_index) => self.start(node_index),
             SimEvent::EndIsolation(node_index) => self.end_isolation(node_index),
             SimEvent::EndDiskHang(node_index) => {
-                self.schedule_in(node_index, 1, ProcessEvent::Apply(0))
+                self.schedule_in(node_index, 1, ProcessEvent::Apply(0));
             }
             SimEvent::Resume(node_index) => self.resume(node_index),
             SimEvent::Process(process, event) => self.handle_process_event(process, event),

@@ -127,7 +127,7 @@ impl Owner {
                     .flat_map(|known| &known.sessions)
                 {
                     self.sessions.update(*session, |session| {
-                        session.listed_since = listed_since.or(session.listed_since)
+                        session.listed_since = listed_since.or(session.listed_since);
                     });
                 }
             }
