@@ -281,7 +281,7 @@ async fn replace(
     let name = &*args.name;
     let address = &*args.address;
     let members = members_with_leader(client).await?;
-    let Some(old) = members.find(member)?.cloned() else {
+    let Some(old) = members.find_replaced(member, name)?.cloned() else {
         let reason = format!("there is no member {member}; see raftlookupd cluster members");
         return Err(CliError::new(FailureKind::NotFound, reason));
     };

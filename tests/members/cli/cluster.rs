@@ -40,6 +40,8 @@ fn a_member_is_not_its_own_replacement() {
     run(replace, &others, &[]).expect_stderr(6, "is still running");
     others[0]["heard_ms"] = json!(60_000);
     run(replace, &others, &[]).expect_stderr(1, "b has not joined yet");
+    let with_successor = [others[0].clone(), member(3, "b", "learner")];
+    run(replace, &with_successor, &[]).expect_stderr(1, "b has caught up");
 }
 
 #[test]

@@ -95,6 +95,20 @@ impl Members {
         Ok(self.members.iter().find(|member| Some(member.id) == id))
     }
 
+    /// Finds the member to replace. A successor of the same name may have joined already, and is not a candidate.
+    pub(super) fn find_replaced(
+        &self,
+        name_or_id: &str,
+        new_name: &str,
+    ) -> Result<Option<&Member>, AmbiguousMember> {
+        let mut candidates = ids_and_names(&self.members);
+        let namesakes = candidates.iter().filter(|(_, name)| *name == new_name);
+        let oldest = namesakes.map(|(id, _)| *id).min();
+        candidates.retain(|(id, name)| *name != new_name || Some(*id) == oldest);
+        let id = find_member_id(&candidates, name_or_id)?;
+        Ok(self.members.iter().find(|member| Some(member.id) == id))
+    }
+
     /// Finds the newest member of this name with at least this id.
     pub(super) fn find_newest(&self, name: &str, min_id: u64) -> Option<&Member> {
         self.members
