@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::environment::Environment;
 use super::registry::may_have_durable_channel;
-use super::scheduler::{PriorListing, Task};
+use super::scheduler::{NsqdState, PriorListing, Task};
 use crate::nsqd::client::channels::ChannelPlan;
 use crate::nsqd::client::stats::TopicStats;
 use crate::nsqd::owner::{Listing, SessionId};
@@ -27,14 +27,6 @@ pub(super) enum Decision {
     Withhold(PriorListing),
     /// It takes effect, although the topic may need a repair.
     OverLimit,
-}
-
-/// What the scheduler knows about the nsqd that has sent a REGISTER.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct NsqdState {
-    pub(super) is_failing: bool,
-    /// Whether another of its topics may wait for a visit.
-    pub(super) has_room: bool,
 }
 
 /// Decides whether a session's REGISTER is withheld.

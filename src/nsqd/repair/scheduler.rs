@@ -24,7 +24,6 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
 
-use super::rules::NsqdState;
 use crate::api::Producer;
 use crate::metrics::RepairCounts;
 use crate::nsqd::client::channels::PauseState;
@@ -108,6 +107,14 @@ impl NsqdKey {
             NsqdKey::Session(session) => Some(session),
         }
     }
+}
+
+/// What the scheduler knows about the nsqd that has sent a REGISTER.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NsqdState {
+    pub(super) is_failing: bool,
+    /// Whether another of its topics may wait for a visit.
+    pub(super) has_room: bool,
 }
 
 /// The order to visit an nsqd. It must end with [`Scheduler::end_visit`].
