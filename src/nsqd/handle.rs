@@ -23,8 +23,8 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use crate::metrics::{Metrics, SessionCounts};
 use crate::nsqd::owner::{
-    CloseReason, ClosedBy, CommandReply, EMPTY_REGISTRY, Now, Owner, OwnerSettings, ReceiptScope,
-    Register, STALL_TIMEOUT, SessionId, Verdict,
+    CloseReason, ClosedBy, CommandReply, EMPTY_REGISTRY, Now, Owner, OwnerSettings, ReceiptId,
+    ReceiptScope, Register, STALL_TIMEOUT, SessionId, Verdict,
 };
 use crate::nsqd::shared_scans::SharedScans;
 use state::OwnerState;
@@ -68,6 +68,8 @@ struct PendingSignals {
     scans: SharedScans,
     /// Whether any receipt is not settled.
     has_unsettled_receipts: AtomicBool,
+    /// See [`Owner::settled_receipt`].
+    settled_receipt: watch::Sender<ReceiptId>,
 }
 
 impl std::fmt::Debug for OwnerHandle {

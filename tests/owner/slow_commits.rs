@@ -418,33 +418,6 @@ fn on_receipt_a_backlog_does_not_delay_a_greeting() {
 }
 
 #[test]
-fn on_receipt_a_throttled_fleet_waits_only_for_its_turn() {
-    let mut cluster = Cluster::with_settings(NsqdAck::Receipt, false);
-    let (now, owner, db) = (
-        cluster.now(),
-        &mut cluster.member.owner,
-        cluster.member.db.as_ref(),
-    );
-    let settled = owner.settled_receipt();
-    let mut awaited = Vec::new();
-    for number in 0..2_000 {
-        let nsqd = producer(&format!("h{number:04}"));
-        let (session, _) = owner.identify(now, nsqd, Default::default(), "1:2".into(), db, true);
-        if let CommandReply::Throttle(receipt, _) =
-            owner.register(now, session, register("orders", None), db, true)
-        {
-            awaited.push(receipt.0 - settled.0);
-        }
-    }
-    // The first one continues after the next batch, however many receipts precede its own, and the others follow in turn.
-    assert!(awaited[0] < 10 && awaited.len() > 100, "{awaited:?}");
-    assert!(
-        awaited.is_sorted_by(|earlier, later| earlier < later),
-        "{awaited:?}"
-    );
-}
-
-#[test]
 fn on_receipt_a_backlog_that_has_expired_does_not_grow() {
     let mut cluster = Cluster::with_settings(NsqdAck::Receipt, false);
     let (now, owner, db) = (

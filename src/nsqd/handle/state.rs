@@ -1,6 +1,6 @@
 //! Holds the owner behind its lock: gives it the time and the calls of the Raft node, and carries out its effects.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -15,8 +15,7 @@ use tokio::sync::oneshot;
 use super::PendingSignals;
 use crate::metrics::{Metrics, SessionEvent};
 use crate::nsqd::owner::{
-    CloseReason, Effect, Now, Owner, OwnerSettings, ReceiptId, ReceiptScope, SessionId, Ticket,
-    Verdict,
+    CloseReason, Effect, Now, Owner, OwnerSettings, ReceiptScope, SessionId, Ticket, Verdict,
 };
 use crate::text::durations::{to_millis, unix_millis};
 
@@ -28,8 +27,6 @@ pub(super) struct OwnerState {
     pub(super) owner: Owner,
     /// Commands that wait for a verdict.
     pub(super) tickets: HashMap<Ticket, oneshot::Sender<Verdict>>,
-    /// Commands and requests that wait until a receipt is settled. Each is woken only once, and in order.
-    pub(super) receipt_waiters: BTreeMap<ReceiptId, Vec<oneshot::Sender<()>>>,
     /// Connections that this member may have to close.
     pub(super) connections: HashMap<SessionId, oneshot::Sender<CloseReason>>,
     pub(super) pending: Arc<PendingSignals>,
@@ -46,7 +43,6 @@ impl OwnerState {
         OwnerState {
             owner: Owner::new(settings),
             tickets: HashMap::new(),
-            receipt_waiters: BTreeMap::new(),
             connections: HashMap::new(),
             pending: Arc::default(),
             metrics,
@@ -97,16 +93,9 @@ impl OwnerState {
             .has_unsettled_receipts
             .store(has_unsettled, Ordering::Release);
         let settled = self.owner.settled_receipt();
-        while let Some(first) = self
-            .receipt_waiters
-            .first_entry()
-            .filter(|first| *first.key() <= settled)
-        {
-            for waiter in first.remove() {
-                // Its deadline may have passed.
-                let _ = waiter.send(());
-            }
-        }
+        self.pending
+            .settled_receipt
+            .send_if_modified(|known| std::mem::replace(known, settled) != settled);
         for effect in self.owner.take_effects() {
             match effect {
                 Effect::Reply(ticket, verdict) => {

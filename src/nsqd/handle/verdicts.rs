@@ -122,18 +122,8 @@ impl OwnerHandle {
 
     /// Waits until a receipt is settled. At the deadline, settles it by making it pending.
     pub(super) async fn wait_for_receipt(&self, receipt: ReceiptId, deadline: Instant) {
-        let (waiter, reached) = oneshot::channel();
-        {
-            let mut state = self.lock();
-            if state.owner.settled_receipt() >= receipt {
-                return;
-            }
-            state
-                .receipt_waiters
-                .entry(receipt)
-                .or_default()
-                .push(waiter);
-        }
+        let mut settled = self.pending.settled_receipt.subscribe();
+        let reached = settled.wait_for(|settled| *settled >= receipt);
         if tokio::time::timeout_at(deadline.into(), reached)
             .await
             .is_ok()

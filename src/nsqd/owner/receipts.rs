@@ -279,25 +279,9 @@ impl Owner {
 
     /// Whether the producer, or all producers together, send faster than the cluster commits.
     pub(super) fn has_receipt_backlog(&self, id: &ProducerId) -> bool {
-        self.is_flooding(id) || self.receipts.bytes >= TOTAL_THROTTLE_BYTES
-    }
-
-    fn is_flooding(&self, id: &ProducerId) -> bool {
         let producer = self.producers.get(id);
         producer.is_some_and(|producer| producer.queued_receipt_bytes >= PRODUCER_THROTTLE_BYTES)
-    }
-
-    /// The receipt that a throttled command waits for, given its own.
-    pub(super) fn receipt_to_await(&self, id: &ProducerId, own: ReceiptId) -> ReceiptId {
-        if self.is_flooding(id) {
-            return own;
-        }
-        // The command waits only until its receipt is as near the front as one that is not throttled. If all sessions
-        // waited for their own receipts, the queue would run empty, and most commands would pass while a few bore all
-        // the waiting.
-        let unthrottled =
-            self.receipts.queue.len() * TOTAL_THROTTLE_BYTES / self.receipts.bytes.max(1);
-        ReceiptId(own.0.saturating_sub(unthrottled as u64))
+            || self.receipts.bytes >= TOTAL_THROTTLE_BYTES
     }
 
     /// Queues the change of a command, if it has one.

@@ -107,9 +107,7 @@ impl Owner {
             Wait::Receipt { is_throttled } => {
                 let receipt = self.queue_receipt(session, id, condition, db);
                 match receipt.filter(|_| is_throttled) {
-                    Some(own) => {
-                        CommandReply::Throttle(self.receipt_to_await(id, own), BACKLOG_TIMEOUT)
-                    }
+                    Some(receipt) => CommandReply::Throttle(receipt, BACKLOG_TIMEOUT),
                     None => CommandReply::Now(Verdict::Done),
                 }
             }
