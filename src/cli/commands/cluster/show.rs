@@ -91,8 +91,7 @@ pub(super) fn ids_and_names(members: &[Member]) -> Vec<(u64, &str)> {
 impl Members {
     /// Finds a member by name or id. Fails if the word could mean several.
     pub(super) fn find(&self, name_or_id: &str) -> Result<Option<&Member>, AmbiguousMember> {
-        let id = find_member_id(&ids_and_names(&self.members), name_or_id)?;
-        Ok(self.members.iter().find(|member| Some(member.id) == id))
+        self.find_among(&ids_and_names(&self.members), name_or_id)
     }
 
     /// Finds the member to replace. A successor of the same name may have joined already, and is not a candidate.
@@ -105,7 +104,15 @@ impl Members {
         let namesakes = candidates.iter().filter(|(_, name)| *name == new_name);
         let oldest = namesakes.map(|(id, _)| *id).min();
         candidates.retain(|(id, name)| *name != new_name || Some(*id) == oldest);
-        let id = find_member_id(&candidates, name_or_id)?;
+        self.find_among(&candidates, name_or_id)
+    }
+
+    fn find_among(
+        &self,
+        candidates: &[(u64, &str)],
+        name_or_id: &str,
+    ) -> Result<Option<&Member>, AmbiguousMember> {
+        let id = find_member_id(candidates, name_or_id)?;
         Ok(self.members.iter().find(|member| Some(member.id) == id))
     }
 
