@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::is_running;
 use crate::timing::PEER_SILENCE_TIMEOUT;
 
 /// A disk that needs longer than this for an entry counts as hanging.
@@ -40,12 +41,25 @@ impl SignsOfLife {
 
     /// The member's last sign of life; `None` if there is no evidence. `previous_leader_contact` is when the previous
     /// leader was last known to lead.
-    pub(crate) fn latest(&self, previous_leader_contact: Option<Instant>) -> Option<Instant> {
+    pub(crate) fn latest(
+        &self,
+        now: Instant,
+        previous_leader_contact: Option<Instant>,
+    ) -> Option<Instant> {
         // A slow disk gets as long for the next entries as it needed for the last ones. Otherwise, the entries that
         // record its absence and its return would make it go away again and again.
         let stored = self.last_stored.map(|at| at + self.store_time);
-        // Only the previous leader saw whether the member stored entries, and it has not recorded an absence.
-        let stored = stored.max(previous_leader_contact);
+        // Only the previous leader saw whether the member stored entries, and it has not recorded an absence. But a disk
+        // can hang unnoticed for some seconds, above all that leader's own. So a member that keeps running, and yet stores
+        // nothing for this leader, has probably failed before the election.
+        let keeps_running = is_running(self.last_request.map(|at| now.duration_since(at)));
+        let unnoticed_hang = if keeps_running {
+            MAX_STORE_TIME
+        } else {
+            Duration::ZERO
+        };
+        let stored =
+            stored.max(previous_leader_contact.and_then(|at| at.checked_sub(unnoticed_hang)));
         // All members call each other. But if only the link to this member was broken, the previous leader had a later
         // call, or it would have recorded an absence.
         let unnoticed = previous_leader_contact.and_then(|at| at.checked_sub(PEER_SILENCE_TIMEOUT));
@@ -59,22 +73,25 @@ impl SignsOfLife {
 mod tests {
     use super::*;
 
-    /// Plays events such as `call@5 store@7`, in seconds, and returns the time of the last sign of life.
+    /// Plays events such as `call@5 store@7`, in seconds, and returns the time of the last sign of life, as known
+    /// at the last event.
     fn latest(events: &str) -> Option<u64> {
         let (start, mut signs, mut previous_leader) =
             (Instant::now(), SignsOfLife::default(), None);
+        let mut at = start;
         for (event, second) in events.split(' ').filter_map(|word| word.split_once('@')) {
-            let at = start + Duration::from_secs(second.parse().unwrap());
+            at = start + Duration::from_secs(second.parse().unwrap());
             match event {
                 "call" => signs.last_request = Some(at),
                 "batch" => signs.last_batch = Some(at),
                 "store" => signs.record_stored(at),
                 "up-to-date" => signs.record_up_to_date(at),
                 "previous-leader" => previous_leader = Some(at),
+                "now" => {}
                 other => panic!("{other} is no event"),
             }
         }
-        let latest = signs.latest(previous_leader)?;
+        let latest = signs.latest(at, previous_leader)?;
         Some((latest - start).as_secs())
     }
 
@@ -110,8 +127,9 @@ mod tests {
     fn a_new_leader_relies_on_the_previous_one_for_what_it_has_not_seen() {
         for (events, expected) in [
             ("previous-leader@20", 20),
-            ("previous-leader@20 call@30", 20),
-            ("call@18 previous-leader@20", 18),
+            ("previous-leader@20 call@30 now@34", 20),
+            ("previous-leader@20 call@30 now@32", 10),
+            ("call@18 previous-leader@20 now@24", 18),
             ("call@1 previous-leader@20", 17),
             ("previous-leader@20 up-to-date@30 call@30", 30),
         ] {

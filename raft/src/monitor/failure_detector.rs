@@ -68,7 +68,7 @@ impl FailureDetector {
                 continue;
             }
             let last_sign = signs
-                .latest(observation.previous_leader_contact)
+                .latest(now, observation.previous_leader_contact)
                 .unwrap_or(leadership.since);
             let is_silent =
                 now.duration_since(last_sign.max(leadership.since)) > PEER_SILENCE_TIMEOUT;

@@ -29,6 +29,9 @@ const UNLIST_TIMEOUT: Time = 60_000;
 /// leader's timer.
 const EXPIRY_TIMEOUT: Time = 200;
 
+/// For how long before an election the disk of a running member is assumed to have hung.
+const MAX_UNNOTICED_HANG: Time = 10_000;
+
 /// The limit of events in ten seconds.
 const MAX_EVENTS_PER_WINDOW: usize = 1_000;
 
@@ -296,6 +299,7 @@ impl World {
             Event::Away { member, .. } => {
                 self.checker.absence_recorded_at = self.now;
                 if let Some(node_index) = self.node_index_of(*member) {
+                    self.allow_estimated_absence(node_index);
                     for id in Vec::from_iter(self.connections_at(node_index)) {
                         self.connections[id].oracle.withdraw_guarantees();
                     }
@@ -331,6 +335,21 @@ impl World {
             }
             _ => {}
         }
+    }
+
+    /// A leader that has never seen a member both call and store can only estimate when the member failed, and the design
+    /// lets an estimated order count.
+    fn allow_estimated_absence(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        if node.could_store_at.min(node.could_call_at) > self.leader_since {
+            return;
+        }
+        let dated_by_registry = self.leader.as_ref().and_then(|it| it.outage_began_at);
+        let mut estimate = dated_by_registry.unwrap_or(self.leader_lost_at);
+        if node.could_call_at > self.leader_since {
+            estimate = estimate.saturating_sub(MAX_UNNOTICED_HANG);
+        }
+        node.present_until = node.present_until.min(estimate);
     }
 
     /// Records that an event of a member or of the leader also affects attachments at absent members.

@@ -196,6 +196,55 @@ fn a_member_whose_disk_is_full_keeps_no_stopped_nsqd_listed() {
     require_unlisting_despite(|world, ill, _| world.fill_disk(ill, Space::Full));
 }
 
+/// Such a leader keeps sending heartbeats for some seconds, and no other member observes its disk.
+#[test]
+fn a_leader_that_cannot_store_entries_keeps_no_stopped_nsqd_listed() {
+    let faults: [fn(&mut World, HostId); 2] = [
+        |world, leader| world.slow_disk(leader, 1000 * SECOND),
+        |world, leader| world.fill_disk(leader, Space::Full),
+    ];
+    for (fault, stop_delay) in faults
+        .into_iter()
+        .flat_map(|fault| [0, 350, 1_500].map(|delay| (fault, delay)))
+    {
+        play_idle(|world, leader, [witness, _]| {
+            for host in [leader, witness] {
+                world.register_nsqds(host, &["left-earlier", "lives", "stops"]);
+            }
+            world.register_nsqds(leader, &["only-there"]);
+            world.disconnect_nsqd(witness, "left-earlier");
+            world.run_for(11 * SECOND);
+            fault(world, leader);
+            world.run_for(stop_delay);
+            world.disconnect_nsqd(witness, "stops");
+            world.keep_writing(witness, 6);
+            assert_eq!(
+                world.listed_nsqds(witness),
+                ["left-earlier", "lives", "only-there"],
+                "{stop_delay} ms"
+            );
+            world.repair(leader);
+            world.require_recovery(HEALTH_DELAY);
+        });
+    }
+}
+
+#[test]
+fn the_death_of_the_leader_unlists_no_nsqd_that_has_just_left_another_member() {
+    play_idle(|world, leader, [left, _]| {
+        for host in [leader, left] {
+            world.register_nsqds(host, &["moved"]);
+        }
+        world.disconnect_nsqd(left, "moved");
+        world.run_for(SECOND);
+        world.crash(leader);
+        world.keep_writing(left, 6);
+        assert_eq!(world.absence_count(left), 1);
+        assert_eq!(world.listed_nsqds(left), ["moved"]);
+        world.repair(leader);
+    });
+}
+
 #[test]
 fn a_slow_or_almost_full_or_distant_member_stays_present() {
     play_idle(|world, leader, [ill, _]| {
