@@ -4,6 +4,7 @@
 //! record, it assumes that a restarted member was alive until shortly before its restart, and so would list the nsqds that
 //! stopped during the outage.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use raftlookupd_storage::event::{Event, MemberBatch};
@@ -13,11 +14,13 @@ use tokio::time::Instant;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::read::clock::millis;
-use crate::timing::PEER_SILENCE_TIMEOUT;
 use crate::write::proposer::Proposer;
 
 /// How long after an outage the first batch of a restarted member may arrive.
 const FIRST_BATCH_WINDOW: Duration = Duration::from_secs(10);
+
+/// A longer time without a leader counts as an outage.
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(1);
 
 /// The previous leader is assumed to have led for this long after its last record. This exceeds the registry's tolerance
 /// for clock differences, so that a disconnect from before the outage counts as older than the members' signs of life.
@@ -65,25 +68,14 @@ fn unrecorded_absence(
     if !is_unrecorded_restart {
         return None;
     }
-    let is_recent = |at: Instant| at.elapsed() < FIRST_BATCH_WINDOW;
-    let contacts = view.contacts();
-    let silence = contacts
-        .get(member)
-        .and_then(|contact| contact.last_silence);
-    let silent_since = match silence.filter(|silence| is_recent(silence.end)) {
-        Some(silence) => Some(silence.start),
-        // A leader that has restarted too has seen no silence. Only other members can have seen nsqds stop meanwhile.
-        None if contacts.last_leader_contact().is_none()
-            && !view.other_nodes().is_empty()
-            && is_recent(state.term_start(view.term())?.applied_at) =>
-        {
-            previous_leader_contact(view, state, at)
-        }
-        None => None,
-    };
-    let last_heard = silent_since
+    let contact = view.contacts().get(member);
+    let silence = contact.and_then(|contact| contact.last_silence);
+    // The member could report nothing while it was silent, nor during an outage, even if it responded then.
+    let last_heard = silence
         .into_iter()
-        .chain(start_of_recent_outage(view, state, at))
+        .chain(outage_before_term(view, state, at))
+        .filter(|period| period.end.elapsed() < FIRST_BATCH_WINDOW)
+        .map(|period| period.start)
         .min()?;
     Some(Event::Away {
         member,
@@ -92,17 +84,16 @@ fn unrecorded_absence(
     })
 }
 
-/// When an outage began, if it has ended so recently that no member can have been recorded as away yet. A member may have
-/// responded until its restart, but it could report nothing meanwhile.
-fn start_of_recent_outage(
+/// The time without a leader before the current term, unless it was only a failover.
+fn outage_before_term(
     view: &ClusterView,
     state: &RegistryState,
     at: UnixMillis,
-) -> Option<Instant> {
-    let has_just_ended = state.term_start(view.term())?.applied_at.elapsed() < PEER_SILENCE_TIMEOUT;
-    previous_leader_contact(view, state, at).filter(|start| {
-        has_just_ended && !view.other_nodes().is_empty() && start.elapsed() > PEER_SILENCE_TIMEOUT
-    })
+) -> Option<Range<Instant>> {
+    let start = previous_leader_contact(view, state, at)?;
+    let end = state.term_start(view.term())?.applied_at;
+    // Only other members can have seen nsqds stop meanwhile.
+    (end > start + MAX_FAILOVER_TIME && !view.other_nodes().is_empty()).then_some(start..end)
 }
 
 #[cfg(test)]
@@ -215,10 +206,25 @@ mod tests {
             }
             fixture.state.record_term_start(fixture.view.term());
             assert_eq!(fixture.absence(2, 1), away(40_000));
-            for _ in 0..PEER_SILENCE_TIMEOUT.as_secs() + 1 {
+            for _ in 0..FIRST_BATCH_WINDOW.as_secs() {
+                assert!(fixture.absence(2, 1).is_some());
                 fixture.call_after(1).await;
             }
             assert_eq!(fixture.absence(2, 1), None, "it has been present since");
+        });
+    }
+
+    #[test]
+    fn a_restart_after_a_failover_is_no_absence() {
+        run(async {
+            let fixture = Fixture::new();
+            fixture.view.contacts().record_leader_contact();
+            sleep(MAX_FAILOVER_TIME / 2).await;
+            fixture.state.record_term_start(fixture.view.term());
+            for _ in 0..FIRST_BATCH_WINDOW.as_secs() {
+                fixture.call_after(1).await;
+                assert_eq!(fixture.absence(2, 1), None);
+            }
         });
     }
 

@@ -23,6 +23,9 @@ const LAST_RECORD_MARGIN: Time = 1_000;
 /// How long after an outage the first batch of a restarted member may arrive.
 const FIRST_BATCH_WINDOW: Time = 10_000;
 
+/// A longer time without a leader counts as an outage.
+const MAX_FAILOVER_TIME: Time = 1_000;
+
 impl World {
     /// Whether the member can reach a leader with a quorum.
     pub fn reaches_leader(&self, node_index: usize) -> bool {
@@ -64,15 +67,19 @@ impl World {
     pub fn record_abilities(&mut self, until: Time) {
         for (node_index, node) in self.nodes.iter_mut().enumerate() {
             let (can_call, can_store) = (node.can_call(self.now), node.can_store(self.now));
+            let shown_before = node.could_call_at.min(node.could_store_at);
             if can_call {
                 node.could_call_at = until;
             }
             if can_store {
                 node.could_store_at = until;
             }
-            if can_call && can_store && self.leader.is_some() {
+            // A call and a stored entry make a sign of life even if they were not possible at the same moment.
+            let shown_until = node.could_call_at.min(node.could_store_at);
+            if self.leader.is_some() && shown_until > shown_before.max(self.leader_since) {
+                let period = self.now.min(shown_until - 1)..shown_until;
                 self.stops
-                    .record_could_commit(node_index, &node.member, self.now..until);
+                    .record_could_commit(node_index, &node.member, period);
             }
         }
     }
@@ -248,10 +255,7 @@ impl World {
         let waiting = std::mem::take(&mut leader.pending_batches);
         let own = std::mem::take(&mut leader.own_events);
         let (processes, batches): (Vec<_>, Vec<_>) = waiting.into_values().unzip();
-        let missed = self.missed_absences(leader_index, &batches);
-        if !missed.is_empty() {
-            self.append(&leader_entry(missed));
-        }
+        self.record_missed_absences(leader_index, &batches);
         let entry = Arc::new(Proposal {
             batches,
             leader_events: own,
@@ -273,8 +277,8 @@ impl World {
         }
     }
 
-    /// Returns the events for absences that end with these batches, and that no leader could record.
-    fn missed_absences(&self, leader_index: usize, batches: &[MemberBatch]) -> Vec<Event> {
+    /// Records the absences that end with these batches, and that no leader could record.
+    fn record_missed_absences(&mut self, leader_index: usize, batches: &[MemberBatch]) {
         let at = START_CLOCK_MS + self.now - self.nodes[leader_index].clock_lag;
         let missed = batches.iter().filter_map(|batch| {
             let mut nodes = self.nodes.iter();
@@ -284,16 +288,16 @@ impl World {
             // The leader must have been running at that time.
             let was_noticed = node.died_at + AWAY_TIMEOUT_MS < self.now
                 && self.nodes[leader_index].started_at < node.died_at;
-            let outage_began_at = self
+            let began_at = self
                 .leader
                 .as_ref()?
                 .outage_began_at
-                .filter(|_| self.now < self.leader_since + FIRST_BATCH_WINDOW);
-            let ends_outage = self.now < self.leader_since + AWAY_TIMEOUT_MS
-                && self.leader_lost_at + AWAY_TIMEOUT_MS < self.now;
+                .unwrap_or(self.leader_lost_at);
+            let ends_outage = began_at + MAX_FAILOVER_TIME < self.leader_since
+                && self.now < self.leader_since + FIRST_BATCH_WINDOW;
             let dates = [
-                was_noticed.then_some(node.died_at).or(outage_began_at),
-                ends_outage.then(|| outage_began_at.unwrap_or(self.leader_lost_at)),
+                was_noticed.then_some(node.died_at),
+                ends_outage.then_some(began_at),
             ];
             let last_heard = dates.into_iter().flatten().min()?;
             (restarted && known.away.is_none()).then(|| Event::Away {
@@ -302,16 +306,20 @@ impl World {
                 at,
             })
         });
-        missed.collect()
+        let missed: Vec<Event> = missed.collect();
+        if !missed.is_empty() {
+            self.append(&leader_entry(missed));
+        }
     }
 
     pub fn commit_late(&mut self, entry: Arc<Proposal>) {
-        if self.leader.is_none() {
+        let Some(leader) = &self.leader else {
             if !self.is_healed {
                 self.schedule(200, SimEvent::CommitLate(entry));
             }
             return;
-        }
+        };
+        self.record_missed_absences(leader.node_index, &entry.batches);
         trace!(self, "late:");
         self.append(&entry);
     }

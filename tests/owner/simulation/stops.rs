@@ -45,8 +45,11 @@ impl Stops {
     }
 
     pub fn record_could_commit(&mut self, node_index: usize, member: &Member, period: Range<Time>) {
-        self.last_could_commit
-            .insert((member.id, member.incarnation), period.end);
+        let last = self
+            .last_could_commit
+            .entry((member.id, member.incarnation))
+            .or_default();
+        *last = period.end.max(*last);
         match self.could_commit[node_index].last_mut() {
             Some(last) if last.end >= period.start => last.end = last.end.max(period.end),
             _ => self.could_commit[node_index].push(period),
