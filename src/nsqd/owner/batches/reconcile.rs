@@ -15,9 +15,8 @@
 //! | open | removed by an event of another member | none before the next command or PING |
 //! | open | none, vacant, or recorded by an earlier incarnation | `Attach` |
 //! | none | any, while receipts are queued | none |
-//! | none | recorded by an earlier incarnation, but the nsqd's disconnect is not | `Vacate` |
+//! | none | recorded without the end of the session, and it is inherited or its claims are kept | `Vacate` |
 //! | none | recorded, and its claims are not kept | `Detach` |
-//! | none | recorded, its claims are kept, but the end of the session is not recorded | `Vacate` |
 //! | none | recorded with the end of the session, and its claims are kept | only names that were unregistered |
 //! | none | none | none; the producer is forgotten |
 //!
@@ -144,16 +143,8 @@ impl Reconciler<'_> {
             (Some(newest), known) => self.attach(newest, known.is_none()),
             // The claims of its receipts need the attachment.
             (None, _) if self.producer.queued_receipt_bytes > 0 => ReconcileStep::Idle,
-            // The `Detach` of an earlier incarnation's attachment would not count as a disconnect.
-            (None, Some(known))
-                if self.producer.was_closed_by_nsqd
-                    && known.incarnation < self.incarnation
-                    && self.has_unrecorded_disconnect(known) =>
-            {
-                self.vacate()
-            }
+            (None, Some(known)) if self.needs_vacate(known) => self.vacate(),
             (None, Some(_)) if !is_kept => self.detach(),
-            (None, Some(known)) if self.has_unrecorded_disconnect(known) => self.vacate(),
             (None, Some(_)) => self.next_name_change(),
             (None, None) => {
                 self.clear_queued_names();
@@ -173,10 +164,15 @@ impl Reconciler<'_> {
                 .all(|session| session.has_pinged && session.identified_at > known.at)
     }
 
-    /// Whether the last session has ended, and the registry does not record that end yet.
-    /// Always false until all members can read the event that records it.
-    fn has_unrecorded_disconnect(&self, known: RecordedAttachment) -> bool {
-        self.producer.disconnected_at > 0 && !known.vacant && self.db.keeps_history()
+    /// Whether the last session has ended, and only a `Vacate` can record that end. Always false until all members can
+    /// read that event.
+    fn needs_vacate(&self, known: RecordedAttachment) -> bool {
+        let is_unrecorded = self.producer.disconnected_at > 0 && !known.vacant;
+        // A `Detach` would remove the kept claims. For an earlier incarnation's attachment, it would not count as a
+        // disconnect.
+        let cannot_detach = self.keeps_unwanted_claims()
+            || self.producer.was_closed_by_nsqd && known.incarnation < self.incarnation;
+        is_unrecorded && cannot_detach && self.db.keeps_history()
     }
 
     /// Records whether any session sends PINGs, if that has changed.
