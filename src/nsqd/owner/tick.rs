@@ -145,19 +145,21 @@ impl Owner {
         has_quorum: bool,
     ) {
         let disconnected = self.producers.len().saturating_sub(self.sessions.len());
-        let may_be_listed = db.is_some_and(|db| db.first_attached_at(id).is_some())
-            || !has_quorum && disconnected <= MAX_UNKNOWN_DISCONNECTS;
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
         let recorded = |(local, db): (LocalMember, &RegistrationDb)| {
             db.recorded_attachment(local.member, id).is_some()
         };
-        let is_recorded = self.local.zip(db).is_some_and(recorded);
-        if !producer.sessions.is_empty() || !producer.undecided.is_empty() || is_recorded {
+        if !producer.sessions.is_empty()
+            || !producer.undecided.is_empty()
+            || self.local.zip(db).is_some_and(recorded)
+        {
             return;
         }
         self.discarded.extend(producer.clear_queued_names());
+        let may_be_listed = db.is_some_and(|db| db.first_attached_at(id).is_some())
+            || !has_quorum && disconnected <= MAX_UNKNOWN_DISCONNECTS;
         if producer.was_closed_by_nsqd && may_be_listed {
             // It may be listed for other members, or in entries that this member lacks, so its disconnect is remembered.
             return;
