@@ -211,8 +211,16 @@ impl Member {
         log: Log,
     ) -> Result<(TcpState, AppState)> {
         let (config, metrics, owner) = (&self.config, &self.metrics, &self.owner);
-        let tcp_limiter = connection_limiter("TCP", limits.tcp, config, &config.tcp_allow);
-        let http_limiter = connection_limiter("HTTP", limits.http, config, &config.http_allow);
+        let tcp_limiter = ConnectionLimiter::with_config(limiter_config(
+            "TCP",
+            limits.tcp,
+            config,
+            &config.tcp_allow,
+        ));
+        let http_limiter = ConnectionLimiter::with_config(LimiterConfig {
+            has_idle_connections: true,
+            ..limiter_config("HTTP", limits.http, config, &config.http_allow)
+        });
         let tcp_address = local_address(&listeners.tcp)?;
         let http_port = listeners.http.port()?;
         let (_, election_timeout) = config.raft_timing();
@@ -350,21 +358,21 @@ fn log_summary(config: &Config, node: &NodeHandle) {
     tracing::info!("MEMBER: {} is {kind}; {settings}", config.name());
 }
 
-fn connection_limiter(
+fn limiter_config(
     name: &'static str,
     limit: usize,
     config: &Config,
     allowed: &Option<Networks>,
-) -> ConnectionLimiter {
-    ConnectionLimiter::with_config(LimiterConfig {
+) -> LimiterConfig {
+    LimiterConfig {
         interface: name,
         max_connections: limit,
         max_per_client: config
             .max_connections_per_client
             .map(|limit| limit.try_into().unwrap_or(usize::MAX)),
         allowlist: allowed.clone(),
-        has_idle_connections: name == "HTTP",
-    })
+        has_idle_connections: false,
+    }
 }
 
 /// Starts a task that notifies systemd. Counting the sessions needs the locks of the owner and of the registry, so a
