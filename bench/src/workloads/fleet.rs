@@ -95,7 +95,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
     Ok(())
 }
 
-/// The responses to the registrations of one nsqd.
+/// The responses to the commands of one nsqd.
 #[derive(Default)]
 pub(super) struct Responses {
     /// Temporarily refused.
@@ -133,9 +133,12 @@ pub(super) fn record_responses(
 
 /// Connects an nsqd and registers its names one by one, like nsqd.
 async fn connect_nsqd(address: SocketAddr, number: usize) -> Result<(Session, Responses)> {
+    let dialed_at = Instant::now();
     let mut session =
         Session::open_from(source_address(number), address, &host_name(number)).await?;
     let mut responses = Responses::default();
+    // A lookupd that is slow to accept connections would otherwise seem to respond faster.
+    responses.latencies.push(dialed_at.elapsed());
     for line in register_commands(REGISTRY_SIZE) {
         responses.send(&mut session, &line).await?;
     }
