@@ -151,8 +151,8 @@ pub struct Config {
     #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = AnnounceAllowList::parse)]
     pub(crate) announce_allow: Option<AnnounceAllowList>,
 
-    /// list an nsqd for a new topic only once the topic has its channels there, and create the declared channels that
-    /// nsqds lack. The member connects to the nsqds' HTTP ports. Set it on every member
+    /// create missing channels on the nsqds, through their HTTP ports. Lookups return an nsqd for a new topic only
+    /// after the topic has its channels on that nsqd. Set this flag on every member
     #[arg(long, value_name = "on|off", help_heading = REPAIR_HEADING, value_parser = parse_on_off)]
     #[arg(default_value = "off", action = ArgAction::Set)]
     pub(crate) repair_channels: bool,
@@ -205,20 +205,21 @@ pub struct Config {
     #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_bytes)]
     pub(crate) max_memory_bytes: Option<u64>,
     /// maximum number of connections per client to each of the TCP and HTTP ports (default: no limit; when a port is
-    /// full, an idle connection makes room, or else one of the client that has the most)
+    /// full, the member closes an idle connection, or else a connection of the client with the most connections)
     #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_count)]
     pub(crate) max_connections_per_client: Option<u64>,
     /// maximum number of HTTP requests per second per client; excess requests get status 429 (default: no limit)
     #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_count)]
     pub(crate) max_request_rate_per_client: Option<u64>,
 
-    /// when an nsqd gets OK for a registration: after its commit, or on receipt. With receipt, a busy nsqd is not
-    /// slowed down, and HTTP requests at this member wait for the commit instead
+    /// when an nsqd gets OK for a registration. With commit, the nsqd waits until a majority has stored the
+    /// registration. With receipt, the nsqd gets OK at once, and lookups at this member wait instead
     #[arg(long, value_name = "commit|receipt", help_heading = TIMING_HEADING)]
     #[arg(default_value = "commit")]
     pub(crate) nsqd_ack: NsqdAck,
-    /// with --nsqd-ack=commit, let a starting nsqd with many known topics and channels continue before they are
-    /// committed. Until its first PING, such REGISTERs get E_UNAVAILABLE, which nsqd ignores
+    /// with --nsqd-ack=commit, speed up the start of an nsqd that has many topics and channels. Until its first PING,
+    /// the nsqd does not wait when it registers a name that is already listed. It gets E_UNAVAILABLE, which nsqd
+    /// ignores, and the registration is committed shortly afterwards
     #[arg(long, value_name = "on|off", help_heading = TIMING_HEADING, value_parser = parse_on_off)]
     #[arg(default_value = "off", action = ArgAction::Set)]
     pub(crate) fast_nsqd_start: bool,
