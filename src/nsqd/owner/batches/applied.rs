@@ -180,6 +180,9 @@ impl Owner {
             ProposedChange::Detached(_) | ProposedChange::Vacated(_)
                 if producer.undecided.has_attachment() => {}
             ProposedChange::Attached(_) => {
+                // If an expiry has overtaken this event, the claims are gone. This member now vouches for the nsqd again, so
+                // it restores them without waiting for a PING.
+                producer.restore_attachment();
                 // Without a session, there is no `Attach` to retry.
                 disagrees = !producer.sessions.is_empty()
                     && recorded().is_none_or(|known| known.incarnation != local.incarnation);
@@ -191,7 +194,6 @@ impl Owner {
                 disagrees = recorded().is_some_and(|known| !known.vacant);
             }
             ProposedChange::Active(_, active) => {
-                producer.is_active = active;
                 disagrees = recorded().is_some_and(|known| known.active != active);
             }
             ProposedChange::Claimed(_, name) => {

@@ -15,7 +15,7 @@
 //! | open | removed by an event of another member | none before the next command or PING |
 //! | open | none, vacant, or recorded by an earlier incarnation | `Attach` |
 //! | none | any, while receipts are queued | none |
-//! | none | recorded without the end of the session, and it is inherited or its claims are kept | `Vacate` |
+//! | none | lacks the end of the session, which a `Detach` cannot record (see `needs_vacate`) | `Vacate` |
 //! | none | recorded, and its claims are not kept | `Detach` |
 //! | none | recorded with the end of the session, and its claims are kept | only names that were unregistered |
 //! | none | none | none; the producer is forgotten |
