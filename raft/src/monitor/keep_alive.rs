@@ -117,6 +117,14 @@ impl KeepAliveTask {
         let contacts = self.view.contacts();
         contacts.retain(|id| others.contains_key(&id));
         others.remove(&self.view.own_id());
+        if let Some(at) = self
+            .view
+            .quorum_age()
+            .and_then(|age| Instant::now().checked_sub(age))
+        {
+            // This member may be its own successor.
+            contacts.record_leadership(self.view.term(), at);
+        }
         let with_signs = |id| (id, contacts.last(id).signs_of_life);
         let cluster_time = self.clock.now();
         let observation = Observation {

@@ -93,6 +93,8 @@ struct ContactTable {
     peers: BTreeMap<MemberId, Contact>,
     /// When this member last accepted a message from a leader, whichever peer that was.
     last_leader_contact: Option<Instant>,
+    /// For the last two terms in which this member has led, when a quorum last acknowledged it.
+    led_until: BTreeMap<u64, Instant>,
     /// The member to which a leader has last announced a transfer, and when.
     last_transfer: Option<(MemberId, Instant)>,
 }
@@ -250,6 +252,22 @@ impl Contacts {
     /// When this member last accepted a message from the leader.
     pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
         self.table().last_leader_contact
+    }
+
+    /// Records that this member led with a quorum at this time.
+    pub(crate) fn record_leadership(&self, term: u64, at: Instant) {
+        let led_until = &mut self.table().led_until;
+        led_until.insert(term, at);
+        if led_until.len() > 2 {
+            led_until.pop_first();
+        }
+    }
+
+    /// When the leader before this member's own term was last known to lead. That may have been this member too.
+    pub(crate) fn previous_leader_contact(&self, own_term: u64) -> Option<Instant> {
+        let table = self.table();
+        let own = table.led_until.range(..own_term).next_back();
+        table.last_leader_contact.max(own.map(|(_, at)| *at))
     }
 
     /// Records that the leader, which may be this member, has announced a transfer to this member or peer.

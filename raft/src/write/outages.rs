@@ -32,7 +32,8 @@ pub(crate) fn previous_leader_contact(
     state: &RegistryState,
     cluster_time: UnixMillis,
 ) -> Option<Instant> {
-    view.contacts().last_leader_contact().or_else(|| {
+    let observed = view.contacts().previous_leader_contact(view.term());
+    observed.or_else(|| {
         // This process has started during the outage, so only the registry shows when that began.
         let recorded = state.term_start(view.term())?.last_recorded_time;
         let age = cluster_time.saturating_sub(recorded.saturating_add(LAST_RECORD_MARGIN_MS));
@@ -225,6 +226,26 @@ mod tests {
                 fixture.call_after(1).await;
                 assert_eq!(fixture.absence(2, 1), None);
             }
+        });
+    }
+
+    #[test]
+    fn the_earlier_term_of_a_reelected_leader_is_no_outage() {
+        run(async {
+            let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(1));
+            metrics.raise_term();
+            let fixture = Fixture {
+                view: metrics.view(),
+                ..Fixture::new()
+            };
+            let (contacts, term) = (fixture.view.contacts(), fixture.view.term());
+            contacts.record_leader_contact();
+            sleep(Duration::from_secs(30)).await;
+            contacts.record_leadership(term - 1, Instant::now());
+            sleep(Duration::from_secs(5)).await;
+            fixture.state.record_term_start(term);
+            contacts.record_leadership(term, Instant::now());
+            assert_eq!(fixture.absence(2, 1), away(55_000));
         });
     }
 
