@@ -95,7 +95,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resu
     Ok(())
 }
 
-/// The responses to the commands of one nsqd.
+/// The responses that one nsqd has got.
 #[derive(Default)]
 pub(super) struct Responses {
     /// Temporarily refused.

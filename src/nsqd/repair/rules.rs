@@ -69,6 +69,7 @@ pub(super) fn decide_register(
         // The visit would probably fail too, and only delay the listing.
         Decision::PassAndVisit(prior_listing)
     } else {
+        // A lookup would send a consumer there, whose channel would take all waiting messages.
         Decision::Withhold(prior_listing)
     }
 }
@@ -102,7 +103,7 @@ pub(super) fn plan_channels(
     channels: &RegistryChannels,
 ) -> (ChannelPlan, bool) {
     let RegistryChannels { listed, gap } = channels;
-    let is_resumed = task.has_pause_note && stats.paused;
+    let is_resumed = task.resumes_pause(stats);
     let gets_undeclared = match history {
         // An earlier plan has kept the messages waiting, and is completed as it began.
         _ if is_resumed => task.paused_for_undeclared,

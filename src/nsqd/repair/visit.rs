@@ -161,7 +161,7 @@ impl<E: Environment> Visitor<'_, E> {
             .map(|channel| channel.to_string())
             .collect();
         let listed = self.listed_channels(task).await.unwrap_or_default();
-        if task.has_pause_note && stats.paused {
+        if task.resumes_pause(stats) {
             // The search for gaps may not have run since this member's start.
             let declared = listed
                 .iter()

@@ -8,6 +8,7 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::{PauseNote, Target, Time};
 use crate::nsqd::client::channels::PauseState;
+use crate::nsqd::client::stats::TopicStats;
 
 /// How long an nsqd may take to fetch and register the channels of a new topic by itself.
 const REPAIR_DELAY: Duration = Duration::from_millis(250);
@@ -123,6 +124,11 @@ pub(crate) enum TaskResult {
 }
 
 impl Task {
+    /// Whether the topic is still paused by an earlier repair of this member, which this task has to complete.
+    pub(crate) fn resumes_pause(&self, stats: &TopicStats) -> bool {
+        self.has_pause_note && stats.paused
+    }
+
     /// Whether messages may be waiting. That justifies a repair from a registry that no quorum has confirmed.
     pub(crate) fn may_have_messages(&self) -> bool {
         self.new_since.is_some() || self.has_pause_note
