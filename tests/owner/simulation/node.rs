@@ -14,7 +14,7 @@ use raftlookupd_test_kit::random::Random;
 use super::actions::Conditions;
 use super::pending::Exemptions;
 use super::receipts::DelayedRequest;
-use super::world::{ConnectionId, ProcessEvent, SimEvent, Time, World, trace};
+use super::world::{ConnectionId, ProcessEvent, START_CLOCK_MS, SimEvent, Time, World, trace};
 use crate::display::format_batch;
 use crate::driver::log::{entry_of, reloaded};
 use crate::driver::member::{BatcherStage, Member};
@@ -202,9 +202,10 @@ impl World {
             node.checkpoint = (reloaded(db), node.member.applied);
         }
         node.is_up = false;
-        let is_stored = |producer: usize| {
-            node.uncommitted_disconnects
-                .contains_key(&self.producers[producer])
+        // The file may still have an earlier disconnect of the same nsqd.
+        let is_stored = |producer: usize, closed_at: Time| {
+            let stored = node.uncommitted_disconnects.get(&self.producers[producer]);
+            stored.is_some_and(|at| at + node.clock_lag >= START_CLOCK_MS + closed_at)
         };
         self.stops.retain(node_index, is_stored);
         node.is_paused = false;
@@ -296,7 +297,7 @@ impl World {
         node.member.incarnation = 0;
         node.checkpoint = (RegistrationDb::new(), 0);
         node.uncommitted_disconnects.clear();
-        self.stops.retain(node_index, |_| false);
+        self.stops.retain(node_index, |_, _| false);
         node.is_isolated = false;
         self.membership.insert(self.last_member_id);
         self.checker.record_replacement(node_index);

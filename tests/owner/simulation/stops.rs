@@ -38,9 +38,9 @@ impl Stops {
     }
 
     /// Forgets the disconnects that a member has lost with its process or its disk.
-    pub fn retain(&mut self, node_index: usize, is_kept: impl Fn(usize) -> bool) {
-        for producer in (0..PRODUCER_COUNT).filter(|producer| !is_kept(*producer)) {
-            self.forget(node_index, producer);
+    pub fn retain(&mut self, node_index: usize, is_kept: impl Fn(usize, Time) -> bool) {
+        for (producer, closed_at) in self.closed_at[node_index].iter_mut().enumerate() {
+            closed_at.take_if(|at| !is_kept(producer, *at));
         }
     }
 
