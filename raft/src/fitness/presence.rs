@@ -40,11 +40,12 @@ impl SignsOfLife {
     }
 
     /// The member's last sign of life; `None` if there is no evidence. `previous_leader_contact` is when the previous
-    /// leader was last known to lead.
+    /// leader was last known to lead, and `elected_at` when this one began to.
     pub(crate) fn latest(
         &self,
         now: Instant,
         previous_leader_contact: Option<Instant>,
+        elected_at: Option<Instant>,
     ) -> Option<Instant> {
         // A slow disk gets as long for the next entries as it needed for the last ones. Otherwise, the entries that
         // record its absence and its return would make it go away again and again.
@@ -63,7 +64,11 @@ impl SignsOfLife {
         // All members call each other. But if only the link to this member was broken, the previous leader had a later
         // call, or it would have recorded an absence.
         let unnoticed = previous_leader_contact.and_then(|at| at.checked_sub(PEER_SILENCE_TIMEOUT));
-        let called = self.last_request.map(|at| unnoticed.unwrap_or(at).max(at));
+        let mut called = self.last_request.map(|at| unnoticed.unwrap_or(at).max(at));
+        if called < elected_at {
+            // While there was no leader, a call could report nothing.
+            called = called.min(previous_leader_contact.or(called));
+        }
         self.last_batch
             .max(stored.min(called.or(previous_leader_contact)))
     }
@@ -78,7 +83,7 @@ mod tests {
     fn latest(events: &str) -> Option<u64> {
         let (start, mut signs, mut previous_leader) =
             (Instant::now(), SignsOfLife::default(), None);
-        let mut at = start;
+        let (mut at, mut elected_at) = (start, None);
         for (event, second) in events.split(' ').filter_map(|word| word.split_once('@')) {
             at = start + Duration::from_secs(second.parse().unwrap());
             match event {
@@ -87,11 +92,12 @@ mod tests {
                 "store" => signs.record_stored(at),
                 "up-to-date" => signs.record_up_to_date(at),
                 "previous-leader" => previous_leader = Some(at),
+                "elected" => elected_at = Some(at),
                 "now" => {}
                 other => panic!("{other} is no event"),
             }
         }
-        let latest = signs.latest(at, previous_leader)?;
+        let latest = signs.latest(at, previous_leader, elected_at)?;
         Some((latest - start).as_secs())
     }
 
@@ -130,6 +136,8 @@ mod tests {
             ("previous-leader@20 call@30 now@34", 20),
             ("previous-leader@20 call@30 now@32", 10),
             ("call@18 previous-leader@20 now@24", 18),
+            ("previous-leader@20 call@30 elected@35 up-to-date@39", 20),
+            ("previous-leader@20 elected@25 call@30 up-to-date@39", 30),
             ("call@1 previous-leader@20", 17),
             ("previous-leader@20 up-to-date@30 call@30", 30),
         ] {

@@ -27,6 +27,8 @@ pub struct Observation {
     pub cluster_time: UnixMillis,
     /// When the previous leader was last known to lead. It would have recorded any earlier absence.
     pub previous_leader_contact: Option<Instant>,
+    /// When the term of this leader began.
+    pub elected_at: Option<Instant>,
     /// The other members.
     pub members: BTreeMap<MemberId, SignsOfLife>,
 }
@@ -68,7 +70,11 @@ impl FailureDetector {
                 continue;
             }
             let last_sign = signs
-                .latest(now, observation.previous_leader_contact)
+                .latest(
+                    now,
+                    observation.previous_leader_contact,
+                    observation.elected_at,
+                )
                 .unwrap_or(leadership.since);
             let is_silent =
                 now.duration_since(last_sign.max(leadership.since)) > PEER_SILENCE_TIMEOUT;
@@ -143,6 +149,7 @@ mod tests {
                 now: self.at(millis),
                 cluster_time: millis,
                 previous_leader_contact: previous_leader_contact.map(|millis| self.at(millis)),
+                elected_at: None,
                 members: [(1, self.signs)].into(),
             };
             match self.detector.detect(&observation, &self.db).pop()? {

@@ -131,6 +131,10 @@ impl KeepAliveTask {
             now: Instant::now(),
             cluster_time,
             previous_leader_contact: previous_leader_contact(&self.view, &self.state, cluster_time),
+            elected_at: self
+                .state
+                .term_start(self.view.term())
+                .map(|start| start.applied_at),
             members: others.into_keys().map(with_signs).collect(),
         };
         let mut events = self.state.read(|db| detector.detect(&observation, db));

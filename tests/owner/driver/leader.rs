@@ -1,6 +1,7 @@
 //! Proposes the leader's own events in virtual time: absences with the real failure detector, and expiries.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use raftlookupd_raft::presence::{FailureDetector, Observation, SignsOfLife};
@@ -22,16 +23,17 @@ const PAGE_SIZE: usize = 1000;
 pub struct MemberMonitor {
     start: Instant,
     detector: FailureDetector,
-    previous_leader_contact: Option<u64>,
+    /// From the last contact with the previous leader until the election.
+    leaderless: Option<Range<u64>>,
     signs: BTreeMap<MemberId, SignsOfLife>,
 }
 
 impl MemberMonitor {
-    pub fn new(previous_leader_contact: Option<u64>) -> Self {
+    pub fn new(leaderless: Option<Range<u64>>) -> Self {
         MemberMonitor {
             start: Instant::now(),
             detector: FailureDetector::default(),
-            previous_leader_contact,
+            leaderless,
             signs: BTreeMap::new(),
         }
     }
@@ -69,7 +71,14 @@ impl MemberMonitor {
         let observation = Observation {
             now: self.instant(now),
             cluster_time,
-            previous_leader_contact: self.previous_leader_contact.map(|at| self.instant(at)),
+            previous_leader_contact: self
+                .leaderless
+                .as_ref()
+                .map(|period| self.instant(period.start)),
+            elected_at: self
+                .leaderless
+                .as_ref()
+                .map(|period| self.instant(period.end)),
             members: others.map(with_signs).collect(),
         };
         let mut events = self.detector.detect(&observation, db);

@@ -341,7 +341,9 @@ impl World {
     /// lets an estimated order count.
     fn allow_estimated_absence(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
-        if node.could_store_at.min(node.could_call_at) > self.leader_since {
+        // A member calls once a second.
+        let called_at = node.could_call_at.saturating_sub(1_000);
+        if node.could_store_at.min(called_at) > self.leader_since {
             return;
         }
         let dated_by_registry = self.leader.as_ref().and_then(|it| it.outage_began_at);

@@ -163,7 +163,9 @@ impl World {
             .map(|at| (at.saturating_sub(START_CLOCK_MS) + LAST_RECORD_MARGIN).min(self.now));
         self.leader = Some(Leader {
             node_index: leader_index,
-            monitor: MemberMonitor::new(outage_began_at.or(Some(self.leader_lost_at))),
+            monitor: MemberMonitor::new(Some(
+                outage_began_at.unwrap_or(self.leader_lost_at)..self.now,
+            )),
             outage_began_at,
             pending_batches: BTreeMap::new(),
             own_events: Vec::new(),
