@@ -265,8 +265,12 @@ impl World {
                 }
             }
             Event::Vacate { producer, at } => {
-                self.checker.detached_at[producer_index(producer)] =
-                    Some((at.saturating_sub(START_CLOCK_MS), self.now));
+                let producer = producer_index(producer);
+                // The event has no effect if the attachment has expired meanwhile.
+                if node_index.is_some_and(|index| self.attachment(index, producer).is_some()) {
+                    self.checker.detached_at[producer] =
+                        Some((at.saturating_sub(START_CLOCK_MS), self.now));
+                }
             }
             Event::CreateTopic { topic } => self.record_creation(Name::find(topic, None)),
             Event::CreateChannel { topic, channel } => {

@@ -67,6 +67,8 @@ pub struct Node {
     /// When its process last started, and when it last died.
     pub started_at: Time,
     pub died_at: Time,
+    /// When the process that has died last could call the other members.
+    pub silent_since: Time,
     pub rng: Random,
     pub excuses: Exemptions,
     /// The HTTP requests that wait for receipts.
@@ -114,6 +116,7 @@ impl Node {
             resumed_at: 0,
             started_at: 0,
             died_at: 0,
+            silent_since: 0,
             rng,
             excuses: Exemptions::default(),
             delayed_requests: Vec::new(),
@@ -210,6 +213,7 @@ impl World {
         self.stops.retain(node_index, is_stored);
         node.is_paused = false;
         node.died_at = self.now;
+        node.silent_since = node.could_call_at;
         node.deferred_events.clear();
         node.tickets.clear();
         node.delayed_requests.clear();

@@ -288,8 +288,8 @@ impl World {
             let known = self.log.registry.member(batch.member)?;
             let restarted = batch.sequence == 1 && known.incarnation < batch.incarnation;
             // The leader must have been running at that time.
-            let was_noticed = node.died_at + AWAY_TIMEOUT_MS < self.now
-                && self.nodes[leader_index].started_at < node.died_at;
+            let was_noticed = node.silent_since + AWAY_TIMEOUT_MS < self.now
+                && self.nodes[leader_index].started_at < node.silent_since;
             let began_at = self
                 .leader
                 .as_ref()?
@@ -298,7 +298,7 @@ impl World {
             let ends_outage = began_at + MAX_FAILOVER_TIME < self.leader_since
                 && self.now < self.leader_since + FIRST_BATCH_WINDOW;
             let dates = [
-                was_noticed.then_some(node.died_at),
+                was_noticed.then_some(node.silent_since),
                 ends_outage.then_some(began_at),
             ];
             let last_heard = dates.into_iter().flatten().min()?;
@@ -323,6 +323,9 @@ impl World {
         };
         self.record_missed_absences(leader.node_index, &entry.batches);
         trace!(self, "late:");
+        for batch in entry.batches.iter().filter(|batch| self.log.is_new(batch)) {
+            self.stops.record_late_batch(batch, self.now);
+        }
         self.append(&entry);
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use raftlookupd::nsqd::owner::PendingScope;
+use raftlookupd_storage::event::MemberBatch;
 use raftlookupd_storage::registry::values::MemberId;
 
 use super::actions::MEMBER_COUNT;
@@ -54,6 +55,12 @@ impl Stops {
             Some(last) if last.end >= period.start => last.end = last.end.max(period.end),
             _ => self.could_commit[node_index].push(period),
         }
+    }
+
+    /// A batch is a sign of life when it arrives, even if its sender has died since.
+    pub fn record_late_batch(&mut self, batch: &MemberBatch, now: Time) {
+        self.last_could_commit
+            .insert((batch.member, batch.incarnation), now);
     }
 
     fn could_commit_during(&self, node_index: usize, period: Range<Time>) -> bool {
