@@ -203,7 +203,7 @@ impl Explained {
             ]
         }));
         let footnote = if rows.iter().any(|[.., last_ping, _]| last_ping == "?") {
-            "?: unknown, because that member does not respond or is not in --endpoints\n"
+            "?: unknown, because that member no longer has the connection, does not respond or is not in --endpoints\n"
         } else {
             ""
         };
