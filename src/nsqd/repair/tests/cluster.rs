@@ -298,7 +298,8 @@ impl Cluster {
         is_recorded && !pending.omits(id) || pending.nsqds.contains_key(id)
     }
 
-    /// Whether any member's copy of the registry has the nsqd, also if that member is still loading it.
+    /// Whether any member's copy of the registry has the nsqd, also if that member is still loading it, or a batch in
+    /// flight is about to add the nsqd.
     pub(super) fn remembers(&self, id: &ProducerId) -> bool {
         let copies = self.nodes.iter().filter_map(|node| {
             node.member
@@ -306,8 +307,14 @@ impl Cluster {
                 .as_ref()
                 .or(node.loading.as_ref().map(|loading| &loading.db))
         });
-        copies
-            .chain([&self.log.registry])
-            .any(|db| db.lists_producer(id, self.query_context()))
+        let mut proposed = self
+            .nodes
+            .iter()
+            .flat_map(|node| &node.member.in_flight)
+            .flat_map(|it| &it.batch.events);
+        proposed.any(|event| matches!(event, Event::Attach { producer, .. } if producer == id))
+            || copies
+                .chain([&self.log.registry])
+                .any(|db| db.lists_producer(id, self.query_context()))
     }
 }
