@@ -105,6 +105,18 @@ pub(super) struct Responses {
 }
 
 impl Responses {
+    /// Waits for a session to open, and records that time as the response to IDENTIFY. A lookupd that is slow to accept
+    /// connections would otherwise seem to respond faster.
+    pub(super) async fn open(
+        &mut self,
+        opening: impl Future<Output = Result<Session>>,
+    ) -> Result<Session> {
+        let dialed_at = Instant::now();
+        let session = opening.await?;
+        self.latencies.push(dialed_at.elapsed());
+        Ok(session)
+    }
+
     /// Sends a command, and records its response.
     pub(super) async fn send(&mut self, session: &mut Session, line: &str) -> Result<()> {
         let sent_at = Instant::now();
@@ -133,12 +145,9 @@ pub(super) fn record_responses(
 
 /// Connects an nsqd and registers its names one by one, like nsqd.
 async fn connect_nsqd(address: SocketAddr, number: usize) -> Result<(Session, Responses)> {
-    let dialed_at = Instant::now();
-    let mut session =
-        Session::open_from(source_address(number), address, &host_name(number)).await?;
-    let mut responses = Responses::default();
-    // A lookupd that is slow to accept connections would otherwise seem to respond faster.
-    responses.latencies.push(dialed_at.elapsed());
+    let (mut responses, host) = (Responses::default(), host_name(number));
+    let opening = Session::open_from(source_address(number), address, &host);
+    let mut session = responses.open(opening).await?;
     for line in register_commands(REGISTRY_SIZE) {
         responses.send(&mut session, &line).await?;
     }

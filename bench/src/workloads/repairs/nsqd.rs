@@ -126,9 +126,9 @@ impl Nsqd {
         let mut responses = Responses::default();
         let mut sessions = Vec::new();
         for member in members {
-            let mut session =
-                Session::open_with_ports(member, "127.0.0.1", self.tcp_port, self.http_port)
-                    .await?;
+            let opening =
+                Session::open_with_ports(member, "127.0.0.1", self.tcp_port, self.http_port);
+            let mut session = responses.open(opening).await?;
             for line in self.initial_commands() {
                 responses.send(&mut session, &line).await?;
             }
