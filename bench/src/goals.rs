@@ -10,7 +10,7 @@ use Bound::{AtLeast, AtMost};
 use Statistic::{Max, Median, RatioTo, RatioToFiveMembers};
 
 /// The goals of a raftlookupd cluster with three members.
-const GOALS: [(&str, Statistic, Bound); 28] = [
+const GOALS: [(&str, Statistic, Bound); 31] = [
     ("register-64 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-512 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-1-leader p50 ms", RatioTo(Etcd), AtMost(0.5)),
@@ -42,8 +42,15 @@ const GOALS: [(&str, Statistic, Bound); 28] = [
         AtLeast(1.0),
     ),
     ("fleet-connect 10000 s", RatioTo(Nsqlookupd), AtMost(1.0)),
+    ("fleet-all-connect 1000 s", RatioTo(Nsqlookupd), AtMost(1.0)),
     (
-        "fleet-all-connect 10000 s",
+        "fleet-all-connect 1000 p99 ms",
+        RatioTo(Nsqlookupd),
+        AtMost(1.0),
+    ),
+    ("fleet-all-connect 5000 s", RatioTo(Nsqlookupd), AtMost(1.0)),
+    (
+        "fleet-all-connect 5000 p99 ms",
         RatioTo(Nsqlookupd),
         AtMost(1.0),
     ),
