@@ -1,7 +1,7 @@
 //! A hash map that also iterates in key order. PURE.
 //!
-//! A REGISTER looks up its topic and its producer about thirty times, summed over all members. In a B-tree, each search
-//! compares dozens of names, which are scattered in memory. Here only insertions and removals do that.
+//! A REGISTER looks up its topic, its producer and its session dozens of times, summed over all members. In a large B-tree,
+//! each search compares dozens of keys, which are scattered in memory. Here only insertions and removals do that.
 //!
 //! Clients choose the names, so the hashes are seeded at random. No result depends on them.
 
@@ -92,10 +92,11 @@ impl<K: Ord + Hash + Clone, V> SortedHashMap<K, V> {
         })
     }
 
-    /// Adds an entry, or replaces its value.
-    pub fn insert(&mut self, key: K, value: V) {
+    /// Adds an entry, or replaces its value. Returns the previous value.
+    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         self.sorted_keys.insert(key.clone());
-        self.shards[self.shard_of(&key)].insert(key, Box::new(value));
+        let previous = self.shards[self.shard_of(&key)].insert(key, Box::new(value));
+        previous.map(|value| *value)
     }
 
     /// Removes an entry, and returns its value.
@@ -119,12 +120,12 @@ impl<K: Ord + Hash + Clone, V> SortedHashMap<K, V> {
     }
 
     /// The values, in order of their keys.
-    pub fn values(&self) -> impl Iterator<Item = &V> {
+    pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
 
     /// The entries, in order.
-    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         self.range::<K, _>(..)
     }
 
@@ -132,7 +133,7 @@ impl<K: Ord + Hash + Clone, V> SortedHashMap<K, V> {
     pub fn range<Q: Ord + ?Sized, R: RangeBounds<Q>>(
         &self,
         keys: R,
-    ) -> impl Iterator<Item = (&K, &V)>
+    ) -> impl DoubleEndedIterator<Item = (&K, &V)>
     where
         K: Borrow<Q>,
     {
@@ -174,10 +175,10 @@ mod tests {
                     map.get_or_insert_with(key.clone(), || step),
                     tree.entry(key.clone()).or_insert(step)
                 ),
-                _ => {
-                    map.insert(key.clone(), step);
-                    tree.insert(key.clone(), step);
-                }
+                _ => assert_eq!(
+                    map.insert(key.clone(), step),
+                    tree.insert(key.clone(), step)
+                ),
             }
             assert!(map.keys().eq(tree.keys()));
             assert!(map.range(key.clone()..).eq(tree.range(key..)));
@@ -188,7 +189,7 @@ mod tests {
     fn entries_are_spread_over_shards_that_shrink_when_emptied() {
         let mut map = SortedHashMap::default();
         let names = || (0..100 * SHARD_COUNT).map(|number| format!("topic-{number}"));
-        names().for_each(|name| map.insert(name, ()));
+        names().for_each(|name| assert!(map.insert(name, ()).is_none()));
         assert!(map.shards.iter().all(|shard| shard.len() < 300));
         names().for_each(|name| assert!(map.remove(&name).is_some()));
         assert!(map.shards.iter().all(|shard| shard.capacity() < 8));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::values::HttpOrigin;
+use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use super::session::{Session, WithheldTopic};
 use super::{Now, SessionId};
@@ -11,7 +12,7 @@ use super::{Now, SessionId};
 /// The open sessions. They can be changed only through these methods.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    open: BTreeMap<SessionId, Session>,
+    open: SortedHashMap<SessionId, Session>,
     /// The sessions that have withheld topics.
     withholding: BTreeSet<SessionId>,
     /// The sessions that have overdue names.
@@ -128,11 +129,10 @@ impl Sessions {
 
     pub(super) fn take_all(&mut self) -> BTreeMap<SessionId, Session> {
         self.revision += 1;
-        self.undecided_bytes = 0;
-        self.withholding.clear();
-        self.overdue.clear();
-        self.by_origin.clear();
-        std::mem::take(&mut self.open)
+        let ids: Vec<SessionId> = self.open.keys().copied().collect();
+        ids.into_iter()
+            .filter_map(|id| Some((id, self.remove(&id)?)))
+            .collect()
     }
 
     /// Numbers a REGISTER. The numbers are in the order of arrival, over all sessions.

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::ProducerId;
+use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use super::producer::{ProposedChange, WaitCondition, Withdrawal};
 use super::{CommandReply, Effect, MonotonicTime, Now, Owner, SessionId, Ticket, Verdict};
@@ -29,7 +30,7 @@ pub(super) struct WaitingCommands {
     commands: BTreeMap<Ticket, WaitingCommand>,
     last_ticket: u64,
     /// Has an entry for each open session.
-    sessions: BTreeMap<SessionId, SessionWaits>,
+    sessions: SortedHashMap<SessionId, SessionWaits>,
     commit_latency: LatencyTracker,
     barrier_latency: LatencyTracker,
 }
@@ -71,7 +72,7 @@ impl WaitingCommands {
     /// Forgets all sessions and their commands.
     pub(super) fn clear(&mut self) {
         self.commands.clear();
-        self.sessions.clear();
+        self.sessions = SortedHashMap::default();
     }
 
     pub(super) fn record_commit(

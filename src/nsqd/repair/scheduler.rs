@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
+use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -94,7 +95,7 @@ pub(crate) struct PauseNote {
 }
 
 /// Identifies an nsqd by its session, which may have ended, or by a note of an earlier process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum NsqdKey {
     Restored(usize),
     Session(SessionId),
@@ -139,7 +140,7 @@ pub(super) enum VisitResult {
 /// The repairs that one member has yet to make.
 #[derive(Debug)]
 pub(super) struct Scheduler {
-    nsqds: BTreeMap<NsqdKey, Nsqd>,
+    nsqds: SortedHashMap<NsqdKey, Nsqd>,
     /// The nsqds without a session, the oldest first.
     disconnected: BTreeSet<NsqdKey>,
     /// The nsqds with pause notes.
@@ -161,7 +162,7 @@ pub(super) struct Scheduler {
 impl Scheduler {
     pub(super) fn new(max_visits: usize, seed: u64) -> Scheduler {
         Scheduler {
-            nsqds: BTreeMap::new(),
+            nsqds: SortedHashMap::default(),
             disconnected: BTreeSet::new(),
             paused: BTreeSet::new(),
             pause_revision: 0,

@@ -66,7 +66,6 @@ mod revisions;
 mod topic;
 mod topics;
 
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -108,10 +107,10 @@ use topics::DeletedChannels;
 #[derive(Debug, Default)]
 pub struct RegistrationDb {
     members: BTreeMap<MemberId, Member>,
-    producers: BTreeMap<ProducerNumber, Producer>,
+    producers: SortedHashMap<ProducerNumber, Producer>,
     producers_by_id: SortedHashMap<ProducerId, ProducerNumber>,
     producer_numbers: NumberPool,
-    attachments: BTreeMap<AttachmentNumber, Attachment>,
+    attachments: SortedHashMap<AttachmentNumber, Attachment>,
     attachment_numbers: NumberPool,
     /// The live attachments, by the origin of their nsqds.
     by_origin: BTreeSet<(HttpOrigin, AttachmentNumber)>,
@@ -270,26 +269,18 @@ impl EventContext<'_> {
     }
 }
 
-/// Returns the value of a key that must exist.
-fn expect_entry<'a, K, Q, V>(map: &'a BTreeMap<K, V>, key: &Q, what: &str) -> Result<&'a V>
-where
-    K: Borrow<Q> + Ord,
-    Q: Ord + Debug + ?Sized,
-{
-    expect_found(map.get(key), key, what)
+/// Returns the producer or attachment with a number that must be in use.
+fn expect_entry<'a, V>(map: &'a SortedHashMap<u32, V>, number: &u32, what: &str) -> Result<&'a V> {
+    expect_found(map.get(number), number, what)
 }
 
 /// The mutable variant of [`expect_entry`].
-fn expect_entry_mut<'a, K, Q, V>(
-    map: &'a mut BTreeMap<K, V>,
-    key: &Q,
+fn expect_entry_mut<'a, V>(
+    map: &'a mut SortedHashMap<u32, V>,
+    number: &u32,
     what: &str,
-) -> Result<&'a mut V>
-where
-    K: Borrow<Q> + Ord,
-    Q: Ord + Debug + ?Sized,
-{
-    expect_found(map.get_mut(key), key, what)
+) -> Result<&'a mut V> {
+    expect_found(map.get_mut(number), number, what)
 }
 
 /// Turns a missing entry, for a key that must exist, into an error about a violated invariant.

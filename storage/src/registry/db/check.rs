@@ -64,7 +64,7 @@ impl RegistrationDb {
             &self.producers_by_id.iter().collect(),
             &numbers,
         )?;
-        for (number, producer) in &self.producers {
+        for (number, producer) in self.producers.iter() {
             let is_own = |attachment: &&Attachment| attachment.row.producer == *number;
             let all = self.attachments.values().filter(is_own).count();
             let counted = producer.attachments.len();
@@ -95,7 +95,7 @@ impl RegistrationDb {
     fn check_attachments(&self) -> Result<()> {
         let mut leaving = BTreeSet::new();
         let mut of_members: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for (number, attachment) in &self.attachments {
+        for (number, attachment) in self.attachments.iter() {
             let row = &attachment.row;
             if row.is_leaving {
                 leaving.insert(*number);
@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn a_violated_invariant_is_a_one_line_error() {
         let mut fixture = registry();
-        fixture.db.attachments.clear();
+        fixture.db.attachments = crate::sorted_hash_map::SortedHashMap::default();
         let proposal = fixture.next_batch(1, vec![detach("h1", 0)]);
         let error = fixture.db.apply(&proposal).unwrap_err().to_string();
         let what = "invariant violated: attachment 0 is indexed but missing";

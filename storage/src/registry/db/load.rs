@@ -181,7 +181,7 @@ impl RegistrationDb {
         }
         self.producer_numbers = NumberPool::with_allocated(self.producers.keys().copied());
         self.attachment_numbers = NumberPool::with_allocated(self.attachments.keys().copied());
-        for (number, attachment) in &self.attachments {
+        for (number, attachment) in self.attachments.iter() {
             let row = &attachment.row;
             let producer = self
                 .producers

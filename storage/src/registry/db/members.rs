@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::RegistrationDb;
 use crate::error::Result;
 use crate::registry::db::change_set::ChangeSet;
-use crate::registry::db::expect_entry_mut;
+use crate::registry::db::expect_found;
 use crate::registry::event::{BatchResult, MemberBatch, Refusal};
 use crate::registry::history::Action;
 use crate::registry::rows::{AttachmentNumber, IncarnationStart, MemberRow, Row};
@@ -202,7 +202,7 @@ impl RegistrationDb {
 
     /// Drops the starts that no attachment refers to, and one more if there are still too many.
     fn prune_starts(&mut self, id: MemberId, change_set: &mut ChangeSet) -> Result<()> {
-        let member = expect_entry_mut(&mut self.members, &id, "member")?;
+        let member = expect_found(self.members.get_mut(&id), &id, "member")?;
         let mut from = 0;
         let mut obsolete = Vec::new();
         for incarnation in member.starts.keys() {
