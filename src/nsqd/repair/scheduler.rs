@@ -102,6 +102,8 @@ pub(super) enum NsqdKey {
 }
 
 impl NsqdKey {
+    const MIN: NsqdKey = NsqdKey::Restored(0);
+
     pub(super) fn session(self) -> Option<SessionId> {
         match self {
             NsqdKey::Restored(_) => None,
@@ -141,6 +143,10 @@ pub(super) enum VisitResult {
 #[derive(Debug)]
 pub(super) struct Scheduler {
     nsqds: SortedHashMap<NsqdKey, Nsqd>,
+    /// A producer has several keys if it has several sessions, or pause notes from an earlier one.
+    by_producer: BTreeSet<(ProducerId, NsqdKey)>,
+    /// The connected nsqds that have gaps.
+    with_gaps: BTreeSet<NsqdKey>,
     /// The nsqds without a session, the oldest first.
     disconnected: BTreeSet<NsqdKey>,
     /// The nsqds with pause notes.
@@ -163,6 +169,8 @@ impl Scheduler {
     pub(super) fn new(max_visits: usize, seed: u64) -> Scheduler {
         Scheduler {
             nsqds: SortedHashMap::default(),
+            by_producer: BTreeSet::new(),
+            with_gaps: BTreeSet::new(),
             disconnected: BTreeSet::new(),
             paused: BTreeSet::new(),
             pause_revision: 0,
@@ -180,12 +188,10 @@ impl Scheduler {
     pub(super) fn open(&mut self, now: Time, session: SessionId, target: Target) {
         let nsqd = Nsqd::new(now, true, target);
         // The nsqd is back, and may still have a topic that is paused.
-        for key in self.disconnected.clone() {
-            self.change(key, |earlier| {
-                if earlier.id == nsqd.id {
-                    earlier.retry_at(now);
-                }
-            });
+        for key in self.keys_of(&nsqd.id) {
+            if self.disconnected.contains(&key) {
+                self.change(key, |earlier| earlier.retry_at(now));
+            }
         }
         self.insert(NsqdKey::Session(session), nsqd);
     }
@@ -249,13 +255,11 @@ impl Scheduler {
 
     /// Replaces the gaps with those that the registry shows now.
     pub(super) fn set_gaps(&mut self, now: Time, found: &FoundGaps) {
-        let affected: Vec<NsqdKey> = self
-            .nsqds
-            .iter()
-            .filter(|(_, nsqd)| {
-                nsqd.is_connected() && (nsqd.has_gaps() || found.contains_key(&nsqd.id))
-            })
-            .map(|(key, _)| *key)
+        let affected: BTreeSet<NsqdKey> = found
+            .keys()
+            .flat_map(|id| self.keys_of(id))
+            .filter(|key| self.nsqds.get(key).is_some_and(Nsqd::is_connected))
+            .chain(self.with_gaps.iter().copied())
             .collect();
         for key in affected {
             self.change(key, |nsqd| nsqd.set_gaps(now, found.get(&nsqd.id)));
@@ -324,9 +328,10 @@ impl Scheduler {
             return nsqd.target.clone();
         }
         let newest = self
-            .nsqds
-            .values()
-            .rfind(|other| other.is_connected() && other.id == nsqd.id);
+            .keys_of(&nsqd.id)
+            .iter()
+            .filter_map(|key| self.nsqds.get(key))
+            .rfind(|other| other.is_connected());
         newest.unwrap_or(nsqd).target.clone()
     }
 
@@ -448,8 +453,18 @@ impl Scheduler {
         }
     }
 
+    /// The keys of a producer, the oldest first.
+    fn keys_of(&self, id: &ProducerId) -> Vec<NsqdKey> {
+        self.by_producer
+            .range((id.clone(), NsqdKey::MIN)..)
+            .take_while(|(other, _)| other == id)
+            .map(|(_, key)| *key)
+            .collect()
+    }
+
     fn insert(&mut self, key: NsqdKey, nsqd: Nsqd) {
         self.pause_revision += u64::from(nsqd.pause_count() > 0);
+        self.by_producer.insert((nsqd.id.clone(), key));
         self.nsqds.insert(key, nsqd);
         self.change(key, |nsqd| nsqd.reschedule());
     }
@@ -465,6 +480,7 @@ impl Scheduler {
         self.pause_revision += u64::from(nsqd.pause_count() != old_pauses);
         set_member(&mut self.paused, key, nsqd.pause_count() > 0);
         let is_connected = nsqd.is_connected();
+        set_member(&mut self.with_gaps, key, is_connected && nsqd.has_gaps());
         let schedule = nsqd.schedule();
         // A visit in progress may still pause a topic.
         if self.visits.contains_key(&key) {
@@ -494,9 +510,14 @@ impl Scheduler {
 
     /// Forgets an nsqd that has no session, and is not being visited.
     fn remove(&mut self, key: NsqdKey) {
-        if let Some((priority, at)) = self.nsqds.remove(&key).and_then(|nsqd| nsqd.schedule()) {
+        let Some(nsqd) = self.nsqds.remove(&key) else {
+            return;
+        };
+        if let Some((priority, at)) = nsqd.schedule() {
             self.queue(priority).remove(&(at, key));
         }
+        self.by_producer.remove(&(nsqd.id, key));
+        debug_assert_eq!(self.by_producer.len(), self.nsqds.len());
         self.disconnected.remove(&key);
         self.pause_revision += u64::from(self.paused.remove(&key));
     }
