@@ -228,7 +228,7 @@ impl Owner {
         self.abandon_receipts();
         self.batches.abandon_in_flight(now.monotonic);
         if replaced {
-            self.producers = SortedHashMap::default();
+            self.producers.clear();
             self.dequeue_forgotten();
             self.waiting.clear();
             let sessions = self.sessions.take_all();

@@ -18,7 +18,8 @@ use foldhash::quality::RandomState;
 /// a map of a million entries.
 const SHARD_COUNT: usize = 64;
 
-/// A map with the speed of a hash table and the order of a tree. It holds each key twice.
+/// A map with the speed of a hash table and the order of a tree. It holds each key twice, and iteration costs a hash
+/// lookup for each entry.
 pub struct SortedHashMap<K, V> {
     sorted_keys: BTreeSet<K>,
     /// The values are boxed, because up to half of a table is unused.
@@ -114,18 +115,23 @@ impl<K: Ord + Hash + Clone, V> SortedHashMap<K, V> {
         Some(*value)
     }
 
+    /// Removes all entries.
+    pub fn clear(&mut self) {
+        *self = Self::default();
+    }
+
     /// The keys, in order.
     pub fn keys(&self) -> impl ExactSizeIterator<Item = &K> {
         self.sorted_keys.iter()
     }
 
     /// The values, in order of their keys.
-    pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> {
+    pub fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
 
     /// The entries, in order.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.range::<K, _>(..)
     }
 
@@ -133,7 +139,7 @@ impl<K: Ord + Hash + Clone, V> SortedHashMap<K, V> {
     pub fn range<Q: Ord + ?Sized, R: RangeBounds<Q>>(
         &self,
         keys: R,
-    ) -> impl DoubleEndedIterator<Item = (&K, &V)>
+    ) -> impl Iterator<Item = (&K, &V)>
     where
         K: Borrow<Q>,
     {

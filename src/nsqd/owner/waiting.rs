@@ -72,7 +72,7 @@ impl WaitingCommands {
     /// Forgets all sessions and their commands.
     pub(super) fn clear(&mut self) {
         self.commands.clear();
-        self.sessions = SortedHashMap::default();
+        self.sessions.clear();
     }
 
     pub(super) fn record_commit(

@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn a_violated_invariant_is_a_one_line_error() {
         let mut fixture = registry();
-        fixture.db.attachments = crate::sorted_hash_map::SortedHashMap::default();
+        fixture.db.attachments.clear();
         let proposal = fixture.next_batch(1, vec![detach("h1", 0)]);
         let error = fixture.db.apply(&proposal).unwrap_err().to_string();
         let what = "invariant violated: attachment 0 is indexed but missing";
