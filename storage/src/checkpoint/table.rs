@@ -235,8 +235,9 @@ fn read_block(rows: &Table, number: u64) -> Result<Vec<u8>> {
 const MIN_CHANGES_PER_WRITE: usize = 4 * 1024;
 
 /// A topic is always rewritten as a whole. To bound write amplification, a write is postponed until it rewrites at most
-/// this many rows per change.
-const MAX_REWRITTEN_ROWS_PER_CHANGE: usize = 8;
+/// this many rows per change. A larger number slows down a fleet that connects, because all its nsqds change the same
+/// topics. A smaller one makes the replay after a crash longer, up to [`MAX_CHANGES_PER_WRITE`].
+const MAX_REWRITTEN_ROWS_PER_CHANGE: usize = 3;
 
 /// The maximum number of changes that are collected, however large the topics are.
 const MAX_CHANGES_PER_WRITE: usize = 256 * 1024;
@@ -329,8 +330,9 @@ mod tests {
             channel: format!("channel-{number}"),
         };
         let mut db = RegistrationDb::new();
-        apply(&mut db, (0..80_000).map(create));
-        let due = apply_until_due(&mut db, (80_000..100_000).map(create)).change_count;
+        let rows = 2 * MIN_CHANGES_PER_WRITE * MAX_REWRITTEN_ROWS_PER_CHANGE;
+        apply(&mut db, (0..rows).map(create));
+        let due = apply_until_due(&mut db, (rows..2 * rows).map(create)).change_count;
         assert!(due > 2 * MIN_CHANGES_PER_WRITE, "{due}");
     }
 }
