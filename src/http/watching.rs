@@ -316,6 +316,8 @@ impl EventStream {
 impl StreamState {
     /// Waits for the next event or comment.
     async fn next_step(mut self) -> StreamStep {
+        // A change that leaves the response as it is sends nothing, so it must not postpone the comment.
+        let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
         loop {
             if self.needs_read {
                 // A client that has only closed its sending side still gets the first event.
@@ -335,7 +337,6 @@ impl StreamState {
                     return Some((encode_event(response), self));
                 }
             }
-            let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
             match self.watcher.wait(&self.app_state, deadline).await.ok()? {
                 // The stream passed its barrier at the start, and the registry may have diverged since.
                 WakeReason::Changed if !self.watcher.base_read.is_current(Duration::MAX) => {

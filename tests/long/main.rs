@@ -48,6 +48,7 @@ mod http {
     #[cfg(feature = "profiles")]
     mod profiles;
     mod ui;
+    mod watch;
 }
 
 mod nsqd {
