@@ -34,9 +34,12 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static ALLOCATOR_OPTIONS: &[u8; 75] =
     b"prof:true,prof_active:true,lg_prof_sample:19,dirty_decay_ms:1000,narenas:1\0";
 
-/// How many ready sockets the runtime takes from the kernel at once. It does so after every 61 tasks, so with tokio's default
-/// of 1,024, a fleet that connects overflows the workers' queues. The overflow is served only rarely, so that some nsqds wait
-/// many times as long as others. With fewer sockets than tasks, the backlog stays in the kernel, which keeps it in order.
+/// A busy worker asks the kernel for ready sockets after this many tasks. It is tokio's default.
+const EVENT_INTERVAL: u32 = 61;
+
+/// How many ready sockets a worker takes at once. With tokio's default of 1,024, a fleet that connects overflows the workers'
+/// queues. The overflow is served only rarely, so that some nsqds wait many times as long as others. With a number below
+/// [`EVENT_INTERVAL`], the backlog stays in the kernel, which keeps it in order.
 const MAX_IO_EVENTS_PER_TICK: usize = 32;
 
 fn main() -> ExitCode {
@@ -148,6 +151,7 @@ fn block_on<T, E: From<Error>>(
 ) -> std::result::Result<T, E> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
+        .event_interval(EVENT_INTERVAL)
         .max_io_events_per_tick(MAX_IO_EVENTS_PER_TICK)
         .enable_all()
         .build()
