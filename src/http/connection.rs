@@ -170,7 +170,8 @@ where
         polled
     });
     let grace_period = tokio::select! {
-        // First, so that a request that has just arrived is not taken for idleness.
+        // First, so that a request that has just arrived is not taken for idleness. One that tokio has not seen yet is lost,
+        // as with any server that closes an idle connection. Clients repeat a GET then.
         biased;
         ended = served => return Some(ended),
         () = stop.cancelled() => SHUTDOWN_GRACE_PERIOD,

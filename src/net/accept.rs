@@ -397,7 +397,7 @@ impl LimiterState {
         false
     }
 
-    /// Tells a connection that it has to make room. That of an idle one is routine, and neither counted nor logged.
+    /// Tells a connection that it has to make room. Closing an idle connection is routine, and neither counted nor logged.
     fn signal_eviction(&self, decision: &AdmitDecision<Arc<Notify>>) {
         if let AdmitDecision::Evict(evicted, _) | AdmitDecision::CloseIdle(evicted) = decision {
             evicted.notify_one();

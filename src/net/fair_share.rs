@@ -48,7 +48,7 @@ pub(super) enum AdmitDecision<T> {
     CloseIdle(T),
     /// The connection has to wait for an evicted connection, which is about to end.
     WaitForEviction,
-    /// No connection may be evicted for this one, so it has to wait.
+    /// No connection may be evicted for this one, so it has to wait, or is refused at the HTTP port.
     Full,
     /// The client is at its own limit, or no other client has enough connections to give one up.
     Refused(ClientUsage),

@@ -35,7 +35,8 @@ impl<'a> Activity<'a> {
 
     /// Call this whenever hyper has polled the connection. It has then written all that it has, unless the write stalls.
     pub(super) fn report_if_idle(&self) {
-        if Arc::strong_count(&self.requests) == 1 && self.stall.since.lock().is_none() {
+        let has_request_in_progress = Arc::strong_count(&self.requests) > 1;
+        if !has_request_in_progress && self.stall.since.lock().is_none() {
             self.permit.mark_idle();
         }
     }
