@@ -1,4 +1,4 @@
-# A demo with three members, an nsqd and nsqadmin. "Docker Compose" in docs/other-installations.md shows how to use it.
+# A demo with three members, an nsqd and nsqadmin. "Docker Compose" in docs/quick-start.md shows how to use it.
 #
 # Nothing here requires authentication, so all ports are published on 127.0.0.1 only. Port 4160 is not published: an nsqd
 # on the host could not resolve the members' names to fetch the channels of a new topic.

@@ -21,7 +21,7 @@ use crate::text::durations::format_duration;
 
 /// Shows what the data paths of stopped members hold, and makes a new cluster from one of them
 ///
-/// For a cluster that has lost more than half of its members for good. Give all data paths that are
+/// For a cluster that has lost at least half of its voters for good. Give all data paths that are
 /// left; the command names the one with the newest log. Run it again with only that one and
 /// --force-new-cluster, and start that member. Announce each of the others with raftlookupd cluster
 /// add, and start it with an empty data path. What was acknowledged but is on none of the data paths

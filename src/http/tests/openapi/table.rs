@@ -334,7 +334,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "GET /events" (ONE_TOPIC, PRODUCER, SINCE, LIMIT, DISTINCT, CONSISTENCY) json::<History>() => []
             "Returns the event history: what changed, when, and who caused it."
             "GET /gaps" (GAP_TOPIC, GAP_CHANNEL, GAP_PRODUCER, CONSISTENCY) json::<ChannelGaps>() => [Busy, ResponseTooLarge]
-            "Lists the declared channels that connected nsqds of their topic have not registered."
+            "Lists the declared channels that an nsqd lacks, although it has their topic."
             "GET /idle" (DRY_RUN, CONSISTENCY) json::<IdleNames>() => []
             "Lists the topics and channels that have no nsqd, and when they expire."
             "GET /pinned" (SET, CONSISTENCY) json::<PinnedNames>() => [Busy, ResponseTooLarge]
