@@ -27,6 +27,7 @@
 pub(crate) mod contact;
 pub(crate) mod guard;
 pub(crate) mod leader;
+pub(crate) mod leaderships;
 pub(crate) mod presence;
 pub(crate) mod quorum;
 pub(crate) mod successor;

@@ -29,6 +29,9 @@ pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between a follower's keep-alives, and between the leader's checks for absent members.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A new leader needs up to this long to record a silent member as away.
+pub(crate) const ABSENCE_DETECTION_TIME: Duration = Duration::from_secs(5);
+
 /// Interval between requests for each member's report.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -46,6 +49,10 @@ pub const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(2_500);
 assert_shorter!(
     KEEP_ALIVE_INTERVAL + RPC_TIMEOUT < PEER_SILENCE_TIMEOUT,
     "a follower would seem silent between two keep-alives"
+);
+assert_shorter!(
+    KEEP_ALIVE_INTERVAL + PEER_SILENCE_TIMEOUT < ABSENCE_DETECTION_TIME,
+    "a new leader grants every member the full timeout, which begins with its first check"
 );
 assert_shorter!(
     REPORT_INTERVAL + RPC_TIMEOUT < PEER_SILENCE_TIMEOUT,

@@ -374,12 +374,12 @@ mod tests {
     fn only_a_leader_with_a_quorum_is_shown_to_operators() {
         let mut led = view(&[&[1, 2, 3]], Some(2));
         assert_eq!(led.confirmed_leader(), None);
-        led.contacts().record_leader_contact();
+        led.contacts().record_leader_contact(0);
         assert_eq!(led.confirmed_leader(), Some(2));
         led.leader_loss_timeout = Duration::ZERO;
         assert_eq!(led.confirmed_leader(), None, "it was heard too long ago");
         let leads = view(&[&[1, 2, 3]], Some(1));
-        leads.contacts().record_leader_contact();
+        leads.contacts().record_leader_contact(0);
         assert_eq!(leads.confirmed_leader(), None);
         leads.contacts().record_ack(3, Instant::now());
         assert_eq!(leads.confirmed_leader(), Some(1));

@@ -50,6 +50,7 @@ pub(crate) struct RegistryState {
     batches: Mutex<BatchTracker>,
     diverged: AtomicBool,
     term_start: Mutex<Option<TermStart>>,
+    recorded_time_at_load: Mutex<Option<UnixMillis>>,
 }
 
 impl RegistryState {
@@ -65,7 +66,19 @@ impl RegistryState {
             batches: Mutex::default(),
             diverged: AtomicBool::new(false),
             term_start: Mutex::default(),
+            recorded_time_at_load: Mutex::default(),
         }
+    }
+
+    /// Records that this process has replayed its own log, and has received nothing yet.
+    pub(crate) fn record_load(&self, now: UnixMillis) {
+        let recorded = self.read(RegistrationDb::last_recorded_time);
+        *self.recorded_time_at_load.lock() = Some(recorded.unwrap_or(now));
+    }
+
+    /// The latest time in the registry that this process has loaded, or the time of loading if it had none.
+    pub(crate) fn recorded_time_at_load(&self) -> Option<UnixMillis> {
+        *self.recorded_time_at_load.lock()
     }
 
     /// Records that the first entry of a term is being applied.
@@ -76,6 +89,13 @@ impl RegistryState {
             applied_at: Instant::now(),
             last_recorded_time,
         });
+    }
+
+    /// Waits until an entry of this term or a later one is applied, or the state machine has stopped.
+    pub(crate) async fn wait_for_term(&self, term: u64) {
+        let has_begun =
+            |point: &AppliedPoint| point.log_id.is_some_and(|id| id.leader_id.term >= term);
+        let _ = self.applied.clone().wait_for(has_begun).await;
     }
 
     /// The start of this term; `None` unless it is the last one that was applied here.

@@ -14,6 +14,25 @@ use crate::timing::PEER_SILENCE_TIMEOUT;
 /// A disk that needs longer than this for an entry counts as hanging.
 const MAX_STORE_TIME: Duration = Duration::from_secs(10);
 
+/// What a leader knows about the time before its term.
+#[derive(Debug, Clone, Copy)]
+pub struct PreviousLeader {
+    /// When the previous leader was last known to lead.
+    pub last_contact: Instant,
+    /// When a leader last had the chance to record absences. That is earlier if the previous one has led only briefly.
+    pub absences_checked_at: Instant,
+}
+
+impl PreviousLeader {
+    /// A leader that had led for long enough to record absences, and was last known to lead at this time.
+    pub fn established_until(at: Instant) -> Self {
+        PreviousLeader {
+            last_contact: at,
+            absences_checked_at: at,
+        }
+    }
+}
+
 /// What a member has recently shown of its ability to commit. Only a leader sees batches and stored entries.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SignsOfLife {
@@ -39,14 +58,15 @@ impl SignsOfLife {
         self.last_stored = Some(now);
     }
 
-    /// The member's last sign of life; `None` if there is no evidence. `previous_leader_contact` is when the previous
-    /// leader was last known to lead, and `elected_at` when this one began to.
+    /// The member's last sign of life; `None` if there is no evidence. `elected_at` is when this leader's term began.
     pub(crate) fn latest(
         &self,
         now: Instant,
-        previous_leader_contact: Option<Instant>,
+        previous_leader: Option<PreviousLeader>,
         elected_at: Option<Instant>,
     ) -> Option<Instant> {
+        let previous_leader_contact = previous_leader.map(|previous| previous.last_contact);
+        let checked_at = previous_leader.map(|previous| previous.absences_checked_at);
         // A slow disk gets as long for the next entries as it needed for the last ones. Otherwise, the entries that
         // record its absence and its return would make it go away again and again.
         let stored = self.last_stored.map(|at| at + self.store_time);
@@ -63,14 +83,13 @@ impl SignsOfLife {
             stored.max(previous_leader_contact.and_then(|at| at.checked_sub(unnoticed_hang)));
         // All members call each other. But if only the link to this member was broken, the previous leader had a later
         // call, or it would have recorded an absence.
-        let unnoticed = previous_leader_contact.and_then(|at| at.checked_sub(PEER_SILENCE_TIMEOUT));
+        let unnoticed = checked_at.and_then(|at| at.checked_sub(PEER_SILENCE_TIMEOUT));
         let mut called = self.last_request.map(|at| unnoticed.unwrap_or(at).max(at));
         if called < elected_at {
             // While there was no leader, a call could report nothing.
             called = called.min(previous_leader_contact.or(called));
         }
-        self.last_batch
-            .max(stored.min(called.or(previous_leader_contact)))
+        self.last_batch.max(stored.min(called.or(checked_at)))
     }
 }
 
@@ -91,7 +110,8 @@ mod tests {
                 "batch" => signs.last_batch = Some(at),
                 "store" => signs.record_stored(at),
                 "up-to-date" => signs.record_up_to_date(at),
-                "previous-leader" => previous_leader = Some(at),
+                "previous-leader" => previous_leader = Some(PreviousLeader::established_until(at)),
+                "brief-leader" => previous_leader.as_mut().unwrap().last_contact = at,
                 "elected" => elected_at = Some(at),
                 "now" => {}
                 other => panic!("{other} is no event"),
@@ -139,6 +159,9 @@ mod tests {
             ("previous-leader@20 call@30 elected@35 up-to-date@39", 20),
             ("previous-leader@20 elected@25 call@30 up-to-date@39", 30),
             ("call@1 previous-leader@20", 17),
+            ("previous-leader@20 brief-leader@50", 20),
+            ("call@19 previous-leader@20 brief-leader@50", 19),
+            ("previous-leader@20 call@49 brief-leader@50 now@54", 49),
             ("previous-leader@20 up-to-date@30 call@30", 30),
         ] {
             assert_eq!(latest(events), Some(expected), "{events}");

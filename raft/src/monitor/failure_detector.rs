@@ -11,7 +11,7 @@ use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tokio::time::Instant;
 
-use crate::fitness::presence::SignsOfLife;
+use crate::fitness::presence::{PreviousLeader, SignsOfLife};
 use crate::read::clock::millis;
 use crate::timing::{PEER_SILENCE_TIMEOUT, SUSPENSION_THRESHOLD};
 
@@ -25,8 +25,8 @@ pub struct Observation {
     pub now: Instant,
     /// The same time on the cluster's clock.
     pub cluster_time: UnixMillis,
-    /// When the previous leader was last known to lead. It would have recorded any earlier absence.
-    pub previous_leader_contact: Option<Instant>,
+    /// What is known about the previous leader.
+    pub previous_leader: Option<PreviousLeader>,
     /// When the term of this leader began.
     pub elected_at: Option<Instant>,
     /// The other members.
@@ -70,11 +70,7 @@ impl FailureDetector {
                 continue;
             }
             let last_sign = signs
-                .latest(
-                    now,
-                    observation.previous_leader_contact,
-                    observation.elected_at,
-                )
+                .latest(now, observation.previous_leader, observation.elected_at)
                 .unwrap_or(leadership.since);
             let is_silent =
                 now.duration_since(last_sign.max(leadership.since)) > PEER_SILENCE_TIMEOUT;
@@ -148,7 +144,8 @@ mod tests {
             let observation = Observation {
                 now: self.at(millis),
                 cluster_time: millis,
-                previous_leader_contact: previous_leader_contact.map(|millis| self.at(millis)),
+                previous_leader: previous_leader_contact
+                    .map(|millis| PreviousLeader::established_until(self.at(millis))),
                 elected_at: None,
                 members: [(1, self.signs)].into(),
             };

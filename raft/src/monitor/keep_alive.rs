@@ -22,7 +22,7 @@ use crate::peer::client::PeerClient;
 use crate::peer::message::KeepAliveRequest;
 use crate::read::clock::{ClusterClock, millis};
 use crate::timing::{KEEP_ALIVE_INTERVAL, PEER_SILENCE_TIMEOUT, RPC_TIMEOUT};
-use crate::write::outages::previous_leader_contact;
+use crate::write::outages::previous_leader;
 use crate::write::proposer::Proposer;
 
 /// Interval between checks while no leader is known. The response to the first keep-alive carries the
@@ -130,7 +130,7 @@ impl KeepAliveTask {
         let observation = Observation {
             now: Instant::now(),
             cluster_time,
-            previous_leader_contact: previous_leader_contact(&self.view, &self.state, cluster_time),
+            previous_leader: previous_leader(&self.view, &self.state, cluster_time),
             elected_at: self
                 .state
                 .term_start(self.view.term())
@@ -495,7 +495,7 @@ mod tests {
                 fixture.status.lock().quorum_age = Duration::from_secs(age);
                 advance_seconds(1).await;
                 assert_eq!(contact.up_to_date_at(), Some(lost_at));
-                fixture.view.contacts().record_leader_contact();
+                fixture.view.contacts().record_leader_contact(0);
                 assert_eq!(
                     contact.leader_with_quorum(&fixture.view).is_some(),
                     age <= 3

@@ -15,6 +15,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use crate::fitness::contact::{ContactSnapshot, LastContact};
+use crate::fitness::leaderships::{Leadership, Leaderships};
 use crate::fitness::quorum::{BrokenLink, TOO_DISTANT, spare};
 use crate::peer::links::{DialHistory, Distance};
 use crate::peer::message::LinkReport;
@@ -32,6 +33,9 @@ pub(crate) struct Contact {
     pub(crate) last: LastContact,
     /// The last period longer than [`PEER_SILENCE_TIMEOUT`] in which the peer sent no request.
     pub(crate) last_silence: Option<Range<Instant>>,
+    boot_id: Option<u64>,
+    /// Whether this process has also been in contact with an earlier process of the peer.
+    pub(crate) has_restarted: bool,
     /// Whether an AppendEntries call to the peer has failed since its last acknowledgement.
     missed_append: bool,
     /// The number of failed calls since its last response.
@@ -69,6 +73,8 @@ impl Default for Contact {
         Contact {
             last: LastContact::default(),
             last_silence: None,
+            boot_id: None,
+            has_restarted: false,
             missed_append: false,
             consecutive_failures: 0,
             total_failures: 0,
@@ -93,8 +99,7 @@ struct ContactTable {
     peers: BTreeMap<MemberId, Contact>,
     /// When this member last accepted a message from a leader, whichever peer that was.
     last_leader_contact: Option<Instant>,
-    /// For the last two terms in which this member has led, when a quorum last acknowledged it.
-    led_until: BTreeMap<u64, Instant>,
+    leaderships: Leaderships,
     /// The member to which a leader has last announced a transfer, and when.
     last_transfer: Option<(MemberId, Instant)>,
 }
@@ -103,6 +108,14 @@ impl Contacts {
     /// Updates the contact with a peer. Every call and request takes the lock, so `change` must be short.
     pub(super) fn update<T>(&self, peer: MemberId, change: impl FnOnce(&mut Contact) -> T) -> T {
         change(self.table().peers.entry(peer).or_default())
+    }
+
+    /// Records which process of a peer this member is in contact with.
+    pub(crate) fn record_process(&self, peer: MemberId, boot_id: u64) {
+        self.update(peer, |contact| {
+            let previous = contact.boot_id.replace(boot_id);
+            contact.has_restarted |= previous.is_some_and(|previous| previous != boot_id);
+        });
     }
 
     /// Records that a peer has just sent a request.
@@ -244,9 +257,11 @@ impl Contacts {
         table.peers.iter().filter_map(recent).collect()
     }
 
-    /// Records that this member has just accepted a message from the leader.
-    pub(crate) fn record_leader_contact(&self) {
-        self.table().last_leader_contact = Some(Instant::now());
+    /// Records that this member has just accepted a message from the leader of this term.
+    pub(crate) fn record_leader_contact(&self, term: u64) {
+        let (mut table, now) = (self.table(), Instant::now());
+        table.last_leader_contact = Some(now);
+        table.leaderships.record(term, now);
     }
 
     /// When this member last accepted a message from the leader.
@@ -256,18 +271,12 @@ impl Contacts {
 
     /// Records that this member led with a quorum at this time.
     pub(crate) fn record_leadership(&self, term: u64, at: Instant) {
-        let led_until = &mut self.table().led_until;
-        led_until.insert(term, at);
-        if led_until.len() > 2 {
-            led_until.pop_first();
-        }
+        self.table().leaderships.record(term, at);
     }
 
-    /// When the leader before this member's own term was last known to lead. That may have been this member too.
-    pub(crate) fn previous_leader_contact(&self, own_term: u64) -> Option<Instant> {
-        let table = self.table();
-        let own = table.led_until.range(..own_term).next_back();
-        table.last_leader_contact.max(own.map(|(_, at)| *at))
+    /// The last leadership before this member's own term. That may have been this member's too.
+    pub(crate) fn previous_leadership(&self, own_term: u64) -> Option<Leadership> {
+        self.table().leaderships.before(own_term)
     }
 
     /// Records that the leader, which may be this member, has announced a transfer to this member or peer.

@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use raftlookupd_storage::event::{Event, MemberBatch};
 use raftlookupd_storage::registry::values::UnixMillis;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
+use crate::fitness::presence::PreviousLeader;
 use crate::read::clock::millis;
+use crate::timing::MAX_SUBMIT_TIMEOUT;
 use crate::write::proposer::Proposer;
 
 /// How long after an outage the first batch of a restarted member may arrive.
@@ -26,18 +28,28 @@ const MAX_FAILOVER_TIME: Duration = Duration::from_secs(1);
 /// for clock differences, so that a disconnect from before the outage counts as older than the members' signs of life.
 const LAST_RECORD_MARGIN_MS: UnixMillis = 1_000;
 
-/// When the previous leader was last known to lead. `cluster_time` is the current time.
-pub(crate) fn previous_leader_contact(
+/// What this leader knows about the previous one. `cluster_time` is the current time.
+pub(crate) fn previous_leader(
     view: &ClusterView,
     state: &RegistryState,
     cluster_time: UnixMillis,
-) -> Option<Instant> {
-    let observed = view.contacts().previous_leader_contact(view.term());
-    observed.or_else(|| {
-        // This process has started during the outage, so only the registry shows when that began.
-        let recorded = state.term_start(view.term())?.last_recorded_time;
+) -> Option<PreviousLeader> {
+    // Only the registry shows what happened before this process started.
+    let estimate = |recorded: UnixMillis| {
         let age = cluster_time.saturating_sub(recorded.saturating_add(LAST_RECORD_MARGIN_MS));
         Instant::now().checked_sub(Duration::from_millis(age))
+    };
+    let Some(observed) = view.contacts().previous_leadership(view.term()) else {
+        let recorded = state.term_start(view.term())?.last_recorded_time;
+        return estimate(recorded).map(PreviousLeader::established_until);
+    };
+    // What brief leaders have recorded since the load would hide the outage before them.
+    let checked_at = observed
+        .absences_checked_at
+        .or_else(|| estimate(state.recorded_time_at_load()?));
+    Some(PreviousLeader {
+        last_contact: observed.until,
+        absences_checked_at: checked_at.unwrap_or(observed.until).min(observed.until),
     })
 }
 
@@ -48,10 +60,23 @@ pub(crate) async fn record_absence_before(
     state: &RegistryState,
     proposer: &Proposer,
 ) {
+    if view.is_leader() && is_unrecorded_restart(batch, state) {
+        // An outage ends with this leader's first entry, and the batch may arrive before that is applied.
+        let _ = timeout(MAX_SUBMIT_TIMEOUT, state.wait_for_term(view.term())).await;
+    }
     if let Some(absence) = unrecorded_absence(batch, view, state, proposer.cluster_time()) {
         // If this fails, the registry estimates when the member was last alive.
         let _ = proposer.submit_leader_events(vec![absence]).await;
     }
+}
+
+/// Whether this is the first batch of a restarted member that is not recorded as away.
+fn is_unrecorded_restart(batch: &MemberBatch, state: &RegistryState) -> bool {
+    batch.sequence == 1
+        && state.read(|db| {
+            db.member(batch.member)
+                .is_some_and(|row| row.incarnation < batch.incarnation && row.away.is_none())
+        })
 }
 
 fn unrecorded_absence(
@@ -61,20 +86,24 @@ fn unrecorded_absence(
     at: UnixMillis,
 ) -> Option<Event> {
     let member = batch.member;
-    let is_unrecorded_restart = batch.sequence == 1
-        && state.read(|db| {
-            db.member(member)
-                .is_some_and(|row| row.incarnation < batch.incarnation && row.away.is_none())
-        });
-    if !is_unrecorded_restart {
+    if !is_unrecorded_restart(batch, state) {
         return None;
     }
-    let contact = view.contacts().get(member);
-    let silence = contact.and_then(|contact| contact.last_silence);
+    let contact = view.contacts().get(member).unwrap_or_default();
+    let outage = previous_leader(view, state, at).and_then(|previous| {
+        // If this leader knew the member's earlier process, it has seen any silence itself.
+        let start = if contact.has_restarted {
+            previous.last_contact
+        } else {
+            previous.absences_checked_at
+        };
+        outage_before_term(start, view, state)
+    });
     // The member could report nothing while it was silent, nor during an outage, even if it responded then.
-    let last_heard = silence
+    let last_heard = contact
+        .last_silence
         .into_iter()
-        .chain(outage_before_term(view, state, at))
+        .chain(outage)
         .filter(|period| period.end.elapsed() < FIRST_BATCH_WINDOW)
         .map(|period| period.start)
         .min()?;
@@ -85,13 +114,12 @@ fn unrecorded_absence(
     })
 }
 
-/// The time without a leader before the current term, unless it was only a failover.
+/// The time from `start` until the current term, unless it was only a failover.
 fn outage_before_term(
+    start: Instant,
     view: &ClusterView,
     state: &RegistryState,
-    at: UnixMillis,
 ) -> Option<Range<Instant>> {
-    let start = previous_leader_contact(view, state, at)?;
     let end = state.term_start(view.term())?.applied_at;
     // Only other members can have seen nsqds stop meanwhile.
     (end > start + MAX_FAILOVER_TIME && !view.other_nodes().is_empty()).then_some(start..end)
@@ -102,10 +130,17 @@ mod tests {
     use std::sync::Arc;
 
     use raftlookupd_storage::event::Proposal;
+    use tokio::sync::watch;
     use tokio::time::sleep;
 
     use super::*;
-    use crate::tests::fixtures::{FakeMetrics, empty_registry, run};
+    use crate::consensus::registry_state::AppliedPoint;
+    use crate::read::clock::ClusterClock;
+    use crate::tasks::Tasks;
+    use crate::tests::fixtures::{
+        FakeLog, FakeMetrics, applied_point, current_levels, empty_registry, run, settle,
+    };
+    use crate::timing::ABSENCE_DETECTION_TIME;
 
     const NOW: UnixMillis = 60_000;
 
@@ -113,6 +148,7 @@ mod tests {
     struct Fixture {
         view: ClusterView,
         state: Arc<RegistryState>,
+        applied: watch::Sender<AppliedPoint>,
     }
 
     fn batch(incarnation: u64, sequence: u64) -> MemberBatch {
@@ -127,9 +163,13 @@ mod tests {
 
     impl Fixture {
         fn new() -> Fixture {
+            let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(1));
+            metrics.raise_term();
+            let (state, applied) = empty_registry();
             let fixture = Fixture {
-                view: FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view(),
-                state: empty_registry().0,
+                view: metrics.view(),
+                state,
+                applied,
             };
             let tick = Event::ClockTick {
                 at: 20_000,
@@ -137,7 +177,16 @@ mod tests {
                 retention_ms: 0,
             };
             fixture.apply(vec![batch(1, 1)], tick);
+            fixture.state.record_load(NOW);
             fixture
+        }
+
+        /// Follows the previous leader for as long as it needs to record absences.
+        async fn follow_leader(&self) {
+            for _ in 0..=ABSENCE_DETECTION_TIME.as_secs() {
+                sleep(Duration::from_secs(1)).await;
+                self.view.contacts().record_leader_contact(0);
+            }
         }
 
         fn apply(&self, batches: Vec<MemberBatch>, event: Event) {
@@ -201,7 +250,7 @@ mod tests {
     fn a_member_that_restarts_as_an_outage_ends_was_absent_although_it_has_responded() {
         run(async {
             let fixture = Fixture::new();
-            fixture.view.contacts().record_leader_contact();
+            fixture.follow_leader().await;
             for _ in 0..20 {
                 fixture.call_after(1).await;
             }
@@ -216,10 +265,45 @@ mod tests {
     }
 
     #[test]
+    fn an_outage_is_recorded_if_the_batch_overtakes_the_first_entry_of_the_term() {
+        run(async {
+            let Fixture {
+                view,
+                state,
+                applied,
+            } = Fixture::new();
+            let (log, mut tasks) = (FakeLog::new(state.clone()), Tasks::default());
+            let clock = Arc::new(ClusterClock::starting_at(NOW));
+            let proposer = Proposer::start(log.clone(), current_levels(), clock, &mut tasks);
+            let begin_term = async {
+                settle().await;
+                state.record_term_start(view.term());
+                applied.send_replace(applied_point(1));
+            };
+            let restart = batch(2, 1);
+            tokio::join!(
+                record_absence_before(&restart, &view, &state, &proposer),
+                begin_term
+            );
+            let proposed = log.take_proposed();
+            assert!(
+                matches!(
+                    proposed[..],
+                    [Event::Away {
+                        last_heard: 21_000,
+                        ..
+                    }]
+                ),
+                "{proposed:?}"
+            );
+        });
+    }
+
+    #[test]
     fn a_restart_after_a_failover_is_no_absence() {
         run(async {
             let fixture = Fixture::new();
-            fixture.view.contacts().record_leader_contact();
+            fixture.follow_leader().await;
             sleep(MAX_FAILOVER_TIME / 2).await;
             fixture.state.record_term_start(fixture.view.term());
             for _ in 0..FIRST_BATCH_WINDOW.as_secs() {
@@ -232,20 +316,38 @@ mod tests {
     #[test]
     fn the_earlier_term_of_a_reelected_leader_is_no_outage() {
         run(async {
-            let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(1));
-            metrics.raise_term();
-            let fixture = Fixture {
-                view: metrics.view(),
-                ..Fixture::new()
-            };
+            let fixture = Fixture::new();
             let (contacts, term) = (fixture.view.contacts(), fixture.view.term());
-            contacts.record_leader_contact();
-            sleep(Duration::from_secs(30)).await;
-            contacts.record_leadership(term - 1, Instant::now());
+            contacts.record_leader_contact(0);
+            for _ in 0..30 {
+                sleep(Duration::from_secs(1)).await;
+                contacts.record_leadership(term - 1, Instant::now());
+            }
             sleep(Duration::from_secs(5)).await;
             fixture.state.record_term_start(term);
             contacts.record_leadership(term, Instant::now());
             assert_eq!(fixture.absence(2, 1), away(55_000));
+        });
+    }
+
+    #[test]
+    fn a_brief_leader_does_not_vouch_for_a_process_that_this_one_never_knew() {
+        run(async {
+            let fixture = Fixture::new();
+            let tick = Event::ClockTick {
+                at: NOW,
+                max_elapsed_ms: 0,
+                retention_ms: 0,
+            };
+            fixture.apply(Vec::new(), tick);
+            fixture.view.contacts().record_leader_contact(0);
+            fixture.state.record_term_start(fixture.view.term());
+            for _ in 0..2 {
+                fixture.view.contacts().record_process(2, 7);
+                assert_eq!(fixture.absence(2, 1), away(21_000));
+            }
+            fixture.view.contacts().record_process(2, 8);
+            assert_eq!(fixture.absence(2, 1), None);
         });
     }
 
@@ -259,8 +361,8 @@ mod tests {
             assert_eq!(fixture.absence(2, 1), away(21_000));
             sleep(FIRST_BATCH_WINDOW).await;
             assert_eq!(fixture.absence(2, 1), None, "this is a later restart");
+            fixture.follow_leader().await;
             fixture.state.record_term_start(fixture.view.term());
-            fixture.view.contacts().record_leader_contact();
             assert_eq!(fixture.absence(2, 1), None, "it has followed a leader");
         });
     }

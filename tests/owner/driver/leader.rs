@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use raftlookupd_raft::presence::{FailureDetector, Observation, SignsOfLife};
+use raftlookupd_raft::presence::{FailureDetector, Observation, PreviousLeader, SignsOfLife};
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
@@ -71,10 +71,10 @@ impl MemberMonitor {
         let observation = Observation {
             now: self.instant(now),
             cluster_time,
-            previous_leader_contact: self
+            previous_leader: self
                 .leaderless
                 .as_ref()
-                .map(|period| self.instant(period.start)),
+                .map(|period| PreviousLeader::established_until(self.instant(period.start))),
             elected_at: self
                 .leaderless
                 .as_ref()

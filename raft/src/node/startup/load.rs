@@ -128,6 +128,7 @@ impl OpenedMember {
         let raft = Raft::new(own_id, settings, network, log.clone(), state_machine)
             .await
             .map_err(|error| Error::Fatal(error.to_string()))?;
+        state.record_load((self.config.wall_clock)());
         let view = ClusterView::new(
             own_id,
             raft.server_metrics(),

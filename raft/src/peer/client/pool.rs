@@ -320,6 +320,7 @@ impl Pool {
         self.verifier
             .record_verified(id, &peer.identity, address)
             .await?;
+        self.contacts.record_process(id, peer.identity.boot_id);
         self.state.lock().timed_out.remove(&(id, class));
         Ok(connection)
     }

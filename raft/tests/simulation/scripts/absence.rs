@@ -1,14 +1,14 @@
 //! Plays histories in which the leader records a member as away, and removes the claims that this member cannot remove
 //! itself. The scripts commit the events that the owners of the members' sessions would propose.
 
-use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::{MembershipChange, NodeHandle};
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::history::Action;
 use raftlookupd_storage::registry::db::{HistoryFilter, QueryContext};
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
 use super::steps::{create_topic, play_idle};
-use crate::context::{HostId, SECOND};
+use crate::context::{HostId, SECOND, name};
 use crate::disk::Space;
 use crate::faults::LinkFault;
 use crate::properties::HEALTH_DELAY;
@@ -52,6 +52,17 @@ impl World {
             self.commit(host, &create_topic("busy"));
             self.run_for(SECOND / 10);
         }
+    }
+
+    /// Transfers the leadership as soon as the other member can lead.
+    fn transfer_with_retry(&mut self, leader: HostId, to: HostId) {
+        let has_succeeded = (0..100).any(|_| {
+            self.run_for(10);
+            let to = Some(name(to));
+            self.change(leader, MembershipChange::TransferLeader { to })
+                .is_ok()
+        });
+        assert!(has_succeeded);
     }
 
     /// How often a member was recorded as away.
@@ -310,4 +321,119 @@ fn an_nsqd_that_stopped_during_an_outage_is_unlisted_when_it_ends() {
             world.require_recovery(HEALTH_DELAY);
         });
     }
+}
+
+/// Plays an outage in which an nsqd stops. `fault` takes one follower away, and the other one is down. The first of them
+/// returns, and whoever leads then is replaced, before or after it could record any absence.
+fn require_unlisting_after_brief_leadership(fault: impl Fn(&mut World, HostId, HostId)) {
+    for (leadership, do_all_return) in [0, 2 * SECOND, 6 * SECOND]
+        .into_iter()
+        .flat_map(|time| [(time, false), (time, true)])
+    {
+        play_idle(|world, witness, [returning, down]| {
+            for host in [witness, down] {
+                world.register_nsqds(host, &["left-one", "stops"]);
+            }
+            world.register_nsqds(returning, &["stops"]);
+            world.register_nsqds(down, &["only-there"]);
+            world.disconnect_nsqd(witness, "left-one");
+            world.run_for(6 * SECOND);
+            world.crash(down);
+            fault(world, returning, witness);
+            world.run_for(2 * SECOND);
+            let at = world.inspect(witness, NodeHandle::now).unwrap();
+            world.run_for(10 * SECOND);
+
+            let has_seen_stop = !world.hosts[returning].is_down;
+            world.repair(returning);
+            world.run_until(|world| world.leader().is_some());
+            world.run_for(leadership);
+            world.run_until(|world| world.leader().is_some());
+            let (leader, _) = world.leader().unwrap();
+            // Another member takes over. A leader that restarts and succeeds itself has forgotten the outage, which is
+            // a documented limit.
+            if do_all_return {
+                world.crash(leader);
+                world.repair(down);
+            } else {
+                let other = if leader == witness {
+                    returning
+                } else {
+                    witness
+                };
+                world.transfer_with_retry(leader, other);
+            }
+            world.run_until(|world| world.leader().is_some_and(|(new, _)| new != leader));
+            world.repair(leader);
+
+            let producer = nsqd("stops");
+            let end = Event::Vacate { producer, at };
+            world.commit(witness, &end);
+            if has_seen_stop {
+                world.commit(returning, &end);
+            }
+            world.run_for(8 * SECOND);
+            assert_eq!(
+                world.listed_nsqds(witness),
+                ["left-one", "only-there"],
+                "after a leadership of {leadership} ms; all return: {do_all_return}"
+            );
+            world.repair(down);
+            world.require_recovery(HEALTH_DELAY);
+        });
+    }
+}
+
+#[test]
+fn a_brief_leadership_after_a_restart_keeps_no_stopped_nsqd_listed() {
+    require_unlisting_after_brief_leadership(|world, follower, _| world.crash(follower));
+}
+
+#[test]
+fn a_brief_leadership_after_a_partition_keeps_no_stopped_nsqd_listed() {
+    require_unlisting_after_brief_leadership(|world, follower, leader| {
+        world.break_link_both_ways(follower, leader, LinkFault::Cut);
+    });
+}
+
+/// The new leader has followed the old one only briefly, and its own registry is older than the disconnect.
+#[test]
+fn a_leader_that_has_just_returned_unlists_no_nsqd_that_has_left_another_member_meanwhile() {
+    for is_restarted in [false, true] {
+        play_idle(|world, leader, [returning, left]| {
+            for host in [leader, left] {
+                world.register_nsqds(host, &["moved"]);
+            }
+            world.crash(returning);
+            world.run_for(5 * SECOND);
+            world.disconnect_nsqd(left, "moved");
+            world.run_for(15 * SECOND);
+            world.repair(returning);
+            world.keep_writing(returning, 1);
+            world.transfer_with_retry(leader, returning);
+            world.crash(leader);
+            if is_restarted {
+                world.repair(leader);
+            }
+            world.run_for(6 * SECOND);
+            assert_eq!(world.listed_nsqds(left), ["moved"]);
+            assert_eq!(world.absence_count(left), if is_restarted { 1 } else { 2 });
+            world.repair(leader);
+        });
+    }
+}
+
+#[test]
+fn a_quick_rolling_restart_records_no_absence() {
+    play_idle(|world, leader, [first, second]| {
+        // The leader comes last, so its successor has just restarted.
+        for host in [first, second, leader].repeat(2) {
+            world.shut_down(host);
+            world.run_until(|world| world.hosts[host].process.is_none());
+            world.repair(host);
+            world.keep_writing(host, 1);
+        }
+        world.run_for(6 * SECOND);
+        assert_eq!(world.absence_count(leader), 0);
+    });
 }
