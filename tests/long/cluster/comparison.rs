@@ -53,7 +53,9 @@ enum Step {
     Start(usize),
     /// Cuts a server off from the other servers, but not from the nsqds.
     Isolate(usize),
-    /// Isolates a server once it has committed everything, and waits until it counts as having no quorum.
+    /// Waits until a server has committed everything, for which it needs a quorum.
+    Commit(usize),
+    /// Isolates a server, and waits until it counts as having no quorum.
     LoseQuorum(usize),
     Heal,
     /// Starts an nsqd with the addresses of these servers, and with a topic.
@@ -113,7 +115,7 @@ impl Model {
                 self.wiped.insert(server);
             }
             Step::Start(server) => drop(self.down.remove(&server)),
-            Step::Isolate(_) | Step::LoseQuorum(_) | Step::Heal => {}
+            Step::Isolate(_) | Step::Commit(_) | Step::LoseQuorum(_) | Step::Heal => {}
             Step::StartNsqd(host, ref servers, topic) => {
                 let (servers, topics) = (servers.clone(), [(topic, BTreeSet::new())].into());
                 self.nsqds.insert(host, Nsqd { servers, topics });
@@ -298,8 +300,8 @@ fn inject_fault(members: &mut FaultyCluster, step: &Step) {
         }
         Step::Start(member) => members.start_member(member),
         Step::Isolate(member) => members.isolate(member),
+        Step::Commit(member) => members.cluster.members[member].wait_until_nothing_is_pending(),
         Step::LoseQuorum(member) => {
-            members.cluster.members[member].wait_until_nothing_is_pending();
             inject_fault(members, &Step::Isolate(member));
             let port = members.cluster.members[member].http_port;
             wait_until("no quorum", || Lookup::fetch(port, TOPICS[0]).lacks_quorum);
@@ -424,6 +426,7 @@ fn a_member_without_a_quorum_follows_the_rules(ack_flag: &str) {
         [
             Step::StartNsqd("h1", vec![0], "orders"),
             Step::StartNsqd("h2", vec![0], "orders"),
+            Step::Commit(0),
             Step::LoseQuorum(0),
             Step::StopNsqd("h1"),
             Step::Register("h2", "orders", "audit"),
@@ -455,6 +458,7 @@ fn an_nsqd_that_stopped_during_an_outage_stays_unlisted(ack_flag: &str) {
         ack_flag,
         [
             Step::StartNsqd("h1", vec![0, 1, 2], "orders"),
+            Step::Commit(0),
             Step::Kill(1),
             Step::Kill(2),
             Step::LoseQuorum(0),
