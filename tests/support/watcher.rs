@@ -1,4 +1,4 @@
-//! Reads the events of /watch, on a thread of its own.
+//! Reads the events of /watch.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -8,6 +8,18 @@ use serde_json::Value;
 
 use super::{WAIT_TIMEOUT, wait_for};
 
+/// Opens a /watch stream, and reads its first event.
+pub fn open_watch_stream(port: u16, topic: &str) -> BufReader<TcpStream> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let request = format!("GET /watch?topic={topic} HTTP/1.0\r\n\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut reader = BufReader::new(stream);
+    let mut lines = (&mut reader).lines();
+    assert!(lines.any(|line| line.unwrap().starts_with("data: ")));
+    reader
+}
+
 /// A server-sent event.
 #[derive(Debug, Clone)]
 pub struct Event {
@@ -15,7 +27,7 @@ pub struct Event {
     pub lookup: Value,
 }
 
-/// A stream of events, which ends when this is dropped.
+/// A stream of events, which is read on a thread of its own, and ends when this is dropped.
 pub struct Watcher {
     events: Receiver<Event>,
     stream: TcpStream,

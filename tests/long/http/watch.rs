@@ -1,11 +1,11 @@
 //! Tests the comments that keep a /watch stream open, which are half a minute apart.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
+use std::io::BufRead;
 use std::thread;
 use std::time::Duration;
 
 use crate::support::cluster::Cluster;
+use crate::support::watcher::open_watch_stream;
 
 /// The examples in the manual reconnect after this time without data.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -15,13 +15,10 @@ fn changes_that_send_no_event_do_not_postpone_the_comment() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     let mut nsqd = member.register_nsqd("h1", "orders", "billing");
-    let mut stream = TcpStream::connect(("127.0.0.1", member.http_port)).unwrap();
+    let reader = open_watch_stream(member.http_port, "orders");
+    let stream = reader.get_ref();
     stream.set_read_timeout(Some(CLIENT_TIMEOUT)).unwrap();
-    stream
-        .write_all(b"GET /watch?topic=orders HTTP/1.0\r\n\r\n")
-        .unwrap();
-    let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
-    assert!(lines.any(|line| line.starts_with("data: ")));
+    let mut lines = reader.lines().map_while(Result::ok);
 
     let next_line = thread::spawn(move || lines.find(|line| !line.is_empty()));
     while !next_line.is_finished() {

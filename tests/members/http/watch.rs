@@ -1,6 +1,6 @@
 //! Tests following a topic with /watch, long polls and `raftlookupd watch`, including while the leader is killed.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::support::cli::spawn_cli;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
-use crate::support::watcher::Watcher;
+use crate::support::watcher::{Watcher, open_watch_stream};
 use crate::support::{wait_for, wait_until};
 
 #[test]
@@ -80,17 +80,6 @@ fn wait_for_watchers(member: &Member, count: u64) {
     });
 }
 
-/// Opens a /watch stream, and reads its first event.
-fn open_watch_stream(port: u16) -> TcpStream {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream
-        .write_all(b"GET /watch?topic=orders HTTP/1.0\r\n\r\n")
-        .unwrap();
-    let mut lines = BufReader::new(&stream).lines();
-    assert!(lines.any(|line| line.unwrap().starts_with("data: ")));
-    stream
-}
-
 /// The next event is due, but is delayed because the last one was large. By the time it is built, the client has
 /// disconnected.
 #[test]
@@ -103,7 +92,7 @@ fn a_stream_ends_if_its_client_disconnects_before_a_large_event() {
     }
     // Use several streams, because a stream may not have noticed the change yet.
     let streams: Vec<TcpStream> = (0..5)
-        .map(|_| open_watch_stream(member.http_port))
+        .map(|_| open_watch_stream(member.http_port, "orders").into_inner())
         .collect();
     wait_for_watchers(member, streams.len() as u64);
     nsqd.register_with_retry("orders", "another");
