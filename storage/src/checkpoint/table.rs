@@ -330,7 +330,7 @@ mod tests {
             channel: format!("channel-{number}"),
         };
         let mut db = RegistrationDb::new();
-        let rows = 2 * MIN_CHANGES_PER_WRITE * MAX_REWRITTEN_ROWS_PER_CHANGE;
+        let rows = 25_000;
         apply(&mut db, (0..rows).map(create));
         let due = apply_until_due(&mut db, (rows..2 * rows).map(create)).change_count;
         assert!(due > 2 * MIN_CHANGES_PER_WRITE, "{due}");
